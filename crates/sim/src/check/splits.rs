@@ -50,10 +50,7 @@ pub fn check<'a>(
     child: &Descriptor,
     engine_of: impl Fn(NodeId) -> &'a MemEngine,
 ) -> Result<(), Violation> {
-    let is_persisted = |node| {
-        StateMachine::is_stored(child.shard, &engine_of(node).persisted_copy())
-            .expect("reads from memory don't fail")
-    };
+    let is_persisted = |node| is_on_disk(child, engine_of(node));
     let voters = child.members.iter().filter(|member| member.role.votes());
     let (done, missing): (Vec<_>, Vec<_>) = voters
         .copied()
@@ -61,4 +58,10 @@ pub fn check<'a>(
     require(done.len() > missing.len(), "splits", || {
         format!("SHARD-3: shard {} is split off, but not on disk at {missing:?}", child.shard)
     })
+}
+
+/// Whether the shard would survive a power loss.
+pub(crate) fn is_on_disk(shard: &Descriptor, engine: &MemEngine) -> bool {
+    StateMachine::is_stored(shard.shard, &engine.persisted_copy())
+        .expect("reads from memory don't fail")
 }

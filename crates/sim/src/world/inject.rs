@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_base::{NodeId, Time};
 use atoll_cluster::RequestBody;
 use atoll_node::records::RecordsCopy;
-use atoll_storage::{Disk, Engine, Location, MemEngine};
+use atoll_storage::{Disk, Engine, Location};
 
 use super::log::log_dir;
 use super::{SimNode, World, index};
@@ -266,7 +266,7 @@ impl World {
     fn lose_engine(&mut self, node: NodeId) {
         let it = &mut self.nodes[index(node)];
         let copy = RecordsCopy::of(it.engine.view().as_ref()).expect("its records are intact");
-        (it.engine, it.has_lost_engine) = (MemEngine::default(), true);
+        it.lost_engine = Some(std::mem::take(&mut it.engine));
         let restored = it.engine.write(copy.restore()).and_then(|()| it.engine.persist());
         restored.expect("a new engine has no faults");
         self.observer.leaderless.lost_updates(node);
@@ -276,7 +276,7 @@ impl World {
     pub(super) fn may_damage(&self, node: NodeId) -> bool {
         let is_fixed = self.shell.mix.focus == Focus::Leaderless;
         let is_free = |node| is_fixed && self.shell.initial_descriptors(node).is_empty();
-        let damaged = self.nodes.iter().filter(|it| it.is_damaged || it.has_lost_engine);
+        let damaged = self.nodes.iter().filter(|it| it.is_damaged || it.lost_engine.is_some());
         let others = damaged.filter(|it| it.id != node && !is_free(it.id));
         is_free(node) || others.count() < self.damaged_max
     }

@@ -216,7 +216,11 @@ impl World {
             Due::Event(event) => self.dispatch(event),
         }
         while let Some((child, catalog)) = self.record.finished_splits.pop() {
-            let engine_of = |node| &self.nodes[index(node)].engine;
+            // An engine that is lost after its node's report is like one lost after the split.
+            let engine_of = |node| {
+                let SimNode { engine, lost_engine, .. } = &self.nodes[index(node)];
+                lost_engine.as_ref().filter(|it| splits::is_on_disk(&child, it)).unwrap_or(engine)
+            };
             self.record.note(splits::check_in(&catalog, &child, engine_of));
         }
         if let Some(node) = self.observer.leaderless_removal.take() {

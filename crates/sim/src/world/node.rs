@@ -50,7 +50,8 @@ pub(crate) struct SimNode {
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_damaged: bool,
-    pub(crate) has_lost_engine: bool,
+    /// The last engine that it has lost.
+    pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
     pub(super) has_lost_log: bool,
     /// It does not poll its peers for the catalog until then.
@@ -97,7 +98,7 @@ impl SimNode {
             disk_stall: Duration::ZERO,
             old_entry: None,
             is_damaged: false,
-            has_lost_engine: false,
+            lost_engine: None,
             has_lost_log: false,
             uninformed_until: Time::ZERO,
             turns: 0,
@@ -190,7 +191,9 @@ impl SimNode {
 
     /// On an undamaged disk there must be no gap between the engine and the log.
     fn check_log_gaps(&self, lane: &Lane, observer: &Observer) -> Result<(), Violation> {
-        for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged && !self.has_lost_engine) {
+        for (shard, ..) in
+            lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
+        {
             observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
         }
         Ok(())
