@@ -21,13 +21,15 @@ use crate::process::{Owned, lock};
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A result that becomes a Python object once the GIL is held.
-pub(crate) struct Output(Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>);
+pub(crate) struct Output(Convert);
 
+type Convert = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
+type Work = Pin<Box<dyn Future<Output = Outcome> + Send>>;
 type Outcome = Result<Output, Failure>;
 
 /// A call that starts when it is first polled.
 #[pyclass(frozen, generic)]
-pub(crate) struct Call(Owned<Mutex<Option<Pin<Box<dyn Future<Output = Outcome> + Send>>>>>);
+pub(crate) struct Call(Owned<Mutex<Option<Work>>>);
 
 /// The calls of one event loop that can make progress. Its socket is readable while there are any.
 #[pyclass(frozen)]
