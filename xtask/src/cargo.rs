@@ -28,7 +28,9 @@ pub(crate) fn is_on_path(program: &str) -> bool {
 
 /// Runs a program, which must succeed.
 pub(crate) fn require(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("cannot start {command:?}"))?;
-    ensure!(status.success(), "{command:?} ended with {status}");
+    let words = [command.get_program()].into_iter().chain(command.get_args());
+    let line = words.map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    let status = command.status().with_context(|| format!("cannot start `{line}`"))?;
+    ensure!(status.success(), "`{line}` ended with {status}");
     Ok(())
 }

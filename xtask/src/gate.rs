@@ -64,7 +64,7 @@ pub(crate) enum Step {
 }
 
 const FIRST: &[Step] = &[Step::Format, Step::Tidy, Step::Python, Step::Clippy, Step::BuildTests];
-const FOREGROUND: &[Step] = &[Step::Test, Step::DocTest, Step::Simulate];
+const FOREGROUND: &[Step] = &[Step::Test, Step::DocTest, Step::Simulate, Step::Walk, Step::Torture];
 /// Starts with steps in other build folders, since the test runner first locks that of the tests.
 pub(crate) const BACKGROUND: &[Step] = &[
     Step::InjectedBugs,
@@ -75,7 +75,8 @@ pub(crate) const BACKGROUND: &[Step] = &[
     Step::Doc,
     Step::Wasm,
 ];
-const LAST: &[Step] = &[Step::TestWheel, Step::Walk, Step::Upgrade, Step::Torture];
+/// These need what the background has built.
+const LAST: &[Step] = &[Step::TestWheel, Step::Upgrade];
 
 /// How long the random walk takes.
 const WALK_SECONDS: &str = "60";
