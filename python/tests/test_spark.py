@@ -3,7 +3,7 @@ import sys
 
 import pyspark
 import pytest
-from pyspark.sql import SparkSession, functions
+from pyspark.sql import SparkSession
 
 
 @pytest.fixture(scope="module")
@@ -26,10 +26,10 @@ def test_read_is_one_snapshot_with_a_partition_per_shard(spark, cluster, keys):
     keys.put_many({f"{letter}{n}": "1" for letter in "az" for n in range(1000)})
     options = {"endpoints": ",".join(cluster.endpoints), "text": "true"}
     rows = spark.read.format("atoll").options(**options).load(keys.name)
-    planned = rows.select(functions.spark_partition_id().alias("part"), "value").groupBy("part", "value").count()
-    planned._jdf.queryExecution().executedPlan()
+    planned = rows.rdd
+    assert planned.getNumPartitions() == 2
     keys.put_many({"a0": "2", "z0": "2"})
-    assert sorted(map(tuple, planned.collect())) == [(0, "1", 1000), (1, "1", 1000)]
+    assert [[row.value for row in part] for part in planned.glom().collect()] == [["1"] * 1000] * 2
     assert len(spark.sparkContext._jsc.sc().statusTracker().getExecutorInfos()) == 3
 
 
