@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-const COLORS: [&str; 4] = ["#0b62a4", "#c2410c", "#15803d", "#7e22ce"];
+const COLORS: [&str; 6] = ["#0b62a4", "#c2410c", "#15803d", "#7e22ce", "#be185d", "#111827"];
 
 /// One line of the plot.
 pub(super) struct Series {
