@@ -27,9 +27,13 @@ pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
 
+use crate::KeyRange;
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
+
+/// Concurrent queries of [`Keyspace::streams`]. A backup lists streams while writes are delayed.
+const SHARDS_AT_ONCE: usize = 256;
 
 /// A handle to a stream. Cloning is cheap.
 ///
@@ -97,12 +101,40 @@ impl Keyspace {
         Ok(all)
     }
 
-    /// Sends a query that names no stream to each shard.
+    /// Sends a query that names no stream to each shard. One that merges meanwhile may respond twice.
     async fn query_shards(&self, query: StreamQuery) -> Result<Vec<StreamQueryResponse>, Failure> {
         let deadline = self.deadline();
+        let shards = self.shards(&crate::Keys::all(), deadline).await?;
+        // From each start to the next one, so that the ranges cover all keys.
+        let mut starts: Vec<Bytes> = shards.into_iter().map(|it| it.start).collect();
+        starts.push(Bytes::new());
+        starts.sort_unstable();
+        starts.dedup();
         let mut all = Vec::new();
-        let mut next = Some(Bytes::new());
-        while let Some(key) = next {
+        for first in (0..starts.len()).step_by(SHARDS_AT_ONCE) {
+            let mut queries = Vec::new();
+            for at in first..starts.len().min(first + SHARDS_AT_ONCE) {
+                let range =
+                    KeyRange { start: starts[at].clone(), end: starts.get(at + 1).cloned() };
+                queries.push(self.query_range(&query, range, deadline));
+            }
+            for responses in futures_util::future::join_all(queries).await {
+                all.extend(responses?);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Sends it to the shards of a range: one, unless that has split meanwhile.
+    async fn query_range(
+        &self,
+        query: &StreamQuery,
+        range: KeyRange,
+        deadline: tokio::time::Instant,
+    ) -> Result<Vec<StreamQueryResponse>, Failure> {
+        let mut all = Vec::new();
+        let mut next = Some(range.start.clone());
+        while let Some(key) = next.filter(|key| range.contains(key)) {
             let at = self.part_key(&key).await?;
             let before = self.inner().end_of_shard(&at)?;
             let body = RequestBody::Stream(query.clone());
