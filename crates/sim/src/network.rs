@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, Time};
+use atoll_cluster::catalog::region::Region;
 
 /// A network endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -70,6 +71,39 @@ impl NetworkProfile {
     }
 }
 
+/// The regions of endpoints, and the round trips between regions.
+#[derive(Clone, Default, Debug)]
+pub struct Distances {
+    regions: BTreeMap<Place, Region>,
+    round_trips: BTreeMap<(Region, Region), Duration>,
+}
+
+impl Distances {
+    /// Puts an endpoint into a region.
+    pub fn locate(&mut self, place: Place, region: Region) {
+        self.regions.insert(place, region);
+    }
+
+    /// Sets the round trip between two regions.
+    pub fn connect(&mut self, a: &Region, b: &Region, round_trip: Duration) {
+        self.round_trips.insert((a.clone(), b.clone()), round_trip);
+        self.round_trips.insert((b.clone(), a.clone()), round_trip);
+    }
+
+    /// The region of an endpoint.
+    #[must_use]
+    pub fn region(&self, place: Place) -> Option<&Region> {
+        self.regions.get(&place)
+    }
+
+    /// What distance adds to a round trip: nothing within a region, or for an endpoint without one.
+    #[must_use]
+    pub fn round_trip(&self, from: Place, to: Place) -> Duration {
+        let Some((a, b)) = self.region(from).zip(self.region(to)) else { return Duration::ZERO };
+        self.round_trips.get(&(a.clone(), b.clone())).copied().unwrap_or_default()
+    }
+}
+
 /// Message counters.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NetworkCounts {
@@ -92,6 +126,7 @@ pub struct Network {
     profile: NetworkProfile,
     cuts: BTreeSet<(Place, Place)>,
     slow: BTreeMap<(Place, Place), Duration>,
+    distances: Distances,
     /// By link: see [`link`].
     last_arrival: BTreeMap<u64, Time>,
     counts: NetworkCounts,
@@ -106,6 +141,7 @@ impl Network {
             profile,
             cuts: BTreeSet::new(),
             slow: BTreeMap::new(),
+            distances: Distances::default(),
             last_arrival: BTreeMap::new(),
             counts: NetworkCounts::default(),
         }
@@ -153,6 +189,7 @@ impl Network {
             delay *= self.rng.range(2, 20) as u32;
         }
         delay += self.slow.get(&(from, to)).copied().unwrap_or_default();
+        delay += self.distances.round_trip(from, to) / 2;
         let at = now.after(delay);
         let last = self.last_arrival.entry(link(from, to)).or_default();
         if at >= *last {
@@ -198,6 +235,17 @@ impl Network {
     pub fn heal(&mut self) {
         self.cuts.clear();
         self.slow.clear();
+    }
+
+    /// Puts the endpoints into regions. Unlike a fault, this outlasts [`Self::heal`].
+    pub fn use_distances(&mut self, distances: Distances) {
+        self.distances = distances;
+    }
+
+    /// The regions of the endpoints.
+    #[must_use]
+    pub fn distances(&self) -> &Distances {
+        &self.distances
     }
 
     /// Replaces the profile.

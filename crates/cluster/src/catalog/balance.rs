@@ -13,6 +13,7 @@ use super::operation::Operation;
 use super::rebalance::{CopysetId, Limits, Step};
 pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
+use super::region::Region;
 use crate::shared_map::SharedMap;
 
 /// What the balancer does, and when.
@@ -251,6 +252,7 @@ pub struct BalanceRecords {
     pub(crate) limits: Table<Limits>,
     pub(crate) copysets: Table<CopysetId>,
     pub(crate) steps: Table<Step>,
+    pub(crate) regions: Table<Region>,
 }
 
 impl BalanceRecords {
@@ -265,6 +267,17 @@ impl BalanceRecords {
     #[must_use]
     pub fn node(&self, id: NodeId) -> NodePolicy {
         self.nodes.get(id.0).cloned().unwrap_or_default()
+    }
+
+    /// The region of a node, if it names one.
+    #[must_use]
+    pub fn region(&self, id: NodeId) -> Option<&Region> {
+        self.regions.get(id.0)
+    }
+
+    /// The nodes that name a region, by id.
+    pub fn regions(&self) -> impl Iterator<Item = (NodeId, &Region)> {
+        self.regions.iter().map(|(id, region)| (NodeId(id), region))
     }
 
     /// Whether two nodes name the same zone.
@@ -342,6 +355,7 @@ impl BalanceRecords {
             Limits::KIND => self.limits.set(id, value, at),
             CopysetId::KIND => self.copysets.set(id, value, at),
             Step::KIND => self.steps.set(id, value, at),
+            Region::KIND => self.regions.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })

@@ -28,6 +28,7 @@ pub(crate) mod operation;
 pub mod partitions;
 pub(crate) mod rebalance;
 mod record;
+pub mod region;
 mod stream_subjects;
 #[cfg(test)]
 mod tests;

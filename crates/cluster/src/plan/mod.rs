@@ -13,6 +13,7 @@ pub mod members;
 pub mod merge;
 pub(crate) mod operation;
 pub mod partitions;
+pub mod region;
 mod shards;
 mod spec;
 #[cfg(test)]

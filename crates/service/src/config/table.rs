@@ -25,6 +25,7 @@ pub(crate) struct NodeConfig {
     pub(crate) bootstrap: Bootstrap,
     pub(crate) join: Vec<String>,
     pub(crate) zone: String,
+    pub(crate) region: Option<atoll_cluster::catalog::region::Region>,
     pub(crate) cluster_name: String,
     pub(crate) tls_dir: PathBuf,
     pub(crate) peer_tls_dir: PathBuf,
@@ -246,6 +247,17 @@ pub(crate) const SETTINGS: &[Setting] = &[
                 return Err("it is not the name of a zone".to_owned());
             }
             v.clone_into(&mut c.zone);
+            Ok(())
+        },
+    ),
+    setting(
+        "region",
+        Some(""),
+        "up to 64 of A-Z a-z 0-9 . _ -",
+        "Region of this node: the nodes that share a fast network. Keyspaces are placed by region.",
+        |c, v| {
+            let region = (!v.is_empty()).then(|| v.parse()).transpose();
+            c.region = region.map_err(|_| "it is not the name of a region")?;
             Ok(())
         },
     ),

@@ -1,5 +1,5 @@
-//! A node's part in balancing: it publishes its zone and its disk space, paces its snapshots, and
-//! runs the balancer and the operations while it leads shard 1.
+//! A node's part in balancing: it publishes its zone, region and disk space, paces its snapshots,
+//! and runs the balancer and the operations while it leads shard 1.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use atoll_base::ClusterFormat;
 use atoll_client::{Balancer, Client};
 use atoll_cluster::plan::balance::update_node;
+use atoll_cluster::plan::region::set_region;
 use atoll_node::Input;
 use atoll_state_machine::Op;
 
@@ -23,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Runs until it is aborted.
 pub(crate) async fn balance(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
     tokio::join!(
-        publish_zone(&config.zone, &ctx, &client),
+        publish_location(&config, &ctx, &client),
         watch_disk(&ctx),
         follow_moves(&ctx),
         ctx.snapshots.run(|to, chunk| ctx.links.send(to, vec![chunk])),
@@ -42,16 +43,20 @@ async fn run_while_leading(config: &NodeConfig, ctx: &NodeContext, client: &Clie
     }
 }
 
-/// Keeps the catalog's record of this node's zone equal to its setting.
-async fn publish_zone(zone: &str, ctx: &NodeContext, client: &Client) {
+/// Keeps the catalog's records of this node's zone and region equal to its settings.
+async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Client) {
     let mut readiness = ctx.catalog.readiness();
     loop {
-        let planned =
-            ctx.catalog.with(|c| update_node(c, ctx.node, |it| zone.clone_into(&mut it.zone)));
-        // Refused until the catalog has this node and format 2.
+        let planned = ctx.catalog.with(|c| {
+            match update_node(c, ctx.node, |it| it.zone.clone_from(&config.zone)) {
+                Ok(None) => set_region(c, ctx.node, config.region.as_ref()),
+                zone => zone,
+            }
+        });
+        // Refused until the catalog has this node and the format of the record.
         if let Ok(Some(txn)) = planned {
             if let Err(failure) = client.keyspace("system").apply(Op::Txn(txn)).await {
-                tracing::debug!(%failure, "can't publish the zone, will retry");
+                tracing::debug!(%failure, "can't publish the zone or region, will retry");
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         } else if readiness.changed().await.is_err() {
