@@ -18,7 +18,9 @@ use crate::progress::Progress;
 use crate::quorum::{LogLoss, VoteDecision};
 use crate::raft_log::RaftLog;
 use crate::reader::{LogReader, ReadError};
-use crate::state::{ForwardedReads, PrimaryBackup, Reads, RecoveryProgress, StateHealth, Transfer};
+use crate::state::{
+    ForwardedReads, Handover, PrimaryBackup, Reads, RecoveryProgress, StateHealth, Transfer,
+};
 use crate::writes::Writes;
 
 /// A core's role (thesis 3.3).
@@ -97,8 +99,7 @@ pub struct RaftCore {
     pub(crate) reads: Reads,
     pub(crate) heartbeat_deadline: Option<Time>,
     pub(crate) transfer: Option<Transfer>,
-    /// The earliest time for a transfer to a voter of higher priority.
-    pub(crate) takeover_after: Time,
+    pub(crate) handover: Handover,
     /// Nodes that should lead only if no other can.
     pub(crate) avoided: BTreeSet<NodeId>,
     /// Consecutive idle heartbeat intervals.
@@ -183,7 +184,7 @@ impl RaftCore {
             reads: Reads::default(),
             heartbeat_deadline: None,
             transfer: None,
-            takeover_after: Time::ZERO,
+            handover: Handover::default(),
             avoided: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,

@@ -301,7 +301,7 @@ impl RaftCore {
         self.term_start = last.next();
         self.reads.begin_term();
         self.coalescing.deferred = None;
-        self.takeover_after = t.now.after(self.config.election_timeout_min);
+        self.handover.after = t.now.after(self.config.election_timeout_min);
         self.heartbeat_deadline = Some(self.next_heartbeat(t.now));
         // Entries of earlier terms commit only through an entry of this term (thesis 3.6.2).
         self.append_own(t, EntryKind::Empty, vec![Bytes::new()], Vec::new());

@@ -26,7 +26,7 @@ impl RaftCore {
 
     /// With each heartbeat: transfers leadership, or steps down if no voter can take it.
     pub(crate) fn find_successor(&mut self, t: &mut StepContext<'_>) {
-        if t.now >= self.takeover_after.after(self.config.election_timeout_min * INTERIM_TIMEOUTS) {
+        if t.now >= self.handover.after.after(self.config.election_timeout_min * INTERIM_TIMEOUTS) {
             return self.become_follower(t, self.term, None);
         }
         // A follower without state does not respond to heartbeats.

@@ -28,6 +28,15 @@ pub(crate) enum StateHealth {
     Lost,
 }
 
+/// When a leader may transfer to a voter of higher priority.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Handover {
+    /// The earliest time.
+    pub(crate) after: Time,
+    /// A recent time and the commit index then, which the voter must have.
+    pub(crate) mark: Option<(Time, LogIndex)>,
+}
+
 /// A leadership transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {

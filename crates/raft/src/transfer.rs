@@ -2,11 +2,12 @@
 //! campaign. Aborted after one election timeout.
 //!
 //! Priorities use the same mechanism: the leader transfers to a caught-up voter with a higher
-//! priority, so that voter never has to disrupt it.
+//! priority, so that voter never has to disrupt it. A voter that is a round trip behind counts as
+//! caught up.
 
 use std::collections::BTreeSet;
 
-use atoll_base::{NodeId, Role};
+use atoll_base::{LogIndex, NodeId, Role, Time};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::election::Cause;
@@ -91,13 +92,14 @@ impl RaftCore {
         let membership = self.membership();
         if membership.priorities.is_empty() && self.avoided.is_empty()
             || self.transfer.is_some()
-            || t.now < self.takeover_after
+            || t.now < self.handover.after
             || membership.is_joint()
             || self.commit < self.term_start
         {
             return;
         }
-        let mine = self.rank(self.config.id);
+        let (mine, needed) = (self.rank(self.config.id), self.recent_commit(t.now));
+        let membership = self.membership();
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
             membership.members.get(node) == Some(&Role::Voter)
@@ -105,14 +107,22 @@ impl RaftCore {
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
-                && p.matched >= self.commit
+                && p.matched >= needed
                 && t.now < p.last_contact.after(recent)
         });
         let best = ready.max_by_key(|(node, _)| self.rank(*node)).map(|(node, _)| *node);
         if let Some(target) = best {
             atoll_base::cov_mark!("leadership went to the preferred leader");
-            self.takeover_after = t.now.after(self.config.election_timeout_min * 4);
+            self.handover.after = t.now.after(self.config.election_timeout_min * 4);
             self.on_transfer(t, target);
         }
+    }
+
+    /// The commit index of a recent heartbeat. Under continuous writes a distant follower never has
+    /// the current one. One that has this one can catch up before the deadline of a transfer.
+    fn recent_commit(&mut self, now: Time) -> LogIndex {
+        let age_max = self.config.election_timeout_min * 3 / 4;
+        self.handover.mark.take_if(|(at, _)| now.since(*at) > age_max);
+        self.handover.mark.get_or_insert((now, self.commit)).1
     }
 }
