@@ -73,6 +73,8 @@ bugs! {
     RemovedBeforeReplaced,
     /// The balancer deletes old replicas only during a move, not on nodes that return later.
     LeftoversKept,
+    /// The replicas of a lost node are replaced in any region, whatever the policy allows.
+    RepairIgnoresOnly,
     /// Locks of cross-shard transactions block nothing.
     LocksPassed,
     /// Such transactions lock only what they write.

@@ -280,13 +280,13 @@ impl MovesArgs {
 
 /// Formats progress, with the remaining time of snapshots.
 #[derive(Default)]
-struct ProgressLines {
+pub(crate) struct ProgressLines {
     /// When each snapshot was first seen, and its bytes then.
     first_seen: BTreeMap<ShardId, (Instant, u64)>,
 }
 
 impl ProgressLines {
-    fn line(&mut self, it: &MoveStatus, now: Instant) -> String {
+    pub(crate) fn line(&mut self, it: &MoveStatus, now: Instant) -> String {
         let text = format!("shard {:<4} {:<36}  {}", it.shard, it.change, it.state);
         let (sent, total) = (it.sent_bytes, it.total_bytes);
         if sent == 0 {

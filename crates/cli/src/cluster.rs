@@ -102,10 +102,11 @@ impl ClusterArgs {
         match self.command {
             ClusterCommand::Status { connect, wide } => {
                 let client = connect.client().await?;
-                let (status, usage) = tokio::join!(client.cluster_status(), client.usage());
+                let (status, usage, trips) =
+                    tokio::join!(client.cluster_status(), client.usage(), client.round_trips());
                 // There is none before format 3.
                 let (status, usage, catalog) =
-                    (status?, usage.unwrap_or_default(), client.catalog());
+                    (status?, (usage.unwrap_or_default(), trips?), client.catalog());
                 let width = if wide { Width::Wide } else { Width::Narrow };
                 match connect.output {
                     Format::Json => print_line(cluster_status::json(&status, &usage, &catalog))?,

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_client::{ClusterStatus, ClusterUsage, NodeMode, NodeStatus, ReplicaStatus};
+use atoll_client::{
+    ClusterStatus, ClusterUsage, NodeMode, NodeStatus, Region, ReplicaStatus, RoundTrips,
+};
 use atoll_cluster::Catalog;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde_json::{Value, json};
 
 use crate::exit::Problem;
 use crate::output::{print_line, table};
-use atoll_client::json::{add_usage, status_json};
+use atoll_client::json::{add_regions, add_usage, status_json};
 
 const COLUMNS: u16 = 80;
 
@@ -21,9 +23,18 @@ pub(crate) enum Width {
 }
 
 /// The status with each node's usage and placement policy.
-pub(crate) fn json(status: &ClusterStatus, usage: &ClusterUsage, catalog: &Catalog) -> Value {
+pub(crate) fn json(
+    status: &ClusterStatus,
+    (usage, trips): &(ClusterUsage, RoundTrips),
+    catalog: &Catalog,
+) -> Value {
     let mut value = status_json(status);
     add_usage(&mut value, usage);
+    add_regions(&mut value, catalog);
+    let trips = trips.iter().map(|((from, to), time)| {
+        json!({ "from": from.as_str(), "to": to.as_str(), "ms": time.as_secs_f64() * 1000.0 })
+    });
+    value["round_trips"] = trips.collect();
     for (i, node) in status.nodes.iter().enumerate() {
         let (policy, object) = (catalog.balance().node(node.node.id), &mut value["nodes"][i]);
         object["zone"] = json!(policy.zone);
@@ -39,7 +50,7 @@ pub(crate) fn json(status: &ClusterStatus, usage: &ClusterUsage, catalog: &Catal
 
 pub(crate) fn print(
     status: &ClusterStatus,
-    usage: &ClusterUsage,
+    (usage, trips): &(ClusterUsage, RoundTrips),
     catalog: &Catalog,
     width: Width,
 ) -> Result<(), Problem> {
@@ -59,6 +70,7 @@ pub(crate) fn print(
     nodes.add_rows(status.nodes.iter().map(node_row));
     print_line(fit(nodes, width, 2))?;
     usage_lines(usage).iter().try_for_each(print_line)?;
+    region_lines(catalog, trips).iter().try_for_each(|line| print_line(wrap(line)))?;
     notes(status, catalog).iter().try_for_each(|note| print_line(wrap(note)))?;
     let mut shards = table([
         "shard", "keyspace", "node", "state", "term", "commit", "applied", "lag", "revision",
@@ -132,6 +144,22 @@ fn usage_lines(usage: &ClusterUsage) -> Vec<String> {
     let lines = usage.nodes.iter().map(|(id, it)| {
         let (load, bytes) = (times(it.load, load), times(it.bytes, bytes));
         wrap(&format!("node {id}: load {}{load}, data {}{bytes}", it.load, size(it.bytes)))
+    });
+    lines.collect()
+}
+
+/// The nodes of each region, and its round trips to the others.
+fn region_lines(catalog: &Catalog, trips: &RoundTrips) -> Vec<String> {
+    let mut regions = BTreeMap::<&Region, Vec<String>>::new();
+    for (node, region) in catalog.balance().regions() {
+        regions.entry(region).or_default().push(node.to_string());
+    }
+    let lines = regions.into_iter().map(|(region, nodes)| {
+        let own = trips.iter().filter(|((from, _), _)| from == region);
+        let own = own.map(|((_, to), time)| format!("{to} {:.0} ms", time.as_secs_f64() * 1000.0));
+        let own =
+            own.reduce(|a, b| format!("{a}, {b}")).map(|all| format!("; round trip to {all}"));
+        format!("region {region}: node {}{}", nodes.join(", "), own.unwrap_or_default())
     });
     lines.collect()
 }

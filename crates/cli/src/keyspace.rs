@@ -1,9 +1,11 @@
 //! `keyspace`.
 
+use atoll_client::json::placement_json;
 use atoll_client::{
-    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Protocol, ShardId,
-    ShardOptions,
+    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol,
+    ReplicaMember, Role, ShardId, ShardOptions,
 };
+use atoll_cluster::Catalog;
 use atoll_cluster::balance::SPREAD_KEYS_MIN;
 use atoll_cluster::plan::{SHARDS_MAX, can_split};
 use clap::{Args, Subcommand};
@@ -14,6 +16,7 @@ use super::confirm::{confirm, has_terminal};
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
+use super::place::{PlaceArgs, PolicyArgs};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll keyspace`.
@@ -36,6 +39,10 @@ enum KeyspaceCommand {
         /// Keyspace name
         name: String,
     },
+    /// Change the regions in which a keyspace is stored, and wait until its replicas are there
+    ///
+    /// The flags replace the whole policy. Repeat the command to wait again.
+    Place(PlaceArgs),
     /// Split a shard online
     Split {
         #[command(flatten)]
@@ -129,6 +136,8 @@ struct CreateArgs {
     /// Revisions of history to keep per shard; 0 uses the node setting history_revisions
     #[arg(long, default_value_t = 0)]
     history: u64,
+    #[command(flatten)]
+    regions: PolicyArgs,
 }
 
 fn protocol(name: &str) -> Result<Protocol, String> {
@@ -141,27 +150,11 @@ impl KeyspaceArgs {
         match self.command {
             KeyspaceCommand::Create(args) => args.run().await?,
             KeyspaceCommand::Recover(args) => args.run().await?,
-            KeyspaceCommand::List(connect) => {
-                let client = connect.client().await?;
-                let all = client.keyspaces().await?;
-                match connect.output {
-                    Format::Json => {
-                        all.iter().try_for_each(|k| print_line(info_json(k, &client)))?
-                    }
-                    Format::Table => {
-                        let mut rows = table(["name", "id", "protocol", "shards", "replicas"]);
-                        for info in &all {
-                            rows.add_row([
-                                info.keyspace.name.clone(),
-                                info.keyspace.id.to_string(),
-                                info.keyspace.protocol.name().to_owned(),
-                                info.shards.len().to_string(),
-                                info.keyspace.replicas.to_string(),
-                            ]);
-                        }
-                        print_line(rows)?;
-                    }
-                }
+            KeyspaceCommand::List(connect) => list(&connect).await?,
+            KeyspaceCommand::Place(args) => {
+                let client = args.connect.client().await?;
+                args.run(&client).await?;
+                print(&client.describe_keyspace(&args.name).await?, &client, args.connect.output)?;
             }
             KeyspaceCommand::Describe { connect, name } => {
                 let client = connect.client().await?;
@@ -211,6 +204,25 @@ impl KeyspaceArgs {
     }
 }
 
+async fn list(connect: &ConnectArgs) -> Result<(), Problem> {
+    let client = connect.client().await?;
+    let all = client.keyspaces().await?;
+    if connect.output == Format::Json {
+        return all.iter().try_for_each(|k| print_line(info_json(k, &client)));
+    }
+    let mut rows = table(["name", "id", "protocol", "shards", "replicas"]);
+    for info in &all {
+        rows.add_row([
+            info.keyspace.name.clone(),
+            info.keyspace.id.to_string(),
+            info.keyspace.protocol.name().to_owned(),
+            info.shards.len().to_string(),
+            info.keyspace.replicas.to_string(),
+        ]);
+    }
+    print_line(rows)
+}
+
 impl RecoverArgs {
     async fn run(self) -> Result<(), Problem> {
         let Self { connect, name, shard, from, accept_loss } = self;
@@ -235,10 +247,8 @@ impl CreateArgs {
             && catalog.format() >= ClusterFormat::V2;
         let target =
             spec.shards.take_if(|shards| follows_data && (2..=SHARDS_MAX).contains(shards));
-        let created = match self.min_in_sync {
-            None => client.create_keyspace(&spec).await?,
-            Some(min) => client.create_keyspace_with_min_in_sync(&spec, min).await?,
-        };
+        let policy = self.regions.policy();
+        let created = client.create_keyspace_in(&spec, self.min_in_sync, &policy).await?;
         if let Some(target) = target {
             client.balance_keyspace(name, |it| it.target_shards = target).await?;
         }
@@ -273,6 +283,17 @@ fn members(info: &KeyspaceInfo, shard: usize) -> Vec<u64> {
     info.shards[shard].members.iter().map(|m| m.node.0).collect()
 }
 
+/// A node, in a cluster with regions as `4:us` or `7:ap(learner)`.
+fn member(member: &ReplicaMember, catalog: &Catalog) -> String {
+    let node = member.node;
+    match (catalog.balance().region(node), member.role) {
+        (None, _) => node.to_string(),
+        (Some(region), Role::Voter) => format!("{node}:{region}"),
+        (Some(region), Role::Learner) => format!("{node}:{region}(learner)"),
+        (Some(region), Role::Witness) => format!("{node}:{region}(witness)"),
+    }
+}
+
 fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Problem> {
     if format == Format::Json {
         return print_line(info_json(info, client));
@@ -287,12 +308,19 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
     let min =
         first.as_ref().map_or(String::new(), |it| format!(", min in sync {}", it.min_in_sync));
     print_line(format!("keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}"))?;
+    let catalog = client.catalog();
+    let placement = Placement::of(&catalog, id);
+    if !placement.policy.is_empty() || !placement.holds() {
+        let state = if placement.holds() { "holds" } else { "does not hold" };
+        print_line(format!("regions: {} ({state})", placement.policy))?;
+        placement.problems.iter().try_for_each(|problem| print_line(format!("  {problem}")))?;
+    }
     let mut rows = match first {
         None => table(["shard", "from", "to", "epoch", "nodes"]),
         Some(_) => table(["shard", "from", "to", "epoch", "nodes", "primary", "in sync"]),
     };
-    for (i, shard) in info.shards.iter().enumerate() {
-        let nodes: Vec<String> = members(info, i).iter().map(u64::to_string).collect();
+    for shard in &info.shards {
+        let nodes: Vec<String> = shard.members.iter().map(|it| member(it, &catalog)).collect();
         let show = |key: &[u8]| match k.protocol.is_hashed() {
             true => Encoding::Hex.show(key),
             false => Encoding::Plain.show(key),
@@ -323,6 +351,10 @@ fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {
         if let Some(end) = &d.end {
             Encoding::Plain.put_json(&mut object, "end", end);
         }
+        let learners = d.members.iter().filter(|m| m.role == Role::Learner);
+        if learners.clone().next().is_some() {
+            object["learners"] = learners.map(|m| m.node.0).collect();
+        }
         if let Some(record) = client.in_sync(d.shard) {
             object["primary"] = json!(record.primary.map(|node| node.0));
             object["in_sync"] = record.nodes.iter().map(|node| node.0).collect();
@@ -333,7 +365,12 @@ fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {
     let shards: Vec<Value> = info.shards.iter().enumerate().map(shard).collect();
     let k = &info.keyspace;
     let (id, protocol) = (k.id.0, k.protocol.name());
-    json!({
+    let mut object = json!({
         "name": k.name, "id": id, "protocol": protocol, "replicas": k.replicas, "shards": shards
-    })
+    });
+    let regions = placement_json(&Placement::of(&client.catalog(), k.id));
+    if !regions.is_null() {
+        object["regions"] = regions;
+    }
+    object
 }

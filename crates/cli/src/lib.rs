@@ -33,6 +33,7 @@ mod lock;
 mod message;
 pub mod output;
 mod password;
+mod place;
 mod publish;
 mod semaphore;
 mod sim;

@@ -1,8 +1,11 @@
 //! The state of a cluster and of its jobs as JSON.
 
-use atoll_cluster::ReplicaStatus;
+use atoll_base::NodeId;
+use atoll_cluster::catalog::region::Region;
 use atoll_cluster::job::{JobId, JobState};
+use atoll_cluster::placement::Placement;
 use atoll_cluster::usage::ClusterUsage;
+use atoll_cluster::{Catalog, ReplicaStatus};
 use serde_json::{Value, json};
 
 use crate::admin::ClusterStatus;
@@ -50,10 +53,40 @@ pub fn status_json(status: &ClusterStatus) -> Value {
 /// Adds `load` and `bytes` to the nodes of [`status_json`]; they are null where unknown.
 pub fn add_usage(status: &mut Value, usage: &ClusterUsage) {
     for node in status["nodes"].as_array_mut().into_iter().flatten() {
-        let usage = node["id"].as_u64().and_then(|id| usage.nodes.get(&atoll_base::NodeId(id)));
+        let usage = node["id"].as_u64().and_then(|id| usage.nodes.get(&NodeId(id)));
         node["load"] = json!(usage.map(|it| it.load));
         node["bytes"] = json!(usage.map(|it| it.bytes));
     }
+}
+
+/// Adds `region` to the nodes of [`status_json`]; it is null for a node without one.
+pub fn add_regions(status: &mut Value, catalog: &Catalog) {
+    for node in status["nodes"].as_array_mut().into_iter().flatten() {
+        let region = node["id"].as_u64().and_then(|id| catalog.balance().region(NodeId(id)));
+        node["region"] = json!(region.map(Region::as_str));
+    }
+}
+
+/// Describes a region policy and whether it holds; null if there is neither a policy nor a problem.
+#[must_use]
+pub fn placement_json(placement: &Placement) -> Value {
+    let policy = &placement.policy;
+    if policy.is_empty() && placement.holds() {
+        return Value::Null;
+    }
+    let problems = placement.problems.iter().map(|it| {
+        let shards: Vec<u64> = it.shards.iter().map(|shard| shard.0).collect();
+        json!({ "text": it.text, "shards": shards, "outside": it.is_outside })
+    });
+    json!({
+        "policy": policy.to_string(),
+        "home": policy.home.as_ref().map(Region::as_str),
+        "only": policy.only.iter().map(Region::as_str).collect::<Vec<_>>(),
+        "survives_region": policy.survives_region,
+        "read_in": policy.read_in.iter().map(Region::as_str).collect::<Vec<_>>(),
+        "holds": placement.holds(),
+        "problems": problems.collect::<Vec<_>>(),
+    })
 }
 
 fn replica_json(r: &ReplicaStatus, lag: Option<u64>) -> Value {

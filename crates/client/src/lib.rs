@@ -65,6 +65,7 @@ pub use admin::balance::{Balancer, Drain, MoveFeed};
 pub use admin::check::ClusterCheck;
 pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
+pub use admin::regions::{Place, RoundTrips};
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_api::{
@@ -85,9 +86,11 @@ pub use atoll_cluster::auth::{
 pub use atoll_cluster::balance::{
     BalanceSettings, HotShard, KeyspacePolicy, MoveStatus, NodeMode, NodePolicy, Pin,
 };
+pub use atoll_cluster::catalog::region::{Region, RegionPolicy};
 pub use atoll_cluster::catalog::{KeyspaceRecord, NodeRecord};
 pub use atoll_cluster::job::{JobId, JobState, Phase, ResultLocation, Task};
 pub use atoll_cluster::leaderless::Copies;
+pub use atoll_cluster::placement::{Placement, PlacementProblem};
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
 pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};

@@ -27,7 +27,7 @@ pub(crate) const CORE: usize = 3;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) struct Zone(NodeId);
 
-/// The zone of each node.
+/// The zone of each node. Zones of different regions differ, whatever their names.
 pub(crate) fn zones(
     records: &BalanceRecords,
     nodes: impl Iterator<Item = NodeId>,
@@ -35,7 +35,7 @@ pub(crate) fn zones(
     let mut named = BTreeMap::new();
     let zone = |id| match records.node(id).zone {
         name if name.is_empty() => (id, Zone(id)),
-        name => (id, *named.entry(name).or_insert(Zone(id))),
+        name => (id, *named.entry((records.region(id), name)).or_insert(Zone(id))),
     };
     nodes.map(zone).collect()
 }

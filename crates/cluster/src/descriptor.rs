@@ -182,6 +182,11 @@ impl Descriptor {
         self.members.iter().find(|m| m.node == node).map(|m| m.role)
     }
 
+    /// The role of a node that takes over from `from`, or else is added as a voter.
+    pub(crate) fn role_after(&self, from: Option<NodeId>) -> Role {
+        from.and_then(|from| self.role_of(from)).unwrap_or(Role::Voter)
+    }
+
     /// Whether the shard holds `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -67,6 +67,9 @@ enum BackupCommand {
         /// As --users, and restore nothing else
         #[arg(long, conflicts_with_all = ["abort", "replace"])]
         only_users: bool,
+        /// Restore without the backup's region policies, so that its data may be stored anywhere
+        #[arg(long, conflicts_with_all = ["abort", "only_users"])]
+        ignore_regions: bool,
         /// Drop the hidden keyspaces of an interrupted restore (with FOLDER, only of that
         /// backup), and exit
         #[arg(long, conflicts_with = "replace")]
@@ -168,11 +171,13 @@ impl BackupArgs {
                 replace,
                 users,
                 only_users,
+                ignore_regions,
                 abort: false,
                 ..
             } => {
                 let backup =
                     transfer.backup(&transfer.restoring_client(Some(&folder)).await?, folder, &bar);
+                let backup = if ignore_regions { backup.ignore_regions() } else { backup };
                 let users = if users { Users::Always } else { Users::IntoNewCluster };
                 let existing = if replace { Existing::Replace } else { Existing::Refuse };
                 match only_users {

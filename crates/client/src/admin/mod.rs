@@ -9,6 +9,7 @@ pub(crate) mod merge;
 pub(crate) mod operation;
 pub mod password;
 pub(crate) mod primary_backup;
+pub(crate) mod regions;
 pub(crate) mod split;
 pub(crate) mod upgrade;
 
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
+use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
 use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Descriptor, ReplicaStatus};
@@ -104,15 +106,33 @@ impl Client {
     /// # }
     /// ```
     pub async fn create_keyspace(&self, spec: &KeyspaceSpec) -> Result<KeyspaceInfo, Failure> {
-        self.create(spec, None).await
+        self.create_keyspace_in(spec, None, RegionPolicy::NONE).await
     }
 
-    pub(crate) async fn create(
+    /// Creates a keyspace in the regions that `policy` names. `min_in_sync` is as in
+    /// [`Client::create_keyspace_with_min_in_sync`].
+    ///
+    /// # Errors
+    /// As [`Client::create_keyspace`]; `PreconditionFailed` naming the nodes that the policy needs
+    /// and the cluster lacks.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client::{Client, Failure, KeyspaceSpec, RegionPolicy};
+    /// # async fn example(client: Client) -> Result<(), Failure> {
+    /// let mut policy = RegionPolicy::default();
+    /// policy.only.insert("eu".parse()?);
+    /// client.create_keyspace_in(&KeyspaceSpec::new("users"), None, &policy).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_keyspace_in(
         &self,
         spec: &KeyspaceSpec,
         min_in_sync: Option<u32>,
+        policy: &RegionPolicy,
     ) -> Result<KeyspaceInfo, Failure> {
-        self.change_keyspaces(Change::Create(spec.clone(), min_in_sync)).await?;
+        self.change_keyspaces(Change::Create(spec.clone(), min_in_sync, policy.clone())).await?;
         let map = self.inner().map.load_full();
         let created = match map.catalog.keyspace(&spec.name) {
             Some(at) => info(&map.catalog, &at.record),

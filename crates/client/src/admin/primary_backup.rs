@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_api::Op;
 use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
+use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::plan::{KeyspaceSpec, in_sync};
 use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ impl Client {
         spec: &KeyspaceSpec,
         min_in_sync: u32,
     ) -> Result<KeyspaceInfo, Failure> {
-        self.create(spec, Some(min_in_sync)).await
+        self.create_keyspace_in(spec, Some(min_in_sync), RegionPolicy::NONE).await
     }
 
     /// The primary and in-sync set of a primary-backup shard, from this client's copy of the

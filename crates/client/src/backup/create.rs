@@ -175,6 +175,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         subjects: subjects.collect(),
         leases: Vec::new(),
         partitioned: Vec::new(),
+        regions: catalog.region_policy(record.id).map(super::regions::save),
     }
 }
 

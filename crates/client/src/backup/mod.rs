@@ -16,6 +16,7 @@ mod error;
 #[doc(hidden)]
 pub mod files;
 mod leaderless;
+mod regions;
 mod restore;
 mod streams;
 mod transfer;

@@ -13,13 +13,13 @@ use atoll_cluster::{Catalog, plan};
 
 use super::error::BackupError;
 use super::files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease, SavedRange};
-use super::leaderless;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
+use super::{leaderless, regions};
 use crate::kv::load::publish;
 use crate::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData,
-    LoadedKeyspace, Loader, Protocol, PutOp, Revision,
+    LoadedKeyspace, Loader, Protocol, PutOp, RegionPolicy, Revision,
 };
 
 const HIDDEN: &str = "atoll.restore.";
@@ -66,17 +66,18 @@ pub(super) async fn restore(
     let revision = Revision(highest.max(replaced.0).saturating_add(REVISION_GAP));
     transfer.report(Progress::Total(manifest.bytes()));
     let mut loaded = Vec::new();
-    for (saved, spec) in manifest.keyspaces.iter().zip(specs) {
+    for (saved, (spec, policy)) in manifest.keyspaces.iter().zip(specs) {
         transfer.report(Progress::Keyspace(&saved.name));
         let (hidden, keyspace) = (spec.name.clone(), client.keyspace(&spec.name));
         let mut exists = started.contains(&hidden);
-        if exists && (spec.protocol.is_hashed() || !saved.leases.is_empty()) {
+        let is_misplaced = exists && client.keyspace_placement(&hidden).await?.policy != policy;
+        if is_misplaced || exists && (spec.protocol.is_hashed() || !saved.leases.is_empty()) {
             // Additions to counters cannot be repeated, and leases may have ended.
             client.drop_keyspace(&hidden).await?;
             exists = false;
         }
         if !exists {
-            create(client, &spec, saved).await?;
+            client.create_keyspace_in(&spec, regions::min_in_sync(saved, &spec), &policy).await?;
         }
         match fill(transfer, saved, &keyspace, revision).await? {
             0 => {}
@@ -187,19 +188,20 @@ async fn check_existing(
     Ok(highest)
 }
 
-/// The hidden keyspaces, if the cluster has room for their shards.
+/// The hidden keyspaces, if the cluster has room for their shards and the nodes for their policies.
 fn specs(
     transfer: &Backup,
     manifest: &Manifest,
     prefix: &str,
-) -> Result<Vec<KeyspaceSpec>, BackupError> {
+) -> Result<Vec<(KeyspaceSpec, RegionPolicy)>, BackupError> {
     let (mut specs, mut shards, mut names) = (Vec::new(), 0, Vec::new());
     for (number, saved) in manifest.keyspaces.iter().enumerate() {
-        let spec = spec(transfer, saved, &format!("{prefix}{number}"))?;
+        let mut spec = spec(transfer, saved, &format!("{prefix}{number}"))?;
+        let policy = regions::policy(transfer, &transfer.client.catalog(), saved, &mut spec)?;
         shards += spec.shards.map_or(spec.split_keys.len() + 1, |count| count as usize);
         shards += saved.partitioned.iter().map(|it| it.partitions as usize).sum::<usize>();
         names.push(saved.name.as_str());
-        specs.push(spec);
+        specs.push((spec, policy));
     }
     plan::check_room(&transfer.client.catalog(), shards, &names)
         .map_err(|full| BackupError::Refused(format!("restore refused: {}", full.message)))?;
@@ -235,20 +237,6 @@ fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<Keyspace
     spec.options.history_revisions = saved.history_revisions;
     spec.options.lease_reads = saved.lease_reads;
     Ok(spec)
-}
-
-async fn create(
-    client: &Client,
-    spec: &KeyspaceSpec,
-    saved: &SavedKeyspace,
-) -> Result<(), Failure> {
-    match (spec.protocol, saved.min_in_sync.min(spec.replicas)) {
-        (Protocol::PrimaryBackup, Some(min)) => {
-            client.create_keyspace_with_min_in_sync(spec, min).await?
-        }
-        _ => client.create_keyspace(spec).await?,
-    };
-    Ok(())
 }
 
 /// Returns the number of keys that had expired.

@@ -19,6 +19,7 @@ pub(super) const SHARDS_AT_ONCE: usize = 4;
 #[must_use]
 pub struct Backup {
     pub(super) client: Client,
+    pub(super) ignores_regions: bool,
     pub(super) folder: PathBuf,
     on_progress: Arc<dyn Fn(Progress<'_>) + Send + Sync>,
     /// Bytes per second.
@@ -46,6 +47,7 @@ impl Client {
     pub fn backup(&self, folder: impl Into<PathBuf>) -> Backup {
         Backup {
             client: self.clone(),
+            ignores_regions: false,
             folder: folder.into(),
             on_progress: Arc::new(|_| {}),
             rate_limit: None,

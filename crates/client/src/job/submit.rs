@@ -1,8 +1,9 @@
 //! Checks a job, splits its input and submits it.
 
 use atoll_base::{ClusterFormat, Code, Failure};
-use atoll_cluster::job::{JobId, JobInput, JobRecord, KEYSPACE, Phase, plan};
+use atoll_cluster::job::{JobId, JobInput, JobRecord, JobRegions, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
+use atoll_cluster::plan::region::check_new;
 use atoll_job::{Job, JobError, ShardRange, Split, Staging, TASKS_MAX};
 use bytes::Bytes;
 
@@ -130,6 +131,7 @@ impl Jobs {
             true => None,
             false => Some(self.keyspace.client().snapshot(&keyspaces).await?),
         };
+        self.check_regions(&job).await?;
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
         let format = self.keyspace.client().catalog().format();
         let prepare = move || prepare(job, shards, slots, attempts_max, format);
@@ -152,6 +154,21 @@ impl Jobs {
         }
         submitted?;
         Ok(JobHandle { _snapshot: snapshot, ..self.get(id) })
+    }
+
+    /// Refuses a job whose inputs allow no region, or too few nodes for its output.
+    async fn check_regions(&self, job: &Job) -> Result<(), Failure> {
+        let client = self.keyspace.client();
+        if client.catalog().balance().regions().next().is_none() {
+            return Ok(());
+        }
+        let catalog = client.newest_catalog().await?;
+        let regions = JobRegions::of(&catalog, job.keyspace_inputs().map(|(_, name)| name))?;
+        let Some(name) = job.output_keyspace().filter(|_| !regions.policy.is_empty()) else {
+            return Ok(());
+        };
+        let spec = KeyspaceSpec { replicas: regions.replicas, ..KeyspaceSpec::new(name) };
+        check_new(&catalog, (name, &spec), None, &regions.policy)
     }
 
     /// How many tasks the cluster may run at a time, roughly. Creates the keyspace if needed.

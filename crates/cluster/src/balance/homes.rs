@@ -24,7 +24,7 @@ use crate::plan;
 #[derive(Clone, Copy)]
 pub(super) struct Placed<'a> {
     pub(super) shard: &'a Descriptor,
-    /// `None` if it has more votes than a copyset is sure to have nodes.
+    /// `None` if it has a region policy, or more votes than a copyset is sure to have nodes.
     pub(super) home: Option<CopysetId>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Homes<'a> {
 }
 
 impl<'a> Homes<'a> {
-    /// The shards that have a voter on the node.
+    /// The shards that have a voter or a permanent learner on the node.
     pub(super) fn on(&self, node: NodeId) -> &[Placed<'a>] {
         self.on_node.get(&node).map_or(&[], Vec::as_slice)
     }
@@ -109,7 +109,9 @@ impl<'a> Round<'a> {
                 continue;
             }
             homes.has_wide_shards |= home.is_none();
-            for node in voters(shard) {
+            let readers =
+                shard.members.iter().map(|m| m.node).filter(|it| view.is_reader(shard, *it));
+            for node in voters(shard).chain(readers) {
                 homes.on_node.entry(node).or_default().push(Placed { shard, home });
             }
             if let Some(home) = scattered_from.filter(|it| self.next_move(shard, *it).is_some()) {

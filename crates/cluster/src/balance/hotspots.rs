@@ -167,6 +167,8 @@ impl<'a> Round<'a> {
             let is_undone = |it: Step| it.transfers > 0 && it.from == to;
             let is_barred = |it: Step| it.transfers >= transfers_max || is_undone(it);
             view.is_automatic(to)
+                && view.may_lead(shard, to)
+                && view.compared_in(to) == view.compared_in(from)
                 // The step names the shard's home.
                 && view.home(shard).is_none_or(|home| view.copyset(to) == Some(home))
                 && self.is_steady(to)
@@ -200,8 +202,10 @@ impl<'a> Round<'a> {
             return false;
         }
         let able = self.by_usage(metric).into_iter().filter(|to| {
-            let is_final = !homes.is_changing(view.copyset(*to));
-            is_final && self.is_steady(*to) && view.gauge(*to, metric).ratio() < COOLED
+            !homes.is_changing(view.copyset(*to))
+                && view.compared_in(*to) == view.compared_in(from)
+                && self.is_steady(*to)
+                && view.gauge(*to, metric).ratio() < COOLED
         });
         let is_near =
             |(i, to): &(usize, NodeId)| *i < TARGETS_MAX || view.copyset(*to) == source.copyset;

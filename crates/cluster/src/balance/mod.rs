@@ -7,9 +7,9 @@
 //! ```
 //!
 //! The node that leads shard 1 runs the [`Planner`] in rounds. In order of priority it continues
-//! open moves, replaces replicas of draining and lost nodes, adds missing replicas, splits, merges,
-//! spreads replicas over zones, evens out bytes and load, keeps each shard in one copyset, and
-//! evens out replicas and then leaders. Equal inputs give equal actions.
+//! open moves, replaces replicas of draining and lost nodes, adds missing replicas, follows region
+//! policies, splits, merges, spreads replicas over zones, evens out bytes and load, keeps each shard
+//! in one copyset, and evens out replicas and then leaders. Equal inputs give equal actions.
 //!
 //! - BALANCE-1 A move adds a replica before it removes one.
 //! - BALANCE-2 All progress is in the catalog. The planner holds only timers, so a new planner
@@ -25,6 +25,7 @@ mod moves;
 mod planner;
 mod progress;
 mod rebalance;
+mod regions;
 mod report;
 mod resize;
 mod round;
@@ -36,6 +37,7 @@ mod view;
 pub use hot::{HotShard, hot_shards};
 pub use planner::Planner;
 pub use progress::{MoveStatus, progress, transfers_since};
+pub use regions::waiting_drains;
 pub use report::{LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_RESIZE};
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};

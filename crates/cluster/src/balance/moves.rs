@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Raft swaps the two votes in one joint configuration (Raft thesis 4.3). The other protocols
-//! change one member at a time.
+//! change one member at a time. The target of a permanent learner's move is not promoted.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::report::WAITING_FOR_RESIZE;
 use super::round::{Action, Round};
 use super::timers::Condition;
 use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol, votes};
+use crate::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
 use crate::plan::balance::{finish_move, with_move};
 use crate::plan::{in_sync, members};
 
@@ -42,7 +42,12 @@ impl Round<'_> {
     fn advance(&mut self, shard: &Descriptor, open: Move) {
         let (catalog, id) = (self.view.catalog, shard.shard);
         let from = open.from.filter(|from| shard.role_of(*from).is_some());
-        let to = open.to.map(|to| (to, shard.role_of(to)));
+        let has_arrived = |to: &NodeId| {
+            catalog.balance().moves_learner(id)
+                && shard.role_of(*to).is_some()
+                && self.view.is_ready(shard, *to)
+        };
+        let to = open.to.filter(|to| !has_arrived(to)).map(|to| (to, shard.role_of(to)));
         let is_raft = shard.protocol == Protocol::Raft;
         let step = match (from, to) {
             (Some(from), _) if injected_bug!(RemovedBeforeReplaced) => {
@@ -89,6 +94,8 @@ impl Round<'_> {
             || self.view.is_draining(to) && !self.view.is_up(to)
             || self.timers.has_lasted(Condition::Down(to), TARGET_TIMEOUT);
         match shard.role_of(to) {
+            // The policy has changed since the move began.
+            Some(Role::Learner) if !self.is_allowed(shard, to) => true,
             // The shard follows its neighbour, also to a node that the operator manages.
             Some(Role::Learner) if open.reason == MoveReason::Merge => {
                 is_gone || self.view.is_draining(to)
@@ -97,6 +104,10 @@ impl Round<'_> {
             Some(_) => is_gone,
             None => false,
         }
+    }
+
+    fn is_allowed(&self, shard: &Descriptor, node: NodeId) -> bool {
+        self.view.rules(shard).is_none_or(|rules| rules.allows(node))
     }
 
     fn roll_back(&mut self, shard: &Descriptor, open: Move, failed: NodeId) {
@@ -115,7 +126,9 @@ impl Round<'_> {
             // The group is waiting to swap the votes, and needs a node that responds.
             Some(from) => {
                 let other = || self.view.targets(shard, Some(failed)).next();
-                undo.to = Some(from).filter(|from| self.view.is_up(*from)).or_else(other);
+                let is_able =
+                    |from: &NodeId| self.view.is_up(*from) && self.is_allowed(shard, *from);
+                undo.to = Some(from).filter(is_able).or_else(other);
                 let Some(to) = undo.to else { return };
                 members::replace(catalog, id, failed, to)
             }
@@ -152,28 +165,36 @@ impl Round<'_> {
     pub(super) fn evacuate(&mut self) {
         for shard in self.view.shards() {
             let leaving = shard.members.iter().filter(|m| {
-                let is_lost = self.settings.enabled && m.role.votes() && self.view.is_lost(m.node);
-                is_lost || self.view.is_draining(m.node)
+                self.view.is_leaving(shard, m)
+                    && (self.settings.enabled || self.view.is_draining(m.node))
             });
-            let leaving: Vec<_> = leaving.collect();
+            let mut leaving: Vec<_> = leaving.collect();
             for member in &leaving {
                 self.stop_waiting_for(shard, member.node);
             }
             // A member that is down goes first: the majority needs the others.
-            let Some(member) = leaving.iter().min_by_key(|m| self.view.is_up(m.node)) else {
-                continue;
-            };
-            if !self.is_free(shard) || !self.view.is_settled(shard) {
+            leaving.sort_by_key(|m| self.view.is_up(m.node));
+            if leaving.is_empty() || !self.is_free(shard) || !self.view.is_settled(shard) {
                 continue;
             }
-            let (from, is_drain) = (Some(member.node), self.view.is_draining(member.node));
-            let is_able = |to: &NodeId| member.role.votes() && (is_drain || self.is_steady(*to));
-            let to = self.view.targets(shard, from).find(is_able);
-            if to.is_some() || is_drain && self.view.is_spare(shard, member.node) {
-                let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
-                self.start_move(shard, Move { from, to, reason });
+            // With a region policy, one member may have a target while another has none.
+            let tried = if self.view.rules(shard).is_some() { leaving.len() } else { 1 };
+            if let Some(it) = leaving[..tried].iter().find_map(|m| self.move_off(shard, m)) {
+                self.start_move(shard, it);
             }
         }
+    }
+
+    /// The move that takes a member off its lost or draining node, if one is possible now.
+    fn move_off(&self, shard: &Descriptor, member: &ReplicaMember) -> Option<Move> {
+        let (from, is_drain) = (Some(member.node), self.view.is_draining(member.node));
+        let is_reader = self.view.is_reader(shard, member.node);
+        let is_able =
+            |to: &NodeId| (member.role.votes() || is_reader) && (is_drain || self.is_steady(*to));
+        let to = self.view.targets(shard, from).find(is_able);
+        let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
+        (to.is_some() || (is_drain || is_reader) && self.view.is_spare(shard, member.node))
+            .then_some(Move { from, to, reason })
     }
 
     /// Unblocks a change that needs a leaving node which is down. No move can start before its end.

@@ -88,6 +88,9 @@ impl Planner {
         round.taken.extend(plan::operation::shards_in_use(catalog));
         if round.settings.enabled {
             round.repair();
+        }
+        round.follow_policies();
+        if round.settings.enabled {
             let slots = RESIZES_MAX.max(nodes / 2).saturating_sub(self.resizes.len());
             round.resize(&self.rates, &paused, slots);
             round.rebalance();

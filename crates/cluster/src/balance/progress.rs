@@ -5,8 +5,12 @@ use atoll_base::{NodeId, Revision, Role, ShardId};
 use super::report::Reports;
 use super::view::View;
 use crate::catalog::Catalog;
-use crate::catalog::balance::{Move, MoveReason};
-use crate::descriptor::{Descriptor, Merge};
+use crate::catalog::balance::{Move, MoveReason, Pin};
+use crate::descriptor::{Descriptor, Merge, votes};
+
+/// The cause of a move that a region policy asks for.
+const REGION: &str = "region";
+const WAITS_FOR_REGION: &str = "waits for a node that its region policy allows";
 
 /// A move, split or merge that is in progress or cannot start.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -43,13 +47,16 @@ impl MoveStatus {
     }
 }
 
-/// Lists what is in progress, and the replicas that must still leave draining and lost nodes.
+/// Lists what is in progress, the replicas that must still leave draining and lost nodes, and the
+/// shards whose region policy does not hold.
 #[must_use]
 pub fn progress(catalog: &Catalog, reports: &Reports) -> Vec<MoveStatus> {
     let view = View::new(catalog, reports);
     let status = |shard: &Descriptor| match catalog.balance().move_of(shard.shard) {
         Some(open) => Some(moving(&view, shard, open)),
-        None => resizing(&view, shard).or_else(|| pending(&view, shard)),
+        None => resizing(&view, shard)
+            .or_else(|| pending(&view, shard))
+            .or_else(|| misplaced(&view, shard)),
     };
     view.shards().filter_map(status).collect()
 }
@@ -71,7 +78,9 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
     let step = view.catalog.balance().steps.get(shard.shard.0).filter(|it| {
         open == Move { from: Some(it.from), to: Some(it.to), reason: MoveReason::Rebalance }
     });
-    let reason = step.and_then(|it| it.reason());
+    let region = |node: Option<NodeId>| view.catalog.balance().region(node?);
+    let is_regional = open.reason == MoveReason::Zone && region(open.from) != region(open.to);
+    let reason = step.and_then(|it| it.reason()).or(is_regional.then(|| REGION.to_owned()));
     let mut status = MoveStatus { is_started: true, ..describe(shard, open, reason) };
     let is_member = |node: Option<NodeId>| node.and_then(|node| shard.role_of(node)).is_some();
     status.state = match open.to {
@@ -81,6 +90,9 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
             status.sent_bytes = view.leader(shard).map_or(0, |it| it.snapshot_bytes);
             status.total_bytes = view.size(shard).map_or(0, |size| size.bytes);
             "snapshot".to_owned()
+        }
+        _ if view.catalog.balance().moves_learner(shard.shard) => {
+            or_waiting(view, shard, "finishing")
         }
         _ if is_member(open.from) || open.from.is_none() => or_waiting(view, shard, "promoting"),
         _ => or_waiting(view, shard, "removing the old replica"),
@@ -110,21 +122,39 @@ fn resizing(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
 }
 
 fn pending(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
-    let mut members = shard.members.iter();
-    let from = members.find(|m| view.is_draining(m.node) || m.role.votes() && view.is_lost(m.node));
-    let from = from?.node;
+    let from = shard.members.iter().find(|m| view.is_leaving(shard, m))?.node;
     let is_drain = view.is_draining(from);
-    let is_spare = is_drain && view.is_spare(shard, from);
+    let is_spare = (is_drain || view.is_reader(shard, from)) && view.is_spare(shard, from);
     let state = if !is_drain && !view.catalog.balance().settings().enabled {
         "waits for `cluster balance on`"
     } else if !is_spare && view.targets(shard, Some(from)).next().is_none() {
-        "waits for a node to join"
+        match view.catalog.region_policy(shard.keyspace) {
+            Some(_) => WAITS_FOR_REGION,
+            None => "waits for a node to join",
+        }
     } else {
         "queued"
     };
     let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
     let status = describe(shard, Move { from: Some(from), to: None, reason }, None);
     Some(MoveStatus { state: or_waiting(view, shard, state), ..status })
+}
+
+fn misplaced(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
+    let (rules, records) = (view.rules(shard)?, view.catalog.balance());
+    let change = format!("{} ({REGION})", rules.problem(shard)?);
+    let has_step =
+        view.correction(&rules, shard).is_some() || view.home_leader(&rules, shard).is_some();
+    let is_repairable = votes(shard) < rules.replicas && view.targets(shard, None).next().is_some();
+    let state = match records.settings().enabled {
+        is_on if has_step && (is_on || rules.is_explicit) => "queued",
+        _ if records.shard(shard.shard).pin == Pin::Members => "is pinned",
+        true if is_repairable => "queued",
+        false if is_repairable || has_step => "waits for `cluster balance on`",
+        _ => WAITS_FOR_REGION,
+    };
+    let state = or_waiting(view, shard, state);
+    Some(MoveStatus { shard: shard.shard, change, state, ..MoveStatus::default() })
 }
 
 fn describe(

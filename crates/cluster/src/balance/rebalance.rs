@@ -52,12 +52,13 @@ impl<'a> Round<'a> {
         let view = &self.view;
         let movable = voters(shard).filter(|node| view.is_automatic(*node));
         let rank = |id| (view.zone_peers(shard, id, Some(id)), view.nodes[&id].replicas.total, id);
-        let Some((peers @ 1.., _, from)) = movable.map(rank).max() else { return };
-        let from = Some(from);
+        let Some((peers @ 1.., _, source)) = movable.map(rank).max() else { return };
+        let from = Some(source);
         if view.zone_peers_min(shard, from) >= peers || !view.is_healthy(shard) {
             return;
         }
         let to = view.targets(shard, from).find(|to| self.is_steady(*to));
+        let to = to.filter(|to| view.keeps_regions(shard, source, *to));
         if self.is_free(shard) && to.is_some_and(|to| view.zone_peers(shard, to, from) < peers) {
             self.start_move(shard, Move { from, to, reason: MoveReason::Zone });
         }
@@ -69,7 +70,8 @@ impl<'a> Round<'a> {
             let (started, targets) = (self.actions.len(), self.emptiest(homes, |it| &it.replicas));
             for &to in &targets {
                 let node = &self.view.nodes[&to];
-                let failed: &mut usize = failures.entry(node.policy.zone.clone()).or_default();
+                let zone = (self.view.compared_in(to), node.policy.zone.clone());
+                let failed: &mut usize = failures.entry(zone).or_default();
                 if !self.is_steady(to) || !self.can_receive(to) || self.is_full() {
                     continue;
                 }
@@ -138,6 +140,7 @@ impl<'a> Round<'a> {
         let steps = steps.filter(|step @ &(shard, from)| {
             self.view.is_automatic(from)
                 && gain(step) >= (1, 2)
+                && self.view.may_lead(shard, to)
                 && self.is_free(shard)
                 && self.step_of(shard).is_none_or(|it| it.transfers == 0)
                 && self.keeps_bands((from, to), self.view.cost(shard).leader)

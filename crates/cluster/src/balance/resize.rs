@@ -16,6 +16,7 @@ use super::view::View;
 use crate::catalog::Catalog;
 use crate::catalog::balance::Pin;
 use crate::descriptor::Descriptor;
+use crate::placement::Rules;
 use crate::plan;
 
 /// Neighbours merge when together they are under this fraction of the limits for splits.
@@ -183,7 +184,7 @@ impl Round<'_> {
         }
         let pin = self.view.catalog.balance().shard(right.shard).pin;
         let mut voters = right.members.iter().filter(|member| member.role == Role::Voter);
-        let it = match plan::merge::next_move(left, right) {
+        let it = match plan::merge::next_move(self.view.catalog, left, right) {
             Some((it, Role::Voter)) => it,
             // The merge would go on to change members, whatever the pin.
             Some(_) if pin == Pin::Members => return false,
@@ -194,7 +195,12 @@ impl Round<'_> {
                 return true;
             }
         };
-        let accepts = |to| self.view.is_automatic(to) && self.view.can_hold(right, to);
+        let rules = Rules::explicit(self.view.catalog, right.keyspace);
+        let accepts = |to| {
+            self.view.is_automatic(to)
+                && (self.view.can_hold(right, to) || self.view.is_reader(right, to))
+                && rules.is_none_or(|rules| rules.check(right, it.from, (to, Role::Voter)).is_ok())
+        };
         if it.from.is_some() && it.to.is_some_and(accepts) && pin == Pin::None {
             self.start_move(right, it);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::TxnOp;
-use atoll_base::{Epoch, NodeId, ShardId, Time};
+use atoll_base::{Epoch, NodeId, Role, ShardId, Time};
 use bytes::Bytes;
 
 use super::gauge::Amounts;
@@ -120,11 +120,16 @@ impl Round<'_> {
 
     /// Starts a move and returns true, unless its target is busy or the protocol refuses it.
     pub(super) fn start_move(&mut self, shard: &Descriptor, it: Move) -> bool {
+        self.start_move_as(shard, it, shard.role_after(it.from))
+    }
+
+    /// As [`Self::start_move`], for a target that gets `role`.
+    pub(super) fn start_move_as(&mut self, shard: &Descriptor, it: Move, role: Role) -> bool {
         self.taken.insert(shard.shard);
         if it.to.is_some_and(|to| !self.can_receive(to)) {
             return false;
         }
-        let Ok(Some(txn)) = plan::balance::start_move(self.view.catalog, shard, it) else {
+        let Ok(Some(txn)) = plan::balance::start_move_as(self.view.catalog, shard, it, role) else {
             return false;
         };
         self.view.count(shard, None, -1);

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{ClusterFormat, KeyspaceId, NodeId, Role, ShardId};
+use atoll_base::{ClusterFormat, KeyspaceId, NodeId, Role, ShardId, injected_bug};
 
 use super::gauge::{Amounts, BAND, Cost, Gauge};
 use super::report::{ReplicaReport, Reports, ShardSize};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, NodeMode, NodePolicy};
 use crate::catalog::rebalance::{CopysetId, Metric};
+use crate::catalog::region::Region;
 use crate::copysets::{self, CORE, Copysets, Zone};
-use crate::descriptor::{Descriptor, Protocol, voters, votes};
+use crate::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
+use crate::placement::{Defects, Rules};
 use crate::routing::first_voter;
 use crate::usage::{ClusterUsage, NodeUsage};
 
@@ -72,6 +74,8 @@ pub(super) struct View<'a> {
     pub(super) zones: BTreeSet<Zone>,
     /// Whether the reports are complete enough to act on, for each metric.
     pub(super) is_measured: [bool; 2],
+    /// Whether any keyspace has a region policy.
+    has_policies: bool,
     usage: &'a ClusterUsage,
     leaders: BTreeMap<ShardId, &'a ReplicaReport>,
     resizing: BTreeSet<ShardId>,
@@ -110,6 +114,7 @@ impl<'a> View<'a> {
             copysets: Copysets::new(),
             zones: BTreeSet::new(),
             is_measured: [false; 2],
+            has_policies: catalog.balance().placements.iter().any(|(_, it)| !it.is_empty()),
             usage,
             leaders: replicas.filter(|it| it.is_leader).map(|it| (it.shard, it)).collect(),
             resizing: BTreeSet::new(),
@@ -142,10 +147,30 @@ impl<'a> View<'a> {
         self.zones = zones.into_values().collect();
     }
 
-    /// Gives each node its share of the usage of all: by its disk, or by its lanes.
+    /// Divides the usage, and notes whether it is complete.
     fn divide_usage(&mut self, metric: Metric) {
-        let (usage, settings) = (self.usage, self.catalog.balance().settings());
         let ids: Vec<NodeId> = self.copysets.values().flatten().copied().collect();
+        let mut peers = BTreeMap::<_, Vec<NodeId>>::new();
+        ids.iter().for_each(|id| peers.entry(self.compared_in(*id)).or_default().push(*id));
+        peers.values().for_each(|ids| self.share_usage(metric, ids));
+        let uncounted = self.shards().filter(|d| metric == Metric::Bytes && !self.is_counted(d));
+        let partial: BTreeSet<NodeId> = uncounted.flat_map(voters).collect();
+        for id in &partial {
+            self.nodes.entry(*id).and_modify(|it| it.gauges[metric as usize].is_partial = true);
+        }
+        self.is_measured[metric as usize] = partial.is_empty()
+            && ids.iter().all(|id| self.usage.nodes.contains_key(id) || !self.is_up(*id));
+    }
+
+    /// The region within which the usage of a node is compared. Policies make regions uneven, so
+    /// all nodes are compared only while no keyspace has one.
+    pub(super) fn compared_in(&self, node: NodeId) -> Option<&'a Region> {
+        self.catalog.balance().region(node).filter(|_| self.has_policies)
+    }
+
+    /// Gives each of these nodes its share of their usage: by its disk, or by its lanes.
+    fn share_usage(&mut self, metric: Metric, ids: &[NodeId]) {
+        let (usage, settings) = (self.usage, self.catalog.balance().settings());
         let used: i64 = ids.iter().map(|id| self.gauge(*id, metric).used).sum();
         // Disks count as equal while an even share fills little of them.
         let ample = (used as u64 / ids.len().max(1) as u64).saturating_mul(AMPLE_DISK_FACTOR);
@@ -158,7 +183,8 @@ impl<'a> View<'a> {
         let typical = (known.iter().sum::<f64>() / known.len().max(1) as f64).max(1.0);
         let weight = |id: &NodeId| reported(id).unwrap_or(typical);
         let mean = used as f64 / ids.iter().map(weight).sum::<f64>();
-        for (id, node) in self.nodes.iter_mut().filter(|(_, it)| it.copyset.is_some()) {
+        for id in ids {
+            let Some(node) = self.nodes.get_mut(id) else { continue };
             let gauge = &mut node.gauges[metric as usize];
             gauge.fair = mean * weight(id);
             gauge.floor = match metric {
@@ -166,13 +192,6 @@ impl<'a> View<'a> {
                 Metric::Load => settings.rebalance_load as f64 * weight(id),
             };
         }
-        let uncounted = self.shards().filter(|d| metric == Metric::Bytes && !self.is_counted(d));
-        let partial: BTreeSet<NodeId> = uncounted.flat_map(voters).collect();
-        for id in &partial {
-            self.nodes.entry(*id).and_modify(|it| it.gauges[metric as usize].is_partial = true);
-        }
-        self.is_measured[metric as usize] = partial.is_empty()
-            && ids.iter().all(|id| usage.nodes.contains_key(id) || !self.is_up(*id));
     }
 
     /// False while the bytes of the shard are unknown and will be known soon.
@@ -192,16 +211,17 @@ impl<'a> View<'a> {
         let leader = first_voter(shard).filter(|_| shard.protocol != Protocol::Leaderless);
         let leader = if leader.is_some() && leader == from { to } else { leader };
         let cost = self.cost(shard).replica;
+        let has_readers = Rules::explicit(self.catalog, shard.keyspace).is_some();
         leader.into_iter().for_each(|id| self.count_leader(shard, id, sign));
         for (id, role) in stays.map(|m| (m.node, m.role)).chain(arrives) {
             let Some(node) = self.nodes.get_mut(&id) else { continue };
             match role {
-                Role::Voter => {
+                Role::Witness => node.has_witness = true,
+                Role::Learner if !has_readers => node.has_learner = true,
+                Role::Voter | Role::Learner => {
                     node.replicas.add(shard.keyspace, sign);
                     node.gauges.iter_mut().zip(cost).for_each(|(it, cost)| it.used += sign * cost);
                 }
-                Role::Witness => node.has_witness = true,
-                Role::Learner => node.has_learner = true,
             }
             // Only Raft promotes a learner after the copy; the others may do so before.
             let is_copied = shard.protocol == Protocol::Raft && role_of(to) == Some(Role::Voter);
@@ -259,12 +279,19 @@ impl<'a> View<'a> {
     pub(super) fn final_voters(&self, shard: &Descriptor) -> Vec<NodeId> {
         let open = self.catalog.balance().move_of(shard.shard);
         let (from, to) = open.map_or((None, None), |it| (it.from, it.to));
-        let to = to.filter(|to| shard.role_of(*to) != Some(Role::Witness));
+        let to = to.filter(|to| {
+            shard.role_of(*to) != Some(Role::Witness)
+                && !self.catalog.balance().moves_learner(shard.shard)
+        });
         voters(shard).filter(|id| ![from, to].contains(&Some(*id))).chain(to).collect()
     }
 
     /// The copyset that the shard's last step led to, or else the one with most of its voters.
+    /// Copysets ignore regions, so a shard with a policy has none.
     pub(super) fn home(&self, shard: &Descriptor) -> Option<CopysetId> {
+        if self.rules(shard).is_some_and(|it| !it.policy.is_empty()) {
+            return None;
+        }
         let nodes = self.final_voters(shard);
         let step = self.catalog.balance().steps.get(shard.shard.0);
         let chosen = step.filter(|it| nodes.contains(&it.to)).and_then(|it| self.copyset(it.to));
@@ -283,6 +310,22 @@ impl<'a> View<'a> {
 
     pub(super) fn shards(&self) -> impl Iterator<Item = &'a Descriptor> + use<'a> {
         self.catalog.descriptors().filter(|d| !d.dropped)
+    }
+
+    pub(super) fn rules(&self, shard: &Descriptor) -> Option<Rules<'a>> {
+        Rules::of(self.catalog, shard.keyspace)
+    }
+
+    /// Whether the member is a permanent learner of the shard's region policy.
+    pub(super) fn is_reader(&self, shard: &Descriptor, node: NodeId) -> bool {
+        shard.role_of(node) == Some(Role::Learner)
+            && self.rules(shard).is_some_and(|it| it.is_reader(shard, node))
+    }
+
+    /// Whether the member must leave its node, which is draining or lost.
+    pub(super) fn is_leaving(&self, shard: &Descriptor, member: &ReplicaMember) -> bool {
+        let is_replaced = || member.role.votes() || self.is_reader(shard, member.node);
+        self.is_draining(member.node) || self.is_lost(member.node) && is_replaced()
     }
 
     pub(super) fn is_up(&self, node: NodeId) -> bool {
@@ -358,15 +401,16 @@ impl<'a> View<'a> {
 
     /// Partitions are replicated like the keyspace of their stream.
     fn is_built_in(&self, shard: &Descriptor) -> bool {
-        let partitions = self.catalog.partitioned().in_keyspace(shard.keyspace);
-        BUILT_IN.contains(&partitions.map_or(shard.keyspace, |it| it.parent))
+        BUILT_IN.contains(&self.catalog.owner(shard.keyspace))
     }
 
     /// Whether the shard can lose this member without a replacement.
     pub(super) fn is_spare(&self, shard: &Descriptor, node: NodeId) -> bool {
         let needed =
             if self.is_built_in(shard) { BUILT_IN_VOTES } else { self.votes_wanted(shard) };
-        shard.role_of(node) == Some(Role::Learner) || votes(shard) > needed
+        let is_needed = |it: Rules<'_>| it.weakens(shard, it.after(shard, Some(node), None));
+        shard.role_of(node) == Some(Role::Learner)
+            || votes(shard) > needed && !self.rules(shard).is_some_and(is_needed)
     }
 
     /// How many votes of the shard, other than that of `without`, are in the zone of `node`.
@@ -400,38 +444,94 @@ impl<'a> View<'a> {
         shard.role_of(node).is_none() && self.has_space(node) && self.replica(shard, node).is_none()
     }
 
-    /// Whether `to` can hold the replica of `from`, with no more votes of the shard in its zone.
+    /// Whether `to` can hold the replica of `from`, with no more votes of the shard in its zone,
+    /// and at no cost to the region policy.
     pub(super) fn can_move(&self, shard: &Descriptor, from: NodeId, to: NodeId) -> bool {
         self.can_hold(shard, to)
             && self.zone_peers(shard, to, Some(from)) <= self.zone_peers(shard, from, Some(from))
+            && self.keeps_regions(shard, from, to)
     }
 
-    /// The nodes that can take the place of `from`, best first: by zone, then those of the shard's
-    /// home, then by their replicas. Nodes outside the home are ranked only if they are read.
+    /// Whether a move leaves the shard as close to its region policy as it is, and keeps the number
+    /// of voters in its home.
+    pub(super) fn keeps_regions(&self, shard: &Descriptor, from: NodeId, to: NodeId) -> bool {
+        self.rules(shard).is_none_or(|rules| {
+            let after = rules.after(shard, Some(from), Some((to, shard.role_after(Some(from)))));
+            rules.allows(to)
+                && rules.is_home(from) == rules.is_home(to)
+                && after == rules.now(shard)
+        })
+    }
+
+    /// Whether the region policy lets the node lead the shard.
+    pub(super) fn may_lead(&self, shard: &Descriptor, node: NodeId) -> bool {
+        shard.role_of(node) == Some(Role::Voter)
+            && self.rules(shard).is_none_or(|rules| rules.is_home(node))
+    }
+
+    /// The nodes that can take the place of `from`, best first: by region, by zone, then those of
+    /// the shard's home, then by their replicas. Nodes outside the home are ranked only if they are
+    /// read.
     pub(super) fn targets(
         &self,
         shard: &Descriptor,
         from: Option<NodeId>,
     ) -> impl Iterator<Item = NodeId> {
-        let is_witness = from.and_then(|from| shard.role_of(from)) == Some(Role::Witness);
+        self.targets_as(shard, from, shard.role_after(from))
+    }
+
+    /// As [`Self::targets`], for a replica with this role.
+    pub(super) fn targets_as(
+        &self,
+        shard: &Descriptor,
+        from: Option<NodeId>,
+        role: Role,
+    ) -> impl Iterator<Item = NodeId> {
+        let (is_witness, rules) = (role == Role::Witness, self.rules(shard));
         let home = self.home(shard).filter(|_| !is_witness);
         let rank = move |id: &NodeId| {
             let node = &self.nodes[id];
             let fits =
                 node.is_automatic() || is_witness && node.has_witness && !self.is_draining(*id);
-            (fits && self.can_hold(shard, *id)).then(|| {
-                let is_away = home.is_none() || node.copyset != home;
-                let counts = (node.replicas.total, node.replicas.of(shard.keyspace));
-                (self.zone_peers(shard, *id, from), is_away, counts, *id)
-            })
+            let is_promoted =
+                || role == Role::Voter && self.is_up(*id) && self.is_reader(shard, *id);
+            if !(fits && (self.can_hold(shard, *id) || is_promoted())) {
+                return None;
+            }
+            let region = match &rules {
+                Some(rules) => self.region_rank(rules, shard, from, (*id, role))?,
+                None => Default::default(),
+            };
+            let is_away = home.is_none() || node.copyset != home;
+            let counts = (node.replicas.total, node.replicas.of(shard.keyspace));
+            Some((region, self.zone_peers(shard, *id, from), is_away, counts, *id))
         };
         let peers_min = self.zone_peers_min(shard, from);
         let near = home.iter().flat_map(|home| &self.copysets[home]).filter_map(rank);
-        let near: BTreeSet<_> = near.filter(|it| it.0 == peers_min).collect();
+        let near: BTreeSet<_> = near.filter(|it| it.1 == peers_min).collect();
         let far = std::iter::once_with(move || {
-            let others = self.nodes.keys().filter_map(rank).filter(|it| it.0 != peers_min || it.1);
+            let others = self.nodes.keys().filter_map(rank).filter(|it| it.1 != peers_min || it.2);
             others.collect::<BTreeSet<_>>()
         });
         near.into_iter().chain(far.flatten()).map(|(.., id)| id)
+    }
+
+    /// How well a target suits the region policy, and whether it is in another region than `from`;
+    /// `None` if the policy forbids it.
+    fn region_rank(
+        &self,
+        rules: &Rules<'_>,
+        shard: &Descriptor,
+        from: Option<NodeId>,
+        (to, role): (NodeId, Role),
+    ) -> Option<(Defects, bool)> {
+        let is_repair = from.is_some_and(|from| self.is_lost(from));
+        let after = rules.after(shard, from, Some((to, role)));
+        let is_useful =
+            role != Role::Learner || after.unread < rules.after(shard, from, None).unread;
+        let is_allowed = rules.allows(to) || is_repair && injected_bug!(RepairIgnoresOnly);
+        let region = |node| rules.records.region(node);
+        (is_allowed && is_useful && (is_repair || !rules.weakens(shard, after)))
+            .then(|| (after, from.is_some_and(|from| region(from) != region(to))))
     }
 }

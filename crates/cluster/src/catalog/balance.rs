@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use super::operation::Operation;
 use super::rebalance::{CopysetId, Limits, Step};
 pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
-use super::region::Region;
+use super::region::{Region, RegionPolicy};
 use crate::shared_map::SharedMap;
 
 /// What the balancer does, and when.
@@ -143,7 +143,7 @@ pub enum MoveReason {
     Lost = 1,
     /// The shard has too few replicas.
     Repair = 2,
-    /// It shares a zone with another replica.
+    /// It shares a zone with another replica, or the region policy asks for the move.
     Zone = 3,
     /// Its node has more replicas, bytes or load than another, or is outside the shard's copyset.
     Rebalance = 4,
@@ -190,6 +190,14 @@ pub struct Move {
     pub reason: MoveReason,
 }
 
+/// The record of a move.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct MoveRecord {
+    pub(crate) it: Move,
+    /// The target gets no vote. Format 3.
+    pub(crate) is_for_learner: bool,
+}
+
 /// All records of one kind by id, each with the fields of later versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Table<T>(SharedMap<u64, At<(T, Bytes)>>);
@@ -211,6 +219,11 @@ impl<T: Kind> Table<T> {
 
     pub(crate) fn revision(&self, id: u64) -> Option<Revision> {
         self.0.get(&id).map(|at| at.revision)
+    }
+
+    /// The ids whose records differ from those of `other`.
+    pub(crate) fn differences(&self, other: &Self) -> Vec<u64> {
+        self.0.differences(&other.0).into_iter().copied().collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
@@ -247,12 +260,14 @@ pub struct BalanceRecords {
     pub(crate) nodes: Table<NodePolicy>,
     pub(crate) keyspaces: Table<KeyspacePolicy>,
     pub(crate) shards: Table<ShardPolicy>,
-    pub(crate) moves: Table<Move>,
+    pub(crate) moves: Table<MoveRecord>,
     pub(crate) operations: Table<Operation>,
     pub(crate) limits: Table<Limits>,
     pub(crate) copysets: Table<CopysetId>,
     pub(crate) steps: Table<Step>,
     pub(crate) regions: Table<Region>,
+    /// A cleared policy keeps its record, so that the balancer removes its learners.
+    pub(crate) placements: Table<RegionPolicy>,
 }
 
 impl BalanceRecords {
@@ -302,18 +317,23 @@ impl BalanceRecords {
     /// The shards whose policy differs from that in `old`.
     #[must_use]
     pub fn changed_policies(&self, old: &Self) -> Vec<ShardId> {
-        self.shards.0.differences(&old.shards.0).into_iter().map(|id| ShardId(*id)).collect()
+        self.shards.differences(&old.shards).into_iter().map(ShardId).collect()
     }
 
     /// The move that a shard is in.
     #[must_use]
     pub fn move_of(&self, id: ShardId) -> Option<Move> {
-        self.moves.get(id.0).copied()
+        self.moves.get(id.0).map(|record| record.it)
+    }
+
+    /// Whether the shard is in a move whose target stays a learner.
+    pub(crate) fn moves_learner(&self, id: ShardId) -> bool {
+        self.moves.get(id.0).is_some_and(|record| record.is_for_learner)
     }
 
     /// All moves in progress, by shard.
     pub fn moves(&self) -> impl Iterator<Item = (ShardId, Move)> {
-        self.moves.iter().map(|(id, it)| (ShardId(id), *it))
+        self.moves.iter().map(|(id, record)| (ShardId(id), record.it))
     }
 
     /// The last steps of shards, with the revisions of their records.
@@ -350,12 +370,13 @@ impl BalanceRecords {
             NodePolicy::KIND => self.nodes.set(id, value, at),
             KeyspacePolicy::KIND => self.keyspaces.set(id, value, at),
             ShardPolicy::KIND => self.shards.set(id, value, at),
-            Move::KIND => self.moves.set(id, value, at),
+            MoveRecord::KIND => self.moves.set(id, value, at),
             Operation::KIND => self.operations.set(id, value, at),
             Limits::KIND => self.limits.set(id, value, at),
             CopysetId::KIND => self.copysets.set(id, value, at),
             Step::KIND => self.steps.set(id, value, at),
             Region::KIND => self.regions.set(id, value, at),
+            RegionPolicy::KIND => self.placements.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })
@@ -435,18 +456,25 @@ impl Kind for ShardPolicy {
     }
 }
 
-impl Kind for Move {
+/// Added to the reason in the record of a learner's move.
+const FOR_LEARNER: u8 = 16;
+
+impl Kind for MoveRecord {
     const KIND: &'static str = "move";
 
     fn write(&self, w: &mut Writer) {
-        w.varint(self.from.unwrap_or_default().0).varint(self.to.unwrap_or_default().0);
-        w.u8(self.reason as u8);
+        let Move { from, to, reason } = self.it;
+        w.varint(from.unwrap_or_default().0).varint(to.unwrap_or_default().0);
+        w.u8(reason as u8 | if self.is_for_learner { FOR_LEARNER } else { 0 });
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let node = |id| (id != 0).then_some(NodeId(id));
         let (from, to) = (node(r.varint("source node")?), node(r.varint("target node")?));
-        Ok(Self { from, to, reason: r.one_of("reason", &MoveReason::ALL)? })
+        let byte = r.u8("reason")?;
+        let reason = MoveReason::ALL.get(usize::from(byte & !FOR_LEARNER));
+        let reason = *reason.ok_or_else(|| unknown("reason", byte))?;
+        Ok(Self { it: Move { from, to, reason }, is_for_learner: byte & FOR_LEARNER != 0 })
     }
 }
 
@@ -481,8 +509,16 @@ mod tests {
         golden(&KeyspacePolicy { auto_split: true, target_shards: 4 }, &[1, 1, 4]);
         golden(&ShardPolicy { pin: Pin::Members, is_mergeable: true }, &[1, 2, 1]);
         for (number, reason) in (0..).zip(MoveReason::ALL) {
-            golden(&Move { from: None, to: Some(NodeId(4)), reason }, &[1, 0, 4, number]);
+            let it = Move { from: None, to: Some(NodeId(4)), reason };
+            golden(&MoveRecord { it, is_for_learner: false }, &[1, 0, 4, number]);
+            golden(&MoveRecord { it, is_for_learner: true }, &[1, 0, 4, 16 + number]);
         }
+        let [eu, us] = ["eu", "us"].map(|name| name.parse::<Region>().unwrap());
+        golden(&eu, b"\x01\x02eu");
+        golden(RegionPolicy::NONE, &[1, 0, 0, 0, 0]);
+        let (home, only, read_in) = (Some(eu.clone()), [eu, us.clone()].into(), [us].into());
+        let policy = RegionPolicy { home, only, survives_region: true, read_in };
+        golden(&policy, b"\x01\x01\x02eu\x02\x02eu\x02us\x01\x01\x02us");
         golden(&Limits::default(), b"\x01\0\xf4\x03\x80\x80\x80\x08\xa0\x9c\x01");
         golden(&CopysetId(5), &[1, 5]);
         let (from, to) = (NodeId(2), NodeId(4));

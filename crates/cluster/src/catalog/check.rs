@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, Role, injected_bug};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Role, injected_bug};
 
+use super::region::list;
 use super::{Catalog, KeyspaceRecord};
 use crate::descriptor::Descriptor;
 use crate::plan::{can_split, validate_name};
@@ -28,6 +29,8 @@ const PREFIXES: [&str; 9] = [
 ];
 /// Puts of these records are valid whatever the other records are.
 const INDEPENDENT: [&str; 3] = ["balance/", "in_sync/", "subjects/"];
+/// Except for these.
+const LOCATIONS: &str = "balance/region/";
 /// The prefixes of the keyspaces that jobs, other loaders such as Spark, and restores fill.
 pub(crate) const TEMPORARY: [&str; 3] = ["atoll.job.", "atoll.load.", "atoll.restore."];
 const USE_COMMANDS: &str =
@@ -64,6 +67,7 @@ pub fn check_form(op: &Op) -> Result<(), Failure> {
 pub fn change_of(op: &Op) -> Option<&TxnOp> {
     fn is_independent(txn: &TxnOp) -> bool {
         txn.then.iter().chain(&txn.otherwise).all(|step| match step {
+            TxnStep::Put(put) if put.key.starts_with(LOCATIONS.as_bytes()) => false,
             TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
             TxnStep::Delete(_) => false,
             TxnStep::Txn(inner) => is_independent(inner),
@@ -95,7 +99,7 @@ pub fn check_change(
         }
         return Ok(());
     }
-    let rules = [check_meta, check_shards, check_keyspaces];
+    let rules = [check_meta, check_shards, check_keyspaces, check_regions];
     rules.iter().try_for_each(|rule| rule(before, &after)).map_err(refused)?;
     after.auth.check_follows(&before.auth).map_err(|why| refused(why.to_owned()))
 }
@@ -273,6 +277,27 @@ fn check_shard(
         _ => return Ok(()),
     };
     Err(why.to_owned())
+}
+
+/// REGION-1, whatever planned the write and from whichever revision.
+fn check_regions(before: &Catalog, after: &Catalog) -> Checked {
+    let moved = after.balance.regions.differences(&before.balance.regions);
+    for node in moved.into_iter().map(NodeId) {
+        crate::plan::region::check_relocation(before, node, after.balance.region(node))?;
+    }
+    for new in after.changed_descriptors(before).filter(|it| !it.dropped) {
+        let Some(policy) = after.region_policy(new.keyspace) else { continue };
+        // A split copies nothing to another node.
+        let old = before.live_shard(new.shard).or_else(|| before.live_shard(new.parent?));
+        let is_added = |node: &NodeId| old.is_none_or(|old| old.role_of(*node).is_none());
+        let mut added = new.members.iter().map(|member| member.node).filter(is_added);
+        let outside = added.find(|node| !policy.allows(after.balance.region(*node)));
+        if let Some(node) = outside.filter(|_| !injected_bug!(RepairIgnoresOnly)) {
+            let (shard, only) = (new.shard, list(&policy.only));
+            return Err(format!("shard {shard} is stored only in {only}, node {node} is outside"));
+        }
+    }
+    Ok(())
 }
 
 fn check_keyspaces(before: &Catalog, after: &Catalog) -> Checked {

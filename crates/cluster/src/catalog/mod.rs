@@ -290,6 +290,19 @@ impl Catalog {
         &self.balance
     }
 
+    /// The region policy of a keyspace, unless it asks for nothing. Partitions have that of their
+    /// stream's keyspace.
+    #[must_use]
+    pub fn region_policy(&self, keyspace: KeyspaceId) -> Option<&region::RegionPolicy> {
+        self.balance.placements.get(self.owner(keyspace).0.into()).filter(|it| !it.is_empty())
+    }
+
+    /// The keyspace of the stream whose partitions `keyspace` holds, or else `keyspace`.
+    #[must_use]
+    pub fn owner(&self, keyspace: KeyspaceId) -> KeyspaceId {
+        self.partitioned.in_keyspace(keyspace).map_or(keyspace, |it| it.parent)
+    }
+
     /// Every node, by id.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.values().map(|n| &n.record)

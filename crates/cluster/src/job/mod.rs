@@ -25,6 +25,7 @@ mod check;
 mod choose;
 pub mod plan;
 mod record;
+mod regions;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -34,4 +35,5 @@ pub use choose::{Fit, Step, choose};
 pub use record::{
     ClaimRecord, DoneRecord, FailRecord, JobId, JobInput, JobRecord, KEYSPACE, Phase, Task,
 };
+pub use regions::JobRegions;
 pub use view::{Claim, JobState, Jobs, ResultLocation};

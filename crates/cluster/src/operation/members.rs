@@ -35,7 +35,8 @@ impl Pass<'_> {
             check_not_draining(catalog, node)?;
         }
         if let Some(id) = only.filter(|_| goal != MemberGoal::Remove) {
-            catalog.require_shard(id)?;
+            let shard = &catalog.require_shard(id)?.record.descriptor;
+            operation::check_regions(catalog, shard, node, goal)?;
         }
         // The balancer must leave the node alone while all its shards change.
         let mode = catalog.balance().node(node).mode;

@@ -12,6 +12,7 @@ use super::pass::{
 use crate::catalog::balance::MoveReason;
 use crate::catalog::operation::{Goal, Operation, Stage};
 use crate::descriptor::{Descriptor, Merge};
+use crate::placement::Rules;
 use crate::plan::merge::{self, Step};
 use crate::plan::{self, balance, members, operation};
 use crate::request::ResponseBody;
@@ -93,7 +94,7 @@ impl Pass<'_> {
         self.check_members(left, "merged")?;
         self.check_members(right, "merged")?;
         self.check_lease_ids(left, right)?;
-        let Some((it, role)) = merge::next_move(left, right) else {
+        let Some((it, role)) = merge::next_move(catalog, left, right) else {
             let txn = merge::begin(catalog, keyspace, key)?;
             (self.operation.shard, self.operation.stage) = (left.shard, Stage::Changed);
             return Ok(txn.unwrap_or_default());
@@ -103,12 +104,18 @@ impl Pass<'_> {
             return Err(Failure::new(Code::Overloaded, text).into());
         }
         it.to.map_or(Ok(()), |to| check_not_draining(catalog, to))?;
+        let rules = Rules::explicit(catalog, right.keyspace);
+        if let Some((rules, to)) = rules.zip(it.to) {
+            rules.check(right, it.from, (to, role))?;
+        }
         let txn = match (it.from, it.to) {
             // A move would give the node a vote and data.
-            (None, Some(to)) if role != Role::Voter => {
+            (None, Some(to))
+                if role == Role::Witness || role == Role::Learner && rules.is_none() =>
+            {
                 members::add(catalog, right.shard, to, role)?
             }
-            _ => balance::start_move(catalog, right, it)?,
+            _ => balance::start_move_as(catalog, right, it, role)?,
         };
         self.operation.report(right.shard, format!("moving to the nodes of shard {}", left.shard));
         Ok(txn.unwrap_or_default())

@@ -8,11 +8,20 @@
 //! Two rules come before load: draining, lost and manually managed nodes are used last, and the
 //! replicas of a shard go to different zones. A shard of up to three replicas goes to one copyset,
 //! unless that would make even counts uneven.
+//!
+//! A keyspace with a region policy is placed by `regional`. `rules` judges its members, at its
+//! creation and at every later change, and [`Placement`] reports where the policy does not hold.
+
+pub(crate) mod regional;
+mod report;
+mod rules;
 
 use std::collections::BTreeMap;
 
 use atoll_base::NodeId;
 
+pub use self::report::{Placement, PlacementProblem};
+pub(crate) use self::rules::{Defects, Rules, SURVIVAL_MIN, replicas_of};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode};
 use crate::copysets::{self, CORE, Zone};

@@ -8,12 +8,13 @@ use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId
 use super::txn::compare;
 use super::{SHARDS_MAX, members, set, unchanged};
 use crate::catalog::balance::{
-    BalanceSettings, KeyspacePolicy, Kind, Move, NodePolicy, Pin, ShardPolicy, Table,
+    BalanceSettings, KeyspacePolicy, Kind, Move, MoveRecord, NodePolicy, Pin, ShardPolicy, Table,
 };
 use crate::catalog::rebalance::{Limits, Step};
 use crate::catalog::{Catalog, RecordKey};
 use crate::copysets::Copysets;
 use crate::descriptor::Descriptor;
+use crate::placement::Rules;
 
 const SPLIT_SIZE_MIN: u64 = 64 << 10;
 const MOVE_RATE_MIN: u64 = 256 << 10;
@@ -151,11 +152,29 @@ pub fn unpin(catalog: &Catalog) -> Option<TxnOp> {
 /// # Errors
 /// As the functions of [`members`].
 pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
+    start_move_as(catalog, shard, it, shard.role_after(it.from))
+}
+
+/// As [`start_move`], for a target that gets `role`.
+pub(crate) fn start_move_as(
+    catalog: &Catalog,
+    shard: &Descriptor,
+    it: Move,
+    role: Role,
+) -> Planned {
     let id = shard.shard;
+    let is_reader =
+        |to| Rules::of(catalog, shard.keyspace).is_some_and(|it| it.is_reader(shard, to));
     let step = match (it.from, it.to) {
         // A witness has nothing to copy.
         (Some(from), Some(to)) if shard.role_of(from) == Some(Role::Witness) => {
             members::replace(catalog, id, from, to)?
+        }
+        // A permanent learner has its copy.
+        (_, Some(to)) if role == Role::Voter && is_reader(to) => {
+            let compares =
+                vec![unchanged(&RecordKey::Shard(id), catalog.shard(id).map(|at| at.revision))];
+            Some(TxnOp { compares, ..TxnOp::default() })
         }
         (_, Some(to)) => members::add(catalog, id, to, Role::Learner)?,
         (Some(from), None) => members::remove(catalog, id, from)?,
@@ -174,12 +193,15 @@ pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
             set(&mut txn, nodes, to.0, Some(&policy));
         }
     }
-    Ok(Some(with_move(catalog, id, it, txn)))
+    let record = MoveRecord { it, is_for_learner: role == Role::Learner && it.to.is_some() };
+    set(&mut txn, &catalog.balance().moves, id.0, Some(&record));
+    Ok(Some(txn))
 }
 
 /// Adds the record of a move to a change of the shard.
 pub(crate) fn with_move(catalog: &Catalog, shard: ShardId, it: Move, mut txn: TxnOp) -> TxnOp {
-    set(&mut txn, &catalog.balance().moves, shard.0, Some(&it));
+    let record = MoveRecord { it, is_for_learner: false };
+    set(&mut txn, &catalog.balance().moves, shard.0, Some(&record));
     txn
 }
 
@@ -229,14 +251,15 @@ pub(crate) fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
     let (records, mut txn) = (catalog.balance(), TxnOp::default());
     let is_live = |id| catalog.live_shard(ShardId(id)).is_some();
     sweep(&mut txn, &records.nodes, |id| catalog.node(NodeId(id)).is_some());
-    sweep(&mut txn, &records.keyspaces, |id| {
-        catalog.keyspace_name(KeyspaceId(id as u32)).is_some()
-    });
+    let has_name = |id| catalog.keyspace_name(KeyspaceId(id as u32)).is_some();
+    sweep(&mut txn, &records.keyspaces, has_name);
     sweep(&mut txn, &records.shards, is_live);
     sweep(&mut txn, &records.moves, is_live);
     if txn.then.is_empty() {
         sweep(&mut txn, &records.copysets, |id| catalog.node(NodeId(id)).is_some());
         sweep(&mut txn, &records.steps, is_live);
+        sweep(&mut txn, &records.regions, |id| catalog.node(NodeId(id)).is_some());
+        sweep(&mut txn, &records.placements, has_name);
     }
     (!txn.then.is_empty()).then_some(txn)
 }

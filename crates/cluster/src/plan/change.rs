@@ -3,15 +3,17 @@
 use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Failure};
 
-use super::{KeyspaceSpec, create_keyspace, drop_keyspace, in_sync, rename_keyspaces};
+use super::region::create_keyspace;
+use super::{KeyspaceSpec, drop_keyspace, rename_keyspaces};
 use crate::auth::AuthChange;
 use crate::catalog::Catalog;
+use crate::catalog::region::RegionPolicy;
 
 /// The changes of `Admin.ChangeCatalog`.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Creates a keyspace, optionally with a minimum of in-sync replicas.
-    Create(KeyspaceSpec, Option<u32>),
+    /// Creates a keyspace in regions, optionally with a minimum of in-sync replicas.
+    Create(KeyspaceSpec, Option<u32>, RegionPolicy),
     /// Drops a keyspace.
     Drop(String),
     /// Renames keyspaces, from the first name of each pair to the second.
@@ -27,8 +29,7 @@ impl Change {
     /// Those of the change's planner.
     pub fn plan(&self, catalog: &Catalog) -> Result<(TxnOp, bool), Failure> {
         let txn = match self {
-            Self::Create(spec, None) => create_keyspace(catalog, spec)?.txn,
-            Self::Create(spec, Some(min)) => in_sync::create_keyspace(catalog, spec, *min)?.txn,
+            Self::Create(spec, min, policy) => create_keyspace(catalog, spec, *min, policy)?.txn,
             Self::Drop(name) => drop_keyspace(catalog, name)?,
             Self::Rename(names) => rename_keyspaces(catalog, names)?,
             Self::Users(change) => {

@@ -17,13 +17,22 @@ pub fn create_keyspace(
     spec: &KeyspaceSpec,
     min_in_sync: u32,
 ) -> Result<CreatePlan, Failure> {
+    with_minimum(spec, min_in_sync, || super::create_keyspace(catalog, spec))
+}
+
+/// Checks the minimum, and adds it to the plan of a new keyspace.
+pub(super) fn with_minimum(
+    spec: &KeyspaceSpec,
+    min_in_sync: u32,
+    plan: impl FnOnce() -> Result<CreatePlan, Failure>,
+) -> Result<CreatePlan, Failure> {
     if spec.protocol != Protocol::PrimaryBackup {
         let protocol = spec.protocol.name();
         return Err(
             spec.refuse(format!("min-in-sync needs protocol primary-backup, not {protocol}"))
         );
     }
-    let mut plan = super::create_keyspace(catalog, spec)?;
+    let mut plan = plan()?;
     let replicas = plan.keyspace.replicas;
     if !(1..=replicas).contains(&min_in_sync) {
         let why =

@@ -12,9 +12,10 @@ use super::txn::{change, compare};
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::partitions::Partitions;
+use crate::catalog::region::{RegionPolicy, list};
 use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, ReplicaMember};
-use crate::placement;
+use crate::placement::{self, Rules, regional};
 
 /// Keyspaces that cannot be dropped.
 const KEPT: [&str; 2] = ["system", "default"];
@@ -36,14 +37,16 @@ pub struct CreatePlan {
 /// `InvalidArgument` for a specification that cannot be met, `AlreadyExists`, as [`check_room`],
 /// and `NoLeader` (retry) while the catalog has no records yet.
 pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreatePlan, Failure> {
-    create_counted_as(catalog, spec, &spec.name)
+    create_counted_as(catalog, spec, &spec.name, RegionPolicy::NONE)
 }
 
-/// Plans a keyspace whose shards count as those of the keyspace `owner`.
+/// Plans a keyspace whose shards count as those of the keyspace `owner`. They are placed by
+/// `policy`, which the caller records.
 pub(super) fn create_counted_as(
     catalog: &Catalog,
     spec: &KeyspaceSpec,
     owner: &str,
+    policy: &RegionPolicy,
 ) -> Result<CreatePlan, Failure> {
     validate_name(&spec.name)?;
     if let Some(existing) = catalog.keyspace(&spec.name) {
@@ -63,9 +66,17 @@ pub(super) fn create_counted_as(
     }
     let starts = spec.starts()?;
     check_room_in(catalog, owner, starts.len())?;
-    let mut loads = placement::loads(catalog);
+    let (records, mut loads) = (catalog.balance(), placement::loads(catalog));
     let replicas = spec.replicas_on(loads.len())?;
-    let places = placement::place(starts.len(), replicas as usize, catalog.balance(), &mut loads);
+    let places = if policy.is_empty() {
+        let voters = |nodes: Vec<NodeId>| nodes.into_iter().map(|it| (it, Role::Voter)).collect();
+        let places = placement::place(starts.len(), replicas as usize, records, &mut loads);
+        places.into_iter().map(voters).collect()
+    } else {
+        let rules = Rules { records, policy, replicas: replicas as usize, is_explicit: true };
+        regional::check(catalog, &rules, (owner, spec.protocol))?;
+        regional::place(&rules, starts.len(), &mut loads)
+    };
     let keyspace = KeyspaceRecord {
         name: spec.name.clone(),
         id: next.record.keyspace,
@@ -93,13 +104,13 @@ fn descriptors(
     keyspace: &KeyspaceRecord,
     first: ShardId,
     starts: &[Bytes],
-    places: Vec<Vec<NodeId>>,
+    places: Vec<Vec<(NodeId, Role)>>,
 ) -> Vec<Descriptor> {
-    let member = |i: usize, node| {
+    let member = |i: usize, (node, role)| {
         let incarnation = Incarnation(first.0 + i as u64);
-        ReplicaMember { node, incarnation, role: Role::Voter }
+        ReplicaMember { node, incarnation, role }
     };
-    let shard = |(i, nodes): (usize, Vec<NodeId>)| Descriptor {
+    let shard = |(i, nodes): (usize, Vec<(NodeId, Role)>)| Descriptor {
         shard: ShardId(first.0 + i as u64),
         keyspace: keyspace.id,
         start: starts[i].clone(),
@@ -202,7 +213,8 @@ fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
 ///
 /// # Errors
 /// `NotFound` for a keyspace that does not exist, `InvalidArgument` for a bad name, and
-/// `PreconditionFailed` for the cluster's catalog and as [`check_room`].
+/// `PreconditionFailed` for the cluster's catalog, for a keyspace that may be stored in regions
+/// which the replaced one forbids, and as [`check_room`].
 pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result<TxnOp, Failure> {
     let mut txn = TxnOp::default();
     for (from, to) in names {
@@ -221,6 +233,7 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
         txn.then.push(delete(&old));
         txn.then.push(put(&Record::Keyspace(record)));
         if let Some(replaced) = replaced {
+            check_replacement(catalog, &renamed.record, &replaced.record)?;
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }
@@ -228,4 +241,21 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
     let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
     check_room(catalog, count_shards(catalog, is_published), &replaced)?;
     Ok(txn)
+}
+
+/// Replacing a keyspace must not lift its restriction to some regions unnoticed.
+fn check_replacement(
+    catalog: &Catalog,
+    new: &KeyspaceRecord,
+    old: &KeyspaceRecord,
+) -> Result<(), Failure> {
+    let policy = |it: &KeyspaceRecord| catalog.region_policy(it.id).unwrap_or(RegionPolicy::NONE);
+    if policy(new).is_within(policy(old)) {
+        return Ok(());
+    }
+    let (new, name, only) = (&new.name, &old.name, list(&policy(old).only));
+    let text = format!(
+        "keyspace {name} is stored only in {only}, so {new} needs --only {only} to replace it"
+    );
+    Err(Failure::new(Code::PreconditionFailed, text))
 }

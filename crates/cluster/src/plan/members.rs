@@ -5,23 +5,24 @@
 //! one step behind the catalog. Each function returns `None` if its step is done already, so a
 //! repeated command resumes.
 
-use atoll_api::TxnOp;
+use atoll_api::{Compare, TxnOp};
 use atoll_base::member::VOTERS_MAX;
-use atoll_base::{Code, Failure, Incarnation, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, Incarnation, NodeId, Role, ShardId, injected_bug};
 
 use super::txn::change;
 use super::{delete, join, unchanged, write};
 use crate::catalog::balance::NodeMode;
 use crate::catalog::{At, Catalog, NodeRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
+use crate::placement::Rules;
 
 /// Plans to give `node` a replica: a learner, which becomes a voter by [`promote`], or a witness,
 /// which votes and holds no data. A node that has a replica already keeps its role.
 ///
 /// # Errors
 /// `NotFound` for an unknown shard or node, `InvalidArgument` for the role voter,
-/// `PreconditionFailed` for a change between witness and data replica, or for too many votes or
-/// witnesses.
+/// `PreconditionFailed` for a change between witness and data replica, for too many votes or
+/// witnesses, or for a region in which the keyspace must not be stored.
 pub fn add(
     catalog: &Catalog,
     shard: ShardId,
@@ -51,6 +52,7 @@ pub fn add(
     }
     check_format(catalog, &record.record)?;
     let mut descriptor = at.record.descriptor.clone();
+    let policy = check_region(catalog, &descriptor, node)?;
     let incarnation = record.record.incarnation;
     descriptor.members.push(ReplicaMember { node, incarnation, role });
     super::in_sync::check_members(catalog, &descriptor)?;
@@ -59,6 +61,7 @@ pub fn add(
     let node_key = RecordKey::Node(node);
     let mut txn = change(at, descriptor);
     txn.compares.push(unchanged(&node_key, Some(record.revision)));
+    txn.compares.extend(policy);
     Ok(Some(txn))
 }
 
@@ -123,18 +126,21 @@ pub(crate) fn replace(
     let (at, node) = (shard_of(catalog, shard)?, node_of(catalog, to)?);
     check_format(catalog, &node.record)?;
     let mut descriptor = at.record.descriptor.clone();
+    let policy = check_region(catalog, &descriptor, to)?;
     descriptor.members.retain(|m| m.node != to);
     let Some(old) = descriptor.members.iter_mut().find(|m| m.node == from) else { return Ok(None) };
     (old.node, old.incarnation) = (to, node.record.incarnation);
     let mut txn = change(at, descriptor);
     txn.compares.push(unchanged(&RecordKey::Node(to), Some(node.revision)));
+    txn.compares.extend(policy);
     Ok(Some(txn))
 }
 
 /// Plans to prefer `node` as the leader: it becomes the first member.
 ///
 /// # Errors
-/// `NotFound` for an unknown shard, `PreconditionFailed` if the node is not a voter.
+/// `NotFound` for an unknown shard, `PreconditionFailed` if the node is not a voter, or outside
+/// the home of the keyspace.
 pub fn prefer(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<TxnOp>, Failure> {
     let at = shard_of(catalog, shard)?;
     let mut descriptor = at.record.descriptor.clone();
@@ -154,6 +160,11 @@ pub fn prefer(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<
     };
     if place == 0 {
         return Ok(None);
+    }
+    if let Some(rules) = Rules::explicit(catalog, descriptor.keyspace)
+        && let Some(home) = rules.policy.home.as_ref().filter(|_| !rules.is_home(node))
+    {
+        return Err(rules.refuse(&descriptor, node, format!("it is led in {home}")));
     }
     descriptor.members[..=place].rotate_right(1);
     Ok(Some(change(at, descriptor)))
@@ -243,6 +254,20 @@ fn check_format(catalog: &Catalog, node: &NodeRecord) -> Result<(), Failure> {
         node.id
     );
     Err(Failure::new(Code::PreconditionFailed, text))
+}
+
+/// Refuses a node outside the keyspace's `only` (REGION-1). Returns the comparison that ties the
+/// change to that policy.
+fn check_region(
+    catalog: &Catalog,
+    shard: &Descriptor,
+    node: NodeId,
+) -> Result<Option<Compare>, Failure> {
+    let rules = Rules::explicit(catalog, shard.keyspace);
+    if let Some(rules) = rules.filter(|_| !injected_bug!(RepairIgnoresOnly)) {
+        rules.check_allowed(shard, node)?;
+    }
+    Ok(super::region::unchanged_policy(catalog, shard.keyspace))
 }
 
 fn shard_of(catalog: &Catalog, shard: ShardId) -> Result<&At<ShardRecord>, Failure> {

@@ -18,6 +18,7 @@ use super::txn::{change, join};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, MoveReason};
 use crate::descriptor::{Descriptor, Merge, ReplicaMember};
+use crate::placement::Rules;
 use crate::request::ReplicaStatus;
 
 /// What a merge needs next.
@@ -73,7 +74,16 @@ pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<Txn
 
 /// The next change that brings `right` to the nodes of `left`, and the role that it concerns.
 /// Witnesses stay a minority after each one.
-pub(crate) fn next_move(left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
+pub(crate) fn next_move(
+    catalog: &Catalog,
+    left: &Descriptor,
+    right: &Descriptor,
+) -> Option<(Move, Role)> {
+    if let Some(step) =
+        Rules::explicit(catalog, left.keyspace).and_then(|it| swap(&it, left, right))
+    {
+        return Some(step);
+    }
     // No move changes a role, so `begin` refuses these shards. A move could cost `right` a vote.
     if right.members.iter().any(|m| left.role_of(m.node).is_some_and(|role| role != m.role)) {
         return None;
@@ -95,6 +105,22 @@ pub(crate) fn next_move(left: &Descriptor, right: &Descriptor) -> Option<(Move, 
     additions
         .find_map(add)
         .or([Role::Learner, Role::Witness, Role::Voter].into_iter().find_map(remove))
+}
+
+/// The exchange of a voter, or else of a permanent learner, that suits the region policy best.
+fn swap(rules: &Rules<'_>, left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
+    let reason = MoveReason::Merge;
+    [Role::Voter, Role::Learner].into_iter().find_map(|role| {
+        let sources = only_in(right, left).filter(|m| m.role == role);
+        let pairs = sources.flat_map(|from| only_in(left, right).map(move |to| (from.node, to)));
+        let pairs = pairs.filter(|(_, to)| {
+            let is_promoted = role == Role::Voter && rules.is_reader(right, to.node);
+            to.role == role && (right.role_of(to.node).is_none() || is_promoted)
+        });
+        let (from, to) = pairs
+            .min_by_key(|(from, to)| rules.after(right, Some(*from), Some((to.node, role))))?;
+        Some((Move { from: Some(from), to: Some(to.node), reason }, role))
+    })
 }
 
 /// The members of `shard` that `other` does not have in the same role.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure, Role, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Role, ShardId};
 
 use super::balance::{update_node, with_pin};
 use super::{join, members, merge, set};
@@ -11,6 +11,7 @@ use crate::catalog::Catalog;
 use crate::catalog::balance::{MoveReason, NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Operation, Stage};
 use crate::descriptor::{Descriptor, Merge, Protocol};
+use crate::placement::Rules;
 
 /// Operations that run at once.
 pub const RUNNING_MAX: usize = 32;
@@ -128,7 +129,8 @@ pub fn unfinished(catalog: &Catalog) -> Vec<Operation> {
     all
 }
 
-/// The shards that a goal concerns. Those of a split or merge are on both sides of its key.
+/// The shards that a goal concerns. Those of a split or merge are on both sides of its key. A goal
+/// for all shards leaves out those whose region policy is against it.
 #[must_use]
 pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
     match *goal {
@@ -139,7 +141,13 @@ pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
                 MemberGoal::Promote => d.role_of(node).is_some_and(|role| role != Role::Witness),
                 _ => true,
             };
-            catalog.descriptors().filter(|d| !d.dropped).filter(applies).collect()
+            let is_allowed = |d: &&Descriptor| check_regions(catalog, d, node, goal).is_ok();
+            catalog
+                .descriptors()
+                .filter(|d| !d.dropped)
+                .filter(applies)
+                .filter(is_allowed)
+                .collect()
         }
         Goal::Split(ref name, ref key) | Goal::Merge(ref name, ref key) => {
             let id = catalog.keyspace(name).map(|at| at.record.id);
@@ -147,6 +155,24 @@ pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
             sides.into_iter().flatten().flatten().collect()
         }
     }
+}
+
+/// Refuses a role that the region policy of the shard is against.
+pub(crate) fn check_regions(
+    catalog: &Catalog,
+    shard: &Descriptor,
+    node: NodeId,
+    goal: MemberGoal,
+) -> Result<(), Failure> {
+    let role = match goal {
+        MemberGoal::Add(role) => role,
+        MemberGoal::Promote => Role::Voter,
+        MemberGoal::Remove | MemberGoal::Lead => return Ok(()),
+    };
+    let rules = Rules::explicit(catalog, shard.keyspace);
+    // A member that votes keeps its role.
+    let rules = rules.filter(|_| !shard.role_of(node).is_some_and(Role::votes));
+    rules.map_or(Ok(()), |rules| rules.check(shard, None, (node, role)))
 }
 
 /// The shards that the balancer moves only off draining and lost nodes: those that operations work

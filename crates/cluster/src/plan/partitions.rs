@@ -9,9 +9,10 @@ use super::shards::is_temporary;
 use super::txn::compare;
 use super::{KeyspaceSpec, in_sync, not_bootstrapped, unchanged};
 use crate::catalog::partitions::{PARTITIONS_MAX, Partitions};
+use crate::catalog::region::RegionPolicy;
 use crate::catalog::{Catalog, KeyspaceRecord, RecordKey};
 use crate::descriptor::Protocol;
-use crate::placement;
+use crate::placement::{self, Rules};
 
 /// Names the feature in a refusal before format 3.
 pub const FEATURE: &str = "partitioned streams";
@@ -54,7 +55,9 @@ pub fn create(
         pending,
         revision: Revision::ZERO,
     };
-    let mut plan = create_counted_as(catalog, &spec(catalog, &parent.record, &record), keyspace)?;
+    let policy = catalog.region_policy(record.parent).unwrap_or(RegionPolicy::NONE);
+    let spec = spec(catalog, &parent.record, &record);
+    let mut plan = create_counted_as(catalog, &spec, keyspace, policy)?;
     let first = catalog.shards_in(record.parent, b"", None).next();
     if let Some(set) = first.and_then(|shard| catalog.in_sync(shard.shard)) {
         in_sync::set_minimum(&mut plan, set.min_in_sync);
@@ -62,6 +65,7 @@ pub fn create(
     let mut txn = plan.txn;
     txn.compares.push(unchanged(&RecordKey::Keyspace(keyspace.into()), Some(parent.revision)));
     txn.compares.push(compare(Partitions::key(record.parent, stream), None));
+    txn.compares.extend(super::region::unchanged_policy(catalog, record.parent));
     txn.then.push(record.put());
     Ok(Some(txn))
 }
@@ -107,7 +111,10 @@ fn check_new(catalog: &Catalog, options: StreamOptions, count: u32) -> Result<()
 /// One shard per partition, replicated like the visible keyspace.
 fn spec(catalog: &Catalog, parent: &KeyspaceRecord, record: &Partitions) -> KeyspaceSpec {
     let mut replicas = parent.replicas;
-    if parent.protocol == Protocol::Raft {
+    if let Some(rules) = Rules::of(catalog, parent.id).filter(|it| !it.policy.is_empty()) {
+        // The regions may have no nodes for more.
+        replicas = rules.replicas as u32;
+    } else if parent.protocol == Protocol::Raft {
         // Its shards may have got more members since it was created.
         let members = catalog.shards_in(parent.id, b"", None).next().map(|it| &it.members);
         let voters = members.into_iter().flatten().filter(|it| it.role.votes()).count();

@@ -1,16 +1,24 @@
-//! Changes of regions. Each function returns `None` when nothing changes.
+//! Plans the regions of nodes and the region policies of keyspaces.
 
-use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure, NodeId};
+use atoll_api::{Compare, TxnOp};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId};
 
-use super::set;
-use crate::catalog::Catalog;
-use crate::catalog::region::Region;
+use super::keyspace::create_counted_as;
+use super::txn::compare;
+use super::{CreatePlan, KeyspaceSpec, in_sync, set, unchanged};
+use crate::catalog::balance::{Pin, ShardPolicy};
+use crate::catalog::region::{Region, RegionPolicy};
+use crate::catalog::{Catalog, RecordKey};
+use crate::descriptor::Protocol;
+use crate::placement::{Rules, SURVIVAL_MIN, regional, replicas_of};
 
-/// Plans to record the region of a node.
+const FEATURE: &str = "regions";
+
+/// Plans to record the region of a node; `None` if it is recorded.
 ///
 /// # Errors
-/// `NotFound`; as [`ClusterFormat::require`].
+/// `NotFound`; `InvalidArgument` if the node has replicas and another region; as
+/// [`ClusterFormat::require`].
 pub fn set_region(
     catalog: &Catalog,
     id: NodeId,
@@ -22,8 +30,159 @@ pub fn set_region(
     if catalog.balance().region(id) == region {
         return Ok(None);
     }
-    catalog.format().require(ClusterFormat::V3, "regions")?;
+    catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    check_relocation(catalog, id, region)
+        .map_err(|why| Failure::new(Code::InvalidArgument, why))?;
     let mut txn = TxnOp::default();
     set(&mut txn, &catalog.balance().regions, id.0, region);
     Ok(Some(txn))
+}
+
+/// Refuses another region for a node that has one and holds replicas.
+pub(crate) fn check_relocation(
+    catalog: &Catalog,
+    id: NodeId,
+    new: Option<&Region>,
+) -> Result<(), String> {
+    let Some(old) = catalog.balance().region(id).filter(|old| Some(*old) != new) else {
+        return Ok(());
+    };
+    if !catalog.descriptors().any(|it| !it.dropped && it.role_of(id).is_some()) {
+        return Ok(());
+    }
+    let new = new.map_or("no region".to_owned(), |new| format!("region {new}"));
+    Err(format!(
+        "node {id} has replicas in region {old} and can't change to {new}: start it with --region \
+         {old}, or drain it first (atoll cluster drain {id})"
+    ))
+}
+
+/// Plans a keyspace together with its policy. To survive a region, it has by default three replicas
+/// and, with primary-backup, a majority of them in sync.
+///
+/// # Errors
+/// As [`in_sync::create_keyspace`]; `InvalidArgument` for a policy that contradicts itself or the
+/// keyspace, `PreconditionFailed` naming the nodes that the cluster lacks.
+pub fn create_keyspace(
+    catalog: &Catalog,
+    spec: &KeyspaceSpec,
+    mut min_in_sync: Option<u32>,
+    policy: &RegionPolicy,
+) -> Result<CreatePlan, Failure> {
+    let mut spec = spec.clone();
+    if !policy.is_empty() {
+        catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    }
+    if policy.survives_region {
+        let replicas = *spec.replicas.get_or_insert(SURVIVAL_MIN as u32);
+        if spec.protocol == Protocol::PrimaryBackup {
+            let min = *min_in_sync.get_or_insert(replicas.div_ceil(2));
+            check_in_sync(&spec.name, replicas, min)?;
+        }
+    }
+    let plan = || create_counted_as(catalog, &spec, &spec.name, policy);
+    let mut plan = min_in_sync.map_or_else(plan, |min| in_sync::with_minimum(&spec, min, plan))?;
+    if !policy.is_empty() {
+        set(&mut plan.txn, &catalog.balance().placements, plan.keyspace.id.0.into(), Some(policy));
+    }
+    Ok(plan)
+}
+
+/// Plans to give a keyspace a policy and to unpin its shards, which the balancer then moves. `None`
+/// if nothing changes.
+///
+/// # Errors
+/// `NotFound`; otherwise as [`create_keyspace`].
+pub fn place(
+    catalog: &Catalog,
+    name: &str,
+    policy: &RegionPolicy,
+) -> Result<Option<TxnOp>, Failure> {
+    let (at, records) = (catalog.require_keyspace(name)?, catalog.balance());
+    let (id, mut txn) = (at.record.id, TxnOp::default());
+    let old = records.placements.get(id.0.into());
+    if old.is_none() && policy.is_empty() {
+        return Ok(None);
+    }
+    catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    // The same policy is accepted while nodes are missing, so that a caller can wait for it again.
+    if old != Some(policy) {
+        check(catalog, name, policy)?;
+        set(&mut txn, &records.placements, id.0.into(), Some(policy));
+    }
+    let shards = catalog.descriptors().filter(|d| !d.dropped && catalog.owner(d.keyspace) == id);
+    for shard in shards.map(|d| d.shard).filter(|it| records.shard(*it).pin != Pin::None) {
+        let unpinned = ShardPolicy { pin: Pin::None, ..records.shard(shard) };
+        set(&mut txn, &records.shards, shard.0, Some(&unpinned));
+    }
+    txn.compares.push(unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision)));
+    Ok((!txn.then.is_empty()).then_some(txn))
+}
+
+/// Checks that the cluster could place a new keyspace, which the error calls `name`.
+///
+/// # Errors
+/// Those of [`create_keyspace`] that concern the policy.
+pub fn check_new(
+    catalog: &Catalog,
+    (name, spec): (&str, &KeyspaceSpec),
+    min_in_sync: Option<u32>,
+    policy: &RegionPolicy,
+) -> Result<(), Failure> {
+    catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    let replicas = spec.replicas_on(catalog.nodes().count())? as usize;
+    check_policy(catalog, (name, spec.protocol), (replicas, min_in_sync), policy)
+}
+
+/// Checks that an existing keyspace can have the policy.
+fn check(catalog: &Catalog, name: &str, policy: &RegionPolicy) -> Result<(), Failure> {
+    let keyspace = &catalog.require_keyspace(name)?.record;
+    let refuse = |text: String| Err(Failure::new(Code::InvalidArgument, text));
+    if let Some((parent, _)) = catalog.stream_in(name) {
+        return refuse(format!("keyspace {name} holds partitions and has the policy of {parent}"));
+    }
+    if keyspace.id == KeyspaceId::SYSTEM && policy.only.len() + policy.read_in.len() > 0 {
+        let why = "every node has a copy of the catalog";
+        return refuse(format!("keyspace {name} takes only --home and --survive: {why}"));
+    }
+    if policy.is_empty() {
+        return Ok(());
+    }
+    let replicas = replicas_of(catalog, keyspace.id).unwrap_or_default();
+    let first = catalog.shards_in(keyspace.id, b"", None).next();
+    let min_in_sync = first.and_then(|it| catalog.in_sync(it.shard)).map(|set| set.min_in_sync);
+    check_policy(catalog, (name, keyspace.protocol), (replicas, min_in_sync), policy)
+}
+
+fn check_policy(
+    catalog: &Catalog,
+    (name, protocol): (&str, Protocol),
+    (replicas, min_in_sync): (usize, Option<u32>),
+    policy: &RegionPolicy,
+) -> Result<(), Failure> {
+    let rules = Rules { records: catalog.balance(), policy, replicas, is_explicit: true };
+    regional::check(catalog, &rules, (name, protocol))?;
+    let min_in_sync = min_in_sync.filter(|_| policy.survives_region);
+    min_in_sync.map_or(Ok(()), |min| check_in_sync(name, replicas as u32, min))
+}
+
+/// The in-sync set must reach beyond any region, and be possible without any.
+fn check_in_sync(name: &str, replicas: u32, min_in_sync: u32) -> Result<(), Failure> {
+    let in_region = replicas.saturating_sub(1) / 2;
+    let (least, most) = (in_region + 1, replicas - in_region);
+    if in_region == 0 || (least..=most).contains(&min_in_sync) {
+        return Ok(());
+    }
+    let text = format!(
+        "{name} needs min-in-sync {least} to survive a region with {replicas} replicas, and has \
+         {min_in_sync}"
+    );
+    Err(Failure::new(Code::InvalidArgument, text))
+}
+
+/// Holds while the keyspace has the policy that a plan was made for, so that a concurrent change
+/// makes its caller plan again. Without regions there is no policy to compare.
+pub(super) fn unchanged_policy(catalog: &Catalog, keyspace: KeyspaceId) -> Option<Compare> {
+    let (table, id) = (&catalog.balance().placements, catalog.owner(keyspace).0.into());
+    catalog.balance().regions().next().map(|_| compare(table.key(id), table.revision(id)))
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use atoll_base::ClusterFormat;
+use atoll_base::{ClusterFormat, Code};
 use atoll_client::{Balancer, Client};
+use atoll_cluster::Catalog;
 use atoll_cluster::plan::balance::update_node;
 use atoll_cluster::plan::region::set_region;
 use atoll_node::Input;
@@ -43,25 +44,41 @@ async fn run_while_leading(config: &NodeConfig, ctx: &NodeContext, client: &Clie
     }
 }
 
-/// Keeps the catalog's records of this node's zone and region equal to its settings.
+/// Keeps the catalog's records of this node's region and zone equal to its settings. Stops the node
+/// if it has replicas in another region.
 async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Client) {
     let mut readiness = ctx.catalog.readiness();
+    let plan = |catalog: &Catalog| {
+        let region = match set_region(catalog, ctx.node, config.region.as_ref()) {
+            Err(conflict) if conflict.code == Code::InvalidArgument => return Err(conflict),
+            // Refused until the catalog has this node and the format of the record.
+            planned => planned.ok().flatten(),
+        };
+        let zone = update_node(catalog, ctx.node, |it| it.zone.clone_from(&config.zone));
+        Ok(region.into_iter().chain(zone.ok().flatten()).reduce(|mut both, zone| {
+            both.compares.extend(zone.compares);
+            both.then.extend(zone.then);
+            both
+        }))
+    };
     loop {
-        let planned = ctx.catalog.with(|c| {
-            match update_node(c, ctx.node, |it| it.zone.clone_from(&config.zone)) {
-                Ok(None) => set_region(c, ctx.node, config.region.as_ref()),
-                zone => zone,
+        match ctx.catalog.with(plan) {
+            Ok(None) if readiness.changed().await.is_err() => return,
+            Ok(None) => continue,
+            Ok(Some(txn)) => {
+                if let Err(failure) = client.keyspace("system").apply(Op::Txn(txn)).await {
+                    tracing::debug!(%failure, "can't publish the zone or region, will retry");
+                }
             }
-        });
-        // Refused until the catalog has this node and the format of the record.
-        if let Ok(Some(txn)) = planned {
-            if let Err(failure) = client.keyspace("system").apply(Op::Txn(txn)).await {
-                tracing::debug!(%failure, "can't publish the zone or region, will retry");
+            // This node's view may be from before its drain.
+            Err(_) => {
+                if let Ok(Err(conflict)) = client.newest_catalog().await.map(|it| plan(&it)) {
+                    ctx.fatal_error.send_replace(Some(conflict.message));
+                    return;
+                }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        } else if readiness.changed().await.is_err() {
-            return;
         }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -18,6 +18,7 @@ use atoll_client::{
     Client, ClusterFormat, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData,
     Loader, NodeId, Revision,
 };
+use atoll_cluster::job::JobRegions;
 use atoll_cluster::plan::check_room;
 use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress, escape, unescape};
 use atoll_wire::v1::JobLoadRequest;
@@ -58,6 +59,7 @@ pub(super) struct OutputKeyspace<'a> {
     pub(super) attempt: u64,
     pub(super) parts: &'a [TaskResult],
     pub(super) cuts: &'a [Bytes],
+    pub(super) regions: &'a JobRegions,
     pub(super) client: &'a Client,
     pub(super) runtime: &'a Handle,
     pub(super) progress: &'a Progress,
@@ -71,7 +73,9 @@ impl OutputKeyspace<'_> {
             tracing::warn!(job = self.job.0, "the output of a job gets {fewer}");
         }
         check_room(&self.client.catalog(), spec.split_keys.len() + 1, &[]).map_err(refused)?;
-        self.runtime.block_on(self.client.create_keyspace(&spec)).map_err(refused)?;
+        spec.replicas = self.regions.replicas;
+        let created = self.client.create_keyspace_in(&spec, None, &self.regions.policy);
+        self.runtime.block_on(created).map_err(refused)?;
         self.load(&spec.name).inspect_err(|_| {
             // The next attempt may need the room. If this fails, it is dropped when the job ends.
             let _ = self.runtime.block_on(self.client.drop_keyspace(&spec.name));

@@ -8,7 +8,7 @@ use atoll_client::{
     SnapshotPart,
 };
 use atoll_cluster::catalog::Catalog;
-use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, Task, plan};
+use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, JobRegions, Task, plan};
 use atoll_job::{Functions, Job, SUCCESS, ShardRange, Split, SplitRange};
 use bytes::BytesMut;
 
@@ -23,6 +23,7 @@ pub(super) struct PreparedJob {
     checksums: Vec<u32>,
     pub(super) functions: Functions,
     pub(super) limits: JobLimits,
+    pub(super) regions: JobRegions,
     /// Why this node cannot run one of the map tasks.
     pub(super) obstacle: Option<String>,
     /// How well this node suits each map task.
@@ -51,12 +52,16 @@ impl PreparedJob {
             Err(error) => return Ok(Err(error.to_string())),
         };
         let _snapshot = hold_history(keyspace.client(), &splits).await?;
-        let catalog = keyspace.client().catalog();
+        let mut catalog = keyspace.client().catalog();
+        if catalog.balance().regions().next().is_some() {
+            catalog = keyspace.client().newest_catalog().await?;
+        }
         let prepare = move || {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
             let functions = functions.inherit_only(&limits.variables);
-            let (obstacle, fits) = (None, Vec::new());
+            let regions = JobRegions::of(&catalog, job.keyspace_inputs().map(|(_, name)| name));
+            let (regions, obstacle, fits) = (regions.map_err(|it| it.message)?, None, Vec::new());
             let job = Self {
                 id,
                 record,
@@ -64,6 +69,7 @@ impl PreparedJob {
                 checksums,
                 functions,
                 limits,
+                regions,
                 obstacle,
                 fits,
                 _snapshot,
@@ -78,6 +84,9 @@ impl PreparedJob {
         let system = catalog.shard(ShardId::SYSTEM).map(|shard| &shard.record.descriptor);
         if system.and_then(|shard| shard.role_of(node)) == Some(Role::Witness) {
             return Err("it is a witness".to_owned());
+        }
+        if let Some(obstacle) = self.regions.obstacle(catalog, node) {
+            return Err(obstacle);
         }
         if self.functions.runs_commands() && !self.limits.allows_programs {
             return Err("it runs no programs of jobs (setting job_programs)".to_owned());

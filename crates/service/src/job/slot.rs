@@ -114,6 +114,7 @@ impl Slot {
                     attempt: self.claim.attempt,
                     parts: &self.open_inputs(),
                     cuts: &self.cuts,
+                    regions: &self.job.regions,
                     client: &self.client,
                     runtime: &self.runtime,
                     progress: &self.progress,

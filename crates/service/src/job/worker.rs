@@ -263,7 +263,10 @@ impl<'a> Worker<'a> {
     async fn on_ended(&mut self, attempt: u64, result: Result<DoneRecord, JobError>) {
         let Some(running) = self.running.remove(&attempt) else { return };
         let id = running.job.id;
-        let outcome = self.outcome(&running, result);
+        let mut outcome = self.outcome(&running, result);
+        if let Some(note) = running.job.regions.withheld(&self.keyspace.client().catalog()) {
+            withhold(&mut outcome, &note);
+        }
         if !matches!(outcome, Outcome::Done(_)) {
             remove_file(&running.job, running.task, running.claim);
         }
@@ -333,6 +336,16 @@ impl<'a> Worker<'a> {
         }
         Ok(done.succeeded)
     }
+}
+
+/// Replaces the texts that may quote the job's input.
+fn withhold(outcome: &mut Outcome, note: &str) {
+    let texts = match outcome {
+        Outcome::Done(done) => done.skipped.iter_mut().chain([&mut done.log]).collect(),
+        Outcome::Failed(fail) => vec![&mut fail.log],
+        _ => Vec::new(),
+    };
+    texts.into_iter().filter(|text| !text.is_empty()).for_each(|text| note.clone_into(text));
 }
 
 /// A random attempt id.

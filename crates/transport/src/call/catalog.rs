@@ -2,6 +2,7 @@
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{Action, AuthChange, AuthMode, Password, Permission, Secret};
+use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Protocol, ShardOptions};
 use atoll_wire::v1 as pb;
@@ -16,10 +17,10 @@ use super::read::{encode_end, range_end};
 pub fn encode_change(change: Change) -> Option<Wire> {
     Some(match change {
         // On the wire, 0 selects the default.
-        Change::Create(spec, min) if [spec.replicas, spec.shards, min].contains(&Some(0)) => {
+        Change::Create(spec, min, _) if [spec.replicas, spec.shards, min].contains(&Some(0)) => {
             return None;
         }
-        Change::Create(spec, min_in_sync) => Wire::Create(pb::KeyspaceSpec {
+        Change::Create(spec, min_in_sync, policy) => Wire::Create(pb::KeyspaceSpec {
             name: spec.name,
             protocol: spec.protocol.name().to_owned(),
             replicas: spec.replicas.unwrap_or(0),
@@ -28,6 +29,7 @@ pub fn encode_change(change: Change) -> Option<Wire> {
             lease_reads: spec.options.lease_reads,
             history_revisions: spec.options.history_revisions,
             min_in_sync: min_in_sync.unwrap_or(0),
+            regions: (!policy.is_empty()).then(|| encode_policy(&policy)),
         }),
         Change::Drop(name) => Wire::Drop(name),
         Change::Rename(names) => Wire::Rename(Renames {
@@ -48,7 +50,8 @@ pub fn decode_change(wire: Option<Wire>) -> Result<Change, Failure> {
     Ok(match wire.ok_or_else(unknown)? {
         Wire::Create(spec) => {
             let min_in_sync = Some(spec.min_in_sync).filter(|min| *min != 0);
-            Change::Create(decode_spec(spec)?, min_in_sync)
+            let policy = decode_policy(spec.regions.as_ref())?;
+            Change::Create(decode_spec(spec)?, min_in_sync, policy)
         }
         Wire::Drop(name) => Change::Drop(name),
         Wire::Rename(all) => {
@@ -58,7 +61,7 @@ pub fn decode_change(wire: Option<Wire>) -> Result<Change, Failure> {
     })
 }
 
-/// Decodes the specification of a keyspace, without `min_in_sync`.
+/// Decodes the specification of a keyspace, without `min_in_sync` and `regions`.
 ///
 /// # Errors
 /// `Unsupported` for an unknown protocol.
@@ -86,6 +89,31 @@ pub fn decode_spec(wire: pb::KeyspaceSpec) -> Result<KeyspaceSpec, Failure> {
         },
         ..KeyspaceSpec::new(wire.name)
     })
+}
+
+/// Encodes a region policy.
+#[must_use]
+pub fn encode_policy(policy: &RegionPolicy) -> pb::RegionPolicy {
+    pb::RegionPolicy {
+        home: policy.home.as_ref().map(ToString::to_string).unwrap_or_default(),
+        only: policy.only.iter().map(ToString::to_string).collect(),
+        survives_region: policy.survives_region,
+        read_in: policy.read_in.iter().map(ToString::to_string).collect(),
+    }
+}
+
+/// Decodes a region policy; an absent one asks for nothing.
+///
+/// # Errors
+/// `InvalidArgument` for a bad name of a region.
+pub fn decode_policy(wire: Option<&pb::RegionPolicy>) -> Result<RegionPolicy, Failure> {
+    let mut policy = RegionPolicy::default();
+    let Some(wire) = wire else { return Ok(policy) };
+    policy.home = (!wire.home.is_empty()).then(|| wire.home.parse()).transpose()?;
+    policy.only = wire.only.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
+    policy.survives_region = wire.survives_region;
+    policy.read_in = wire.read_in.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
+    Ok(policy)
 }
 
 fn encode_users(change: AuthChange) -> Option<WireUsers> {

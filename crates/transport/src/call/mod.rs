@@ -24,7 +24,7 @@ mod stream;
 mod watch;
 
 pub use answer::{decode_answer, encode_answer, encode_status};
-pub use catalog::{decode_change, decode_spec, encode_change};
+pub use catalog::{decode_change, decode_policy, decode_spec, encode_change, encode_policy};
 pub use expiry::decode_put_op;
 pub use id::command_id;
 pub use leaderless::{decode_request as decode_leaderless, encode_response as encode_leaderless};

@@ -73,7 +73,7 @@ impl MoveFeed {
         }
     }
 
-    async fn poll(&mut self) -> Vec<MoveStatus> {
+    pub(crate) async fn poll(&mut self) -> Vec<MoveStatus> {
         self.client.catalog_change(self.revision, POLL_INTERVAL).await;
         let map = self.client.inner().map.load_full();
         let mut current = progress(&map.catalog, &Reports::new());

@@ -62,6 +62,22 @@ pub struct SavedKeyspace {
     /// Need version 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitioned: Vec<SavedPartitions>,
+    /// Needs version 3, so that no older program restores the keyspace elsewhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub regions: Option<SavedRegions>,
+}
+
+/// A region policy.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct SavedRegions {
+    /// The region of the leaders.
+    pub home: Option<String>,
+    /// The allowed regions; empty: all.
+    pub only: Vec<String>,
+    /// No region has half of the votes.
+    pub survives_region: bool,
+    /// The regions that have a replica of each shard.
+    pub read_in: Vec<String>,
 }
 
 /// A partitioned stream.
@@ -217,7 +233,8 @@ impl Manifest {
     /// Marks the backup as complete.
     pub fn save_complete(&self, folder: &Path) -> Result<(), BackupError> {
         let has_expiry = self.files().any(|file| file.summary.expiring > 0);
-        let is_new = self.has_jetstream() || self.has_partitions();
+        let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());
+        let is_new = self.has_jetstream() || self.has_partitions() || has_regions;
         let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
         Self { version, ..self.clone() }.save_progress(folder)?;
         rename(folder, IN_PROGRESS, COMPLETE)

@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
 use atoll_client::{
-    Bytes, Client, Descriptor, KeyspaceInfo, MoveStatus, NodeInfo, NodeStatus, OperationInfo, Role,
+    Bytes, Client, Descriptor, KeyspaceInfo, MoveStatus, NodeInfo, NodeStatus, OperationInfo,
+    Placement, Role, RoundTrips,
 };
-use atoll_cluster::{auth, plan};
+use atoll_cluster::{Catalog, auth, plan};
 use atoll_state_machine::{Command, Op, Reply};
-use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
+use atoll_transport::call::{
+    command_id, decode_change, decode_policy, decode_spec, encode_member, encode_policy,
+    encode_status,
+};
 use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
 use tokio::sync::mpsc;
@@ -34,7 +38,7 @@ fn encode_keyspace(info: KeyspaceInfo, client: &Client) -> pb::Keyspace {
             ..encode_shard(shard)
         }
     };
-    let record = info.keyspace;
+    let (record, catalog) = (info.keyspace, client.catalog());
     let starts = info.shards.iter().skip(1).map(|s| s.start.clone());
     let splits = if record.protocol.is_hashed() { Vec::new() } else { starts.collect() };
     pb::Keyspace {
@@ -48,9 +52,21 @@ fn encode_keyspace(info: KeyspaceInfo, client: &Client) -> pb::Keyspace {
             lease_reads: record.options.lease_reads,
             history_revisions: record.options.history_revisions,
             min_in_sync: info.shards.first().map_or(0, |shard| in_sync(shard).min_in_sync),
+            regions: catalog.region_policy(record.id).map(encode_policy),
         }),
+        placement: Some(encode_placement(Placement::of(&catalog, record.id))),
         shards: info.shards.into_iter().map(with_in_sync).collect(),
     }
+}
+
+fn encode_placement(placement: Placement) -> pb::Placement {
+    let (policy, holds) = (Some(encode_policy(&placement.policy)), placement.holds());
+    let problems = placement.problems.into_iter().map(|it| pb::placement::Problem {
+        text: it.text,
+        shards: it.shards.iter().map(|shard| shard.0).collect(),
+        outside: it.is_outside,
+    });
+    pb::Placement { policy, holds, problems: problems.collect() }
 }
 
 fn encode_shard(shard: Descriptor) -> pb::Shard {
@@ -65,8 +81,13 @@ fn encode_shard(shard: Descriptor) -> pb::Shard {
     }
 }
 
-fn encode_node(status: NodeStatus) -> pb::NodeStatus {
+fn encode_node(status: NodeStatus, catalog: &Catalog) -> pb::NodeStatus {
     let mut wire = pb::NodeStatus {
+        region: catalog
+            .balance()
+            .region(status.node.id)
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         id: status.node.id.0,
         client_address: status.node.client_address,
         peer_address: status.node.peer_address,
@@ -151,11 +172,10 @@ impl admin_server::Admin for Services {
         request: Request<pb::CreateKeyspaceRequest>,
     ) -> RpcResult<pb::CreateKeyspaceResponse> {
         let wire = request.into_inner().spec.unwrap_or_default();
-        let (min_in_sync, spec) = (wire.min_in_sync, decode_spec(wire).map_err(refused)?);
-        let created = match min_in_sync {
-            0 => self.client.create_keyspace(&spec).await,
-            min => self.client.create_keyspace_with_min_in_sync(&spec, min).await,
-        };
+        let policy = decode_policy(wire.regions.as_ref()).map_err(refused)?;
+        let min_in_sync = Some(wire.min_in_sync).filter(|min| *min != 0);
+        let spec = decode_spec(wire).map_err(refused)?;
+        let created = self.client.create_keyspace_in(&spec, min_in_sync, &policy).await;
         let created = created.map_err(refused)?;
         let keyspace = Some(encode_keyspace(created, &self.client));
         Ok(Response::new(pb::CreateKeyspaceResponse { keyspace }))
@@ -254,7 +274,8 @@ impl admin_server::Admin for Services {
             }
             false => (vec![self.own_status().await.map_err(refused)?], self.ctx.cluster),
         };
-        let nodes = nodes.into_iter().map(encode_node).collect();
+        let catalog = self.client.catalog();
+        let nodes = nodes.into_iter().map(|it| encode_node(it, &catalog)).collect();
         Ok(Response::new(pb::ClusterStatusResponse { nodes, cluster_id }))
     }
 
@@ -329,6 +350,35 @@ impl admin_server::Admin for Services {
         let policy = update.await.map_err(refused)?;
         let (auto_split, target_shards) = (Some(policy.auto_split), Some(policy.target_shards));
         Ok(Response::new(pb::KeyspacePolicy { auto_split, target_shards, ..new }))
+    }
+
+    async fn place_keyspace(
+        &self,
+        request: Request<pb::PlaceKeyspaceRequest>,
+    ) -> RpcResult<pb::Placement> {
+        let pb::PlaceKeyspaceRequest { keyspace, policy } = request.into_inner();
+        let policy = decode_policy(policy.as_ref()).map_err(refused)?;
+        let placement = self.client.place_keyspace(&keyspace, policy).start().await;
+        Ok(Response::new(encode_placement(placement.map_err(refused)?)))
+    }
+
+    async fn round_trips(
+        &self,
+        request: Request<pb::RoundTripsRequest>,
+    ) -> RpcResult<pb::RoundTripsResponse> {
+        let own = self.ctx.catalog.with(|it| it.balance().region(self.ctx.node).cloned());
+        let measured = match own {
+            _ if request.into_inner().all => self.client.round_trips().await.map_err(refused)?,
+            Some(own) => self.client.measure_round_trips(&own).await,
+            None => RoundTrips::new(),
+        };
+        let all =
+            measured.into_iter().map(|((from, to), time)| pb::round_trips_response::RoundTrip {
+                from: from.to_string(),
+                to: to.to_string(),
+                micros: u64::try_from(time.as_micros()).unwrap_or(u64::MAX),
+            });
+        Ok(Response::new(pb::RoundTripsResponse { round_trips: all.collect() }))
     }
 
     /// A stream that follows ends when its reader disconnects or the node stops.

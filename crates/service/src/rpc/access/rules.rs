@@ -128,7 +128,8 @@ fn admin(method: &str) -> Option<Need> {
         "ChangePassword" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
-        "CancelOperation" | "Usage" => ROOT,
+        "CancelOperation" | "Usage" | "PlaceKeyspace" => ROOT,
+        "RoundTrips" => USER,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,
         _ => return None,

@@ -1,0 +1,70 @@
+//! The region policies in a backup, and the policy that a restored keyspace gets.
+
+use atoll_cluster::{Catalog, plan};
+
+use super::error::BackupError;
+use super::files::manifest::{SavedKeyspace, SavedRegions};
+use super::transfer::Backup;
+use crate::{Failure, KeyspaceSpec, Protocol, RegionPolicy};
+
+impl Backup {
+    /// Restores without the region policies in the backup, so that its data may be stored in any
+    /// region. A keyspace that is replaced passes on its own policy.
+    pub fn ignore_regions(mut self) -> Self {
+        self.ignores_regions = true;
+        self
+    }
+}
+
+pub(super) fn save(policy: &RegionPolicy) -> SavedRegions {
+    SavedRegions {
+        home: policy.home.as_ref().map(ToString::to_string),
+        only: policy.only.iter().map(ToString::to_string).collect(),
+        survives_region: policy.survives_region,
+        read_in: policy.read_in.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn load(saved: &SavedRegions) -> Result<RegionPolicy, Failure> {
+    let mut policy = RegionPolicy::default();
+    policy.home = saved.home.as_deref().map(str::parse).transpose()?;
+    policy.only = saved.only.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
+    policy.survives_region = saved.survives_region;
+    policy.read_in = saved.read_in.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
+    Ok(policy)
+}
+
+/// The minimum of in-sync replicas with which a keyspace is restored.
+pub(super) fn min_in_sync(saved: &SavedKeyspace, spec: &KeyspaceSpec) -> Option<u32> {
+    saved.min_in_sync.min(spec.replicas).filter(|_| spec.protocol == Protocol::PrimaryBackup)
+}
+
+/// The policy of the backup, or else that of the keyspace which it replaces: the first that keeps
+/// to the allowed regions of both. Refuses a policy that the cluster can't satisfy.
+pub(super) fn policy(
+    transfer: &Backup,
+    catalog: &Catalog,
+    saved: &SavedKeyspace,
+    spec: &mut KeyspaceSpec,
+) -> Result<RegionPolicy, BackupError> {
+    let refuse = |why: String| {
+        let remedy = "--ignore-regions restores without the backup's region policies";
+        BackupError::Refused(format!("restore refused: {why}; {remedy}"))
+    };
+    let own = saved.regions.as_ref().filter(|_| !transfer.ignores_regions).map(load).transpose()?;
+    let replaced = catalog.keyspace(&saved.name).and_then(|at| catalog.region_policy(at.record.id));
+    let both: Vec<&RegionPolicy> = own.iter().chain(replaced).collect();
+    let Some(first) = both.first() else { return Ok(RegionPolicy::default()) };
+    let Some(&policy) = both.iter().find(|it| both.iter().all(|other| it.is_within(other))) else {
+        let (name, last) = (&saved.name, both[both.len() - 1]);
+        return Err(refuse(format!("{name} is \"{first}\" in the backup, and \"{last}\" here")));
+    };
+    // The record of `default` keeps the number that the cluster began with.
+    if policy.survives_region {
+        spec.replicas = spec.replicas.max(Some(3));
+    }
+    let min = min_in_sync(saved, spec);
+    let checked = plan::region::check_new(catalog, (&saved.name, spec), min, policy);
+    checked.map_err(|failure| refuse(failure.message))?;
+    Ok(policy.clone())
+}

@@ -1,0 +1,69 @@
+//! The regions in which a job may run and store its output: those that all its inputs allow.
+
+use atoll_base::{Code, Failure, NodeId};
+
+use super::record::KEYSPACE;
+use crate::catalog::Catalog;
+use crate::catalog::region::{RegionPolicy, list};
+use crate::placement::replicas_of;
+
+/// What a job inherits from the region policies of its input keyspaces.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct JobRegions {
+    /// The policy of its output keyspace, which has only `only`.
+    pub policy: RegionPolicy,
+    /// The replicas of its output keyspace, if the regions may have too few nodes for the default.
+    pub replicas: Option<u32>,
+}
+
+impl JobRegions {
+    /// Derives it from the names of the input keyspaces.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if they allow no common region; `NotFound` for an input that is gone,
+    /// unless the cluster has no regions.
+    pub fn of<'a>(
+        catalog: &Catalog,
+        inputs: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Self, Failure> {
+        let (mut policy, mut replicas) = (RegionPolicy::default(), 0);
+        let has_regions = catalog.balance().regions().next().is_some();
+        for name in inputs.into_iter().filter(|_| has_regions) {
+            let id = catalog.require_keyspace(name)?.record.id;
+            let Some(own) = catalog.region_policy(id).filter(|it| !it.only.is_empty()) else {
+                continue;
+            };
+            let common = own.only.iter().filter(|it| policy.allows(Some(it))).cloned().collect();
+            let others = std::mem::replace(&mut policy.only, common);
+            if policy.only.is_empty() {
+                let (own, others) = (list(&own.only), list(&others));
+                let text = format!(
+                    "job refused: keyspace {name} is stored only in {own}, other inputs only in \
+                     {others}"
+                );
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+            replicas = replicas.max(replicas_of(catalog, id).unwrap_or_default());
+        }
+        Ok(Self { policy, replicas: (1..3).contains(&replicas).then_some(1) })
+    }
+
+    /// Why the node must not run tasks of the job, whose files would hold its data.
+    #[must_use]
+    pub fn obstacle(&self, catalog: &Catalog, node: NodeId) -> Option<String> {
+        (!self.policy.allows(catalog.balance().region(node)))
+            .then(|| format!("the job's input is stored only in {}", list(&self.policy.only)))
+    }
+
+    /// The text that replaces logs and skipped records, which may quote the input, while the
+    /// records of jobs are stored in other regions.
+    #[must_use]
+    pub fn withheld(&self, catalog: &Catalog) -> Option<String> {
+        let jobs = catalog.keyspace(KEYSPACE).and_then(|at| catalog.region_policy(at.record.id));
+        (!jobs.unwrap_or(RegionPolicy::NONE).is_within(&self.policy)).then(|| {
+            let only = list(&self.policy.only);
+            format!("not recorded; to record it: atoll keyspace place {KEYSPACE} --only {only}")
+        })
+    }
+}
