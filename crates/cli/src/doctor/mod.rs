@@ -1,6 +1,7 @@
 //! `atoll doctor`: checks a cluster and a host, and suggests a fix for each problem.
 
 mod cluster;
+mod regions;
 mod scrub;
 
 use std::path::{Path, PathBuf};
@@ -72,6 +73,7 @@ impl DoctorArgs {
             let check = async || {
                 let status = client.cluster_status().await?;
                 let mut findings = cluster::check(&status, &client.known_keyspaces());
+                findings.extend(regions::check(&status, &client.catalog()));
                 findings.extend(client.catalog().last_check().into_iter().flat_map(scrub::check));
                 Ok::<_, Problem>(findings)
             };
