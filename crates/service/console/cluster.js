@@ -49,7 +49,6 @@ function card(id) {
   };
   title.append(parts.state);
   item.append(title, parts.load, parts.bytes, parts.facts, parts.address, parts.buttons);
-  byId('nodes').append(item);
   cards.set(id, parts);
   return parts;
 }
@@ -72,7 +71,36 @@ function showUsage(nodes, field, floor, format) {
   }
 }
 
+// Orders the cards, with a heading before those of each region. Cards that are in place are not
+// touched, so their buttons keep the focus.
+function groupNodes(nodes) {
+  const list = byId('nodes');
+  const hasRegions = nodes.some((node) => node.region);
+  const order = nodes.map((node) => `${node.id} ${node.region}`).join();
+  if (list.dataset.order === order) return;
+  list.dataset.order = order;
+  list.replaceChildren(...nodes.flatMap(({ id, region }, at) => {
+    if (!hasRegions || (at > 0 && nodes[at - 1].region === region)) return card(id).item;
+    return [element('li', region ? `Region ${region}` : 'No region', 'region'), card(id).item];
+  }));
+}
+
+function showPolicies(keyspaces) {
+  const placed = keyspaces.filter(({ regions }) => regions);
+  byId('policies-section').hidden = placed.length === 0;
+  byId('policies').replaceChildren(...placed.map(({ name, regions: { policy, problems } }) => {
+    const row = element('tr');
+    const state = problems.map(({ text, shards }) => `${text} (${shards.length} of its shards)`);
+    row.append(
+      element('td', name), element('td', policy),
+      element('td', state.join('; ') || 'holds', state.length ? 'missing' : ''),
+    );
+    return row;
+  }));
+}
+
 function showNodes(nodes, states) {
+  groupNodes(nodes);
   const isMany = byId('nodes').classList.toggle('many', nodes.length > COLUMNS_MAX);
   showUsage(nodes, 'load', 500, (load) => `load ${count(load)}`);
   showUsage(nodes, 'bytes', 16 << 20, (bytes) => `data ${size(bytes)}`);
@@ -92,11 +120,8 @@ function showNodes(nodes, states) {
     parts.address.textContent = `clients ${node.client_address}`;
     showButtons(node.id, parts, states.get(node.id));
   }
-  for (const [id, parts] of cards) {
-    if (!nodes.some((node) => node.id === id)) {
-      parts.item.remove();
-      cards.delete(id);
-    }
+  for (const id of cards.keys()) {
+    if (!nodes.some((node) => node.id === id)) cards.delete(id);
   }
 }
 
@@ -198,7 +223,7 @@ function selectShards(shards) {
 function showShards() {
   const { nodes, shards } = table;
   const isMany = nodes.length > COLUMNS_MAX;
-  const places = isMany ? ['Leader', 'Other replicas'] : nodes.map((n) => `Node ${n.id}`);
+  const places = isMany ? ['Leader', 'Other replicas'] : nodes.map((n) => `Node ${n.id}${n.region ? ` (${n.region})` : ''}`);
   const numbers = ['Load', 'Data', 'Writes/s'];
   byId('columns').replaceChildren(...['Keyspace', 'Shard', 'From key', ...places, ...numbers].map((text) => {
     const head = element('th', text, numbers.includes(text) ? 'number' : '');
@@ -255,7 +280,9 @@ async function devStates() {
 }
 
 export async function showCluster({ cluster: { nodes }, keyspaces, traffic, unmeasured }) {
+  nodes.sort((a, b) => (a.region ?? '').localeCompare(b.region ?? '') || a.id - b.id);
   showPlots(traffic, unmeasured);
+  showPolicies(keyspaces);
   showNodes(nodes, await devStates());
   table = { nodes, shards: shardsOf(nodes, keyspaces) };
   showShards();

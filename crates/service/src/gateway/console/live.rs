@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use atoll_client::json::{add_usage, status_json};
-use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Traffic};
+use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
+use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement, Traffic};
+use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
@@ -145,8 +146,10 @@ impl Live {
         let unmeasured = measured.as_ref().err().map(|failure| failure.message.clone());
         let (usage, traffic) = measured.unwrap_or_default();
         add_usage(&mut cluster, &usage);
-        let keyspaces = self.client.known_keyspaces();
-        let keyspaces: Vec<Value> = keyspaces.iter().map(|it| keyspace_json(it, &usage)).collect();
+        let (catalog, keyspaces) = (self.client.catalog(), self.client.known_keyspaces());
+        add_regions(&mut cluster, &catalog);
+        let keyspaces: Vec<Value> =
+            keyspaces.iter().map(|it| keyspace_json(it, &usage, &catalog)).collect();
         let seconds = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
         let traffic = traffic_json(&traffic, seconds / TRAFFIC_INTERVAL_SECONDS);
         json!({
@@ -175,7 +178,7 @@ fn traffic_json(traffic: &[Traffic], current: u64) -> Value {
     (current.saturating_sub(PLOT_POINTS)..current).map(point).collect()
 }
 
-fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage) -> Value {
+fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage, catalog: &Catalog) -> Value {
     let shard = |shard: &atoll_client::Descriptor| {
         let nodes: Vec<u64> = shard.members.iter().map(|m| m.node.0).collect();
         let usage = usage.shards.get(&shard.shard);
@@ -189,7 +192,12 @@ fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage) -> Value {
         })
     };
     let shards: Vec<Value> = info.shards.iter().map(shard).collect();
-    json!({ "name": info.keyspace.name, "protocol": info.keyspace.protocol.name(), "shards": shards })
+    json!({
+        "name": info.keyspace.name,
+        "protocol": info.keyspace.protocol.name(),
+        "shards": shards,
+        "regions": placement_json(&Placement::of(catalog, info.keyspace.id)),
+    })
 }
 
 #[cfg(test)]
