@@ -33,7 +33,7 @@ pub(crate) enum Cause {
 
 impl RaftCore {
     pub(crate) fn on_tick(&mut self, t: &mut StepContext<'_>) {
-        self.expire_forwarded_reads(t);
+        self.on_forward_timer(t);
         if self.role == CoreRole::Leader {
             self.on_transfer_deadline(t);
             if self.heartbeat_deadline.is_some_and(|d| d <= t.now) {

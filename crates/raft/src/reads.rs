@@ -38,7 +38,8 @@ impl RaftCore {
         if self.role == CoreRole::Leader {
             return self.read(t, contexts.iter().copied().map(Reader::Local), false);
         }
-        let full = self.forwarded.waiting.len() + contexts.len() > WAITING_MAX;
+        let sent: usize = self.forwarded.in_flight.iter().skip(1).map(|a| a.readers.len()).sum();
+        let full = sent + self.forwarded.waiting.len() + contexts.len() > WAITING_MAX;
         if self.leader.is_none() || !self.has_data() || full {
             let leader = self.leader;
             t.out.reads_failed.extend(contexts.iter().map(|c| (*c, leader)));
@@ -198,14 +199,16 @@ impl RaftCore {
 impl RaftCore {
     fn forward_reads(&mut self, t: &mut StepContext<'_>) {
         let Some(leader) = self.leader else { return };
-        if self.forwarded.in_flight.is_some() || self.forwarded.waiting.is_empty() {
+        let is_held = self.forwarded.held_until().is_some_and(|until| t.now < until);
+        if is_held || self.forwarded.waiting.is_empty() {
             return;
         }
         self.forwarded.next = self.forwarded.next.wrapping_add(1);
         let context = self.forwarded.next;
         let deadline = t.now.after(self.config.election_timeout_min);
         let readers = std::mem::take(&mut self.forwarded.waiting);
-        self.forwarded.in_flight = Some(ForwardedBatch { context, deadline, readers });
+        let batch = ForwardedBatch { context, sent: t.now, deadline, readers };
+        self.forwarded.in_flight.push_back(batch);
         self.send(t, leader, Body::ReadIndex { context });
     }
 
@@ -215,34 +218,36 @@ impl RaftCore {
         context: u64,
         index: Option<LogIndex>,
     ) {
-        if self.forwarded.in_flight.as_ref().is_none_or(|a| a.context != context) {
-            return;
-        }
-        let Some(in_flight) = self.forwarded.in_flight.take() else { return };
+        let in_flight = &mut self.forwarded.in_flight;
+        let Some(at) = in_flight.iter().position(|a| a.context == context) else { return };
+        // The reads of earlier requests also began before this one was sent.
+        let readers = in_flight.drain(..=at).flat_map(|batch| batch.readers);
         match index {
-            Some(index) => t.out.reads.extend(in_flight.readers.into_iter().map(|c| (c, index))),
+            Some(index) => t.out.reads.extend(readers.map(|c| (c, index))),
             None => {
                 let leader = self.leader;
-                t.out.reads_failed.extend(in_flight.readers.into_iter().map(|c| (c, leader)));
+                t.out.reads_failed.extend(readers.map(|c| (c, leader)));
             }
         }
         self.forward_reads(t);
     }
 
-    /// Fails the forwarded reads after an election timeout without a response.
-    pub(crate) fn expire_forwarded_reads(&mut self, t: &mut StepContext<'_>) {
-        if self.forwarded.deadline().is_some_and(|d| d <= t.now) {
+    /// Fails the forwarded reads after an election timeout without a response, or sends those that
+    /// have waited long enough.
+    pub(crate) fn on_forward_timer(&mut self, t: &mut StepContext<'_>) {
+        if self.forwarded.in_flight.front().is_some_and(|a| a.deadline <= t.now) {
             atoll_base::cov_mark!("a follower's read index request timed out");
             self.fail_forwarded_reads(t);
             self.on_wake(t);
         }
+        self.forward_reads(t);
     }
 
     /// Fails a follower's forwarded and queued reads.
     pub(crate) fn fail_forwarded_reads(&mut self, t: &mut StepContext<'_>) {
         let leader = self.leader.filter(|l| *l != self.config.id);
-        let in_flight = self.forwarded.in_flight.take().map(|a| a.readers).unwrap_or_default();
+        let in_flight = self.forwarded.in_flight.drain(..).flat_map(|a| a.readers);
         let waiting = std::mem::take(&mut self.forwarded.waiting);
-        t.out.reads_failed.extend(in_flight.into_iter().chain(waiting).map(|c| (c, leader)));
+        t.out.reads_failed.extend(in_flight.chain(waiting).map(|c| (c, leader)));
     }
 }

@@ -104,17 +104,23 @@ impl Reads {
     }
 }
 
-/// A follower's reads. One `ReadIndex` is in flight at a time, for all reads queued before it.
+/// Reads wait this long for the response to the last `ReadIndex` before they get their own. So a
+/// near leader gets one request at a time, and a distant one costs a read one round trip, not two.
+const FORWARD_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A follower's reads. Each `ReadIndex` is for all reads queued before it.
 #[derive(Debug)]
 pub(crate) struct ForwardedReads {
     pub(crate) next: u64,
-    pub(crate) in_flight: Option<ForwardedBatch>,
+    /// Oldest first. Their deadline bounds their number.
+    pub(crate) in_flight: VecDeque<ForwardedBatch>,
     pub(crate) waiting: Vec<ReadContext>,
 }
 
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) context: u64,
+    pub(crate) sent: Time,
     pub(crate) deadline: Time,
     pub(crate) readers: Vec<ReadContext>,
 }
@@ -123,11 +129,17 @@ impl ForwardedReads {
     /// `start` must differ between restarts, or a delayed response could match a later request
     /// (known failure R1).
     pub(crate) fn new(start: u64) -> Self {
-        Self { next: start, in_flight: None, waiting: Vec::new() }
+        Self { next: start, in_flight: VecDeque::new(), waiting: Vec::new() }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.in_flight.as_ref().map(|a| a.deadline)
+        Time::earliest([self.in_flight.front().map(|a| a.deadline), self.held_until()])
+    }
+
+    /// Until when the waiting reads are held back.
+    pub(crate) fn held_until(&self) -> Option<Time> {
+        let last = self.in_flight.back().filter(|_| !self.waiting.is_empty());
+        last.map(|batch| batch.sent.after(FORWARD_INTERVAL))
     }
 }
 
