@@ -26,6 +26,7 @@ mod founding;
 mod in_sync;
 pub(crate) mod operation;
 pub mod partitions;
+mod raw;
 pub(crate) mod rebalance;
 mod record;
 pub mod region;
@@ -75,6 +76,7 @@ pub struct Catalog {
     order: SharedMap<KeyspaceId, SharedMap<Bytes, ShardId>>,
     /// The live shards that are in a split or merge.
     resizing: SharedMap<ShardId, ()>,
+    raw: raw::RawRecords,
 }
 
 impl Catalog {
@@ -147,6 +149,7 @@ impl Catalog {
             self.last_check = Some(Arc::new(CheckReport::decode(value)?));
         }
         self.revision = self.revision.max(revision);
+        self.raw.0.insert(Bytes::copy_from_slice(key), (value.clone(), revision));
         match record {
             None => {}
             Some(Record::Cluster(record)) => self.cluster = Some(At { record, revision }),
@@ -216,6 +219,7 @@ impl Catalog {
         self.stream_subjects.delete(key);
         self.partitioned.delete(key);
         self.last_check.take_if(|_| key == REPORT_KEY.as_bytes());
+        self.raw.0.remove(&Bytes::copy_from_slice(key));
         let key = RecordKey::parse(key)?;
         self.revision = self.revision.max(revision);
         match key {

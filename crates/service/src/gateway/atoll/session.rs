@@ -23,7 +23,8 @@ use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client::Client;
 use atoll_client::pull::PullReply;
 use atoll_cluster::{
-    CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse,
+    CallerId, Catalog, Consistency, RequestBody, ResponseBody, ShardRequest, ShardResponse,
+    StreamQueryResponse,
 };
 use atoll_state_machine::{
     Event, EventKind, IntentReply, KeyValue, LockReply, Message, Record, Reply, StreamReply,
@@ -197,6 +198,9 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
         let body = old.visit_copies(request).await;
         return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
     }
+    if let Some(body) = session.ctx.catalog.with(|it| read_view(it, &request.body)).map(Ok) {
+        return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
+    }
     let left = deadline.since(session.ctx.now());
     let asked = tokio::time::timeout(left, session.client.ask_leader(shard, request.body)).await;
     let body = asked.unwrap_or_else(|_| {
@@ -205,6 +209,16 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
     });
     // Fails only if the session has ended.
     let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+}
+
+/// Serves a client's first read of the catalog from this node's view, since all replicas of shard 1
+/// may be in regions that can't be reached (REGION-4).
+fn read_view(catalog: &Catalog, body: &RequestBody) -> Option<ResponseBody> {
+    let RequestBody::Range { query, consistency: Consistency::Stale { max: None } } = body else {
+        return None;
+    };
+    let page = catalog.balance().regions().next().and_then(|_| catalog.page(query))?;
+    Some(ResponseBody::Range { newest: page.revision, page, staleness: Duration::MAX })
 }
 
 /// The requests of a frame that were not submitted to a lane.
