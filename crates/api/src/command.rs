@@ -12,7 +12,7 @@ use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
-pub use intent::{Decision, IntentOp, PartKey, TxnId, Unsettled};
+pub use intent::{CommitOnceOp, Decision, IntentOp, PartKey, TxnId, Unsettled};
 
 /// Identifies a request, so that retries are detected (RIFL 3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,6 +75,8 @@ pub enum Op {
     Guarded(GuardedOp),
     /// A step of a transaction over several shards. Since format 2.
     Intent(IntentOp),
+    /// Commits a transaction unless its request has an outcome. Since format 3.
+    CommitOnce(Box<CommitOnceOp>),
     /// Moves part of the keys to a new shard. Proposed by the leader.
     Split(SplitOp),
     /// A step of a merge of two shards. Proposed by the leader.
@@ -98,7 +100,7 @@ impl Op {
         match self {
             Self::Guarded(guarded) => guarded.op.needs_format_2(),
             Self::Load(_) | Self::LoadLease(_) => Some("bulk loads"),
-            Self::Intent(_) => Some("transactions over several shards"),
+            Self::Intent(_) | Self::CommitOnce(_) => Some("transactions over several shards"),
             Self::Stream(_) => Some("streams"),
             Self::Lease(LeaseOp::GrantCopy { .. }) => Some("leases over several shards"),
             Self::Split(_) => Some("splits"),
@@ -123,6 +125,7 @@ impl Op {
     pub fn has_streams(&self) -> bool {
         match self {
             Self::Guarded(guarded) => guarded.op.has_streams(),
+            Self::CommitOnce(commit) => commit.part.has_stream_steps(),
             Self::Load(load) => !matches!(load.data, LoadData::Pairs(_)),
             Self::Txn(part)
             | Self::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {

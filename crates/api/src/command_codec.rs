@@ -10,8 +10,8 @@ use bytes::Bytes;
 pub(crate) use intent::{COMMIT, FORGET, OUTCOME, PREPARE, RESOLVE};
 
 use crate::command::{
-    Command, CommandId, Compare, CompareTarget, DeleteOp, GuardedOp, IntentOp, Op, PutOp, Relation,
-    TxnOp, TxnStep,
+    Command, CommandId, CommitOnceOp, Compare, CompareTarget, DeleteOp, GuardedOp, IntentOp, Op,
+    PutOp, Relation, TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
@@ -38,6 +38,7 @@ const OP_LOAD: u8 = 42;
 const OP_UPGRADE_STREAMS: u8 = 43;
 // 44 to 46 are stream commands.
 // 48 to 52 are steps of transactions over several shards.
+const OP_COMMIT_ONCE: u8 = 53;
 const OP_SPLIT: u8 = 56;
 // 57 to 59 are steps of merges.
 
@@ -72,8 +73,7 @@ impl Command {
         w.u8(number(&self.op));
         w.u8(flag(self.id.is_some(), WITH_ID));
         if let Some(id) = &self.id {
-            w.u64_fixed(id.client.0).varint(id.sequence.0);
-            w.varint(id.sequence.0.saturating_sub(id.first_unacknowledged.0));
+            encode_id(id, w);
         }
         encode_op(&self.op, w);
     }
@@ -110,6 +110,7 @@ fn number(op: &Op) -> u8 {
         Op::Stream(op) => op.number(),
         Op::Guarded(_) => OP_GUARDED,
         Op::Intent(op) => op.number(),
+        Op::CommitOnce(_) => OP_COMMIT_ONCE,
         Op::Split(_) => OP_SPLIT,
         Op::Merge(op) => op.number(),
     }
@@ -139,6 +140,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             encode_op(op, w.list(guards, Guard::encode).u8(number(op)));
         }
         Op::Intent(op) => op.encode(w),
+        Op::CommitOnce(op) => op.encode(w),
     }
 }
 
@@ -167,6 +169,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
             };
             Op::Guarded(GuardedOp { guards, op })
         }
+        OP_COMMIT_ONCE => Op::CommitOnce(Box::new(CommitOnceOp::decode(r)?)),
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
@@ -175,6 +178,11 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         CREATE..=DELETE_CONSUMER | UPDATE..=PULL => Op::Stream(StreamOp::decode(number, r)?),
         other => return Err(unknown("command", other)),
     })
+}
+
+fn encode_id(id: &CommandId, w: &mut Writer) {
+    w.u64_fixed(id.client.0).varint(id.sequence.0);
+    w.varint(id.sequence.0.saturating_sub(id.first_unacknowledged.0));
 }
 
 fn decode_id(r: &mut Reader) -> Result<CommandId, DecodeError> {

@@ -41,8 +41,8 @@ pub mod write;
 pub use atoll_base::Direction;
 pub use batch::{BatchReader, BatchWriter};
 pub use command::{
-    CATALOG_TXN_PARTS_MAX, Command, CommandId, Compare, CompareTarget, Decision, DeleteOp,
-    GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
+    DeleteOp, GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
 };
 pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};

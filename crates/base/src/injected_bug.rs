@@ -27,6 +27,8 @@ bugs! {
     AnsweredUnapplied,
     /// A read is served before its index is applied.
     ReadUnapplied,
+    /// A follower serves a linearizable read without the leader's read index (REGION-3).
+    ReadIndexSkipped,
     /// Snapshots omit the replies stored for client retries (known failure T11).
     SessionsNotInSnapshot,
     /// The engine's applied index lags behind its data.

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_cluster::auth::Secret;
 use atoll_cluster::call::is_unreachable;
+use atoll_cluster::catalog::region::Region;
+use atoll_cluster::routing::Location;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_transport::Tls;
 use tokio::sync::watch;
@@ -19,7 +21,7 @@ use crate::rpc::address::{self, HasTls};
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::catalog_watcher::CatalogWatcher;
 use crate::rpc::link::{BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks};
-use crate::rpc::map::{NodeSessions, Outcome};
+use crate::rpc::map::{NodeSessions, Outcome, ShardMap};
 use crate::rpc::options::Options;
 use crate::stream::Publishers;
 use crate::subjects::SubjectConnection;
@@ -121,6 +123,8 @@ pub struct ClientBuilder {
     credentials: Credentials,
     is_node: bool,
     silence_max: Option<Duration>,
+    region: Option<Region>,
+    node: Option<NodeId>,
 }
 
 impl ClientBuilder {
@@ -135,6 +139,31 @@ impl ClientBuilder {
     #[must_use]
     pub fn options(mut self, options: Options) -> Self {
         self.options = options;
+        self
+    }
+
+    /// Names the region that this program runs in: reads prefer its replicas. By default it is the
+    /// region of the seed that connects fastest. Has no effect in a cluster without regions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), atoll_client::Failure> {
+    /// let builder = atoll_client::Client::builder().addresses(["db1.lan:7400"]);
+    /// let client = builder.region(Some("eu".parse()?)).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn region(mut self, region: Option<Region>) -> Self {
+        self.region = region;
+        self
+    }
+
+    /// For a client that is part of a node: within its region, it prefers that node and its zone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_node(mut self, node: NodeId) -> Self {
+        self.node = Some(node);
         self
     }
 
@@ -208,14 +237,19 @@ impl ClientBuilder {
             let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout);
             let credentials =
                 if self.is_node { Credentials::node(self.tls.clone()) } else { self.credentials };
-            Arc::new(links.with_tls(self.tls).with_credentials(credentials))
+            Arc::new(
+                links
+                    .with_tls(self.tls)
+                    .with_credentials(credentials.in_region(self.region.as_ref())),
+            )
         });
         let links: Arc<dyn Connector> = Arc::new(Overlay { local: self.local, remote });
         let seed = |address: &String| NodeSessions::start(address, &*links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
-        let inner = Arc::new(Inner::new(options, links, addresses.clone(), outcome));
-        let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), seeds, outcome: sender };
+        let map = ShardMap::new(seeds, self.region.map(|region| Location::new(region, self.node)));
+        let inner = Arc::new(Inner::new(options, links, map, outcome));
+        let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), outcome: sender };
         let catalog_watcher = tokio::spawn(catalog_watcher.run());
         let lease_keeper = Arc::new(LeaseKeeper::default());
         let keepalive_task = tokio::spawn(Arc::clone(&lease_keeper).run(Arc::clone(&inner)));
@@ -236,7 +270,7 @@ impl ClientBuilder {
     /// Starts the client and waits until the shard map is loaded.
     ///
     /// # Errors
-    /// As [`Client::connect`].
+    /// As [`Client::connect`]; `NotFound` for a region that the cluster's nodes don't name.
     pub async fn connect(self) -> Result<Client, Failure> {
         let silence_max = self.silence_max;
         let client = self.start()?;
@@ -247,6 +281,7 @@ impl ClientBuilder {
                 failure = client.await_unreachable(max) => return Err(failure),
             },
         }
+        client.check_region().await?;
         Ok(client)
     }
 }
@@ -289,6 +324,26 @@ impl Client {
             let text = format!("no node returned the shard map within {limit:?}");
             Failure::new(Code::Unreachable, text)
         }))
+    }
+
+    /// The region that this client prefers: the given one, or that of its fastest seed. `None` in
+    /// a cluster without regions.
+    #[must_use]
+    pub fn region(&self) -> Option<Region> {
+        Some(self.inner().map.load().location()?.region.clone())
+    }
+
+    /// Refuses a region that the cluster lacks. One that is inferred may need a connection first.
+    async fn check_region(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + self.inner().options.connect_timeout;
+        loop {
+            let map = self.inner().map.load_full();
+            match map.location() {
+                Some(location) => return location.check(&map.catalog),
+                None if !map.has_regions || Instant::now() >= deadline => return Ok(()),
+                None => tokio::time::sleep(Duration::from_millis(2)).await,
+            }
+        }
     }
 
     /// Resolves to the connection error once `max` has passed and no node is reachable.

@@ -131,6 +131,8 @@ pub use stream::{
 };
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
+#[doc(hidden)]
+pub use txn::once::OnceResponse;
 pub use txn::ticket::{TxnOutcome, TxnTicket};
 pub use txn::transaction::Transaction;
 pub use txn::{Txn, TxnResponse, when};

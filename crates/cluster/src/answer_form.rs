@@ -80,7 +80,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
         Op::Delete(DeleteOp { key, end, .. }) => {
             Ok(Write::Delete { key: key.clone(), end: end.clone(), replaces })
         }
-        Op::Txn(_) | Op::Intent(_) => Err("transactions"),
+        Op::Txn(_) | Op::Intent(_) | Op::CommitOnce(_) => Err("transactions"),
         Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => Err("expiry by a leader"),
         Op::Load(_) | Op::LoadLease(_) => Err("bulk loads"),
         Op::Lock(_) => Err("locks"),

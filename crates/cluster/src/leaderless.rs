@@ -6,7 +6,7 @@ use std::str::FromStr;
 use atoll_api::{
     Expiries, Expiry, KeyEnd, ListPage, ListQuery, RangePage, RangeQuery, Version, Write,
 };
-use atoll_base::{Code, Failure, Timestamp, VersionVector};
+use atoll_base::{Code, Failure, NodeId, Timestamp, VersionVector};
 use bytes::Bytes;
 
 /// How many replicas a request waits for.
@@ -57,6 +57,9 @@ pub enum LeaderlessOp {
     },
     /// As `Range`, with expiry times. If there is none, the result may be `Range`.
     ExpiringRange(RangeQuery),
+    /// An operation whose [`Copies`] count only these voters, which are those of one region. Since
+    /// format 3.
+    Among(Vec<NodeId>, Box<LeaderlessOp>),
 }
 
 /// The response to a [`LeaderlessRequest`].
@@ -129,26 +132,33 @@ impl LeaderlessOp {
     /// Whether it changes data.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::ExpiringWrite(..))
+        matches!(self.plain(), Self::Write(_) | Self::ExpiringWrite(..))
+    }
+
+    /// The operation without [`Self::Among`].
+    #[must_use]
+    pub fn plain(&self) -> &Self {
+        if let Self::Among(_, op) = self { op.plain() } else { self }
     }
 
     /// When the versions that it writes expire.
     #[must_use]
     pub fn expiry(&self) -> Option<Expiry> {
-        if let Self::ExpiringWrite(_, expiry) = self { Some(*expiry) } else { None }
+        if let Self::ExpiringWrite(_, expiry) = self.plain() { Some(*expiry) } else { None }
     }
 
     /// Whether it may be sent again after an unknown outcome. An addition would count twice.
     #[must_use]
     pub fn is_repeatable(&self) -> bool {
         let is_add = |write: &Write| matches!(write, Write::Add { .. });
-        !matches!(self, Self::Write(writes) if writes.iter().any(is_add))
+        !matches!(self.plain(), Self::Write(writes) if writes.iter().any(is_add))
     }
 
     /// The ranges of keys that it reads or writes.
     #[must_use]
     pub fn ranges(&self) -> Vec<(Bytes, KeyEnd)> {
         match self {
+            Self::Among(_, op) => op.ranges(),
             Self::Write(writes) | Self::ExpiringWrite(writes, _) => {
                 writes.iter().map(|w| (w.key().clone(), w.end())).collect()
             }

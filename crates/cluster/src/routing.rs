@@ -2,8 +2,19 @@
 //!
 //! A wrong hint costs a redirect but never yields a wrong response, because the receiving node
 //! checks its own leadership.
+//!
+//! In a cluster with regions, [`Proximity`] prefers what is near the caller. [`LeaderSearch`] finds
+//! the successor of a leader that has stopped responding.
+
+mod leader_search;
+mod proximity;
+#[cfg(test)]
+mod tests;
 
 use atoll_base::{Epoch, NodeId, Role};
+
+pub use leader_search::LeaderSearch;
+pub use proximity::{Avoided, Location, Proximity, as_follower_read, avoid_for};
 
 use crate::descriptor::Descriptor;
 

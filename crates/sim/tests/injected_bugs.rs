@@ -90,6 +90,11 @@ fn reading_before_applying_is_caught() {
 }
 
 #[test]
+fn follower_read_without_a_read_index_is_caught() {
+    is_caught(InjectedBug::ReadIndexSkipped, &["linearizability", "revision order", "reads"]);
+}
+
+#[test]
 fn sessions_left_out_of_a_snapshot_are_caught() {
     let checkers = ["exactly once", "state machine safety", "machine invariants"];
     is_caught(InjectedBug::SessionsNotInSnapshot, &checkers);

@@ -196,7 +196,7 @@ impl ApplyBatch<'_> {
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
             Admission::Known(reply) => Ok(reply),
             Admission::New => {
-                let is_step = matches!(command.op, Op::Intent(_));
+                let is_step = matches!(command.op, Op::Intent(_) | Op::CommitOnce(_));
                 let reply = self.execute(command.op, Some(id))?;
                 let has_left = is_elsewhere(&reply) && !injected_bug!(StaleEpochStored);
                 if !is_step && (reply.is_conflict() || has_left) {
@@ -214,6 +214,7 @@ impl ApplyBatch<'_> {
     fn execute(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
         match op {
             Op::Intent(op) => self.intent(op, id),
+            Op::CommitOnce(op) => self.commit_once(*op, id),
             op => self.unless_locked(op),
         }
     }
@@ -240,6 +241,7 @@ impl ApplyBatch<'_> {
             Op::UpgradeStreams => Ok(self.upgrade_streams()),
             Op::Guarded(guarded) => return self.guarded(guarded),
             Op::Intent(op) => return self.intent(op, None),
+            Op::CommitOnce(op) => return self.commit_once(*op, None),
             Op::Split(split) => self.split(split),
             Op::Merge(op) => self.merge(op),
         };

@@ -156,7 +156,23 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         ("open", Op::Merge(MergeOp::Open(Epoch(4)))),
         ("absorb", Op::Merge(MergeOp::Absorb(absorb))),
     ];
-    leases.chain(locks).chain(others).chain(intents())
+    leases.chain(locks).chain(others).chain(intents()).chain([("commit once", commit_once())])
+}
+
+fn commit_once() -> Op {
+    let TxnId { client, sequence } = txn_id();
+    Op::CommitOnce(Box::new(atoll_state_machine::CommitOnceOp {
+        request: atoll_state_machine::CommandId {
+            client,
+            sequence,
+            first_unacknowledged: Sequence(298),
+        },
+        succeeded: true,
+        anchor: part_key("a"),
+        intents: vec![part_key("k")],
+        part: TxnOp::default(),
+        guards: Vec::new(),
+    }))
 }
 
 fn txn_id() -> TxnId {

@@ -5,11 +5,11 @@ mod support;
 
 use atoll_base::{ClientId, Code, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::{
-    AcquireOp, Appended, Command, Compare, CompareTarget, Decision, DeleteOp, DeliveryId, Guard,
-    GuardedOp, IntentOp, IntentReply, JoinOp, KeyEnd, KeyRange, LeaseOp, LockOp, LockReply,
-    LockRequestId, MachineLimits, Mode, NewMessage, Op, PartKey, PutOp, RangeQuery, Relation,
-    Reply, StateMachine, StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnId, TxnOp,
-    TxnResult, TxnStep, Wait, Worker,
+    AcquireOp, Appended, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
+    DeleteOp, DeliveryId, Guard, GuardedOp, IntentOp, IntentReply, JoinOp, KeyEnd, KeyRange,
+    LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, Mode, NewMessage, Op, PartKey, PutOp,
+    RangeQuery, Relation, Reply, StateMachine, StreamOp, StreamOptions, StreamReply, StreamStep,
+    Token, TxnId, TxnOp, TxnResult, TxnStep, Wait, Worker,
 };
 use bytes::Bytes;
 use support::{Replica, identified};
@@ -380,4 +380,46 @@ fn decision_is_reported_in_its_own_keyspace() {
     let found = replica.state_machine.unsettled().next().unwrap();
     assert_eq!(found.anchor.keyspace, KeyspaceId::DEFAULT);
     assert_ne!(found.anchor, anchor());
+}
+
+/// A commit for the request `TXN` that sets a key.
+fn commit_once(key: &'static str) -> Op {
+    let TxnId { client, sequence } = TXN;
+    Op::CommitOnce(Box::new(CommitOnceOp {
+        request: CommandId { client, sequence, first_unacknowledged: Sequence(1) },
+        succeeded: true,
+        anchor: anchor(),
+        intents: Vec::new(),
+        part: steps(vec![TxnStep::Put(put(key, "once"))]),
+        guards: Vec::new(),
+    }))
+}
+
+#[test]
+fn only_one_attempt_of_a_request_commits() {
+    let mut replica = new_replica();
+    let first = replica.run(2, identified(7, 1, 1, commit_once("a")));
+    assert_eq!(code(&first), None);
+    replica.reopen();
+    assert_eq!(replica.run(3, identified(7, 1, 1, commit_once("a"))), first, "its own retry");
+    let other = replica.run(4, identified(8, 1, 1, commit_once("b")));
+    assert_eq!(code(&other), Some(Code::AlreadyExists));
+    assert_eq!(
+        (value(&replica, "a").unwrap(), value(&replica, "b").unwrap()),
+        ("once".into(), "2".into())
+    );
+}
+
+#[test]
+fn no_attempt_commits_after_its_request_was_aborted() {
+    let mut replica = new_replica();
+    let same_id = replica.run(2, identified(TXN.client.0, TXN.sequence.0, 1, commit_once("a")));
+    assert_eq!(code(&same_id), Some(Code::InvalidArgument));
+    let mut replica = new_replica();
+    replica.run(2, outcome());
+    let late = replica.run(3, identified(7, 1, 1, commit_once("a")));
+    assert_eq!(
+        (code(&late), value(&replica, "a").unwrap()),
+        (Some(Code::AlreadyExists), "1".into())
+    );
 }

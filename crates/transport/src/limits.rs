@@ -11,6 +11,8 @@ pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
 pub const FOLLOWS_SPLITS: &str = "atoll-follows-splits";
 /// The header with which a client of `atoll.v1.Subjects` declares that it reads `denied` frames.
 pub const READS_DENIED: &str = "atoll-reads-denied";
+/// The header in which a client names its region.
+pub const REGION: &str = "atoll-region";
 
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -39,6 +39,29 @@ pub enum Decision {
     Abort,
 }
 
+/// An [`IntentOp::Commit`] on behalf of a request that may have several attempts, also concurrent
+/// ones. Each attempt has its own command id; the anchor lets only one of them commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CommitOnceOp {
+    /// The id that the caller chose. The commit is refused if a reply is stored for it.
+    pub request: CommandId,
+    /// The outcome to store for the request: whether the caller's conditions held.
+    pub succeeded: bool,
+    /// A key of this shard, the same in all attempts.
+    pub anchor: PartKey,
+    /// The parts that are prepared.
+    pub intents: Vec<PartKey>,
+    /// Conditions and steps.
+    pub part: TxnOp,
+    /// Locks that must be held.
+    pub guards: Vec<Guard>,
+}
+
+impl CommitOnceOp {
+    /// Its name in errors.
+    pub const FEATURE: &str = "transactions over several shards with the caller's id";
+}
+
 /// One step of a transaction over several shards. Parts have no `otherwise` and no nested
 /// transactions.
 #[derive(Clone, PartialEq, Eq, Debug)]

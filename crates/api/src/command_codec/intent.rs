@@ -40,6 +40,27 @@ impl PartKey {
     }
 }
 
+impl crate::CommitOnceOp {
+    /// Appends the body that follows the opcode.
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        super::encode_id(&self.request, w);
+        self.anchor.encode(w.u8(self.succeeded.into()));
+        encode_txn(&self.part, w.list(&self.intents, PartKey::encode));
+        w.list(&self.guards, Guard::encode);
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            request: super::decode_id(r)?,
+            succeeded: r.one_of("succeeded", &[false, true])?,
+            anchor: PartKey::decode(r)?,
+            intents: r.list("part keys", PartKey::decode)?,
+            part: decode_txn(r, DEPTH_MAX)?,
+            guards: r.list("guards", Guard::decode)?,
+        })
+    }
+}
+
 impl IntentOp {
     pub(crate) fn number(&self) -> u8 {
         match self {

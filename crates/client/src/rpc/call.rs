@@ -78,14 +78,14 @@ impl Inner {
     pub(crate) fn new(
         options: Options,
         links: Arc<dyn Connector>,
-        seeds: Vec<String>,
+        map: ShardMap,
         outcome: watch::Receiver<Outcome>,
     ) -> Self {
         Self {
             retries: Mutex::new(Retries::new(options.retry, Rng::new(random()))),
             options,
             links,
-            map: ArcSwap::from_pointee(ShardMap::new(seeds)),
+            map: ArcSwap::from_pointee(map),
             refresh: Notify::new(),
             outcome,
             refreshes: AtomicU64::new(0),
@@ -109,6 +109,12 @@ impl Inner {
             let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
             call.on_keyspace(route.keyspace)?;
             call.on_route((route.shard, route.protocol), &mut body, take_id)?;
+            if route.has_regions
+                && !matches!(body, RequestBody::Command(_))
+                && let Some(response) = Box::pin(self.read_near(&route, &body, deadline)).await
+            {
+                return Ok((route.shard, response));
+            }
             let until =
                 call.attempt_timeout().map_or(deadline, |it| deadline.min(Instant::now() + it));
             let failure = match self.attempt(&route, body, until).await {
@@ -379,6 +385,13 @@ impl Inner {
         }
         let map = self.map.load();
         let descriptor: &Descriptor = map.shard(route.shard).ok()?;
-        routing::next_member(descriptor, route.node)
+        match map.proximity().filter(|_| route.protocol.is_hashed()) {
+            Some(proximity) => {
+                let order = proximity.voters(descriptor, map.on_seed(descriptor));
+                let next = order.iter().skip_while(|node| **node != route.node).nth(1);
+                next.or(order.first()).copied()
+            }
+            None => routing::next_member(descriptor, route.node),
+        }
     }
 }

@@ -15,6 +15,7 @@
 //! - MAP-2 A read completes only the refreshes requested before it began, so that "does not exist"
 //!   is never based on a stale map.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,20 +31,25 @@ use tokio::time::Instant;
 
 use super::call::Inner;
 use super::ids::random;
-use super::map::{NodeSessions, Outcome, ShardMap};
+use super::link::BoxFuture;
+use super::map::{NodeSessions, Outcome, Route, ShardMap};
 use super::node_connection::{CallSpec, WatchItem, WatchStream};
 
 /// How long one node may take for one page of the catalog or for starting a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a refresh waits for the missing changes before it reads all records.
 const CATCH_UP_MAX: Duration = Duration::from_millis(200);
+/// How long the first read waits for a node to connect while another one is connected.
+const CONNECT_WAIT: Duration = Duration::from_millis(250);
+const CONNECT_POLL: Duration = Duration::from_millis(20);
+/// Leader hints that a read follows: to a leader that is silent, and from there to its successor.
+const HINTS_MAX: usize = 2;
 /// Maximum backoff while no node responds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The task that follows the catalog.
 pub(crate) struct CatalogWatcher {
     pub(crate) inner: Arc<Inner>,
-    pub(crate) seeds: Vec<Arc<NodeSessions>>,
     pub(crate) outcome: watch::Sender<Outcome>,
 }
 
@@ -68,6 +74,7 @@ impl CatalogWatcher {
                     tracing::debug!(%failure, "catalog cannot be read");
                     first_key = None;
                     self.report(requested, Some(failure));
+                    self.read_in_region().await;
                     let half = pause.as_millis() as u64 / 2;
                     tokio::time::sleep(Duration::from_millis(half + rng.below(half + 1))).await;
                     pause = (pause * 2).min(PAUSE_MAX);
@@ -107,7 +114,7 @@ impl CatalogWatcher {
             let nodes = leader.into_iter().chain(members);
             candidates.extend(nodes.filter_map(|n| map.node(n).ok()).cloned());
         }
-        candidates.extend(self.seeds.iter().cloned());
+        candidates.extend(map.seeds.iter().cloned());
         let mut seen = std::collections::BTreeSet::new();
         candidates.retain(|c| seen.insert(c.address.clone()));
         candidates
@@ -120,11 +127,19 @@ impl CatalogWatcher {
         first_key: &mut FirstKey,
     ) -> Result<Arc<NodeSessions>, Failure> {
         let mut last = Failure::new(Code::Unreachable, "no node is known");
-        for node in self.candidates() {
-            let mut node = node;
-            // Follow at most one leader hint.
-            for _ in 0..2 {
-                match self.read_from(&node, consistency, first_key).await {
+        let mut candidates = VecDeque::from(self.candidates());
+        while let Some(mut node) = candidates.pop_front() {
+            for _ in 0..=HINTS_MAX {
+                let is_stale = consistency != Consistency::Linearizable;
+                let read = tokio::select! {
+                    read = self.read_from(&node, consistency, first_key) => read,
+                    other = connected_instead(&node, &candidates), if is_stale => {
+                        candidates.swap(0, other);
+                        candidates.push_back(node);
+                        break;
+                    }
+                };
+                match read {
                     Ok((catalog, _)) if catalog.cluster().is_none() => {
                         let text = format!("node at {} has no catalog yet", node.address);
                         last = Failure::new(Code::NoLeader, text);
@@ -156,13 +171,33 @@ impl CatalogWatcher {
         Err(last)
     }
 
+    /// Without the catalog's leader, takes what the nodes of the client's region know: their
+    /// shards refuse a client with an older epoch (REGION-4).
+    async fn read_in_region(&self) {
+        let map = self.inner.map.load_full();
+        let Some(region) = map.location().map(|it| &it.region) else { return };
+        let stale = Consistency::Stale { max: None };
+        let first = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
+        let first = RangeQuery { limit: Some(1), keys_only: true, ..first };
+        let local = map.catalog.balance().regions().filter(|(_, it)| *it == region);
+        let nodes: Vec<_> = local.filter_map(|(node, _)| map.node(node).ok()).collect();
+        // One at a time, since a node may be silent.
+        let Some(node) = nodes.get(random() as usize % nodes.len().max(1)) else { return };
+        if let Ok(page) = self.read_page(node, first, stale).await
+            && page.revision > map.catalog.revision()
+            && let Ok((catalog, _)) = self.read_from(node, stale, &None).await
+        {
+            self.install(catalog);
+        }
+    }
+
     /// Sends the next requests to the node that responded, not to a former leader that is silent.
     fn prefer(&self, node: &NodeSessions) {
         let map = self.inner.map.load();
         if let Ok(route) = map.shard(ShardId::SYSTEM).and_then(|system| map.route(system))
-            && let Some(record) = map.catalog.nodes().find(|it| it.client_address == node.address)
+            && let Some(node) = map.node_at(&node.address)
         {
-            route.state.learn_leader(Some(record.id));
+            route.state.learn_leader(Some(node));
         }
     }
 
@@ -175,7 +210,7 @@ impl CatalogWatcher {
         let mut query = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
         if first_key.is_some() {
             let first = RangeQuery { limit: Some(1), keys_only: true, ..query.clone() };
-            let page = read_page(node, first, consistency).await?;
+            let page = self.read_page(node, first, consistency).await?;
             if page.kvs.first().map(|kv| &kv.key) == first_key.as_ref()
                 && let Some(catalog) = self.catch_up(node, page.revision).await
             {
@@ -184,7 +219,7 @@ impl CatalogWatcher {
         }
         let (mut catalog, mut first_key) = (Catalog::new(), None);
         loop {
-            let page = read_page(node, query.clone(), consistency).await?;
+            let page = self.read_page(node, query.clone(), consistency).await?;
             first_key = first_key.or_else(|| Some(Bytes::copy_from_slice(&page.kvs.first()?.key)));
             for kv in &page.kvs {
                 if let Err(error) = catalog.put(&kv.key, &kv.value, kv.mod_revision) {
@@ -200,6 +235,36 @@ impl CatalogWatcher {
                 }
             }
         }
+    }
+
+    /// A linearizable read ends early if another node than `node` turns out to lead.
+    async fn read_page(
+        &self,
+        node: &NodeSessions,
+        query: RangeQuery,
+        consistency: Consistency,
+    ) -> Result<RangePage, Failure> {
+        let body = RequestBody::Range { query, consistency };
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
+        let response =
+            match self.route_to(node).filter(|_| consistency == Consistency::Linearizable) {
+                Some(route) => {
+                    let new_leader = || Box::pin(self.inner.new_leader(&route)) as BoxFuture<'_, _>;
+                    node.session().call_leader(request, new_leader).await
+                }
+                None => node.session().call(request).await,
+            };
+        match response? {
+            ResponseBody::Range { page, .. } => Ok(page),
+            other => Err(super::call::unexpected("a range", &other)),
+        }
+    }
+
+    fn route_to(&self, node: &NodeSessions) -> Option<Route> {
+        let map = self.inner.map.load();
+        let route = map.route(map.shard(ShardId::SYSTEM).ok()?).ok()?;
+        Some(Route { node: map.node_at(&node.address)?, ..route })
     }
 
     /// The map's catalog with the changes up to `revision`, if the node sends them soon.
@@ -295,18 +360,16 @@ fn apply(catalog: &mut Catalog, batch: &WatchEvents) {
     catalog.advance(batch.through);
 }
 
-async fn read_page(
-    node: &NodeSessions,
-    query: RangeQuery,
-    consistency: Consistency,
-) -> Result<RangePage, Failure> {
-    let body = RequestBody::Range { query, consistency };
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
-    match node.session().call(request).await? {
-        ResponseBody::Range { page, .. } => Ok(page),
-        other => Err(super::call::unexpected("a range", &other)),
+/// Completes with the place of a node that has connected, if `node` has not for a while.
+async fn connected_instead(node: &NodeSessions, others: &VecDeque<Arc<NodeSessions>>) -> usize {
+    tokio::time::sleep(CONNECT_WAIT).await;
+    while node.handshake().is_none() {
+        if let Some(other) = others.iter().position(|it| it.handshake().is_some()) {
+            return other;
+        }
+        tokio::time::sleep(CONNECT_POLL).await;
     }
+    std::future::pending().await
 }
 
 /// Waits until the map includes `revision` of shard 1.

@@ -1,70 +1,63 @@
-//! Finds the successor of a leader that is paused or cut off, whose connection still looks open.
+//! Runs a [`LeaderSearch`] for the slow calls to a shard.
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, NodeId, Role, ShardId};
-use atoll_cluster::{RequestBody, ResponseBody};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use atoll_base::{NodeId, Time};
+use atoll_cluster::RequestBody;
+use atoll_cluster::routing::LeaderSearch;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::call::Inner;
 use super::map::Route;
-use super::node_connection::CallSpec;
 
-/// The pause between two rounds of status requests for one shard.
-const ROUND_PAUSE: Duration = Duration::from_millis(200);
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// By then the keepalive has closed a dead connection.
 const SEARCH_MAX: Duration = Duration::from_secs(8);
 
 impl Inner {
-    /// Completes only if a node other than the route's reports that it leads the shard.
+    /// Completes only if a node other than the route's reports that it leads the shard. If that one
+    /// does, the call is a long poll, or the node will end it.
     pub(crate) async fn new_leader(&self, route: &Route) -> NodeId {
-        let end = Instant::now() + SEARCH_MAX;
-        while !route.protocol.is_hashed() && Instant::now() < end {
-            let mut last = route.state.last_round.lock().await;
-            if last.is_none_or(|(at, _)| at.elapsed() >= ROUND_PAUSE) {
-                let (shard, soon) = (route.shard, Instant::now() + ROUND_PAUSE);
-                let leader =
-                    match self.call_node(shard, route.node, RequestBody::Status, soon).await {
-                        Ok(ResponseBody::Status(status)) if status.state == "leader" => {
-                            Some(route.node)
-                        }
-                        _ => self.leader_among_others(shard, route.node).await,
-                    };
-                *last = Some((Instant::now(), leader));
-            }
-            match last.and_then(|(_, leader)| leader) {
-                // It responds: the call is a long poll, or the node will end it.
-                Some(leader) if leader == route.node => break,
-                Some(leader) => return leader,
-                None => drop(last),
-            }
-            tokio::time::sleep(ROUND_PAUSE).await;
+        if !route.protocol.is_hashed()
+            && let Ok(Some(leader)) = timeout(SEARCH_MAX, self.shared_search(route)).await
+            && leader != route.node
+        {
+            return leader;
         }
         std::future::pending().await
     }
 
-    async fn leader_among_others(&self, shard: ShardId, silent: NodeId) -> Option<NodeId> {
-        let (map, mut requests) = (self.map.load_full(), JoinSet::new());
-        let deadline = Instant::now() + STATUS_TIMEOUT;
-        for member in &map.shard(shard).ok()?.members {
-            if member.role == Role::Voter
-                && member.node != silent
-                && let Ok(node) = map.node(member.node).cloned()
-            {
-                let status =
-                    CallSpec { shard, epoch: Epoch::ZERO, deadline, body: RequestBody::Status };
-                requests.spawn(async move { node.session().call(status).await });
+    /// One call searches; the others wait for its result.
+    async fn shared_search(&self, route: &Route) -> Option<NodeId> {
+        let mut last = route.state.last_search.lock().await;
+        if last.is_none_or(|(at, _)| at.elapsed() >= LeaderSearch::PAUSE) {
+            let leader = self.search(route).await?;
+            *last = Some((Instant::now(), leader));
+        }
+        last.map(|(_, leader)| leader)
+    }
+
+    async fn search(&self, route: &Route) -> Option<NodeId> {
+        let began = Instant::now();
+        let now = || Time::ZERO.after(began.elapsed());
+        let mut search =
+            LeaderSearch::new(self.map.load().shard(route.shard).ok()?, route.node, now());
+        let mut asked = FuturesUnordered::new();
+        loop {
+            let deadline = Instant::now() + LeaderSearch::TIMEOUT;
+            asked.extend(search.take_due(now()).into_iter().map(|node| async move {
+                (node, self.call_node(route.shard, node, RequestBody::Status, deadline).await)
+            }));
+            let pause = search.next_deadline().map_or(LeaderSearch::TIMEOUT, |at| at.since(now()));
+            tokio::select! {
+                Some((node, response)) = asked.next() => {
+                    if let Some(leader) = search.on_response(node, &response, now()) {
+                        return Some(leader);
+                    }
+                }
+                () = sleep(pause) => {}
             }
         }
-        while let Some(response) = requests.join_next().await {
-            if let Ok(Ok(ResponseBody::Status(status))) = response
-                && status.state == "leader"
-            {
-                return Some(status.node);
-            }
-        }
-        None
     }
 }

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
 use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::routing::{Avoided, Location, Proximity};
 use atoll_cluster::shared_map::SharedMap;
 use atoll_cluster::{Catalog, Descriptor, Protocol, routing};
 use bytes::Bytes;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 
 use super::ids::SharedIds;
 use super::link::Connector;
@@ -31,7 +34,8 @@ pub(crate) struct ShardState {
     /// When `leader` was last set.
     learned: Mutex<Option<Instant>>,
     /// The time and result of the last search for a leader, which all slow calls share.
-    pub(crate) last_round: tokio::sync::Mutex<Option<(Instant, Option<NodeId>)>>,
+    pub(crate) last_search: tokio::sync::Mutex<Option<(Instant, NodeId)>>,
+    avoided: Mutex<Avoided>,
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
     pub(crate) ids: SharedIds,
@@ -42,6 +46,11 @@ pub(crate) struct ShardState {
 impl ShardState {
     pub(crate) fn leave_parent(&self) {
         self.is_split_off.store(true, Ordering::Relaxed);
+    }
+
+    /// The replicas that get no reads for now.
+    pub(crate) fn avoided(&self) -> MutexGuard<'_, Avoided> {
+        self.avoided.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {
@@ -86,6 +95,8 @@ pub(crate) struct NodeSessions {
     pub(crate) address: String,
     sessions: Vec<NodeConnection>,
     turn: AtomicUsize,
+    /// For the transactions that the node coordinates; opened for the first.
+    pub(crate) channel: OnceCell<Channel>,
 }
 
 impl NodeSessions {
@@ -98,7 +109,13 @@ impl NodeSessions {
         let link = links.link(address)?;
         let start = |_| NodeConnection::start(address, Arc::clone(&link), options);
         let sessions = (0..count).map(start).collect();
-        Ok(Self { address: address.to_owned(), sessions, turn: AtomicUsize::new(0) })
+        let (turn, channel) = (AtomicUsize::new(0), OnceCell::new());
+        Ok(Self { address: address.to_owned(), sessions, turn, channel })
+    }
+
+    /// How long it took to connect; `None` before the first success.
+    pub(crate) fn handshake(&self) -> Option<Duration> {
+        self.sessions.iter().filter_map(NodeConnection::handshake).min()
     }
 
     /// Picks a connection round-robin.
@@ -118,6 +135,8 @@ pub(crate) struct Route {
     pub(crate) epoch: Epoch,
     pub(crate) node: NodeId,
     pub(crate) protocol: Protocol,
+    /// Whether another replica may be nearer than `node`.
+    pub(crate) has_regions: bool,
     pub(crate) state: Arc<ShardState>,
     /// Set if the request goes to this shard on behalf of a child that is being split off.
     pub(crate) child: Option<Arc<ShardState>>,
@@ -127,8 +146,12 @@ pub(crate) struct Route {
 #[derive(Default)]
 pub(crate) struct ShardMap {
     pub(crate) catalog: Catalog,
-    /// The configured seed addresses.
-    seeds: Arc<[String]>,
+    /// The connections to the configured addresses.
+    pub(crate) seeds: Arc<[Arc<NodeSessions>]>,
+    /// Given, or inferred once.
+    location: Arc<OnceLock<Location>>,
+    /// Whether the catalog names a region.
+    pub(crate) has_regions: bool,
     nodes: BTreeMap<NodeId, Arc<NodeSessions>>,
     shards: SharedMap<ShardId, Arc<ShardState>>,
 }
@@ -158,19 +181,57 @@ impl ShardMap {
                 shards.insert(id, Arc::default());
             }
         }
-        Self { catalog, seeds: Arc::clone(&self.seeds), nodes, shards }
+        let (seeds, location) = (Arc::clone(&self.seeds), Arc::clone(&self.location));
+        let has_regions = catalog.balance().regions().next().is_some();
+        Self { catalog, seeds, location, has_regions, nodes, shards }
     }
 
     /// An empty map.
-    pub(crate) fn new(seeds: Vec<String>) -> Self {
-        Self { seeds: seeds.into(), ..Self::default() }
+    pub(crate) fn new(seeds: Vec<Arc<NodeSessions>>, location: Option<Location>) -> Self {
+        let location = Arc::new(location.map(OnceLock::from).unwrap_or_default());
+        Self { seeds: seeds.into(), location, ..Self::default() }
     }
 
-    /// The preferred replica of a leaderless shard: one on a seed node, since other nodes may be
-    /// unreachable from this client.
+    /// Where the client is, if the cluster has regions. Unless it was told, that is the region of
+    /// its fastest seed, or of the fastest node if the catalog has other addresses for the seeds.
+    pub(crate) fn location(&self) -> Option<&Location> {
+        if !self.has_regions {
+            return None;
+        }
+        self.location.get().or_else(|| {
+            let measured = |sessions: &Arc<NodeSessions>| {
+                let region = self.catalog.balance().region(self.node_at(&sessions.address)?)?;
+                Some((sessions.handshake()?, region))
+            };
+            let seed = self.seeds.iter().filter_map(measured).min();
+            let (_, region) = seed.or_else(|| self.nodes.values().filter_map(measured).min())?;
+            Some(self.location.get_or_init(|| Location::new(region.clone(), None)))
+        })
+    }
+
+    /// The routing decisions that depend on the client's location.
+    pub(crate) fn proximity(&self) -> Option<Proximity<'_, impl Fn(NodeId) -> Option<Duration>>> {
+        let handshake = |node| self.nodes.get(&node)?.handshake();
+        Some(Proximity::new(&self.catalog, self.location()?, handshake))
+    }
+
+    /// The node with this address in the catalog.
+    pub(crate) fn node_at(&self, address: &str) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, it)| it.address == address).map(|(node, _)| *node)
+    }
+
+    /// The preferred replica of a leaderless shard.
     fn nearest(&self, descriptor: &Descriptor) -> Option<NodeId> {
+        let on_seed = self.on_seed(descriptor);
+        self.proximity().map_or(on_seed, |it| it.voters(descriptor, on_seed).first().copied())
+    }
+
+    /// A replica of a leaderless shard on a seed node, since other nodes may be unreachable from
+    /// this client.
+    pub(crate) fn on_seed(&self, descriptor: &Descriptor) -> Option<NodeId> {
         let is_near = |node: &NodeId| {
-            self.nodes.get(node).is_some_and(|sessions| self.seeds.contains(&sessions.address))
+            let is_seed = |address| self.seeds.iter().any(|seed| seed.address == address);
+            self.nodes.get(node).is_some_and(|sessions| is_seed(sessions.address.as_str()))
         };
         let voters = descriptor.members.iter().filter(|m| m.role.votes());
         let near: Vec<NodeId> = voters.map(|m| m.node).filter(is_near).collect();
@@ -253,6 +314,7 @@ impl ShardMap {
             epoch: route.epoch,
             node: route.node,
             protocol: descriptor.protocol,
+            has_regions: self.has_regions,
             state: Arc::clone(state),
             child: None,
         })

@@ -12,5 +12,6 @@ pub(crate) mod keys;
 pub(crate) mod leader_search;
 pub mod link;
 pub(crate) mod map;
+mod near_read;
 pub(crate) mod node_connection;
 pub(crate) mod options;

@@ -67,6 +67,8 @@ struct State {
     slots: Slots,
     queue: Vec<Call>,
     status: Status,
+    /// How long the last successful connection attempt took.
+    handshake: Option<Duration>,
 }
 
 enum Status {
@@ -100,6 +102,7 @@ impl NodeConnection {
                 slots: Slots::default(),
                 queue: Vec::new(),
                 status: Status::Connecting,
+                handshake: None,
             }),
             wake: Notify::new(),
             busy: Notify::new(),
@@ -108,6 +111,11 @@ impl NodeConnection {
         });
         let task = tokio::spawn(run(Arc::clone(&shared), link));
         Self { shared, task }
+    }
+
+    /// How long it took to connect, which is a few round trips; `None` before the first success.
+    pub(crate) fn handshake(&self) -> Option<Duration> {
+        self.shared.lock().handshake
     }
 
     /// Sends a request and waits for the response until the deadline.
@@ -342,6 +350,11 @@ impl Shared {
         Failure::new(Code::Unreachable, text).with_happened(happened)
     }
 
+    fn go_up(&self, handshake: Duration) {
+        let mut state = self.lock();
+        (state.status, state.handshake) = (Status::Up, Some(handshake));
+    }
+
     fn go_down(&self, failure: Failure, pause: Duration) {
         let message = format!("node at {} is unreachable: {}", self.address, failure.message);
         let failure = match failure.code {
@@ -365,10 +378,11 @@ async fn run(shared: Arc<Shared>, link: Arc<dyn Link>) {
     let mut rng = Rng::new(random());
     let mut failures = 0_u32;
     loop {
+        let began = Instant::now();
         let failure = match connect(&shared, &*link).await {
             Ok(connection) => {
                 failures = 0;
-                shared.lock().status = Status::Up;
+                shared.go_up(began.elapsed());
                 tracing::debug!(address = %shared.address, "connected");
                 serve(&shared, connection).await
             }

@@ -11,6 +11,7 @@ use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
+use super::terms::Terms;
 use super::ticket::with_ticket;
 use crate::rpc::call::{Inner, Where, unexpected};
 use crate::rpc::ids::random;
@@ -19,26 +20,23 @@ use crate::rpc::ids::random;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Makes one commit attempt. If the client has already selected a branch, `selected` is whether
-    /// the caller's conditions held, and the plan's conditions only validate reads.
+    /// Makes one commit attempt.
     pub(crate) async fn attempt_plan(
         self: &Arc<Self>,
         plan: &Plan,
-        selected: Option<bool>,
-        user: Option<&str>,
-        deadline: Instant,
+        terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
         if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {
-            return self.attempt_routed(plan, selected, user, deadline).await;
+            return self.attempt_routed(plan, terms).await;
         }
         let known = self.map.load().catalog.partitioned().clone();
         let routed = to_partitions(plan, &known)?;
-        let outcome = Box::pin(self.attempt_routed(&routed, selected, user, deadline)).await;
+        let outcome = Box::pin(self.attempt_routed(&routed, terms)).await;
         // A stream may be missing because this client does not know yet where it is.
         if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
             && (failure.code, failure.happened) == (Code::NotFound, Happened::No)
-            && self.refresh_map(deadline.min(Instant::now() + REFRESH_TIMEOUT)).await.is_ok()
+            && self.refresh_map(terms.deadline.min(Instant::now() + REFRESH_TIMEOUT)).await.is_ok()
             && *self.map.load().catalog.partitioned() != known
         {
             return Ok(Outcome::Repeat(moved()));
@@ -49,14 +47,25 @@ impl Inner {
     async fn attempt_routed(
         self: &Arc<Self>,
         plan: &Plan,
-        selected: Option<bool>,
-        user: Option<&str>,
-        deadline: Instant,
+        terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
-        let division = {
+        let Terms { selected, user, once, deadline, .. } = terms;
+        let (division, has_regions) = {
             let map = self.map.load();
-            plan.divide(|keyspace, key| map.find_strict(keyspace, key))
+            let find = |keyspace, key: &[u8]| map.find_strict(keyspace, key);
+            let division = match once {
+                Some((_, anchor)) => plan.divide_at(anchor, find),
+                None => plan.divide(find),
+            };
+            (division, map.has_regions)
         };
+        if has_regions
+            && once.is_none()
+            && matches!(division, Ok(Division::Several(_) | Division::ReadFirst))
+            && let Some(outcome) = Box::pin(self.delegate(plan, terms)).await
+        {
+            return Ok(outcome);
+        }
         let outcome = match division {
             Ok(Division::One { key, op }) => {
                 let op = match plan.guards.clone() {
@@ -70,10 +79,18 @@ impl Inner {
                 let outcome = done.await.unwrap_or_else(Outcome::of_failure);
                 Ok(with_ticket(outcome, &id_guard, &key, selected))
             }
-            Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, user, deadline).await,
+            Ok(Division::Several(parts)) => match self.attempt_txn(parts, terms).await {
+                // An earlier attempt for the caller's id may be why the conditions do not hold.
+                Ok(Outcome::Done { succeeded: false, .. })
+                    if once.is_some() && selected.is_none() =>
+                {
+                    Box::pin(self.commit_nothing(terms)).await
+                }
+                outcome => outcome,
+            },
             // A range that was read lies in several shards now.
             Ok(Division::ReadFirst) if selected.is_some() => Err(moved()),
-            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, user, deadline)).await,
+            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, terms)).await,
             Err(failure) => Err(failure),
         };
         match outcome {
@@ -114,19 +131,28 @@ impl Inner {
         }
     }
 
+    /// Stores for the caller's id that its conditions did not hold, unless it has an outcome.
+    async fn commit_nothing(self: &Arc<Self>, terms: Terms<'_>) -> Result<Outcome, Failure> {
+        let terms = Terms { selected: Some(false), ..terms };
+        let mut outcome = self.attempt_plan(&Plan::default(), terms).await?;
+        if let Outcome::Done { succeeded, .. } = &mut outcome {
+            *succeeded = false;
+        }
+        Ok(outcome)
+    }
+
     /// Reads the compared keys, selects the branch and commits its steps.
     async fn commit_branch(
         self: &Arc<Self>,
         plan: &Plan,
-        user: Option<&str>,
-        deadline: Instant,
+        terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         let mut branch = Branch::new(plan);
         while let Some(read) = branch.next_read() {
-            branch.on_read(self.read_range(read, deadline).await?);
+            branch.on_read(self.read_range(read, terms.deadline).await?);
         }
-        let outcome =
-            self.attempt_plan(branch.plan(), Some(branch.succeeded()), user, deadline).await?;
+        let terms = Terms { selected: Some(branch.succeeded()), ..terms };
+        let outcome = self.attempt_plan(branch.plan(), terms).await?;
         Ok(branch.outcome(outcome))
     }
 

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::terms::Terms;
 use super::ticket::with_ticket;
 use crate::client::Client;
 use crate::rpc::call::{Inner, Where};
@@ -27,9 +28,7 @@ impl Inner {
     pub(crate) async fn attempt_txn(
         self: &Arc<Self>,
         parts: Vec<Part>,
-        selected: Option<bool>,
-        user: Option<&str>,
-        deadline: Instant,
+        Terms { selected, user, once, deadline, .. }: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         let anchor = self.locate(Where::Part(&parts[0].key), deadline).await?;
         if anchor.shard != parts[0].shard {
@@ -37,10 +36,13 @@ impl Inner {
         }
         let id_guard = anchor.state.ids.take(IdPool::Writes, user)?;
         let (caller, outcome) = oneshot::channel();
-        let open = Open::new(self);
+        let (open, request) = (Open::new(self), once.map(|(id, _)| id));
         tokio::spawn(async move {
             let (inner, anchor) = (&open.inner, parts[0].key.clone());
             let mut coordinator = Coordinator::commit(id_guard.id, parts);
+            if let Some(request) = request {
+                coordinator = coordinator.once(request, selected.unwrap_or(true));
+            }
             if let Some(outcome) = inner.coordinate(&mut coordinator, deadline).await {
                 // The caller may have been cancelled.
                 let _ = caller.send(with_ticket(outcome, &id_guard, &anchor, selected));

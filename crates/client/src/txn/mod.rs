@@ -2,6 +2,9 @@
 
 pub(crate) mod attempt;
 pub(crate) mod coordinator;
+mod delegate;
+pub(crate) mod once;
+mod terms;
 pub(crate) mod ticket;
 pub(crate) mod transaction;
 
@@ -14,6 +17,7 @@ use atoll_cluster::txn::{Outcome, Plan};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::backoff::Backoff;
 use crate::rpc::keys::Keys;
@@ -197,10 +201,10 @@ impl Txn {
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
-        let user = self.home.user.as_deref();
+        let terms = Terms { user: self.home.user.as_deref(), ..Terms::until(deadline) };
         let mut backoff = Backoff::new();
         loop {
-            let failure = match self.home.inner().attempt_plan(&plan, None, user, deadline).await? {
+            let failure = match self.home.inner().attempt_plan(&plan, terms).await? {
                 Outcome::Done { shard, revision, succeeded, results } => {
                     self.note_acknowledged(succeeded);
                     return Ok(TxnResponse { shard, revision, succeeded, results });

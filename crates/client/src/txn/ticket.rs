@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use atoll_api::{IntentReply, PartKey, Reply, TxnId};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
+use atoll_cluster::RequestBody;
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
 
@@ -27,6 +28,8 @@ pub struct TxnTicket {
     /// Whether the conditions held, where the client evaluated them. The conditions that the shard
     /// saw then only validate the client's reads.
     selected: Option<bool>,
+    /// Whether `txn` is the id of a request, whose attempts have ids of their own.
+    is_request: bool,
 }
 
 /// The final outcome of a transaction.
@@ -53,6 +56,17 @@ impl TxnTicket {
     pub fn anchor(&self) -> &PartKey {
         &self.anchor
     }
+
+    pub(crate) fn of_request(txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
+        Self { txn, anchor: anchor.clone(), selected, is_request: true }
+    }
+
+    /// Appends this ticket to a failure, instead of any other.
+    pub(crate) fn attach(&self, failure: Failure) -> Failure {
+        let mut failure = without_effect(failure).with_happened(Happened::Maybe);
+        failure.message += &format!("{MARKER}{self}");
+        failure
+    }
 }
 
 /// Appends the ticket to an unknown outcome, and retires the id if the outcome calls for that.
@@ -65,7 +79,8 @@ pub(crate) fn with_ticket(
     if outcome.retires_id() {
         id_guard.retire();
         if let Outcome::Failed(failure) = &mut outcome {
-            let ticket = TxnTicket { txn: id_guard.id.into(), anchor: anchor.clone(), selected };
+            let (txn, anchor) = (id_guard.id.into(), anchor.clone());
+            let ticket = TxnTicket { txn, anchor, selected, is_request: false };
             failure.message += &format!("{MARKER}{ticket}");
         }
     }
@@ -82,8 +97,8 @@ pub(crate) fn without_effect(mut failure: Failure) -> Failure {
 
 impl fmt::Display for TxnTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { txn: TxnId { client, sequence }, anchor, selected } = self;
-        let selected = selected.map_or(2, u8::from);
+        let Self { txn: TxnId { client, sequence }, anchor, selected, is_request } = self;
+        let selected = selected.map_or(2, u8::from) + 3 * u8::from(*is_request);
         write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
         anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
@@ -114,11 +129,12 @@ fn parse(text: &str) -> Option<TxnTicket> {
             key: (0..key.len()).step_by(2).map(byte).collect::<Option<_>>()?,
         },
         selected: match selected {
-            "0" => Some(false),
-            "1" => Some(true),
-            "2" => None,
+            "0" | "3" => Some(false),
+            "1" | "4" => Some(true),
+            "2" | "5" => None,
             _ => return None,
         },
+        is_request: selected >= "3",
     })
 }
 
@@ -133,6 +149,24 @@ impl Inner {
     ) -> Result<Option<Reply>, Failure> {
         let response = self.read(Where::Part(anchor), outcome_query(txn, anchor), deadline).await;
         recorded_reply(response.map(|(_, body)| body))
+    }
+
+    /// Ensures that a committed transaction is applied outside its anchor's keyspace.
+    pub(crate) async fn confirm(
+        &self,
+        ticket: &TxnTicket,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if ticket.is_request {
+            // The id of the attempt that committed is not known, so all decisions must be gone.
+            let all = self.read(Where::Owner(&ticket.anchor), RequestBody::AwaitResolved, deadline);
+            all.await.map_err(|failure| failure.with_happened(Happened::Maybe))?;
+        }
+        let mut confirmation = Coordinator::confirm(ticket.txn, ticket.anchor.clone());
+        match self.coordinate(&mut confirmation, deadline).await {
+            Some(Outcome::Failed(failure)) => Err(failure),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -161,12 +195,7 @@ impl Client {
         let deadline = self.default_deadline();
         let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
         if let Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) = reply {
-            let mut confirmation = Coordinator::confirm(ticket.txn, ticket.anchor.clone());
-            if let Some(Outcome::Failed(failure)) =
-                self.inner().coordinate(&mut confirmation, deadline).await
-            {
-                return Err(failure);
-            }
+            self.inner().confirm(ticket, deadline).await?;
         }
         let held = match reply? {
             None => return Ok(TxnOutcome::Aborted),

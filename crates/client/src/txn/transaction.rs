@@ -18,6 +18,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
 use crate::rpc::backoff::Backoff;
@@ -127,7 +128,8 @@ impl Client {
         plan: &Plan,
         deadline: Instant,
     ) -> Result<Option<Failure>, Failure> {
-        match self.inner().attempt_plan(plan, Some(true), None, deadline).await? {
+        let terms = Terms { selected: Some(true), needs_results: false, ..Terms::until(deadline) };
+        match self.inner().attempt_plan(plan, terms).await? {
             Outcome::Done { succeeded, .. } => Ok((!succeeded).then(changed)),
             Outcome::Repeat(failure) => Ok(Some(failure)),
             Outcome::Failed(failure) => Err(failure),

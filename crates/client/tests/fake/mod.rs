@@ -20,6 +20,7 @@ use atoll_client::link::{
 };
 use atoll_client::{Client, ClientBuilder, Options};
 use atoll_cluster::balance::{LaneReport, ReplicaReport};
+use atoll_cluster::plan::region::set_region;
 use atoll_cluster::plan::{BootstrapNode, bootstrap};
 use atoll_cluster::{
     CallerId, Catalog, Consistency, Descriptor, Include, ReplicaStatus, RequestBody, ResponseBody,
@@ -68,6 +69,7 @@ struct State {
     next_origin: u64,
     next_watch: u64,
     down: Vec<NodeId>,
+    silent: Vec<NodeId>,
     faults: VecDeque<Fault>,
     filter: Filter,
     applied: Vec<Command>,
@@ -95,6 +97,7 @@ impl Fake {
             next_origin: 0,
             next_watch: 0,
             down: Vec::new(),
+            silent: Vec::new(),
             faults: VecDeque::new(),
             filter: Box::new(|_| None),
             applied: Vec::new(),
@@ -158,6 +161,17 @@ impl Fake {
         let mut state = self.lock();
         state.down.push(NodeId(node));
         state.disconnect(NodeId(node));
+    }
+
+    /// From now on the node responds to nothing, and its connections stay open.
+    pub fn silence(&self, node: u64) {
+        self.lock().silent.push(NodeId(node));
+    }
+
+    pub fn set_region(&self, node: u64, region: &str) {
+        let mut state = self.lock();
+        let txn = set_region(&state.catalog, NodeId(node), Some(&region.parse().unwrap()));
+        state.apply(ShardId::SYSTEM, Command::anonymous(Op::Txn(txn.unwrap().unwrap())));
     }
 
     pub fn up(&self, node: u64) {
@@ -224,6 +238,9 @@ impl Link for NodeLink {
         let down = self.node.0 > self.fake.nodes || self.fake.lock().down.contains(&self.node);
         if down {
             return Box::pin(async { Err(Failure::new(Code::Unreachable, "connection refused")) });
+        }
+        if self.fake.lock().silent.contains(&self.node) {
+            return Box::pin(std::future::pending());
         }
         self.link.connect()
     }
@@ -324,6 +341,9 @@ impl State {
 
     fn on_request(&mut self, node: NodeId, request: ShardRequest) {
         *self.requests.entry(node).or_default() += 1;
+        if self.silent.contains(&node) {
+            return;
+        }
         if let Some(fault) = (self.filter)(&request) {
             if let Fault::Refuse(code) = fault {
                 let failure = Failure::new(code, "refused by the test");

@@ -83,7 +83,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Begins with at least two parts, the deciding one first.
+    /// Begins with at least one part, the deciding one first.
     #[must_use]
     pub fn begin(txn: TxnId, parts: Vec<Part>) -> (Self, Vec<Message>) {
         let anchor = parts[0].key.clone();
@@ -101,7 +101,7 @@ impl Attempt {
         };
         let messages: Vec<Message> = parts.iter().enumerate().skip(1).map(prepare).collect();
         let results = vec![Vec::new(); parts.len()];
-        let attempt = Self {
+        let mut attempt = Self {
             txn,
             open: messages.len(),
             parts,
@@ -110,6 +110,7 @@ impl Attempt {
             results,
             outcome: None,
         };
+        let messages = if messages.is_empty() { attempt.commit() } else { messages };
         (attempt, messages)
     }
 

@@ -7,8 +7,8 @@
 use std::mem::take;
 
 use atoll_api::{
-    Command, CommandId, Decision, IntentOp, IntentReply, Op, PartKey, Reply, TxnId, TxnStep,
-    Unsettled,
+    Command, CommandId, CommitOnceOp, Decision, IntentOp, IntentReply, Op, PartKey, Reply, TxnId,
+    TxnStep, Unsettled,
 };
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Sequence};
 
@@ -34,6 +34,8 @@ pub struct Coordinator {
     resolving: Vec<PartKey>,
     /// Why the commit could not be confirmed.
     unconfirmed: Option<String>,
+    /// The caller's id, and the outcome to record for it.
+    once: Option<(CommandId, bool)>,
 }
 
 /// What a coordinator needs next.
@@ -86,8 +88,8 @@ enum Phase {
 }
 
 impl Coordinator {
-    /// Makes one commit attempt with at least two parts, the deciding one first. `id` is a new id
-    /// for the deciding shard; see [`Outcome::retires_id`].
+    /// Makes one commit attempt with these parts, the deciding one first. `id` is a new id for the
+    /// deciding shard; see [`Outcome::retires_id`].
     #[must_use]
     pub fn commit(id: CommandId, parts: Vec<Part>) -> Self {
         let anchor = parts[0].key.clone();
@@ -104,6 +106,14 @@ impl Coordinator {
             unresolved,
             ..Self::new(id, anchor, Phase::Deciding)
         }
+    }
+
+    /// Commits only if no other attempt for `request` has, and records `succeeded` as its outcome.
+    /// Otherwise it fails with `AlreadyExists`. The parts must come from
+    /// [`Plan::divide_at`](super::Plan::divide_at).
+    #[must_use]
+    pub fn once(self, request: CommandId, succeeded: bool) -> Self {
+        Self { once: Some((request, succeeded)), ..self }
     }
 
     /// Ensures that a committed transaction is applied outside its anchor's keyspace. Reports only
@@ -133,6 +143,7 @@ impl Coordinator {
             unresolved: Vec::new(),
             resolving: Vec::new(),
             unconfirmed: None,
+            once: None,
         }
     }
 
@@ -270,7 +281,14 @@ impl Coordinator {
             (_, Some(shard)) => Call::new(Kind::Prepare(shard), None),
             (_, None) => Call::new(Kind::Recovery, None),
         };
-        Request { number, to, body: RequestBody::Command(Command::anonymous(Op::Intent(op))), call }
+        let op = match (op, self.once) {
+            (IntentOp::Commit { anchor, intents, part, guards }, Some((request, succeeded))) => {
+                let op = CommitOnceOp { request, succeeded, anchor, intents, part, guards };
+                Op::CommitOnce(Box::new(op))
+            }
+            (op, _) => Op::Intent(op),
+        };
+        Request { number, to, body: RequestBody::Command(Command::anonymous(op)), call }
     }
 }
 

@@ -86,18 +86,65 @@ impl Plan {
             is_one &= *first == shard.shard && !crosses;
             compares_across |= crosses && number < self.compares.len();
         }
-        let Some((_, key)) = home else {
-            let text = "the transaction has no conditions and no steps";
-            return Err(Failure::new(Code::InvalidArgument, text));
-        };
+        let (_, key) = home.ok_or_else(nothing_to_do)?;
         if is_one {
             return Ok(Division::One { key, op: self.whole() });
         }
-        let is_nested = self.then.iter().any(|(_, step)| matches!(step, TxnStep::Txn(_)));
-        if compares_across || is_nested || !self.otherwise.is_empty() {
+        if compares_across || self.has_branches() {
             return Ok(Division::ReadFirst);
         }
-        self.parts(find).map(Division::Several)
+        self.parts(None, find).map(Division::Several)
+    }
+
+    /// As [`Self::divide`], but the shard of `anchor` decides, even if it has no other key or all.
+    ///
+    /// # Errors
+    /// As [`Self::divide`].
+    pub fn divide_at<'d>(
+        &self,
+        anchor: &PartKey,
+        find: impl Fn(KeyspaceId, &[u8]) -> Result<&'d Descriptor, Failure>,
+    ) -> Result<Division, Failure> {
+        let mut reads_first = self.has_branches();
+        for (keyspace, compare) in &self.compares {
+            reads_first |= cut_at_end(find(*keyspace, &compare.key)?, &compare.end).is_some();
+        }
+        match reads_first {
+            true => Ok(Division::ReadFirst),
+            false => self.parts(Some(anchor), find).map(Division::Several),
+        }
+    }
+
+    /// The key whose shard records the outcome under an id of the caller. All nodes and clients
+    /// must find the same one, in every version and whatever the shards: never change this choice.
+    ///
+    /// # Errors
+    /// `InvalidArgument` when there is nothing to do.
+    pub fn anchor(&self) -> Result<PartKey, Failure> {
+        let mut before: BTreeMap<KeyspaceId, TxnOp> = BTreeMap::new();
+        let mut best: Option<(u8, PartKey)> = None;
+        for (keyspace, step) in &self.then {
+            let before = before.entry(*keyspace).or_default();
+            let (rank, mut ranges) = (anchor_rank(step, before), Vec::new());
+            ranges_of(*keyspace, step, &mut ranges);
+            if let Some((keyspace, key, _)) = ranges.into_iter().next()
+                && best.as_ref().is_none_or(|(best, _)| rank > *best)
+            {
+                best = Some((rank, PartKey { keyspace, key }));
+            }
+            before.then.push(step.clone());
+        }
+        best.map(|(_, key)| key).or_else(|| self.keys().next()).ok_or_else(nothing_to_do)
+    }
+
+    /// The first key of each condition and step.
+    pub fn keys(&self) -> impl Iterator<Item = PartKey> {
+        self.ranges().into_iter().map(|(keyspace, key, _)| PartKey { keyspace, key })
+    }
+
+    fn has_branches(&self) -> bool {
+        let is_nested = self.then.iter().any(|(_, step)| matches!(step, TxnStep::Txn(_)));
+        is_nested || !self.otherwise.is_empty()
     }
 
     /// The keys of all conditions, then those of all steps.
@@ -123,15 +170,20 @@ impl Plan {
 
     fn parts<'d>(
         &self,
+        fixed: Option<&PartKey>,
         find: impl Fn(KeyspaceId, &[u8]) -> Result<&'d Descriptor, Failure>,
     ) -> Result<Vec<Part>, Failure> {
         let mut parts: BTreeMap<ShardId, Part> = BTreeMap::new();
+        let mut anchor = None;
+        if let Some(PartKey { keyspace, key }) = fixed {
+            let shard = part_of(&mut parts, find(*keyspace, key)?.shard, *keyspace, key).shard;
+            anchor = Some((u8::MAX, shard));
+        }
         for (keyspace, compare) in &self.compares {
             let shard = find(*keyspace, &compare.key)?.shard;
             let part = part_of(&mut parts, shard, *keyspace, &compare.key);
             part.op.compares.push(compare.clone());
         }
-        let mut anchor = None;
         for (number, (keyspace, step)) in self.then.iter().enumerate() {
             for (piece, (shard, key, step)) in
                 pieces(*keyspace, step, &find)?.into_iter().enumerate()
@@ -158,6 +210,10 @@ impl Plan {
         check_parts(&parts)?;
         Ok(parts)
     }
+}
+
+fn nothing_to_do() -> Failure {
+    Failure::new(Code::InvalidArgument, "the transaction has no conditions and no steps")
 }
 
 /// How much a step gains from being in the deciding shard, which locks nothing and knows its

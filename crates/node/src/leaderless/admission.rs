@@ -1,6 +1,6 @@
 //! Checks of a request to a leaderless shard that don't depend on the replica's state.
 
-use atoll_base::{ClusterFormat, Code, Failure, VersionVector};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_state_machine::{Expiry, KeyEnd, Write};
@@ -27,14 +27,18 @@ pub(super) fn admit(
             LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY }
         }
     };
-    if let LeaderlessOp::ExpiringWrite(writes, _) = &request.op {
+    if let LeaderlessOp::ExpiringWrite(writes, _) = request.op.plain() {
         turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
         if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
             let text = "only puts take a TTL: counters and sets don't expire";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
     }
-    match &request.op {
+    if let LeaderlessOp::Among(nodes, _) = &request.op {
+        check_among(descriptor, nodes)?;
+    }
+    match request.op.plain() {
+        LeaderlessOp::Among(..) => {}
         LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
             writes.iter().try_for_each(|write| check_write(descriptor, write, turn))?;
             let (count, count_max) = (writes.len() as u64, turn.config.limits.txn_parts_max);
@@ -60,6 +64,17 @@ pub(super) fn admit(
         }
     }
     Ok((request, form))
+}
+
+/// A majority of other nodes than the caller meant would not meet its earlier quorums.
+fn check_among(descriptor: &Descriptor, nodes: &[NodeId]) -> Result<(), Failure> {
+    let voters = descriptor.members.iter().filter(|member| member.role == Role::Voter);
+    if !nodes.is_empty() && voters.filter(|it| nodes.contains(&it.node)).count() == nodes.len() {
+        return Ok(());
+    }
+    let Descriptor { shard, epoch, .. } = descriptor;
+    let text = format!("shard {shard} at epoch {epoch} has other voters than the request counts");
+    Err(Failure::new(Code::StaleEpoch, text))
 }
 
 fn check_write(descriptor: &Descriptor, write: &Write, turn: &TurnContext) -> Result<(), Failure> {

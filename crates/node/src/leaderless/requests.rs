@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, VersionVector, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, NodeId, VersionVector, injected_bug};
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     ResponseBody,
@@ -55,6 +55,13 @@ impl Running {
             return Err(Failure::new(Code::Overloaded, text));
         }
         self.meter.local_reads += u64::from(!op.is_write());
+        let (op, among) = match op {
+            LeaderlessOp::Among(nodes, op) => (*op, Some(nodes)),
+            op => (op, None),
+        };
+        // A region's only replica needs no other, so it also serves after a restart in isolation.
+        let is_alone = among.as_deref() == Some(&[turn.config.node]);
+        let copies = if is_alone { Copies::One } else { copies };
         let (op, expiry) = match op {
             LeaderlessOp::ExpiringWrite(writes, expiry) => {
                 (LeaderlessOp::Write(writes), Some(expiry))
@@ -62,7 +69,7 @@ impl Running {
             op => (op, None),
         };
         let stage = Stage::Session(op, after, turn.now.after(SESSION_WAIT));
-        self.enqueue(Caller { request, form, copies, expiry }, stage, turn)
+        self.enqueue(Caller { request, form, copies, among, expiry }, stage, turn)
     }
 
     pub(super) fn await_members(
@@ -71,8 +78,13 @@ impl Running {
         epoch: Epoch,
         turn: &TurnContext,
     ) -> Result<(), Failure> {
-        let caller =
-            Caller { request, form: AnswerForm::Leaderless, copies: Copies::One, expiry: None };
+        let caller = Caller {
+            request,
+            form: AnswerForm::Leaderless,
+            copies: Copies::One,
+            among: None,
+            expiry: None,
+        };
         self.enqueue(caller, Stage::Members(epoch), turn)
     }
 
@@ -117,8 +129,12 @@ impl Running {
         turn: &TurnContext,
     ) -> Result<Next, Failure> {
         let members = self.group.members();
-        let (replicas, majority, epoch) = (members.voters.len(), members.majority(), members.epoch);
-        let needed = caller.copies.of(replicas);
+        let (replicas, epoch) = (members.voters.len(), members.epoch);
+        let counted = self.counted(caller);
+        let (needed, majority) =
+            (caller.copies.of(counted.len()), Copies::Quorum.of(counted.len()));
+        let has_copies =
+            |(origin, number), count| self.group.copies_among(counted, origin, number) >= count;
         let is_local = caller.copies == Copies::One;
         let is_synced = self.is_voter() && self.group.sync_state() == SyncState::Synced;
         let respond = |it: LeaderlessResponse| Ok(Next::Respond(it.in_form(caller.form.clone())));
@@ -128,7 +144,7 @@ impl Running {
                 if self.group.log.is_replayed() && self.group.log.has().covers(&after)
                     || injected_bug!(SessionIgnored) =>
             {
-                self.check_reachable(caller.copies, turn)?;
+                self.check_reachable(caller, turn)?;
                 match op {
                     LeaderlessOp::Write(writes) if is_local || !writes.iter().any(replaces_all) => {
                         self.accept(writes, turn)
@@ -141,7 +157,7 @@ impl Running {
                 }
             }
             Stage::Confirming(op, round)
-                if is_synced && self.group.confirmations(round) >= needed =>
+                if is_synced && self.group.confirmations_among(counted, round) >= needed =>
             {
                 if let LeaderlessOp::Write(writes) = op {
                     return self.accept(writes, turn);
@@ -150,14 +166,13 @@ impl Running {
                 self.advance(caller, Stage::Read(response), turn)
             }
             Stage::Read(response)
-                if is_synced && self.group.is_replicated(&response.seen, majority)
+                if is_synced && response.seen.iter().all(|update| has_copies(update, majority))
                     || injected_bug!(ReadNotHeld) =>
             {
                 respond(response)
             }
             Stage::Written { number, replaced }
-                if is_local
-                    || is_synced && self.group.copies(self.group.id(), number) >= needed =>
+                if is_local || is_synced && has_copies((self.group.id(), number), needed) =>
             {
                 let copies = self.group.copies(self.group.id(), number).max(1) as u32;
                 let result =
@@ -184,7 +199,7 @@ impl Running {
         stage: &Stage,
         turn: &TurnContext,
     ) -> Result<(), Failure> {
-        let (shard, copies) = (self.shard, caller.copies);
+        let shard = self.shard;
         let is_late = caller.request.deadline <= turn.now;
         let checked = match stage {
             _ if !self.is_voter() => Err(self.refusal()),
@@ -202,7 +217,7 @@ impl Running {
                 let text = format!("shard {shard} waits for {what}");
                 Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
             }
-            _ => self.check_reachable(copies, turn),
+            _ => self.check_reachable(caller, turn),
         };
         checked.map_err(|failure| match stage {
             // It is never undone, but may be lost with this disk.
@@ -214,19 +229,25 @@ impl Running {
         })
     }
 
-    fn check_reachable(&self, copies: Copies, turn: &TurnContext) -> Result<(), Failure> {
+    /// The voters that count as copies for a request.
+    fn counted<'a>(&'a self, caller: &'a Caller) -> &'a [NodeId] {
+        caller.among.as_deref().unwrap_or(&self.group.members().voters)
+    }
+
+    fn check_reachable(&self, caller: &Caller, turn: &TurnContext) -> Result<(), Failure> {
+        let (copies, voters) = (caller.copies, self.counted(caller));
         if copies == Copies::One {
             return Ok(());
         }
-        let voters = &self.group.members().voters;
         let up = voters.iter().filter(|node| turn.peers.get(*node) != Some(&false));
         let reachable = up.filter(|node| self.group.is_reachable(**node, turn.now)).count();
         let (shard, all, needed) = (self.shard, voters.len(), copies.of(voters.len()));
         if reachable >= needed {
             return Ok(());
         }
+        let local = if caller.among.is_some() { "local " } else { "" };
         let text = format!(
-            "{copies} needs {needed} of {all} copies of shard {shard}, {reachable} reachable"
+            "{local}{copies} needs {needed} of {all} copies of shard {shard}, {reachable} reachable"
         );
         Err(Failure::new(Code::Unreachable, text))
     }
@@ -280,7 +301,7 @@ impl Running {
             LeaderlessOp::Elements(query) => {
                 store.elements(engine.view().as_ref(), query).map(LeaderlessResult::Elements)
             }
-            LeaderlessOp::Write(_) | LeaderlessOp::ExpiringWrite(..) => {
+            LeaderlessOp::Write(_) | LeaderlessOp::ExpiringWrite(..) | LeaderlessOp::Among(..) => {
                 return Err(Failure::new(Code::Internal, "a write was taken for a read"));
             }
         };

@@ -50,6 +50,8 @@ pub(crate) struct Caller {
     pub(crate) request: PendingRequest,
     pub(crate) form: AnswerForm,
     pub(crate) copies: Copies,
+    /// The voters that count as copies; `None`: all.
+    pub(crate) among: Option<Vec<NodeId>>,
     pub(crate) expiry: Option<Expiry>,
 }
 

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Rng, ShardId};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Rng, ShardId, injected_bug,
+};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
     Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
@@ -16,9 +18,9 @@ use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::pull_load::PullLoad;
 use atoll_state_machine::pull_op::{JETSTREAM_FEATURE, PullOp};
 use atoll_state_machine::{
-    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp,
-    LoadData, LoadLeaseOp, LoadOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp,
-    TxnStep, stream_home,
+    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, CommitOnceOp, Expiry, IntentOp, JoinOp, KeyEnd,
+    LeaseOp, LoadData, LoadLeaseOp, LoadOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep,
+    TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -239,11 +241,11 @@ impl Replica {
                 Err(Failure::new(Code::Conflict, text))
             }
             Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
-                if self.shard() == ShardId::SYSTEM {
-                    let text = "keyspace system takes no transaction over several shards";
-                    return Err(Failure::new(Code::Unsupported, text));
-                }
-                self.check_whole_txn(part, turn)
+                self.check_part(part, turn)
+            }
+            Op::CommitOnce(commit) => {
+                turn.format.require(ClusterFormat::V3, CommitOnceOp::FEATURE)?;
+                check_id(&commit.request).and_then(|()| self.check_part(&commit.part, turn))
             }
             Op::Load(LoadOp { data: LoadData::Messages { messages, .. }, .. })
                 if PullLoad::of(messages).is_some() =>
@@ -289,6 +291,14 @@ impl Replica {
             Op::Lease(LeaseOp::GrantCopy { start, .. }) => self.check_range(start, &KeyEnd::Single),
             Op::Lease(_) | Op::Compact { .. } | Op::ExpireSessions { .. } => Ok(()),
         }
+    }
+
+    fn check_part(&self, part: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
+        if self.shard() == ShardId::SYSTEM {
+            let text = "keyspace system takes no transaction over several shards";
+            return Err(Failure::new(Code::Unsupported, text));
+        }
+        self.check_whole_txn(part, turn)
     }
 
     fn check_expiring_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
@@ -381,6 +391,7 @@ impl Replica {
             return;
         };
         let age = self.reads.age(turn.now);
+        let max = max.filter(|max| !(max.is_zero() && injected_bug!(ReadIndexSkipped)));
         // No earlier confirmation satisfies a bound of zero.
         if max.is_some_and(|max| age.is_none_or(|age| age > max || max.is_zero())) {
             atoll_base::cov_mark!("a stale read was too old and asked for a confirmation");

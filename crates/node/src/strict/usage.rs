@@ -209,6 +209,7 @@ fn steps(op: &Op) -> usize {
         | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
             txn.then.len()
         }
+        Op::CommitOnce(commit) => commit.part.then.len(),
         Op::Guarded(guarded) => steps(&guarded.op),
         _ => 1,
     }
@@ -222,6 +223,7 @@ fn first_key(op: &Op) -> Option<&Bytes> {
         | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
             first_written(txn)
         }
+        Op::CommitOnce(commit) => first_written(&commit.part),
         Op::Guarded(guarded) => first_key(&guarded.op),
         _ => None,
     }

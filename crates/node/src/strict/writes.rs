@@ -149,6 +149,8 @@ impl Writes {
     fn must_wait(&self, op: &Op, state_machine: &StateMachine, now: Time) -> bool {
         match op {
             Op::Intent(_) => false,
+            // With intents it is such a step; without, it would otherwise outrun a snapshot.
+            Op::CommitOnce(commit) => commit.intents.is_empty() && self.delay.is_on(now),
             op => self.delay.is_on(now) || state_machine.is_locked_for(op),
         }
     }

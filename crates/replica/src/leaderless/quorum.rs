@@ -60,14 +60,26 @@ impl LeaderlessGroup {
     /// How many voters, this one included, have confirmed `round`.
     #[must_use]
     pub fn confirmations(&self, round: u64) -> usize {
-        self.count(&self.members.voters, |peer| confirms(peer, round))
+        self.confirmations_among(&self.members.voters, round)
+    }
+
+    /// The same for some of the voters.
+    #[must_use]
+    pub fn confirmations_among(&self, voters: &[NodeId], round: u64) -> usize {
+        self.count(voters, |peer| confirms(peer, round))
     }
 
     /// How many voters durably have an update that this replica has applied.
     #[must_use]
     pub fn copies(&self, origin: ReplicaId, number: u64) -> usize {
+        self.copies_among(&self.members.voters, origin, number)
+    }
+
+    /// The same for some of the voters.
+    #[must_use]
+    pub fn copies_among(&self, voters: &[NodeId], origin: ReplicaId, number: u64) -> usize {
         let has = |peer: &Peer| self.is_own_epoch(peer.epoch) && peer.has.has(origin, number);
-        self.count(&self.members.voters, has)
+        self.count(voters, has)
     }
 
     /// Whether each update of `vector`, which this replica has applied, is on `copies` voters.

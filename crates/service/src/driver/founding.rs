@@ -46,11 +46,14 @@ impl NodeContext {
     pub(crate) fn client_builder(&self, config: &NodeConfig) -> ClientBuilder {
         let (cluster, node, known) = (self.cluster, self.node, self.links.foundings().subscribe());
         let member = move || format!("{cluster:x} {:x} {:x}", known.borrow().own.0, node.0);
-        let options = Options::default();
+        let credentials = Credentials::member(config.tls.clone(), member);
+        let (credentials, options) =
+            (credentials.in_region(config.region.as_ref()), Options::default());
         let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout)
             .with_tls(config.tls.clone())
-            .with_credentials(Credentials::member(config.tls.clone(), member));
-        Client::builder().tls(config.tls.clone()).links(Arc::new(links))
+            .with_credentials(credentials);
+        let builder = Client::builder().region(config.region.clone()).on_node(node);
+        builder.tls(config.tls.clone()).links(Arc::new(links))
     }
 
     /// Refuses a call from a node of another cluster (FOUND-1).

@@ -84,7 +84,9 @@ impl Versions {
         clock: RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
         let mut seen = response.seen.clone();
-        if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) = &request.op {
+        if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) =
+            request.op.plain()
+        {
             let update = seen.iter().next().and_then(|id| self.updates.get(&id));
             let update = update.filter(|it| it.writes.windows(writes.len()).any(|w| w == writes));
             let missing = || Violation::new("lost update", format!("{writes:?} is in no update"));

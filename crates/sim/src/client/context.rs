@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use atoll_base::NodeId;
-use atoll_cluster::ShardRequest;
+use atoll_base::{NodeId, ShardId};
+use atoll_cluster::routing::{Avoided, Location, Proximity};
+use atoll_cluster::{RequestBody, ShardRequest};
 
 use super::record::Record;
 use crate::fabric::{Fabric, Packet};
@@ -18,6 +19,21 @@ pub(crate) struct ClientContext<'a> {
 }
 
 impl ClientContext<'_> {
+    /// The replica to which the client library would send a read first, and the request for it.
+    pub(super) fn near_replica(
+        &self,
+        client: u32,
+        (shard, leader): (ShardId, NodeId),
+        body: &RequestBody,
+    ) -> Option<(NodeId, RequestBody)> {
+        let (distances, from) = (self.fabric.network.distances(), Place::Client(client));
+        let location = Location::new(distances.region(from)?.clone(), None);
+        let distance = |node| Some(distances.round_trip(from, Place::Node(node)));
+        let (shard, avoided) = (self.shell.descriptor(shard)?, Avoided::default());
+        let proximity = Proximity::new(&self.record.catalog, &location, distance);
+        proximity.replica_for_read((shard, leader), body, (&avoided, self.fabric.now()))
+    }
+
     /// Sends a request of this client over its stream to `node`.
     pub(super) fn send(
         &mut self,

@@ -208,7 +208,12 @@ impl<J> RequestSlots<J> {
                 self.slots[slot].job
                 && (id, origin) == (answer.id, answer.origin)
             {
-                self.leaders.insert(retrying.shard, node);
+                let is_read =
+                    matches!(retrying.body, RequestBody::Get { .. } | RequestBody::Range { .. });
+                let place = Place::Client(self.number);
+                if !is_read || ctx.fabric.network.distances().region(place).is_none() {
+                    self.leaders.insert(retrying.shard, node);
+                }
                 return match answer.body {
                     Ok(body) => self.end(slot, Ok(body)),
                     Err(failure) => self.on_failure(slot, Some(failure), ctx),
@@ -323,7 +328,15 @@ impl<J> RequestSlots<J> {
         let is_read = matches!(body, RequestBody::Get { .. } | RequestBody::Range { .. });
         let anywhere = is_read && self.rng.chance(1, 4);
         let believed = self.leaders.get(&shard).copied().filter(|_| !anywhere);
+        let near = believed.filter(|_| node.is_none());
+        let near = near.and_then(|leader| ctx.near_replica(self.number, (shard, leader), &body));
+        // In place of the library's fallback to the leader.
+        let near = near.filter(|_| self.rng.chance(3, 4)).map(|(node, read)| {
+            body = read;
+            node
+        });
         let node = node
+            .or(near)
             .or_else(|| believed.filter(|_| !self.rng.chance(1, 50)))
             .or_else(|| self.rng.pick(&members).copied())
             .unwrap_or(NodeId(1));

@@ -28,6 +28,8 @@
 //! - **TXN-3** A locked key does not change, and a write-locked key is not read.
 //! - **TXN-4** A decision exists until every intent is resolved.
 //! - **TXN-5** A part takes effect at most once.
+//! - **TXN-6** Of the attempts for one request id, at most one commits, and none after the request
+//!   has been reported as aborted.
 //!
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
 //! decides).
@@ -39,8 +41,8 @@ use std::collections::BTreeSet;
 use atoll_api::access::{Access, accesses, accesses_of, leases};
 use atoll_api::resource::Resource;
 use atoll_api::{
-    CommandId, Compare, Decision, Guard, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey,
-    Reply, TxnId, TxnOp, TxnStep, Unsettled,
+    CommandId, CommitOnceOp, Compare, Decision, Guard, IntentOp, IntentReply, KeyEnd, LeaseOp, Op,
+    PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
 };
 use atoll_base::{Code, Failure, Happened, LeaseId, Sequence, injected_bug};
 use atoll_storage::Engine;
@@ -142,6 +144,35 @@ impl ApplyBatch<'_> {
             Err(Stop::Refused(failure)) => Ok(Reply::Failed(failure)),
             Err(Stop::Broken(error)) => Err(error),
         }
+    }
+
+    /// Commits unless the request has a stored reply, and stores one with the decision (TXN-6).
+    pub(crate) fn commit_once(
+        &mut self,
+        op: CommitOnceOp,
+        id: Option<CommandId>,
+    ) -> Result<Reply, MachineError> {
+        let CommitOnceOp { request, succeeded, anchor, intents, part, guards } = op;
+        let refused = |code, text: &str| Ok(Reply::Failed(Failure::new(code, text)));
+        if id.is_none_or(|id| id.client == request.client) {
+            return refused(Code::InvalidArgument, "a commit needs a client id of its own");
+        }
+        // After a split, the request's reply may be stored in the other half only.
+        if let Err(failure) = check_holds(&self.kv.scope, &anchor.key) {
+            return Ok(Reply::Failed(failure));
+        }
+        let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
+        let next = &mut self.kv.state.forgotten_next;
+        if let Admission::Known(_) = self.sessions.admit(&request, clock, limits, next) {
+            return refused(Code::AlreadyExists, "the transaction's id has an outcome already");
+        }
+        let reply = self.intent(IntentOp::Commit { anchor, intents, part, guards }, id)?;
+        if let Reply::Intent(IntentReply::Committed { revision, succeeded: true, .. }) = reply {
+            let kept = IntentReply::Committed { revision, succeeded, results: Vec::new() };
+            let next = &mut self.kv.state.forgotten_next;
+            self.sessions.keep(&request, &Reply::Intent(kept), &self.kv.limits, next);
+        }
+        Ok(reply)
     }
 
     fn prepare(&mut self, txn: TxnId, mut intent: Intent) -> Result<IntentReply, Stop> {

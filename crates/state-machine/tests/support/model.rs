@@ -76,7 +76,7 @@ impl Model {
                 }
             }
             Op::ExpireSessions { .. } => Ok(Reply::SessionsExpired { count: 0 }),
-            Op::Intent(_) => panic!("the model is of one shard"),
+            Op::Intent(_) | Op::CommitOnce(_) => panic!("the model is of one shard"),
             Op::Lease(op) => self.lease(op),
             Op::Lock(op) => self.locks.lock(op).map(Reply::Lock),
             Op::Stream(_) | Op::UpgradeStreams => panic!("streams have a model of their own"),

@@ -101,6 +101,13 @@ pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessReques
         Copies::All => WireCopies::All,
     });
     match request.op {
+        LeaderlessOp::Among(nodes, op) => {
+            let among = nodes.into_iter().map(|node| node.0).collect();
+            wire = pb::LeaderlessRequest {
+                among,
+                ..encode_request(LeaderlessRequest { op: *op, ..request })
+            };
+        }
         LeaderlessOp::Write(writes) => wire.writes = writes.into_iter().map(encode_write).collect(),
         LeaderlessOp::Versions { key } => wire.read = Some(Read::VersionsOf(key)),
         LeaderlessOp::Range(query) => {
@@ -139,7 +146,7 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
         }
         (true, Some(Read::VersionsOf(key))) => LeaderlessOp::Versions { key },
         (true, Some(Read::Range(range)))
-            if range.at_revision != 0 || range.max_staleness_ms != 0 =>
+            if range.at_revision != 0 || range.max_staleness_ms != 0 || range.on_follower =>
         {
             return Err(malformed("a leaderless range has no at_revision or max_staleness_ms"));
         }
@@ -165,6 +172,11 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
         Ok(WireCopies::Quorum) => Copies::Quorum,
         Ok(WireCopies::All) => Copies::All,
         Err(_) => return Err(malformed("copies must be ONE, QUORUM or ALL")),
+    };
+    let op = match wire.among {
+        _ if wire.local => return Err(malformed("a call to a shard has among instead of local")),
+        among if among.is_empty() => op,
+        among => LeaderlessOp::Among(among.into_iter().map(NodeId).collect(), Box::new(op)),
     };
     Ok(LeaderlessRequest { op, copies, after: decode_vector(wire.token)? })
 }

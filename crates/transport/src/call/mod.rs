@@ -37,6 +37,7 @@ pub use lock::{
     decode_acquire, decode_cancel, decode_proclaim, decode_release, decode_set_semaphore,
     encode_lock_info, encode_observed, guarded,
 };
+pub use op::transact::{decode_transacted, encode_transact};
 pub use op::{check_steps, decode_delete, decode_put, decode_txn, encode_reply};
 pub use read::{decode_range, encode_page, key_value, range_end};
 pub use request::{decode_call, encode_call, encode_member};

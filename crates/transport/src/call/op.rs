@@ -1,6 +1,7 @@
 //! Mutating operations and their replies.
 
 pub(super) mod intent;
+pub(super) mod transact;
 
 use std::time::Duration;
 

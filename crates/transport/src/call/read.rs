@@ -61,8 +61,13 @@ pub(super) fn encode_end(end: KeyEnd) -> Option<pb::RangeEnd> {
     Some(pb::RangeEnd { end: Some(end) })
 }
 
-pub(super) fn consistency(wire: i32, max_staleness_ms: u64) -> Result<Consistency, Failure> {
+pub(super) fn consistency(
+    (wire, max_staleness_ms, on_follower): (i32, u64, bool),
+) -> Result<Consistency, Failure> {
     match pb::Consistency::try_from(wire) {
+        Ok(pb::Consistency::Linearizable) if on_follower => {
+            Ok(Consistency::Stale { max: Some(Duration::ZERO) })
+        }
         Ok(pb::Consistency::Linearizable) => Ok(Consistency::Linearizable),
         Ok(pb::Consistency::Stale) => Ok(Consistency::Stale {
             max: (max_staleness_ms != 0).then(|| Duration::from_millis(max_staleness_ms)),
@@ -73,13 +78,15 @@ pub(super) fn consistency(wire: i32, max_staleness_ms: u64) -> Result<Consistenc
     }
 }
 
-/// Returns the enum value and the maximum staleness in milliseconds (0 only for unbounded).
-pub(super) fn encode_consistency(consistency: Consistency) -> (i32, u64) {
+/// Returns the enum value, the maximum staleness in milliseconds (0 for unbounded), and
+/// `on_follower`. A node that ignores the latter leaves the read to the leader.
+pub(super) fn encode_consistency(consistency: Consistency) -> (i32, u64, bool) {
     match consistency {
-        Consistency::Linearizable => (pb::Consistency::Linearizable as i32, 0),
-        Consistency::Stale { max } => {
-            (pb::Consistency::Stale as i32, max.map_or(0, |max| millis(max).max(1)))
+        Consistency::Linearizable => (pb::Consistency::Linearizable as i32, 0, false),
+        Consistency::Stale { max: Some(Duration::ZERO) } => {
+            (pb::Consistency::Linearizable as i32, 0, true)
         }
+        Consistency::Stale { max } => (pb::Consistency::Stale as i32, max.map_or(0, millis), false),
     }
 }
 
@@ -97,7 +104,7 @@ pub(super) fn at_revision(wire: u64) -> Option<Revision> {
 /// # Errors
 /// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for an unknown consistency level.
 pub fn decode_range(wire: pb::RangeRequest) -> Result<(RangeQuery, Consistency), Failure> {
-    let consistency = consistency(wire.consistency, wire.max_staleness_ms)?;
+    let consistency = consistency((wire.consistency, wire.max_staleness_ms, wire.on_follower))?;
     let query = RangeQuery {
         end: range_end(&wire.start, wire.end),
         start: wire.start,
@@ -113,7 +120,7 @@ pub fn decode_range(wire: pb::RangeRequest) -> Result<(RangeQuery, Consistency),
 }
 
 pub(super) fn encode_range(query: RangeQuery, consistency: Consistency) -> pb::RangeRequest {
-    let (consistency, max_staleness_ms) = encode_consistency(consistency);
+    let (consistency, max_staleness_ms, on_follower) = encode_consistency(consistency);
     pb::RangeRequest {
         keyspace: String::new(),
         start: query.start,
@@ -124,6 +131,7 @@ pub(super) fn encode_range(query: RangeQuery, consistency: Consistency) -> pb::R
         at_revision: query.at.unwrap_or_default().0,
         consistency,
         max_staleness_ms,
+        on_follower,
         keys_only: query.keys_only,
         count_only: query.count_only,
         count_total: query.count_total,

@@ -21,7 +21,8 @@ use super::lock::{
     encode_guards, encode_lock_op, guarded,
 };
 use super::op::intent::{
-    decode_commit, decode_forget, decode_outcome, decode_prepare, decode_resolve, encode_intent_op,
+    decode_commit, decode_forget, decode_outcome, decode_prepare, decode_resolve,
+    encode_commit_once, encode_intent_op,
 };
 use super::op::{decode_delete, decode_txn, encode_delete, encode_put, encode_txn};
 use super::read::{
@@ -115,7 +116,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::LockList(pb::LockListRequest { from, limit }) => RequestBody::Locks { from, limit },
         Body::Observe(observe) => RequestBody::Observe { lock: observe.lock },
         Body::Prepare(prepare) => command(prepare.id, Op::Intent(decode_prepare(prepare)?)),
-        Body::Commit(commit) => command(commit.id, Op::Intent(decode_commit(commit)?)),
+        Body::Commit(commit) => command(commit.id, decode_commit(commit)?),
         Body::Resolve(resolve) => command(resolve.id, Op::Intent(decode_resolve(resolve)?)),
         Body::Outcome(outcome) => command(outcome.id, Op::Intent(decode_outcome(outcome)?)),
         Body::Forget(forget) => command(forget.id, Op::Intent(decode_forget(forget)?)),
@@ -136,7 +137,7 @@ fn decode_get(get: pb::GetRequest) -> Result<RequestBody, Failure> {
     if get.with_expiry {
         return Err(malformed("get refused: inside a Call, with_expiry needs a range"));
     }
-    let consistency = consistency(get.consistency, get.max_staleness_ms)?;
+    let consistency = consistency((get.consistency, get.max_staleness_ms, get.on_follower))?;
     Ok(RequestBody::Get { consistency, at: at_revision(get.at_revision), key: get.key })
 }
 
@@ -211,12 +212,13 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
     Ok(match body {
         RequestBody::Command(Command { id, op }) => encode_op(id, op)?,
         RequestBody::Get { key, at, consistency } => {
-            let (consistency, max_staleness_ms) = encode_consistency(consistency);
+            let (consistency, max_staleness_ms, on_follower) = encode_consistency(consistency);
             Body::Get(pb::GetRequest {
                 keyspace: String::new(),
                 key,
                 consistency,
                 max_staleness_ms,
+                on_follower,
                 at_revision: at.unwrap_or_default().0,
                 with_expiry: false,
             })
@@ -304,6 +306,7 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
         }
         Op::Lock(op) => encode_lock_op(id, op).ok_or_else(leaders_own)?,
         Op::Intent(op) => encode_intent_op(id, op),
+        Op::CommitOnce(op) => encode_commit_once(id, *op),
         Op::Stream(op) => {
             let command = Some(stream::encode_command(op).ok_or_else(leaders_own)?);
             Body::Stream(pb::StreamCall { id: name, command })

@@ -81,6 +81,11 @@ fn bodies() -> Vec<RequestBody> {
         },
         RequestBody::Range { query: query(), consistency: Consistency::Linearizable },
         RequestBody::Range { query: query(), consistency: Consistency::Stale { max: None } },
+        // A follower's linearizable read must not become one with a small bound.
+        RequestBody::Range {
+            query: query(),
+            consistency: Consistency::Stale { max: Some(Duration::ZERO) },
+        },
         RequestBody::Watch(WatchSpec {
             start: "a".into(),
             end: KeyEnd::Until("b".into()),

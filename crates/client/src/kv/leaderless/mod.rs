@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use atoll_api::{Command, KeyEnd, Op, Write};
-use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{
@@ -43,7 +43,17 @@ impl Keyspace {
     /// ```
     #[must_use]
     pub fn copies(mut self, copies: Copies) -> Self {
-        self.leaderless.copies = Some(copies);
+        (self.leaderless.copies, self.leaderless.is_local) = (Some(copies), false);
+        self
+    }
+
+    /// As [`Keyspace::copies`], for a majority of the replicas in the client's
+    /// [region](crate::Client::region), so that no request waits for another region. Such a read is
+    /// certain to see only the writes that were made in this way in the same region. In a cluster
+    /// without regions this is [`Copies::Quorum`].
+    #[must_use]
+    pub fn local_copies(mut self) -> Self {
+        (self.leaderless.copies, self.leaderless.is_local) = (Some(Copies::Quorum), true);
         self
     }
 
@@ -159,10 +169,18 @@ impl Keyspace {
         }
         let (inner, session) = (self.inner(), self.leaderless.session.as_deref());
         let copies = self.leaderless.copies.unwrap_or_default();
-        let body =
-            |after| RequestBody::Leaderless(LeaderlessRequest { op: op.clone(), copies, after });
-        let seen = |route: &Route| session.map(|it| it.seen(route.shard)).unwrap_or_default();
-        match inner.run(&mut Call::leaderless(&op), dest, deadline, |to| body(seen(to))).await? {
+        if self.leaderless.is_local {
+            self.local_voters(&inner.locate(dest, deadline).await?)?;
+        }
+        let body = |route: &Route| {
+            let after = session.map(|it| it.seen(route.shard)).unwrap_or_default();
+            let op = match self.local_voters(route) {
+                Ok(Some(local)) => LeaderlessOp::Among(local, Box::new(op.clone())),
+                _ => op.clone(),
+            };
+            RequestBody::Leaderless(LeaderlessRequest { op, copies, after })
+        };
+        match inner.run(&mut Call::leaderless(&op), dest, deadline, body).await? {
             (shard, ResponseBody::Leaderless(response)) => {
                 if let Some(session) = session {
                     session.observe(shard, &response.seen);
@@ -171,6 +189,19 @@ impl Keyspace {
             }
             (_, other) => Err(unexpected("a leaderless request", &other)),
         }
+    }
+
+    /// The voters that count as copies; `None`: all.
+    fn local_voters(&self, route: &Route) -> Result<Option<Vec<NodeId>>, Failure> {
+        if !self.leaderless.is_local || !route.has_regions || !route.protocol.is_hashed() {
+            return Ok(None);
+        }
+        let map = self.inner().map.load();
+        let proximity = map.proximity().ok_or_else(|| {
+            let text = "local copies refused: the client's region is not known";
+            Failure::new(Code::PreconditionFailed, text)
+        })?;
+        proximity.local_voters(map.shard(route.shard)?).map(Some)
     }
 }
 

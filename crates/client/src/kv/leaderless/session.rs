@@ -69,6 +69,8 @@ impl SessionToken {
 #[derive(Clone, Default)]
 pub(crate) struct LeaderlessOptions {
     pub(crate) copies: Option<Copies>,
+    /// Whether `copies` counts only the replicas in the client's region.
+    pub(crate) is_local: bool,
     pub(crate) session: Option<Arc<Session>>,
 }
 

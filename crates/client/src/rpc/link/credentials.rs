@@ -1,31 +1,40 @@
 //! Token authentication: obtains a token and adds it to each call's metadata.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::Secret;
+use atoll_cluster::catalog::region::Region;
 use atoll_transport::Tls;
+use atoll_transport::limits::REGION;
 use atoll_transport::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
 };
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
 use atoll_wire::etcd::etcdserverpb::AuthenticateRequest;
-use tokio::sync::Mutex;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+/// How long a connection waits for the login of another, whose node may be silent.
+const LOGIN_WAIT: Duration = Duration::from_millis(500);
+
 /// Obtains tokens and renews them. The default has none.
 #[derive(Clone, Default)]
-pub struct Credentials(Option<Arc<Source>>);
+pub struct Credentials {
+    source: Option<Arc<Source>>,
+    region: Option<AsciiMetadataValue>,
+}
 
 enum Source {
-    /// The lock is held during a login, so that all connections share one.
     Password {
         user: String,
         password: Secret,
         token: Mutex<CallToken>,
+        /// Held during a login, so that all connections share one.
+        login: tokio::sync::Mutex<()>,
     },
     Node(Option<Tls>, Option<Box<dyn Fn() -> String + Send + Sync>>),
 }
@@ -35,11 +44,12 @@ enum Source {
 pub struct CallToken {
     token: Option<AsciiMetadataValue>,
     member: Option<AsciiMetadataValue>,
+    region: Option<AsciiMetadataValue>,
 }
 
 impl CallToken {
     fn new(text: &str) -> Self {
-        Self { token: text.parse().ok(), member: None }
+        Self { token: text.parse().ok(), ..Self::default() }
     }
 
     /// Returns a request that carries the token.
@@ -47,6 +57,9 @@ impl CallToken {
         let mut request = Request::new(message);
         if let Some(member) = self.member {
             request.metadata_mut().insert(MEMBER_METADATA, member);
+        }
+        if let Some(region) = self.region {
+            request.metadata_mut().insert(REGION, region);
         }
         if let Some(mut token) = self.token {
             token.set_sensitive(true);
@@ -60,13 +73,13 @@ impl Credentials {
     /// Logs in as a user, if the cluster has users enabled.
     #[must_use]
     pub fn password(user: String, password: Secret) -> Self {
-        Self(Some(Arc::new(Source::Password { user, password, token: Mutex::default() })))
+        Self::of(Source::Password { user, password, token: Mutex::default(), login: ().into() })
     }
 
     /// Calls as a node: proven by its certificate, or without TLS by access to the peer port.
     #[must_use]
     pub fn node(tls: Option<Tls>) -> Self {
-        Self(Some(Arc::new(Source::Node(tls, None))))
+        Self::of(Source::Node(tls, None))
     }
 
     /// As [`Credentials::node`], for a running node: other clusters refuse its calls. `member`
@@ -74,11 +87,21 @@ impl Credentials {
     #[doc(hidden)]
     #[must_use]
     pub fn member(tls: Option<Tls>, member: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(Source::Node(tls, Some(Box::new(member))))))
+        Self::of(Source::Node(tls, Some(Box::new(member))))
+    }
+
+    fn of(source: Source) -> Self {
+        Self { source: Some(Arc::new(source)), region: None }
+    }
+
+    /// Also names the caller's region in each call.
+    #[must_use]
+    pub fn in_region(self, region: Option<&Region>) -> Self {
+        Self { region: region.and_then(|it| it.as_str().parse().ok()), ..self }
     }
 
     pub(crate) fn is_node(&self) -> bool {
-        matches!(self.0.as_deref(), Some(Source::Node(..)))
+        matches!(self.source.as_deref(), Some(Source::Node(..)))
     }
 
     /// Makes a call on `channel`, and once more with a new token if the node rejects the first.
@@ -90,7 +113,8 @@ impl Credentials {
         channel: &Channel,
         call: impl Fn(CallToken) -> F,
     ) -> Result<T, Failure> {
-        let Some(source) = &self.0 else {
+        let call = |token| call(CallToken { region: self.region.clone(), ..token });
+        let Some(source) = &self.source else {
             return call(CallToken::default()).await.map_err(failure);
         };
         let token = source.token(channel, &CallToken::default()).await?;
@@ -120,14 +144,15 @@ impl Source {
 
     /// Returns the current token, after a login if that is the `unusable` one.
     async fn token(&self, channel: &Channel, unusable: &CallToken) -> Result<CallToken, Failure> {
-        let Self::Password { user, password, token } = self else {
+        let Self::Password { user, password, token, login } = self else {
             return Ok(self.node_token(NODE_CLAIM));
         };
-        let mut token = token.lock().await;
-        if *token == *unusable {
+        let token = || token.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = tokio::time::timeout(LOGIN_WAIT, login.lock()).await;
+        if *token() == *unusable {
             let (name, password) = (user.clone(), password.expose().to_owned());
             let mut auth = AuthClient::new(channel.clone());
-            *token = match auth.authenticate(AuthenticateRequest { name, password }).await {
+            let new = match auth.authenticate(AuthenticateRequest { name, password }).await {
                 Ok(response) => CallToken::new(&response.get_ref().token),
                 // Users are not enabled.
                 Err(status) if status.code() == tonic::Code::FailedPrecondition => {
@@ -135,8 +160,9 @@ impl Source {
                 }
                 Err(status) => return Err(failure(status)),
             };
+            *token() = new;
         }
-        Ok(token.clone())
+        Ok(token().clone())
     }
 }
 

@@ -2,10 +2,10 @@
 //! and the slot's generation in the upper 32.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_base::{Failure, Happened, ShardId};
 use atoll_cluster::ResponseBody;
+use atoll_cluster::routing::LeaderSearch;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -13,9 +13,6 @@ use super::watch::WatchFeed;
 
 /// The slot index of calls whose response is ignored.
 const UNATTENDED: u32 = u32::MAX;
-
-/// A call without a response for this long is slow.
-const SLOW_AFTER: Duration = Duration::from_millis(500);
 
 /// What a caller receives.
 #[derive(Debug)]
@@ -144,7 +141,7 @@ impl Slots {
     pub(super) fn notify_slow(&mut self, now: Instant) {
         for slot in self.entries.iter_mut().filter_map(|entry| entry.slot.as_mut()) {
             if let Slot::Call { deadline, slow_at, tx, .. } = slot
-                && *slow_at.get_or_insert(now + SLOW_AFTER) <= now
+                && *slow_at.get_or_insert(now + LeaderSearch::SLOW_AFTER) <= now
             {
                 *slow_at = Some(*deadline);
                 let (sender, receiver) = oneshot::channel();

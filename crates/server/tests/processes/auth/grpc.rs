@@ -19,7 +19,7 @@ const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKey
     Admin/ListOperations \
     Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/KeepAlive KV/Txn Kv/Txn \
     Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome \
-    Kv/Leaderless";
+    Kv/Leaderless Kv/Transact";
 
 /// A connection and a token.
 #[derive(Clone)]

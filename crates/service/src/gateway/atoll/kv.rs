@@ -83,8 +83,16 @@ pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
 }
 
 /// Applies a request's guards, which identify their keyspaces by name or id.
-async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
-    for guard in guards {
+async fn guarded(keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
+    Ok(guards_of(&keyspace, guards).await?.into_iter().fold(keyspace, Keyspace::guarded_by))
+}
+
+pub(super) async fn guards_of(
+    keyspace: &Keyspace,
+    wire: Vec<pb::Guard>,
+) -> Result<Vec<Guard>, Status> {
+    let mut guards = Vec::new();
+    for guard in wire {
         let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
             (0, "") => keyspace.id().await.map_err(refused)?,
             (id, "") => KeyspaceId(id),
@@ -94,9 +102,9 @@ async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keysp
             return Err(invalid("guard refused: keyspace and keyspace_id differ"));
         }
         let (lock, token) = (guard.lock, Token(guard.token));
-        keyspace = keyspace.guarded_by(Guard { keyspace: id, lock, token });
+        guards.push(Guard { keyspace: id, lock, token });
     }
-    Ok(keyspace)
+    Ok(guards)
 }
 
 pub(super) fn refused(failure: Failure) -> Status {
@@ -263,6 +271,7 @@ impl kv_server::Kv for Services {
         let as_range = pb::RangeRequest {
             consistency: get.consistency,
             max_staleness_ms: get.max_staleness_ms,
+            on_follower: get.on_follower,
             at_revision: get.at_revision,
             ..Default::default()
         };
@@ -362,14 +371,30 @@ impl kv_server::Kv for Services {
         }
     }
 
+    async fn transact(
+        &self,
+        request: Request<pb::TransactRequest>,
+    ) -> RpcResult<pb::TransactResponse> {
+        super::transact::run(&self.client, request).await.map(Response::new)
+    }
+
     async fn leaderless(
         &self,
         request: Request<pb::LeaderlessRequest>,
     ) -> RpcResult<pb::LeaderlessResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
+        let is_local = std::mem::take(&mut wire.local);
+        if !wire.among.is_empty() {
+            return Err(invalid("request refused: among is for sessions, use local"));
+        }
         let request = decode_leaderless(wire).map_err(refused)?;
-        let keyspace = keyspace.copies(request.copies).resume_session(token);
+        let keyspace = match (is_local, request.copies) {
+            (false, copies) => keyspace.copies(copies),
+            (true, atoll_client::Copies::Quorum) => keyspace.local_copies(),
+            (true, _) => return Err(invalid("request refused: local needs copies QUORUM")),
+        };
+        let keyspace = keyspace.resume_session(token);
         let response = encode_leaderless(keyspace.execute(request.op).await.map_err(refused)?);
         let token = keyspace.session_token().encode();
         Ok(Response::new(pb::LeaderlessResponse { token, ..response }))

@@ -9,6 +9,7 @@ pub(crate) mod old_clients;
 mod session;
 mod streams;
 mod subjects;
+mod transact;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, ShardId, Time};
-use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_base::{Failure, Revision, ShardId, Time};
+use atoll_cluster::routing::avoid_for;
+use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use crate::driver::{Caller, NodeContext};
@@ -22,10 +23,6 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a local read before it falls back to the leader.
 pub(super) const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long reads go to the leader after the local replica rejected one.
-const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
-/// The same after a timeout, which means that the replica lags.
-const TIMEOUT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// One store.
 pub(super) struct EtcdStore {
@@ -61,16 +58,9 @@ impl EtcdStore {
 
     /// Backs off from the local replica after a failed read, unless the request itself was invalid.
     pub(super) fn on_local_failure(&self, failure: &Failure) {
-        let pause = match failure.code {
-            Code::InvalidArgument
-            | Code::TooLarge
-            | Code::Compacted
-            | Code::FutureRevision
-            | Code::Unsupported => return,
-            Code::DeadlineExceeded => TIMEOUT_BACKOFF,
-            _ => REJECTION_BACKOFF,
-        };
-        self.use_leader_until.store(self.ctx.now().after(pause).0, Relaxed);
+        if let Some(pause) = avoid_for(failure) {
+            self.use_leader_until.store(self.ctx.now().after(pause).0, Relaxed);
+        }
     }
 
     /// A response header, with the term of the last refresh.
@@ -114,20 +104,6 @@ impl EtcdStore {
         self.term.fetch_max(status.term.0, Relaxed);
         self.leader.store(status.leader.unwrap_or_default().0, Relaxed);
         Some(status)
-    }
-}
-
-/// Converts a linearizable read to one that a follower can serve; `None` for other requests.
-pub(super) fn as_follower_read(body: &RequestBody) -> Option<RequestBody> {
-    let consistency = Consistency::Stale { max: Some(Duration::ZERO) };
-    match body {
-        RequestBody::Get { key, at, consistency: Consistency::Linearizable } => {
-            Some(RequestBody::Get { key: key.clone(), at: *at, consistency })
-        }
-        RequestBody::Range { query, consistency: Consistency::Linearizable } => {
-            Some(RequestBody::Range { query: query.clone(), consistency })
-        }
-        _ => None,
     }
 }
 

@@ -43,6 +43,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_client::{Client, Keyspace, KeyspaceSpec, ShardOptions};
+use atoll_cluster::routing::as_follower_read;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_transport::stub::etcdserverpb as stub;
 use atoll_transport::stub::v3electionpb::election_server::ElectionServer;
@@ -58,7 +59,7 @@ use self::lock_queues::LockQueues;
 use self::watch::Feed;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
-use crate::gateway::etcd::etcd_store::{LOCAL_READ_TIMEOUT, as_follower_read};
+use crate::gateway::etcd::etcd_store::LOCAL_READ_TIMEOUT;
 use crate::mutex::lock;
 use crate::rpc::deadline::request_timeout;
 use crate::rpc::etcd::refusal;

@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use atoll_base::{Epoch, Failure};
+use atoll_cluster::routing::as_follower_read;
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::codegen::http;
 
-use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT, as_follower_read};
+use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT};
 use super::range::Plan;
 use super::{Etcd, LEADER_METADATA, check};
 use crate::driver::{Attached, Batch, NodeContext, observe};

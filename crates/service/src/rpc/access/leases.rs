@@ -8,7 +8,7 @@ use atoll_base::{Code, Failure, LeaseId};
 use atoll_client::Keyspace;
 use atoll_cluster::auth::{Check, Denied, LeaseAt, LeaseCheck, LeaseUse, Rights};
 use atoll_cluster::{Catalog, KeepAliveResponse, LeaseStatus};
-use atoll_state_machine::KeyEnd;
+use atoll_state_machine::{KeyEnd, Op};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
@@ -36,6 +36,21 @@ impl Login {
         let checked = self.complete(&caller, caller.check(rule)).await?;
         let left_out = left_out(ids.len(), checked, |it| self.decide(&caller, call, it, rule))?;
         Ok(ids.iter().copied().filter(|id| !left_out.contains(id)).collect())
+    }
+
+    /// Checks the leases that a command attaches keys to, for a call with several keyspaces.
+    pub(crate) async fn check_attachments(
+        &self,
+        call: &str,
+        keyspace: &str,
+        op: &Op,
+    ) -> Result<(), Failure> {
+        let rule = |rights: &Rights| Check { rights, keyspace }.attachments(op);
+        let caller = self.identify(call)?;
+        match caller.check(rule) {
+            Ok(()) => Ok(()),
+            denied => self.decide(&caller, call, self.complete(&caller, denied).await?, rule),
+        }
     }
 
     /// Lifts a denial about leases if the caller has the permission on all that they hold.

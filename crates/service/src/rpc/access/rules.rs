@@ -2,10 +2,11 @@
 
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use atoll_client::TxnTicket;
+use atoll_cluster::RequestBody;
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::LeaseUse::{Attach, Revoke, Show};
 use atoll_cluster::auth::{Check, Denied, LeaseAt, Level, Rights};
-use atoll_state_machine::{KeyEnd, Op, PutOp};
+use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 use atoll_transport::call::{decode_delete, decode_leaderless, decode_put, decode_txn, range_end};
 use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb as lock};
 use atoll_wire::v1 as pb;
@@ -145,12 +146,18 @@ fn kv(method: &str) -> Option<Rule> {
         "Range" => Unary(range),
         "Leaderless" => Unary(message!(|call, m: pb::LeaderlessRequest| {
             let check = call.keyspace(&m.keyspace);
-            let request =
-                decode_leaderless(pb::LeaderlessRequest { token: Bytes::new(), ..m.clone() });
+            let request = decode_leaderless(pb::LeaderlessRequest {
+                token: Bytes::new(),
+                local: false,
+                ..m.clone()
+            });
             request.map_or_else(
                 |failure| check.malformed(failure),
                 |request| check.leaderless(&request),
             )
+        })),
+        "Transact" => Unary(message!(|call, m: pb::TransactRequest| {
+            m.parts.into_iter().try_for_each(|part| call.part(part))
         })),
         "TxnOutcome" => Unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
         "Scan" => Stream(range),
@@ -362,6 +369,20 @@ impl Call<'_> {
             }?;
         }
         Ok(self.keyspace(name))
+    }
+
+    /// Checks a part of `Kv.Transact` as a session would. The service checks its leases.
+    fn part(&self, mut part: pb::TxnRequest) -> Result<(), Denied> {
+        let name = std::mem::take(&mut part.keyspace);
+        let check = self.guarded(&name, &std::mem::take(&mut part.guards))?;
+        let body = match decode_txn(part) {
+            Ok(txn) => RequestBody::Command(Command::anonymous(Op::Txn(txn))),
+            Err(failure) => return check.malformed(failure),
+        };
+        match self.catalog.with(|catalog| check.request(&body, catalog)) {
+            Err(Denied::Lease(_)) => Ok(()),
+            checked => checked,
+        }
     }
 
     /// The service refuses a malformed ticket.

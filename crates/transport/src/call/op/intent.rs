@@ -1,13 +1,16 @@
 //! Steps of transactions over several shards.
 
-use atoll_api::{CommandId, Decision, Guard, IntentOp, IntentReply, PartKey, Reply, TxnId, TxnOp};
+use atoll_api::{
+    CommandId, CommitOnceOp, Decision, Guard, IntentOp, IntentReply, Op, PartKey, Reply, TxnId,
+    TxnOp,
+};
 use atoll_base::{ClientId, Failure, KeyspaceId, Revision, Sequence};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::response::Body as WireResponse;
 
 use super::{decode_results, decode_txn, encode_results, encode_txn};
-use crate::call::id::encode_id;
+use crate::call::id::{command_id, encode_id};
 use crate::call::lock::{decode_guards, encode_guards};
 use crate::call::malformed;
 
@@ -48,11 +51,29 @@ pub(in crate::call) fn decode_prepare(wire: pb::PrepareRequest) -> Result<Intent
     Ok(IntentOp::Prepare { txn: decode_name(wire.txn)?, key: wire.key, anchor, part, guards })
 }
 
-pub(in crate::call) fn decode_commit(wire: pb::CommitRequest) -> Result<IntentOp, Failure> {
+pub(in crate::call) fn decode_commit(wire: pb::CommitRequest) -> Result<Op, Failure> {
     let anchor = decode_key(wire.anchor.unwrap_or_default());
     let (part, guards) = decode_part(wire.part)?;
     let intents = wire.intents.into_iter().map(decode_key).collect();
-    Ok(IntentOp::Commit { anchor, intents, part, guards })
+    let succeeded = wire.succeeded;
+    Ok(match wire.request.map(command_id) {
+        None => Op::Intent(IntentOp::Commit { anchor, intents, part, guards }),
+        Some(request) => {
+            let op = CommitOnceOp { request, succeeded, anchor, intents, part, guards };
+            Op::CommitOnce(Box::new(op))
+        }
+    })
+}
+
+pub(in crate::call) fn encode_commit_once(id: Option<CommandId>, op: CommitOnceOp) -> CallBody {
+    CallBody::Commit(pb::CommitRequest {
+        id: id.map(encode_id),
+        anchor: Some(encode_key(op.anchor)),
+        intents: op.intents.into_iter().map(encode_key).collect(),
+        part: encode_part(op.part, op.guards),
+        request: Some(encode_id(op.request)),
+        succeeded: op.succeeded,
+    })
 }
 
 pub(in crate::call) fn decode_resolve(wire: pb::ResolveRequest) -> Result<IntentOp, Failure> {
@@ -85,6 +106,7 @@ pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> 
             anchor: Some(encode_key(anchor)),
             intents: intents.into_iter().map(encode_key).collect(),
             part: encode_part(part, guards),
+            ..Default::default()
         }),
         IntentOp::Resolve { txn, key, decision } => CallBody::Resolve(pb::ResolveRequest {
             key,

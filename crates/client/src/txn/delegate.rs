@@ -1,0 +1,143 @@
+//! Lets a node in the leaders' region coordinate a transaction, by the call `Kv.Transact`.
+//!
+//! The client chooses the id and knows the anchor, so after a lost response it gets the outcome from
+//! the anchor's shard.
+
+use std::time::Duration;
+
+use atoll_api::{PartKey, StreamReply, StreamStep, TxnResult, TxnStep};
+use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_cluster::call::IdPool;
+use atoll_cluster::routing::LeaderSearch;
+use atoll_cluster::txn::{Outcome, Plan};
+use atoll_transport::call::{decode_transacted, encode_transact};
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1 as pb;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
+
+use super::TxnResponse;
+use super::once::OnceResponse;
+use super::terms::Terms;
+use super::ticket::TxnTicket;
+use crate::rpc::call::Inner;
+use crate::rpc::map::Route;
+
+/// The longest that a node works on a call.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+impl Inner {
+    /// `None` if nothing has happened, and the client coordinates itself.
+    pub(super) async fn delegate(&self, plan: &Plan, terms: Terms<'_>) -> Option<Outcome> {
+        let (anchor, route) = self.far_anchor(plan)?;
+        let id_guard = route.state.ids.take(IdPool::Writes, terms.user).ok()?;
+        let request = encode_transact(id_guard.id, plan.clone(), &self.map.load().catalog)?;
+        let node = self.map.load().node(route.node).ok()?.clone();
+        let connect = node.channel.get_or_try_init(|| self.links.channel(&node.address));
+        let channel = self.unless_silent(connect, &route, terms.deadline).await.ok()?;
+        let call = self.transact(channel, request, terms.deadline);
+        let failure = match self.unless_silent(call, &route, terms.deadline).await {
+            Ok(OnceResponse { txn, is_repeated: true }) => {
+                return Some(without_results(plan, txn, terms));
+            }
+            Ok(OnceResponse {
+                txn: TxnResponse { shard, revision, succeeded, results }, ..
+            }) => {
+                return Some(Outcome::Done { shard, revision, succeeded, results });
+            }
+            Err(failure) => failure,
+        };
+        match (failure.code, failure.happened) {
+            (Code::PreconditionFailed, Happened::No) => return Some(Outcome::Failed(failure)),
+            (Code::Conflict, Happened::No) => return Some(Outcome::Repeat(failure)),
+            // The id was sent once, and refused.
+            (Code::SessionExpired, _) => {
+                id_guard.retire();
+                return None;
+            }
+            // gRPC has these codes also for a response that was lost.
+            (Code::TooLarge | Code::Overloaded, _) | (_, Happened::Maybe | Happened::Yes) => {}
+            (_, Happened::No) => return None,
+        }
+        match self.recorded(plan, (id_guard.id, &anchor), terms.deadline).await {
+            Ok(recorded) => recorded.map(|txn| without_results(plan, txn, terms)),
+            Err(failure) => {
+                id_guard.retire();
+                let ticket = TxnTicket::of_request(id_guard.id.into(), &anchor, terms.selected);
+                Some(Outcome::Failed(ticket.attach(failure)))
+            }
+        }
+    }
+
+    /// The anchor and its leader, if that should coordinate.
+    fn far_anchor(&self, plan: &Plan) -> Option<(PartKey, Route)> {
+        let map = self.map.load();
+        let route = |at: &PartKey| map.route_for_keys(map.find_in(at.keyspace, &at.key).ok()?).ok();
+        let leaders: Option<Vec<_>> = plan.keys().map(|key| Some(route(&key)?.node)).collect();
+        let anchor = plan.anchor().ok()?;
+        let route = route(&anchor)?;
+        map.proximity()?.delegates(leaders?).then_some((anchor, route))
+    }
+
+    async fn transact(
+        &self,
+        channel: &Channel,
+        request: pb::TransactRequest,
+        deadline: Instant,
+    ) -> Result<OnceResponse, Failure> {
+        let client = KvClient::new(channel.clone());
+        let client = client.max_decoding_message_size(self.options.message_bytes_max);
+        let credentials = self.links.credentials();
+        let call = credentials.call(channel, |token| async {
+            let mut request = token.request(request.clone());
+            request
+                .set_timeout(deadline.saturating_duration_since(Instant::now()).min(TIMEOUT_MAX));
+            client.clone().transact(request).await
+        });
+        let response = call.await?.into_inner();
+        let (shard, is_repeated) = (ShardId(response.shard), response.repeated);
+        let (revision, succeeded, results) = decode_transacted(response)?;
+        Ok(OnceResponse { txn: TxnResponse { shard, revision, succeeded, results }, is_repeated })
+    }
+
+    /// Ends the wait at the deadline, or when another node than the route's leads the shard.
+    async fn unless_silent<T>(
+        &self,
+        call: impl Future<Output = Result<T, Failure>>,
+        route: &Route,
+        deadline: Instant,
+    ) -> Result<T, Failure> {
+        let replaced = async {
+            sleep(LeaderSearch::SLOW_AFTER).await;
+            route.state.learn_leader(Some(self.new_leader(route).await));
+        };
+        tokio::select! {
+            result = call => return result,
+            () = replaced => {}
+            () = sleep_until(deadline) => {}
+        }
+        let text = format!("node {} did not respond to a transaction in time", route.node);
+        Err(Failure::new(Code::DeadlineExceeded, text))
+    }
+}
+
+/// The outcome of a transaction whose response was lost. Only plain puts and acks have results that
+/// are known without it.
+fn without_results(plan: &Plan, txn: TxnResponse, terms: Terms<'_>) -> Outcome {
+    let TxnResponse { shard, revision, succeeded, .. } = txn;
+    let result = |(_, step): &(_, TxnStep)| match step {
+        TxnStep::Put(put) if !put.prev_kv => Some(TxnResult::Put { previous: None }),
+        TxnStep::Stream(StreamStep::Ack(_)) => Some(TxnResult::Stream(StreamReply::Done)),
+        _ => None,
+    };
+    let steps = if succeeded { &plan.then } else { &plan.otherwise };
+    match steps.iter().map(result).collect::<Option<Vec<_>>>() {
+        None if terms.needs_results => {
+            let text = format!("applied at revision {revision}, the response was lost");
+            Outcome::Failed(Failure::new(Code::ReplyForgotten, text))
+        }
+        results => {
+            Outcome::Done { shard, revision, succeeded, results: results.unwrap_or_default() }
+        }
+    }
+}

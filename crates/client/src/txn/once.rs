@@ -1,0 +1,139 @@
+//! Transactions under an id of the caller, which any number of nodes may coordinate at once.
+//!
+//! Each attempt has an id of its own, as in any transaction. Its commit also stores the outcome
+//! under the caller's id, and is refused if one is stored (TXN-6). An attempt that ends otherwise
+//! may have met the writes of an earlier one, so its result counts only once the anchor has stored
+//! it in the same way.
+
+use std::sync::Arc;
+
+use atoll_api::{CommandId, IntentReply, PartKey, Reply, TxnStep};
+use atoll_base::{Code, Failure, Happened, Retry};
+use atoll_cluster::txn::{Outcome, Plan};
+use tokio::time::Instant;
+
+use super::TxnResponse;
+use super::terms::Terms;
+use super::ticket::TxnTicket;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::backoff::Backoff;
+use crate::rpc::call::{Inner, Where};
+
+/// The outcome of a transaction under the caller's id.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct OnceResponse {
+    /// The outcome; without results if it is repeated.
+    pub txn: TxnResponse,
+    /// Whether an earlier request with the id has decided it.
+    pub is_repeated: bool,
+}
+
+impl Keyspace {
+    /// For gateways: commits `plan` unless `id` has an outcome, which is then returned. Of this
+    /// handle only the timeout and the user matter.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`](crate::Txn::commit); as [`Keyspace::outcome_once`].
+    #[doc(hidden)]
+    pub async fn commit_once(&self, plan: &Plan, id: CommandId) -> Result<OnceResponse, Failure> {
+        let (anchor, deadline) = (plan.anchor()?, self.deadline());
+        let (user, once) = (self.user.as_deref(), Some((id, &anchor)));
+        let terms = Terms { user, once, ..Terms::until(deadline) };
+        let failure = match self.inner().decide(plan, terms).await {
+            Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
+            Err(failure) => failure,
+        };
+        if failure.happened == Happened::No && failure.retry != Retry::Never {
+            return Err(failure);
+        }
+        let ticket = TxnTicket::of_request(id.into(), &anchor, None);
+        match (self.inner().recorded(plan, (id, &anchor), deadline).await, failure) {
+            (Ok(Some(txn)), _) => Ok(OnceResponse { txn, is_repeated: true }),
+            (Ok(None), it) if it.happened != Happened::No || it.code == Code::AlreadyExists => {
+                Err(aborted())
+            }
+            (Ok(None), failure) => Err(failure),
+            // The anchor's keyspace is dropped or leaderless, and has no outcomes.
+            (Err(Failure { code: Code::NotFound | Code::Unsupported, .. }), failure)
+                if failure.happened == Happened::No =>
+            {
+                Err(failure)
+            }
+            // A client takes this code to mean that no attempt of this call had an effect.
+            (Err(expired @ Failure { code: Code::SessionExpired, .. }), failure)
+                if failure.happened != Happened::No =>
+            {
+                Err(ticket.attach(Failure::new(Code::Indeterminate, expired.message)))
+            }
+            (Err(failure), _) if failure.happened == Happened::No => Err(failure),
+            (Err(failure), _) => Err(ticket.attach(failure)),
+        }
+    }
+
+    /// For gateways: the final outcome of [`Keyspace::commit_once`].
+    ///
+    /// # Errors
+    /// `Conflict` if the transaction was not applied, and now never will be under this id;
+    /// `SessionExpired` when the shard no longer knows.
+    #[doc(hidden)]
+    pub async fn outcome_once(&self, plan: &Plan, id: CommandId) -> Result<OnceResponse, Failure> {
+        let txn = self.inner().recorded(plan, (id, &plan.anchor()?), self.deadline()).await?;
+        Ok(OnceResponse { txn: txn.ok_or_else(aborted)?, is_repeated: true })
+    }
+}
+
+impl Inner {
+    /// Makes attempts until the anchor has stored an outcome, or one fails.
+    async fn decide(
+        self: &Arc<Self>,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<TxnResponse, Failure> {
+        let mut backoff = Backoff::new();
+        loop {
+            match self.attempt_plan(plan, terms).await? {
+                Outcome::Done { shard, revision, succeeded, results } => {
+                    return Ok(TxnResponse { shard, revision, succeeded, results });
+                }
+                Outcome::Failed(failure) => return Err(failure),
+                Outcome::Repeat(failure) => backoff.pause(self, failure, terms.deadline).await?,
+            }
+        }
+    }
+
+    /// The stored outcome of a request. If there is none, aborts the request and returns `None`.
+    pub(super) async fn recorded(
+        &self,
+        plan: &Plan,
+        (id, anchor): (CommandId, &PartKey),
+        deadline: Instant,
+    ) -> Result<Option<TxnResponse>, Failure> {
+        let (revision, succeeded) = match self.recorded_reply(id.into(), anchor, deadline).await? {
+            None => return Ok(None),
+            Some(Reply::Intent(IntentReply::Committed { revision, succeeded, .. })) => {
+                (revision, succeeded)
+            }
+            Some(_) => {
+                let text = "the transaction's id belongs to an earlier request of another kind";
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+        };
+        let shard = self.locate(Where::Part(anchor), deadline).await;
+        let shard = shard.map_err(|failure| failure.with_happened(Happened::Maybe))?.shard;
+        let steps = if succeeded { &plan.then } else { &plan.otherwise };
+        // A partitioned stream lies in a keyspace of its own.
+        if steps
+            .iter()
+            .any(|(at, step)| *at != anchor.keyspace || matches!(step, TxnStep::Stream(_)))
+        {
+            self.confirm(&TxnTicket::of_request(id.into(), anchor, None), deadline).await?;
+        }
+        Ok(Some(TxnResponse { shard, revision, succeeded, results: Vec::new() }))
+    }
+}
+
+fn aborted() -> Failure {
+    let text = "the transaction had no effect and never will under this id: send it with a new one";
+    Failure { retry: Retry::Never, ..Failure::new(Code::Conflict, text) }
+}

@@ -1,0 +1,25 @@
+//! What the attempts of a transaction share.
+
+use atoll_api::{CommandId, PartKey};
+use tokio::time::Instant;
+
+/// How a plan is committed.
+#[derive(Clone, Copy)]
+pub(crate) struct Terms<'a> {
+    /// If the client has already selected a branch: whether the caller's conditions held. The
+    /// plan's conditions then only validate reads.
+    pub(crate) selected: Option<bool>,
+    /// Whether a commit is reported as a failure if the results of its steps are lost.
+    pub(crate) needs_results: bool,
+    /// The user of a gateway.
+    pub(crate) user: Option<&'a str>,
+    /// The caller's id, and the key whose shard records its outcome.
+    pub(crate) once: Option<(CommandId, &'a PartKey)>,
+    pub(crate) deadline: Instant,
+}
+
+impl Terms<'_> {
+    pub(crate) fn until(deadline: Instant) -> Self {
+        Self { selected: None, needs_results: true, user: None, once: None, deadline }
+    }
+}

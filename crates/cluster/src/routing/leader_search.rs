@@ -1,0 +1,57 @@
+//! Finds the successor of a leader that is paused or cut off, whose connection still looks open.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{Failure, NodeId, Time};
+
+use crate::descriptor::{Descriptor, voters};
+use crate::request::ResponseBody;
+
+/// Decides which nodes are asked for their status, and when. Each has its own schedule, so that
+/// silent ones delay no other.
+#[derive(Clone, Debug)]
+pub struct LeaderSearch {
+    /// The nodes without a request in flight.
+    due: BTreeMap<NodeId, Time>,
+}
+
+impl LeaderSearch {
+    /// A search begins when a request has had no response for this long.
+    pub const SLOW_AFTER: Duration = Duration::from_millis(500);
+    /// The pause before a node is asked again.
+    pub const PAUSE: Duration = Duration::from_millis(200);
+    /// The timeout of a status request.
+    pub const TIMEOUT: Duration = Duration::from_secs(1);
+
+    /// Asks `silent` first: it usually still leads, and the request is a long poll.
+    #[must_use]
+    pub fn new(descriptor: &Descriptor, silent: NodeId, now: Time) -> Self {
+        let others = voters(descriptor).map(|node| (node, now.after(Self::PAUSE)));
+        let mut due: BTreeMap<_, _> = others.collect();
+        due.insert(silent, now);
+        Self { due }
+    }
+
+    /// The nodes to ask now. Pass each result to [`Self::on_response`].
+    pub fn take_due(&mut self, now: Time) -> Vec<NodeId> {
+        self.due.extract_if(.., |_, at| *at <= now).map(|(node, _)| node).collect()
+    }
+
+    /// When the next node is due.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.due.values().copied().min()
+    }
+
+    /// Returns the node if it leads, which ends the search.
+    pub fn on_response(
+        &mut self,
+        node: NodeId,
+        response: &Result<ResponseBody, Failure>,
+        now: Time,
+    ) -> Option<NodeId> {
+        self.due.insert(node, now.after(Self::PAUSE));
+        matches!(response, Ok(ResponseBody::Status(it)) if it.state == "leader").then_some(node)
+    }
+}
