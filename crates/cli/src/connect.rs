@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use atoll_client::{Client, Code, Failure, Keyspace, Options, Secret, Tls};
+use atoll_cluster::catalog::region::Region;
 use atoll_transport::tls::NODE_NAME;
 use clap::Args;
 
@@ -41,6 +42,10 @@ pub(crate) struct EndpointArgs {
     /// Read the user's password from a file instead of prompting for it
     #[arg(long, env = "ATOLL_PASSWORD_FILE", value_name = "FILE", help_heading = HEADING)]
     password_file: Option<PathBuf>,
+    /// Region that this command runs in; reads prefer its replicas [default: that of the fastest
+    /// endpoint]
+    #[arg(long, env = "ATOLL_REGION", value_name = "NAME", help_heading = HEADING)]
+    region: Option<String>,
     /// Authenticate as a node, with full access; needs a node's --tls-dir or, without TLS, access
     /// to the peer ports
     #[arg(long, hide_short_help = true, help_heading = HEADING)]
@@ -71,7 +76,7 @@ impl ConnectArgs {
 
     /// Environment variables that connect a child process to the same cluster.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let Context { endpoints, tls_dir, user, password_file } =
+        let Context { endpoints, tls_dir, user, password_file, region } =
             self.endpoints.resolve().unwrap_or_default();
         let text = |path: PathBuf| path.display().to_string();
         let variables = [
@@ -79,6 +84,7 @@ impl ConnectArgs {
             ("ATOLL_CONTEXT", self.endpoints.context_name.clone()),
             ("ATOLL_TLS_DIR", tls_dir.map(text)),
             ("ATOLL_USER", user),
+            ("ATOLL_REGION", region),
             ("ATOLL_PASSWORD_FILE", password_file.map(text)),
         ];
         variables.into_iter().filter_map(|(name, value)| Some((name, value?)))
@@ -121,6 +127,7 @@ impl EndpointArgs {
             },
             tls_dir: self.tls_dir.clone().or(context.tls_dir),
             user: self.user.clone().or(context.user),
+            region: self.region.clone().or(context.region),
             password_file: self
                 .password_file
                 .clone()
@@ -129,7 +136,7 @@ impl EndpointArgs {
     }
 
     pub(crate) async fn client_with(&self, options: Options) -> Result<Client, Problem> {
-        let Context { endpoints, tls_dir, user, password_file } = self.resolve()?;
+        let Context { endpoints, tls_dir, user, password_file, region } = self.resolve()?;
         let tls = tls_dir.map(|dir| match self.as_node {
             true => {
                 let name = std::env::var("ATOLL_TLS_NODE_NAME");
@@ -138,7 +145,8 @@ impl EndpointArgs {
             false => Tls::load(&dir),
         });
         let tls = tls.transpose().map_err(|error| Problem::usage(format!("--tls-dir: {error}")))?;
-        let mut builder = Client::builder().addresses(endpoints).tls(tls);
+        let region = region_of(region.as_deref())?;
+        let mut builder = Client::builder().addresses(endpoints).tls(tls).region(region);
         if self.as_node {
             builder = builder.as_node();
         } else if let Some(user) = user {
@@ -160,6 +168,12 @@ impl EndpointArgs {
 pub(crate) fn seconds(flag: &str, value: f64) -> Result<Duration, Problem> {
     Duration::try_from_secs_f64(value)
         .map_err(|error| Problem::usage(format!("invalid {flag} {value}: {error}")))
+}
+
+/// Parses `--region`. An empty name, such as that of an empty variable, is none.
+pub(crate) fn region_of(name: Option<&str>) -> Result<Option<Region>, Problem> {
+    let region = name.filter(|name| !name.is_empty()).map(str::parse).transpose();
+    region.map_err(|failure: Failure| Problem::usage(format!("--region: {}", failure.message)))
 }
 
 /// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.
@@ -185,6 +199,7 @@ fn password_of(user: &str, file: Option<PathBuf>) -> Result<Secret, Problem> {
 /// Adds a hint to a connection error.
 fn explain(failure: Failure) -> Problem {
     match failure.code {
+        Code::NotFound => Problem::usage(format!("--region: {}", failure.message)),
         Code::InvalidArgument => Problem::usage(format!("--endpoints: {}", failure.message)),
         Code::Unreachable | Code::DeadlineExceeded => Problem::Failure(failure).with(
             "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`",

@@ -65,6 +65,10 @@ pub(crate) struct Context {
     /// File with the user's password
     #[arg(long, value_name = "FILE", requires = "user", value_parser = absolute)]
     pub(crate) password_file: Option<PathBuf>,
+    /// Region that commands run in
+    #[arg(long, value_name = "NAME")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) region: Option<String>,
 }
 
 /// The file `contexts.toml`.
@@ -82,6 +86,7 @@ impl ContextArgs {
             ContextCommand::List { output } => return file.list(output).map(|()| Ended::Success),
             ContextCommand::Add { name, context } => {
                 context.user.as_deref().map(super::connect::check_user_name).transpose()?;
+                super::connect::region_of(context.region.as_deref())?;
                 let old = file.contexts.insert(name.clone(), context);
                 format!("context {name} {}", if old.is_some() { "replaced" } else { "added" })
             }
@@ -140,10 +145,11 @@ impl Contexts {
                 object["current"] = is_current.into();
                 print_line(object)?;
             }
+            let region = context.region.as_ref().map(|region| format!("\nfrom region {region}"));
             rows.add_row([
                 if is_current { "*" } else { "" },
                 name,
-                &context.endpoints.join("\n"),
+                &(context.endpoints.join("\n") + &region.unwrap_or_default()),
                 context.user.as_deref().unwrap_or_default(),
                 context.tls_dir.as_deref().and_then(Path::to_str).unwrap_or_default(),
             ]);

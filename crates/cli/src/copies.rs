@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use atoll_client::{Copies, Keyspace, SessionToken, Written};
 use clap::Args;
@@ -12,6 +13,33 @@ use super::exit::{Ended, Problem};
 use super::output::Format;
 use super::text::TextArgs;
 
+/// The value of `--copies`.
+#[derive(Clone, Copy)]
+pub(crate) enum CopiesArg {
+    Of(Copies),
+    Local,
+}
+
+impl CopiesArg {
+    pub(crate) fn apply(self, keyspace: Keyspace) -> Keyspace {
+        match self {
+            Self::Of(copies) => keyspace.copies(copies),
+            Self::Local => keyspace.local_copies(),
+        }
+    }
+}
+
+impl FromStr for CopiesArg {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        match name {
+            "local" => Ok(Self::Local),
+            name => name.parse().map(Self::Of).map_err(|_| "expected one, quorum, all or local"),
+        }
+    }
+}
+
 /// The flags of commands that work on keys of any kind of keyspace.
 #[derive(Args, Clone)]
 pub(crate) struct KvArgs {
@@ -19,9 +47,10 @@ pub(crate) struct KvArgs {
     data: DataArgs,
     #[command(flatten)]
     pub(crate) text: TextArgs,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: one]
+    /// Replicas that must respond in a leaderless keyspace: one, quorum, all, or local for a
+    /// majority of those in this region [default: one]
     #[arg(long)]
-    copies: Option<Copies>,
+    copies: Option<CopiesArg>,
     /// Session file for a leaderless keyspace; commands that share it see each other's writes
     #[arg(long, value_name = "PATH")]
     session: Option<PathBuf>,
@@ -47,7 +76,7 @@ impl KvArgs {
     pub(crate) async fn keyspace(&self) -> Result<Keyspace, Problem> {
         let mut keyspace = self.data.keyspace().await?;
         if let Some(copies) = self.copies {
-            keyspace = keyspace.copies(copies);
+            keyspace = copies.apply(keyspace);
         }
         let Some(path) = &self.session else { return Ok(keyspace) };
         let bytes = match std::fs::read(path) {

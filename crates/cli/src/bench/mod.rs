@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use atoll_base::{Histogram, Rng};
-use atoll_client::{Bytes, Cached, Copies, Failure, Keys, Keyspace, Options};
+use atoll_client::{Bytes, Cached, Failure, Keys, Keyspace, Options};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::connect::DataArgs;
+use super::copies::CopiesArg;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
 
@@ -55,9 +56,9 @@ pub struct BenchArgs {
     /// Write all keys first; required once before read workloads
     #[arg(long)]
     fill: bool,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: one]
+    /// Replicas that must respond in a leaderless keyspace: one, quorum, all or local [default: one]
     #[arg(long)]
-    copies: Option<Copies>,
+    copies: Option<CopiesArg>,
     /// Get and put through a warmed cache in this process, with a maximum age of 1 s
     #[arg(long, conflicts_with = "copies")]
     cached: bool,
@@ -93,7 +94,7 @@ impl BenchArgs {
         let client = self.data.connect.client_with(options).await?;
         let mut keyspace = client.keyspace(&self.data.keyspace);
         if let Some(copies) = self.copies {
-            keyspace = keyspace.copies(copies);
+            keyspace = copies.apply(keyspace);
         }
         let cached = match (self.cached, self.work) {
             (true, Workload::Range) => {

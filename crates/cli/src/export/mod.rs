@@ -15,6 +15,7 @@ use indicatif::ProgressBar;
 use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
 use super::connect::DataArgs;
+use super::copies::CopiesArg;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::expiry;
@@ -45,9 +46,10 @@ pub struct ExportArgs {
     /// Let keys on leases expire when their lease would end without renewal
     #[arg(long)]
     lease_times: bool,
-    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: quorum]
+    /// Replicas that must respond in a leaderless keyspace: one, quorum, all or local
+    /// [default: quorum]
     #[arg(long)]
-    copies: Option<Copies>,
+    copies: Option<CopiesArg>,
 }
 
 /// Replaced by the keyspace name in a file name.
@@ -136,10 +138,10 @@ impl ExportArgs {
         let snapshot = if strict.is_empty() { None } else { Some(client.snapshot(&strict).await?) };
         let with_times: WithTimes =
             if self.lease_times { Scan::with_expiry } else { Scan::with_stored_expiry };
-        let copies = self.copies.unwrap_or(Copies::Quorum);
+        let copies = self.copies.unwrap_or(CopiesArg::Of(Copies::Quorum));
         let source = |name: &&str| match snapshot.as_ref().filter(|_| strict.contains(name)) {
             Some(snapshot) => Ok(Source::strict(&snapshot.keyspace(name)?, keys, with_times)),
-            None => Ok(Source::leaderless(&client.keyspace(name).copies(copies), keys)),
+            None => Ok(Source::leaderless(&copies.apply(client.keyspace(name)), keys)),
         };
         names.iter().map(source).collect()
     }
