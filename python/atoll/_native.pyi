@@ -22,7 +22,11 @@ _Headers: TypeAlias = list[tuple[str, str]]
 _SubjectMessage: TypeAlias = tuple[str, bytes, str | None, _Headers]
 
 def connect(
-    endpoints: list[str], timeout: Seconds, tls_dir: str | os.PathLike[str] | None, login: tuple[str, str] | None
+    endpoints: list[str],
+    timeout: Seconds,
+    tls_dir: str | os.PathLike[str] | None,
+    login: tuple[str, str] | None,
+    region: str | None,
 ) -> Call[Client]: ...
 
 @final

@@ -32,6 +32,7 @@ pub(crate) fn connect(
     timeout: Seconds,
     tls_dir: Option<PathBuf>,
     login: Option<(String, String)>,
+    region: Option<String>,
 ) -> PyResult<Call> {
     let options = Options { timeout: timeout.0, ..Options::default() };
     let process = Owned::start(py)?;
@@ -41,6 +42,7 @@ pub(crate) fn connect(
         let tls = tls.map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
         let builder =
             atoll_client::Client::builder().addresses(endpoints).options(options).tls(tls);
+        let builder = builder.region(region.as_deref().map(str::parse).transpose()?);
         let builder = set(builder, login, |it, (user, word)| it.login(user, Secret::new(word)));
         Ok(Client(owner.with(builder.connect().await?)))
     })
@@ -56,9 +58,18 @@ impl Client {
     }
 
     fn keyspace(&self, name: &str, copies: Option<&str>) -> PyResult<Keyspace> {
-        let choices = [("one", Copies::One), ("quorum", Copies::Quorum), ("all", Copies::All)];
+        let choices = [
+            ("one", Some(Copies::One)),
+            ("quorum", Some(Copies::Quorum)),
+            ("all", Some(Copies::All)),
+            ("local", None),
+        ];
         let copies = copies.map(|copies| choose("copies", copies, &choices)).transpose()?;
-        Ok(Keyspace(self.0.with(set(self.0.get()?.keyspace(name), copies, |it, n| it.copies(n)))))
+        let keyspace = self.0.get()?.keyspace(name);
+        Ok(Keyspace(self.0.with(set(keyspace, copies, |it, copies| match copies {
+            Some(copies) => it.copies(copies),
+            None => it.local_copies(),
+        }))))
     }
 
     fn create_keyspace(

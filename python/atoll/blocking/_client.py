@@ -27,15 +27,18 @@ def connect(
     tls_dir: str | os.PathLike[str] | None = None,
     user: str | None = None,
     password: str | None = None,
+    region: str | None = None,
 ) -> "Client":
     """Connects to a cluster through any of its nodes.
 
-    Arguments that are missing come from ATOLL_ENDPOINTS, ATOLL_TLS_DIR, ATOLL_USER and ATOLL_PASSWORD_FILE.
+    Arguments that are missing come from ATOLL_ENDPOINTS, ATOLL_TLS_DIR, ATOLL_USER, ATOLL_PASSWORD_FILE and
+    ATOLL_REGION.
 
     Args:
         endpoints: "host:port", several separated by commas, or a list. By default 127.0.0.1:7400.
         timeout: The limit of each call, with its retries.
         tls_dir: A folder with ca.crt, and with tls.crt and tls.key for a client certificate.
+        region: Where this program runs; reads prefer its replicas. By default that of the fastest endpoint.
     """
     if endpoints is None:
         endpoints = os.environ.get("ATOLL_ENDPOINTS") or "127.0.0.1:7400"
@@ -49,7 +52,9 @@ def connect(
         login = (user, password)
     elif password is not None:
         raise ValueError("a password needs a user")
-    return opening(_native.connect(seeds, timeout, tls_dir or os.environ.get("ATOLL_TLS_DIR") or None, login), Client)
+    tls_dir = tls_dir or os.environ.get("ATOLL_TLS_DIR") or None
+    region = region or os.environ.get("ATOLL_REGION") or None
+    return opening(_native.connect(seeds, timeout, tls_dir, login, region), Client)
 
 
 class Client(Resource):
@@ -78,8 +83,13 @@ class Client(Resource):
             finally:
                 run(native.close())
 
-    def keyspace(self, name: str = "default", *, copies: Literal["one", "quorum", "all"] | None = None) -> Keyspace:
-        """Returns a keyspace without a request. `copies` is how many replicas of a leaderless one must respond."""
+    def keyspace(
+        self, name: str = "default", *, copies: Literal["one", "quorum", "all", "local"] | None = None
+    ) -> Keyspace:
+        """Returns a keyspace without a request.
+
+        `copies` is how many replicas of a leaderless one must respond; "local" is a majority of those in this region.
+        """
         return Keyspace(self._native.keyspace(name, copies), name)
 
     def create_keyspace(
