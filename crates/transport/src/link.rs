@@ -50,7 +50,7 @@ pub use crate::node_token::{
 pub use founding::{IsNew, ask_founding};
 pub use foundings::Foundings;
 pub use outbound::{Links, Peer};
-pub use receiver::Receiver;
+pub use receiver::{Receiver, sender_of_link};
 pub use stats::{LinkStats, LinkTotals};
 pub use subjects::{PeerSubjects, SubjectSink};
 

@@ -42,6 +42,7 @@ pub(super) async fn serve(
     let dev = Router::new()
         .route("/api/dev", get(states))
         .route("/api/dev/{node}", post(act))
+        .route("/api/dev/regions/{region}", post(act_on_region))
         .with_state(nodes);
     let routes = console::routes(live.clone())
         .merge(console::guarded(dev, live))
@@ -82,5 +83,16 @@ async fn act(
         Ok(Ok(state)) => Json(json!({ "node": node, "state": state })).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why).into_response(),
         Err(panic) => (StatusCode::INTERNAL_SERVER_ERROR, panic.to_string()).into_response(),
+    }
+}
+
+async fn act_on_region(
+    State(nodes): State<Arc<Supervisor>>,
+    Path(region): Path<String>,
+    Json(order): Json<Order>,
+) -> Response {
+    match nodes.act_on_region(&region, order.action) {
+        Ok(state) => Json(json!({ "region": region, "state": state })).into_response(),
+        Err(why) => (StatusCode::CONFLICT, why).into_response(),
     }
 }

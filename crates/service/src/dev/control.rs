@@ -6,14 +6,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use atoll_cluster::catalog::region::Region;
 use atoll_text::show;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::topology::parse_region;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
-/// Changes one node of a running `atoll dev`.
+/// Changes one node or region of a running `atoll dev`.
 #[derive(Subcommand, Clone, Debug)]
 pub(super) enum Control {
     /// Stop a node of the running cluster without transferring its leaderships
@@ -24,16 +27,34 @@ pub(super) enum Control {
     Pause(Target),
     /// Resume a paused node
     Resume(Target),
-    /// Cut a node off from the other nodes; clients still reach it
-    Isolate(Target),
-    /// Reconnect an isolated node
-    Rejoin(Target),
+    /// Cut a node or a region off from the others; clients without a region still reach it
+    Isolate(Part),
+    /// Reconnect an isolated node or region
+    Rejoin(Part),
 }
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
     /// Node id
     node: u64,
+    #[command(flatten)]
+    console: Console,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(super) struct Part {
+    /// Node id
+    #[arg(required_unless_present = "region", conflicts_with = "region")]
+    node: Option<u64>,
+    /// A whole region; its nodes and clients still reach each other
+    #[arg(long, value_name = "NAME", value_parser = parse_region)]
+    region: Option<Region>,
+    #[command(flatten)]
+    console: Console,
+}
+
+#[derive(Args, Clone, Debug)]
+struct Console {
     /// Address of the console that `atoll dev` printed
     #[arg(
         long,
@@ -46,32 +67,48 @@ pub(super) struct Target {
 
 impl Control {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
-        let (action, target) = match self {
-            Self::Stop(target) => ("stop", target),
-            Self::Start(target) => ("start", target),
-            Self::Pause(target) => ("pause", target),
-            Self::Resume(target) => ("resume", target),
-            Self::Isolate(target) => ("isolate", target),
-            Self::Rejoin(target) => ("rejoin", target),
-        };
-        let no_console = || format!("no console of `atoll dev` at {}", target.console);
-        let response = target.post(action).with_context(no_console)?;
+        match self {
+            Self::Stop(it) => it.console.act_on_node("stop", it.node),
+            Self::Start(it) => it.console.act_on_node("start", it.node),
+            Self::Pause(it) => it.console.act_on_node("pause", it.node),
+            Self::Resume(it) => it.console.act_on_node("resume", it.node),
+            Self::Isolate(part) => part.act("isolate"),
+            Self::Rejoin(part) => part.act("rejoin"),
+        }
+    }
+}
+
+impl Part {
+    fn act(&self, action: &str) -> anyhow::Result<ExitCode> {
+        match &self.region {
+            Some(it) => self.console.act(action, &format!("regions/{it}"), &format!("region {it}")),
+            None => self.console.act_on_node(action, self.node.context("a node is required")?),
+        }
+    }
+}
+
+impl Console {
+    fn act_on_node(&self, action: &str, node: u64) -> anyhow::Result<ExitCode> {
+        self.act(action, &node.to_string(), &format!("node {node}"))
+    }
+
+    fn act(&self, action: &str, path: &str, name: &str) -> anyhow::Result<ExitCode> {
+        let no_console = || format!("no console of `atoll dev` at {}", self.console);
+        let response = self.post(action, path).with_context(no_console)?;
         let body = response.split_once("\r\n\r\n").map(|(_, body)| body);
         let body = body.filter(|body| !body.is_empty()).with_context(no_console)?;
         match serde_json::from_str::<Value>(body).unwrap_or_default()["state"].as_str() {
-            Some(state) => show!("node {} is {state}", target.node),
+            Some(state) => show!("{name} is {state}"),
             None => bail!("{action} refused: {body}"),
         }
         Ok(ExitCode::SUCCESS)
     }
-}
 
-impl Target {
-    fn post(&self, action: &str) -> io::Result<String> {
-        let Self { node, console } = self;
+    fn post(&self, action: &str, path: &str) -> io::Result<String> {
+        let console = &self.console;
         let body = json!({ "action": action }).to_string();
         let request = format!(
-            "POST /api/dev/{node} HTTP/1.0\r\nhost: {console}\r\natoll-console: 1\r\n\
+            "POST /api/dev/{path} HTTP/1.0\r\nhost: {console}\r\natoll-console: 1\r\n\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );

@@ -1,8 +1,11 @@
 //! `atoll dev`: a local development cluster in one process.
 
+mod caller;
 mod console;
 mod control;
+mod proxy;
 mod supervisor;
+mod topology;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,11 +16,14 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use atoll_base::{ClusterFormat, NodeId};
 use atoll_client::{Client, Options};
+use atoll_cluster::catalog::region::Region;
 use clap::Args;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use self::proxy::Network;
 use self::supervisor::Supervisor;
+use self::topology::{RoundTrip, Topology};
 use crate::config::{self, Bootstrap, Member, NodeConfig};
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
@@ -28,6 +34,10 @@ use atoll_text::{note, show};
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Threads that serve the connections of all nodes.
 const NETWORK_THREADS: usize = 2;
+const NODES_DEFAULT: u16 = 3;
+const PORTS_PER_NODE: u16 = 3;
+/// Timeout for the nodes to record their regions.
+const REGIONS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flags of `atoll dev`.
 #[derive(Args, Clone, Debug)]
@@ -38,11 +48,17 @@ pub struct DevArgs {
     /// Data folder [default: a temporary one, deleted at the end]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: u16,
+    /// Number of nodes [default: 3, or 3 in each region]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
+    nodes: Option<u16>,
+    /// Spread the nodes over these regions, and delay what passes between them
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',', value_parser = topology::parse_region)]
+    regions: Vec<Region>,
+    /// Round trips between regions, for all pairs or for one: 100ms,eu-us=60ms [default: 100ms]
+    #[arg(long, value_name = "[A-B=]TIME,..", value_delimiter = ',', requires = "regions")]
+    rtt: Vec<RoundTrip>,
     /// Client port of the first node. Each node uses three consecutive ports, the console the next
-    /// one. 0 picks free ports
+    /// one (with --regions, the one after the third node). 0 picks free ports
     #[arg(long, default_value_t = 7400)]
     port: u16,
     /// NATS port of the first node; the others use the following ports. 0 picks free ports
@@ -60,6 +76,17 @@ impl DevArgs {
         let old = || std::env::var("ATOLL_LOG").ok();
         self.log_level.clone().or_else(old).unwrap_or_else(|| "warn".to_owned())
     }
+
+    /// The nodes whose ports come before the console's. With regions it stays where `atoll dev
+    /// isolate` looks for it by default.
+    fn nodes_before_console(&self) -> u16 {
+        self.nodes.filter(|_| self.regions.is_empty()).unwrap_or(NODES_DEFAULT)
+    }
+
+    /// The port at an offset from the first; `None` if it is too high.
+    fn port(&self, offset: u16) -> Option<u16> {
+        if self.port == 0 { Some(0) } else { self.port.checked_add(offset) }
+    }
 }
 
 /// Runs the cluster until Ctrl-C or SIGTERM.
@@ -70,6 +97,10 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     if let Some(control) = &args.control {
         return control.run();
     }
+    let network = match args.regions.is_empty() {
+        true => None,
+        false => Some(Network::new(Topology::new(&args.regions, args.nodes, &args.rtt)?)),
+    };
     let temporary = match &args.data {
         Some(_) => None,
         None => Some(tempfile::Builder::new().prefix("atoll-dev-").tempdir()?),
@@ -79,12 +110,12 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     start_logging(&defaults(&args.log_level())?)?;
     runtime(NETWORK_THREADS)?.block_on(async {
         let mut signals = StopSignals::listen()?;
-        let nodes = start_all(args, folder).await?;
+        let nodes = start_all(args, network.as_ref(), folder).await?;
         let ready = tokio::select! {
             _ = signals.first() => None,
             failed = wait_ready(&nodes) => Some(failed),
         };
-        let nodes = Supervisor::new(nodes);
+        let nodes = Supervisor::new(nodes, network);
         let failure = match ready {
             None => None,
             Some(Some(why)) => Some(why),
@@ -114,7 +145,7 @@ async fn start_console(
     nodes: &Arc<Supervisor>,
     stop: watch::Receiver<bool>,
 ) -> Option<SocketAddr> {
-    let port = if args.port == 0 { 0 } else { args.port.checked_add(args.nodes * 3)? };
+    let port = args.port(args.nodes_before_console() * PORTS_PER_NODE)?;
     let bound = TcpListener::bind(("127.0.0.1", port)).await;
     let warn = |error: &_| note!("no console: can't listen on 127.0.0.1:{port}: {error}");
     let listener = bound.inspect_err(warn).ok()?;
@@ -144,34 +175,61 @@ fn defaults(log: &str) -> anyhow::Result<NodeConfig> {
     Ok(config::load_flags(&flags)?)
 }
 
+/// The settings of the node at this position.
+fn configure(args: &DevArgs, i: u16, folder: &Path) -> anyhow::Result<NodeConfig> {
+    let first = i * PORTS_PER_NODE + u16::from(i >= args.nodes_before_console());
+    let address = |offset| args.port(first + offset).map(|port| format!("127.0.0.1:{port}"));
+    let (Some(listen), Some(peer_listen), Some(http_listen)) = (address(0), address(1), address(2))
+    else {
+        bail!("port {} is too high for {} nodes of three ports each", args.port, i + 1);
+    };
+    let nats_port = match args.nats_port {
+        None => None,
+        Some(0) => Some(0),
+        Some(first) => Some(
+            first
+                .checked_add(i)
+                .with_context(|| format!("--nats-port {first} is too high for {} nodes", i + 1))?,
+        ),
+    };
+    let mut config = defaults(&args.log_level())?;
+    config.nats_listen = nats_port.map_or(String::new(), |port| format!("127.0.0.1:{port}"));
+    config.node_id = NodeId(u64::from(i) + 1);
+    config.data = folder.join(format!("node-{}", config.node_id));
+    (config.listen, config.peer_listen, config.http_listen) = (listen, peer_listen, http_listen);
+    Ok(config)
+}
+
+/// Puts a node into its region: proxies take over its client port and its peer port.
+async fn place_in_region(
+    network: &Arc<Network>,
+    config: &mut NodeConfig,
+    listeners: &mut Listeners,
+) -> anyhow::Result<()> {
+    let region = network.topology.region_of(config.node_id).context("each node has a region")?;
+    for listener in [&mut listeners.client, &mut listeners.peer] {
+        let public = std::mem::replace(listener, TcpListener::bind("127.0.0.1:0").await?);
+        tokio::spawn(network.clone().forward(public, listener.local_addr()?, region.clone()));
+    }
+    config.region = Some(region.clone());
+    // An election takes two round trips.
+    let longest = network.topology.round_trips().map(|(.., time)| time).max();
+    config.election_timeout = config.election_timeout.max(4 * longest.unwrap_or_default());
+    Ok(())
+}
+
 /// Binds all ports first, since the bootstrap list contains them.
-async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeConfig, Instance)>> {
+async fn start_all(
+    args: &DevArgs,
+    network: Option<&Arc<Network>>,
+    folder: &Path,
+) -> anyhow::Result<Vec<(NodeConfig, Instance)>> {
+    let count = network.map(|it| it.topology.node_count()).or(args.nodes).unwrap_or(NODES_DEFAULT);
+    let open_files = open_files::raise_limit();
     let mut bound = Vec::new();
     let mut members = Vec::new();
-    for i in 0..args.nodes {
-        let port = |offset: u16| match args.port {
-            0 => Some(0),
-            first => first.checked_add(i * 3 + offset),
-        };
-        let address = |offset| port(offset).map(|port| format!("127.0.0.1:{port}"));
-        let (Some(listen), Some(peer_listen), Some(http_listen)) =
-            (address(0), address(1), address(2))
-        else {
-            bail!("port {} is too high for {} nodes of three ports each", args.port, args.nodes);
-        };
-        let nats_port = match args.nats_port {
-            None => None,
-            Some(0) => Some(0),
-            Some(first) => Some(first.checked_add(i).with_context(|| {
-                format!("--nats-port {first} is too high for {} nodes", args.nodes)
-            })?),
-        };
-        let mut config = defaults(&args.log_level())?;
-        config.nats_listen = nats_port.map_or(String::new(), |port| format!("127.0.0.1:{port}"));
-        config.node_id = NodeId(u64::from(i) + 1);
-        config.data = folder.join(format!("node-{}", config.node_id));
-        (config.listen, config.peer_listen, config.http_listen) =
-            (listen, peer_listen, http_listen);
+    for i in 0..count {
+        let config = configure(args, i, folder)?;
         let listeners = Listeners::bind(&config)
             .await
             .map_err(|error| anyhow::anyhow!("{error}; choose other ports with --port"))?;
@@ -184,9 +242,11 @@ async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeCon
         bound.push((config, listeners));
     }
     let mut nodes = Vec::new();
-    let open_files = open_files::raise_limit();
-    for (mut config, listeners) in bound {
-        open_files::fit(&mut config, open_files, u64::from(args.nodes));
+    for (mut config, mut listeners) in bound {
+        if let Some(network) = network {
+            place_in_region(network, &mut config, &mut listeners).await?;
+        }
+        open_files::fit(&mut config, open_files, u64::from(count));
         config.bootstrap = Bootstrap { members: members.clone() };
         "dev".clone_into(&mut config.cluster_name);
         let id = config.node_id;
@@ -212,6 +272,29 @@ async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
             let mut linked = node.ctx().subjects.linked.subscribe();
             let all = linked.wait_for(|linked| linked.len() + 1 >= nodes.len());
             let _ = tokio::time::timeout(SERVED_TIMEOUT, all).await;
+        }
+    }
+    wait_regions(nodes).await
+}
+
+/// Waits until every node knows the regions of all, which a keyspace with a policy needs.
+async fn wait_regions(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
+    let deadline = tokio::time::Instant::now() + REGIONS_TIMEOUT;
+    for (_, node) in nodes {
+        let mut readiness = node.ctx().catalog.readiness();
+        while let Some((id, region)) = node.ctx().catalog.with(|catalog| {
+            let wanted = nodes.iter().filter_map(|(it, _)| Some((it.node_id, it.region.as_ref()?)));
+            let mut members = wanted.filter(|(id, _)| catalog.node(*id).is_some());
+            members.find(|(id, region)| catalog.balance().region(*id) != Some(region))
+        }) {
+            tokio::select! {
+                _ = readiness.changed() => {}
+                why = node.wait_fatal_error() => return Some(why),
+                () = tokio::time::sleep_until(deadline) => return Some(format!(
+                    "node {id} is not in region {region} after {REGIONS_TIMEOUT:?}: its data \
+                     folder has other regions or an older cluster format"
+                )),
+            }
         }
     }
     None
@@ -244,10 +327,16 @@ fn print_addresses(
     folder: &Path,
     is_temporary: bool,
 ) {
+    let topology = nodes.network().map(|network| &network.topology);
     show!("a cluster of {} is up", nodes.addresses().count());
     for (node, at) in nodes.addresses() {
         let nats = at.nats.map_or(String::new(), |nats| format!(", nats://{nats}"));
-        show!("  node {node}: clients {}, http://{}{nats}", at.client, at.http);
+        let region = topology.and_then(|it| it.region_of(node));
+        let region = region.map_or(String::new(), |region| format!(" in {region}"));
+        show!("  node {node}{region}: clients {}, http://{}{nats}", at.client, at.http);
+    }
+    for (a, b, time) in topology.into_iter().flat_map(Topology::round_trips) {
+        show!("  round trip {a}-{b}: {} ms", time.as_millis());
     }
     if let Some(address) = console {
         show!("console: http://{address}");

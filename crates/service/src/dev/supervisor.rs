@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use atoll_base::NodeId;
+use atoll_cluster::catalog::region::Region;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::task::AbortHandle;
 
+use super::proxy::Network;
 use crate::config::NodeConfig;
 use crate::instance::{Addresses, Instance, Listeners};
 use atoll_text::note;
@@ -64,6 +66,8 @@ struct Running {
 /// All nodes of the cluster.
 pub(super) struct Supervisor {
     nodes: Vec<DevNode>,
+    /// `None` without regions.
+    network: Option<Arc<Network>>,
     is_ending: AtomicBool,
     /// The cluster's fatal error.
     failure: watch::Sender<Option<String>>,
@@ -71,19 +75,26 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Takes ownership of running nodes and their settings.
-    pub(super) fn new(nodes: Vec<(NodeConfig, Instance)>) -> Arc<Self> {
+    pub(super) fn new(
+        nodes: Vec<(NodeConfig, Instance)>,
+        network: Option<Arc<Network>>,
+    ) -> Arc<Self> {
         let nodes = nodes.into_iter().map(|(mut config, instance)| {
-            let addresses = instance.addresses();
+            let mut addresses = instance.addresses();
             // A restart must bind the same ports, since the peers know them.
             config.listen = addresses.client.to_string();
             config.peer_listen = addresses.peer.to_string();
             config.http_listen = addresses.http.to_string();
+            // With regions, clients connect to a proxy.
+            let published = config.bootstrap.member(config.node_id).map(|it| it.client.parse());
+            addresses.client = published.and_then(Result::ok).unwrap_or(addresses.client);
             let (state, instance) = (NodeState::Running, Some(instance));
             let running = Mutex::new(Running { state, instance, watcher: None });
             DevNode { config, addresses, running }
         });
         let supervisor = Arc::new(Self {
             nodes: nodes.collect(),
+            network,
             is_ending: AtomicBool::new(false),
             failure: watch::Sender::new(None),
         });
@@ -137,9 +148,35 @@ impl Supervisor {
     pub(super) async fn states(&self) -> Vec<(NodeId, NodeState)> {
         let mut states = Vec::new();
         for node in &self.nodes {
-            states.push((node.config.node_id, node.running.lock().await.state));
+            let state = match node.running.lock().await.state {
+                NodeState::Running if self.isolated_region(node).is_some() => NodeState::Isolated,
+                state => state,
+            };
+            states.push((node.config.node_id, state));
         }
         states
+    }
+
+    pub(super) fn network(&self) -> Option<&Network> {
+        self.network.as_deref()
+    }
+
+    fn isolated_region<'a>(&self, node: &'a DevNode) -> Option<&'a Region> {
+        node.config.region.as_ref().filter(|it| self.network().is_some_and(|n| n.is_isolated(it)))
+    }
+
+    /// Isolates or reconnects a region, and returns its new state.
+    pub(super) fn act_on_region(&self, name: &str, action: Action) -> Result<NodeState, String> {
+        let network = self.network().ok_or("this cluster was started without --regions")?;
+        let unknown = || format!("there is no region {name}, only {}", network.topology.names());
+        let region = network.topology.find(name).ok_or_else(unknown)?;
+        match action {
+            Action::Isolate if network.isolate(region) => Ok(NodeState::Isolated),
+            Action::Rejoin if network.rejoin(region) => Ok(NodeState::Running),
+            Action::Isolate => Err(format!("region {name} is isolated already")),
+            Action::Rejoin => Err(format!("region {name} is not isolated")),
+            _ => Err("a region can only be isolated and rejoined".to_owned()),
+        }
     }
 
     /// Applies an action to a node and returns its new state. Rejects invalid transitions.
@@ -153,6 +190,13 @@ impl Supervisor {
         let mut running = node.running.lock().await;
         if self.is_ending.load(Relaxed) {
             return Err("the cluster is stopping".to_owned());
+        }
+        if let Some(region) = self.isolated_region(node)
+            && (action, running.state) == (Action::Rejoin, NodeState::Running)
+        {
+            return Err(format!(
+                "its region is isolated: use `atoll dev rejoin --region {region}`"
+            ));
         }
         let can_stop = action == Action::Stop && running.state != NodeState::Stopped;
         if running.state != action.needs() && !can_stop {

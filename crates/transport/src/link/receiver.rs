@@ -313,6 +313,14 @@ impl Receiver {
     }
 }
 
+/// The node that has opened a link, once the first bytes of the connection contain its hello.
+#[must_use]
+pub fn sender_of_link(greeting: &[u8]) -> Option<NodeId> {
+    let mut frames = Frames::new(HELLO_BYTES_MAX);
+    frames.held.extend_from_slice(greeting.strip_prefix(LINK)?);
+    Some(NodeId(frames.next().ok()??.hello?.from))
+}
+
 /// The keepalives that this node needs on a link. Builds before format 3 know only fast ones.
 fn rate_of(hello: &Hello, partners: &Partners) -> KeepaliveRate {
     match ClusterFormat(hello.format.into()) >= ClusterFormat::V3 {
