@@ -35,6 +35,10 @@ bugs! {
     EngineAhead,
     /// Logs are compacted up to the applied index instead of the persisted one.
     LogCutTooFar,
+    /// The log is compacted although the receiver of a snapshot still needs it.
+    LogNotHeld,
+    /// The timeout of a snapshot chunk ignores how long chunks take.
+    ChunkTimeoutFixed,
     /// Recovery accepts records with wrong checksums.
     TornRecordTaken,
     /// A watch that resumes begins one revision too late.

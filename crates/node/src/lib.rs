@@ -54,13 +54,16 @@
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
 //! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
 //! | `records` | A replica's records in the engine | |
+//! | | Sending snapshots, for all protocols | `chunk_window`, `log_hold` |
 
 mod activity;
+mod chunk_window;
 pub mod config;
 mod error_text;
 pub mod input;
 pub mod lane;
 mod leaderless;
+mod log_hold;
 mod meter;
 pub mod offline;
 pub mod output;

@@ -3,7 +3,7 @@
 use atoll_base::{Epoch, LogIndex, ShardId, Term};
 use bytes::Bytes;
 
-use crate::exchange::ExchangeMessage;
+use crate::exchange::{ExchangeBody, ExchangeMessage};
 
 /// A message between two replicas of a shard. The transport may lose, duplicate or reorder it.
 #[derive(Clone, PartialEq, Debug)]
@@ -14,6 +14,31 @@ pub struct PeerMessage {
     pub epoch: Epoch,
     /// The content.
     pub body: PeerBody,
+}
+
+impl PeerMessage {
+    /// The size of its data, if it is a chunk of a snapshot of any protocol.
+    #[must_use]
+    pub fn chunk_bytes(&self) -> Option<usize> {
+        match &self.body {
+            PeerBody::SnapshotChunk { data, .. } => Some(data.len()),
+            PeerBody::Leaderless(ExchangeMessage {
+                body: ExchangeBody::SnapshotChunk(it), ..
+            }) => Some(it.data.len()),
+            _ => None,
+        }
+    }
+
+    /// Whether both are the same chunk of a snapshot.
+    #[must_use]
+    pub fn is_same_chunk(&self, other: &Self) -> bool {
+        self.shard == other.shard
+            && self.chunk_bytes().is_some()
+            && match (&self.body, &other.body) {
+                (PeerBody::Leaderless(a), PeerBody::Leaderless(b)) => a.body == b.body,
+                (a, b) => a == b,
+            }
+    }
 }
 
 /// The kinds of peer messages.

@@ -38,7 +38,10 @@ pub use hot::{HotShard, hot_shards};
 pub use planner::Planner;
 pub use progress::{MoveStatus, progress, transfers_since};
 pub use regions::waiting_drains;
-pub use report::{LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_RESIZE};
+pub use report::{
+    LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT,
+    WAITING_FOR_RESIZE,
+};
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};
 pub use view::replacement;

@@ -2,7 +2,7 @@
 
 use atoll_base::{NodeId, Revision, Role, ShardId};
 
-use super::report::Reports;
+use super::report::{Reports, WAITING_FOR_ANOTHER_SNAPSHOT};
 use super::view::View;
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, MoveReason, Pin};
@@ -89,7 +89,13 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
         Some(to) if !view.is_ready(shard, to) && shard.role_of(to) != Some(Role::Witness) => {
             status.sent_bytes = view.leader(shard).map_or(0, |it| it.snapshot_bytes);
             status.total_bytes = view.size(shard).map_or(0, |size| size.bytes);
-            "snapshot".to_owned()
+            match view
+                .leader(shard)
+                .is_some_and(|it| it.waiting_for == WAITING_FOR_ANOTHER_SNAPSHOT)
+            {
+                true => format!("waits for {WAITING_FOR_ANOTHER_SNAPSHOT}"),
+                false => "snapshot".to_owned(),
+            }
         }
         _ if view.catalog.balance().moves_learner(shard.shard) => {
             or_waiting(view, shard, "finishing")

@@ -1,7 +1,7 @@
 //! Background work of a lane: persists the engine, and compacts logs and history.
 //!
 //! A log is compacted only up to the index that the engine has persisted. A leader also retains
-//! entries for followers that lag slightly.
+//! entries for followers that lag slightly, and for those that get a snapshot.
 
 pub(crate) mod scrub;
 
@@ -13,6 +13,7 @@ use atoll_state_machine::Op;
 
 use super::state::AfterPersist;
 use crate::lane::Lane;
+use crate::log_hold::SEGMENTS_HELD_MAX;
 use crate::output::Output;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::snapshot::state::SnapshotReceiver;
@@ -97,12 +98,22 @@ impl Lane {
 
     /// Requests a persist, after which the logs that pin a segment are compacted.
     pub(crate) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)]) {
+        let lacks_space = self.reporting.is_disk_low || self.turn.disk_full.is_some();
+        let segments_max = if lacks_space { 0 } else { SEGMENTS_HELD_MAX };
         for (shard, through) in pins {
+            let mut holds = self.leaderless.pin_log(*shard, self.turn.now);
             if let Some(replica) = self.replicas.get_mut(shard) {
                 replica.pinned_through = *through;
-                self.maintenance.pinned = true;
+                holds = Some(&mut replica.log_holds);
             }
-            self.maintenance.pinned |= self.leaderless.pins_log(*shard, self.turn.now);
+            self.maintenance.pinned |= holds.is_some();
+            for (to, hold) in holds.into_iter().flatten() {
+                if hold.on_pinned(*through, segments_max) {
+                    atoll_base::cov_mark!("the log outgrew its budget during a snapshot");
+                    let (shard, to) = (shard.0, to.0);
+                    tracing::warn!(shard, to, "the log outgrew its budget during a snapshot");
+                }
+            }
         }
     }
 
@@ -119,9 +130,6 @@ impl Lane {
     }
 }
 
-/// The log is kept for a snapshot of which more than this is sent.
-const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;
-
 impl Replica {
     /// Compacts the log, at most through `persisted`. Returns the new first index if it changed.
     fn compact_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
@@ -136,16 +144,15 @@ impl Replica {
             _ => turn.config.maintenance.log_keep_entries,
         };
         let mut first = LogIndex(self.persisted.0.saturating_sub(keep)).next();
+        let held = self.first_held(first.max(self.pinned_through.next()), turn.now);
         if self.leads() {
             // Retain entries for a lagging follower, up to a limit beyond which it gets a snapshot.
             let reach = LogIndex(self.persisted.0.saturating_sub(keep.saturating_mul(4))).next();
             let behind = self.group.core().progress().iter().map(|(_, p)| p.matched.next()).min();
             first = first.min(behind.unwrap_or(first)).max(reach);
-            // A large snapshot may be slow, and would have to be sent again without these entries.
-            let large = self.outgoing.values().filter(|it| it.sent_bytes > LARGE_SNAPSHOT_BYTES);
-            first = large.map(|it| it.index.next()).fold(first, LogIndex::min);
         }
         first = first.max(self.pinned_through.min(self.persisted).next());
+        first = held.map_or(first, |held| held.min(first));
         let before = self.group.first_index();
         self.group.compact(turn.now, first, &mut turn.sink);
         self.drain_output(turn);

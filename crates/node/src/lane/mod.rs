@@ -38,7 +38,7 @@ use crate::partners::Partners;
 use crate::pending_request::PendingRequest;
 use crate::records::Held;
 use crate::strict::replica::{Replica, ReplicaState};
-use crate::strict::snapshot::receiver::Piece;
+use crate::strict::snapshot::state::Piece;
 use crate::turn::TurnContext;
 
 /// A log write that is not yet durable.

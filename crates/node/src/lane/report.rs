@@ -1,7 +1,9 @@
 //! A lane's report to the balancer. It wakes no group and changes no replicated state.
 
 use atoll_cluster::ResponseBody;
-use atoll_cluster::balance::{LaneReport, ReplicaReport, ShardSize};
+use atoll_cluster::balance::{
+    LaneReport, ReplicaReport, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT, WAITING_FOR_RESIZE,
+};
 use atoll_cluster::usage::LaneUsage;
 use atoll_state_machine::StateMachine;
 
@@ -85,11 +87,22 @@ impl Replica {
             epoch: self.descriptor.epoch,
             is_leader: self.leads() && has_state,
             is_ready: has_state && self.incoming.is_none(),
-            waiting_for: self.members.waits_for.clone(),
+            waiting_for: match self.members.waits_for.as_str() {
+                what if what != WAITING_FOR_RESIZE && self.repeats_snapshot() => {
+                    WAITING_FOR_ANOTHER_SNAPSHOT
+                }
+                what => what,
+            }
+            .to_owned(),
             size: self.size(),
             requests: self.load.requests,
             load_key: self.leads().then(|| self.load.split_key()).flatten(),
-            snapshot_bytes: self.outgoing.values().map(|it| it.sent_bytes).max().unwrap_or(0),
+            snapshot_bytes: self
+                .outgoing
+                .values()
+                .map(|it| it.window.sent_bytes)
+                .max()
+                .unwrap_or(0),
         }
     }
 

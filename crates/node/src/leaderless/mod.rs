@@ -34,6 +34,7 @@ use atoll_storage::{Engine, WrittenEntry};
 pub(crate) use open::create_initial;
 
 use crate::error_text::panic_text;
+use crate::log_hold::LogHold;
 use crate::partners::Partners;
 use crate::turn::TurnContext;
 use open::Phase;
@@ -164,11 +165,15 @@ impl LeaderlessReplicas {
         truncated
     }
 
-    /// Notes that the shard pins the oldest log segment. Returns `false` if it is not running.
-    pub(crate) fn pins_log(&mut self, shard: ShardId, now: Time) -> bool {
-        let Some(Phase::Running(running)) = self.phase_mut(shard) else { return false };
+    /// Notes that the shard pins the oldest log segment. Returns its holds, if it is running.
+    pub(crate) fn pin_log(
+        &mut self,
+        shard: ShardId,
+        now: Time,
+    ) -> Option<&mut BTreeMap<NodeId, LogHold>> {
+        let Some(Phase::Running(running)) = self.phase_mut(shard) else { return None };
         running.pinned.get_or_insert((now, running.group.log.applied_index()));
-        true
+        Some(&mut running.snapshots.log_holds)
     }
 
     fn phase_mut(&mut self, shard: ShardId) -> Option<&mut Phase> {

@@ -145,8 +145,13 @@ impl Running {
         if let Some((_, index)) = self.pinned.take_if(|(at, _)| turn.now.since(*at) >= PINNED_MAX) {
             expired = expired.max(index);
         }
-        let expired = self.snapshots.oldest_sent().map_or(expired, |sent| expired.min(sent));
-        self.group.truncate(persisted, expired, &mut turn.sink)
+        let held = self.snapshots.first_held(turn.now);
+        let expired = held.map_or(expired, |first| expired.min(first.prev()));
+        let first = self.group.truncate(persisted, expired, &mut turn.sink)?;
+        // Entries beyond a hold are cut only when all members have them.
+        let holds = self.snapshots.log_holds.values_mut().filter(|hold| !hold.is_over_budget);
+        holds.for_each(|hold| hold.advance(first, turn.now));
+        Some(first)
     }
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {

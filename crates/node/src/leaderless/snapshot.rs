@@ -5,7 +5,7 @@
 //!              └─ sender lost ─> Discarding ─> Idle
 //! ```
 //!
-//! The receiver pulls chunk by chunk and keeps serving. From `Draining` on it takes no requests and
+//! The receiver pulls the chunks (`chunk_window`) and keeps serving. From `Draining` on it takes no requests and
 //! no updates, and needs only its own disk. It reports the new vector once that is persisted
 //! (LEADERLESS-2).
 
@@ -20,13 +20,15 @@ use bytes::Bytes;
 
 use super::running::Running;
 use super::state::{Fetch, Incoming, Outgoing, RowBytes, random};
+use crate::chunk_window::{EarlyChunks, PULL_INTERVAL, SendWindow, WindowChunk};
 use crate::error_text::text_of;
+use crate::log_hold::{LogHold, silence_max};
 use crate::turn::TurnContext;
 
-/// The timeout of a pull.
-const PULL_INTERVAL: Duration = Duration::from_millis(500);
-/// Both sides abort a transfer that makes no progress for this long.
+/// A sender aborts a transfer after this time without a pull, and a receiver without a chunk.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the receiver's timeout doubles, since the link may only be slow.
+const DOUBLINGS_MAX: u32 = 4;
 
 impl Running {
     pub(super) fn on_pull(
@@ -36,7 +38,7 @@ impl Running {
         after: Bytes,
         turn: &mut TurnContext,
     ) -> Result<(), String> {
-        let expires = turn.now.after(TRANSFER_TIMEOUT);
+        let (now, expires) = (turn.now, turn.now.after(TRANSFER_TIMEOUT));
         let known = self.snapshots.outgoing.remove(&from).filter(|it| it.transfer == transfer);
         let outgoing = match known {
             Some(outgoing) => Outgoing { expires, ..outgoing },
@@ -44,16 +46,34 @@ impl Running {
             None if self.group.is_paused() => return Ok(()),
             None => {
                 let VersionState { has: vector, stamp, applied, .. } = self.store.state().clone();
-                Outgoing { transfer, view: turn.engine.view(), vector, stamp, applied, expires }
+                let (view, window) = (turn.engine.view(), SendWindow::new(after.clone(), now));
+                self.snapshots.log_holds.remove(&from);
+                Outgoing { transfer, view, vector, stamp, applied, window, expires }
             }
         };
+        let Outgoing { view, vector, stamp, applied, window, .. } =
+            self.snapshots.outgoing.entry(from).or_insert(outgoing);
+        if window.is_past(&after) {
+            return Ok(());
+        }
+        if !window.on_pull(&after, now) {
+            // A delayed pull has started the transfer again.
+            *window = SendWindow::new(after, now);
+        }
         let bytes_max = turn.config.limits.snapshot_chunk_bytes;
-        let rows = self.store.chunk(outgoing.view.as_ref(), Area::Current, &after, bytes_max);
-        let data = rows.map_err(|error| text_of(&error))?.encode();
-        let (vector, stamp, crc32c) = (outgoing.vector.clone(), outgoing.stamp, crc32c(&data));
-        let chunk = SnapshotChunk { transfer, after, vector, stamp, data, crc32c };
-        self.group.send(from, ExchangeBody::SnapshotChunk(Box::new(chunk)), &mut turn.sink);
-        self.snapshots.outgoing.insert(from, outgoing);
+        let read = |at: Bytes| {
+            let rows = self.store.chunk(view.as_ref(), Area::Current, &at, bytes_max);
+            let rows = rows.map_err(|error| text_of(&error))?;
+            Ok(WindowChunk { at, data: rows.encode(), next: rows.cursor() })
+        };
+        for WindowChunk { at: after, data, .. } in window.fill(now, read)? {
+            let (vector, stamp, crc32c) = (vector.clone(), *stamp, crc32c(&data));
+            let chunk = SnapshotChunk { transfer, after, vector, stamp, data, crc32c };
+            self.group.send(from, ExchangeBody::SnapshotChunk(Box::new(chunk)), &mut turn.sink);
+        }
+        let until = now.after(silence_max(window.sent_bytes));
+        self.snapshots.log_holds.entry(from).or_insert(LogHold::after(*applied, until)).until =
+            until;
         Ok(())
     }
 
@@ -63,31 +83,59 @@ impl Running {
         turn: &mut TurnContext,
     ) -> Result<(), String> {
         let Incoming::Fetching(fetch) = &mut self.snapshots.incoming else { return Ok(()) };
-        if fetch.transfer != chunk.transfer || fetch.after != chunk.after {
+        if fetch.transfer != chunk.transfer || chunk.after < fetch.after {
             return Ok(());
         }
         if crc32c(&chunk.data) != chunk.crc32c {
             return Err("snapshot chunk fails its checksum".to_owned());
         }
+        if chunk.after > fetch.after {
+            let (at, bytes) = (chunk.after.clone(), chunk.data.len());
+            fetch.early.keep(at, chunk, bytes);
+            return Ok(());
+        }
+        let mut ready = Some(chunk);
+        while let Some(chunk) = ready {
+            ready = self.stage(chunk, turn)?;
+        }
+        self.pull(turn);
+        Ok(())
+    }
+
+    /// Stages the next chunk. Returns the one after it, if that has arrived.
+    fn stage(
+        &mut self,
+        chunk: SnapshotChunk,
+        turn: &mut TurnContext,
+    ) -> Result<Option<SnapshotChunk>, String> {
+        let expires = self.fetch_deadline(turn.now);
+        let Incoming::Fetching(fetch) = &mut self.snapshots.incoming else { return Ok(None) };
         // Chunks of equal vectors belong together, even if the sender restarted (LEADERLESS-1).
         let is_other = *fetch.vector.get_or_insert_with(|| chunk.vector.clone()) != chunk.vector;
         if is_other || self.group.log.has().covers(&chunk.vector) {
-            fetch.expires = turn.now;
-            return Ok(());
+            fetch.expires = Time::ZERO;
+            return Ok(None);
         }
         let rows = RowChunk::decode(chunk.data).map_err(|error| error.to_string())?;
-        match rows.cursor() {
-            Some(after) => {
-                (fetch.after, fetch.pull_at) = (after, turn.now);
-                fetch.expires = turn.now.after(TRANSFER_TIMEOUT);
-            }
-            None => {
-                self.group.pause();
-                self.snapshots.incoming = Incoming::Draining(chunk.vector, chunk.stamp);
-            }
-        }
+        let cursor = rows.cursor();
         self.store.stage(rows, &mut turn.applied);
-        Ok(())
+        let Some(after) = cursor else {
+            self.group.pause();
+            self.snapshots.incoming = Incoming::Draining(chunk.vector, chunk.stamp);
+            return Ok(None);
+        };
+        (fetch.after, fetch.expires) = (after, expires);
+        Ok(fetch.early.take(&fetch.after))
+    }
+
+    fn pull(&mut self, turn: &mut TurnContext) {
+        let Incoming::Fetching(fetch) = &mut self.snapshots.incoming else { return };
+        if turn.now < fetch.expires {
+            fetch.pull_at = turn.now.after(PULL_INTERVAL);
+            let (transfer, after) = (fetch.transfer, fetch.after.clone());
+            let pull = ExchangeBody::SnapshotPull { transfer, after };
+            self.group.send(fetch.from, pull, &mut turn.sink);
+        }
     }
 
     /// Makes one step, so that each step reads what the one before has written to the engine.
@@ -96,12 +144,13 @@ impl Running {
         self.snapshots.outgoing.retain(|_, outgoing| now < outgoing.expires);
         self.snapshots.incoming = match &mut self.snapshots.incoming {
             Incoming::Idle => self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching),
-            Incoming::Fetching(fetch) if fetch.expires <= now => Incoming::Discarding(Bytes::new()),
+            Incoming::Fetching(fetch) if fetch.expires <= now => {
+                let timeouts = self.snapshots.timeouts + u32::from(fetch.expires > Time::ZERO);
+                self.snapshots.timeouts = DOUBLINGS_MAX.min(timeouts);
+                Incoming::Discarding(Bytes::new())
+            }
             Incoming::Fetching(fetch) if fetch.pull_at <= now => {
-                fetch.pull_at = now.after(PULL_INTERVAL);
-                let (transfer, after) = (fetch.transfer, fetch.after.clone());
-                let pull = ExchangeBody::SnapshotPull { transfer, after };
-                self.group.send(fetch.from, pull, &mut turn.sink);
+                self.pull(turn);
                 return Ok(());
             }
             Incoming::Discarding(after) => discard_some(&self.store, Area::Staged, after, turn)?
@@ -133,8 +182,13 @@ impl Running {
             from = from.0,
             "leaderless replica fetches a snapshot"
         );
-        let (pull_at, expires) = (turn.now, turn.now.after(TRANSFER_TIMEOUT));
-        Some(Fetch { from, transfer, after: Bytes::new(), vector: None, pull_at, expires })
+        let (pull_at, expires) = (turn.now, self.fetch_deadline(turn.now));
+        let (after, early) = (Bytes::new(), EarlyChunks::new());
+        Some(Fetch { from, transfer, after, vector: None, early, pull_at, expires })
+    }
+
+    fn fetch_deadline(&self, now: Time) -> Time {
+        now.after(TRANSFER_TIMEOUT * (1 << self.snapshots.timeouts))
     }
 
     /// Resumes the replica once the merge is persisted.
@@ -142,7 +196,7 @@ impl Running {
         if self.snapshots.is_merged() {
             self.group.resume(&self.store.state().has);
             self.size = RowBytes::default();
-            self.snapshots.incoming = Incoming::Idle;
+            (self.snapshots.incoming, self.snapshots.timeouts) = (Incoming::Idle, 0);
         }
     }
 

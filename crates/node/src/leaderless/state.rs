@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use atoll_base::{Epoch, LogIndex, NodeId, Rng, ShardId, Time, Timestamp, VersionVector};
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessResponse};
 use atoll_raft::Role;
-use atoll_replica::LeaderlessGroup;
 use atoll_replica::leaderless::Members;
+use atoll_replica::{LeaderlessGroup, SnapshotChunk};
 use atoll_state_machine::{Expiry, VersionStore};
 use atoll_storage::ReadView;
 use bytes::Bytes;
 
+use crate::chunk_window::{EarlyChunks, SendWindow};
+use crate::log_hold::LogHold;
 use crate::meter::SpanCount;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
@@ -102,6 +104,9 @@ impl Requests {
 pub(super) struct Snapshots {
     pub(crate) incoming: Incoming,
     pub(crate) outgoing: BTreeMap<NodeId, Outgoing>,
+    pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
+    /// Fetches that have timed out since the last complete one.
+    pub(crate) timeouts: u32,
 }
 
 pub(crate) enum Incoming {
@@ -121,7 +126,9 @@ pub(crate) struct Fetch {
     pub(crate) after: Bytes,
     /// From the first chunk.
     pub(crate) vector: Option<VersionVector>,
+    pub(crate) early: EarlyChunks<Bytes, SnapshotChunk>,
     pub(crate) pull_at: Time,
+    /// Zero once the snapshot has turned out to be useless.
     pub(crate) expires: Time,
 }
 
@@ -131,6 +138,8 @@ pub(crate) struct Outgoing {
     pub(crate) vector: VersionVector,
     pub(crate) stamp: u64,
     pub(crate) applied: LogIndex,
+    /// Positions are the names of rows.
+    pub(crate) window: SendWindow<Bytes>,
     pub(crate) expires: Time,
 }
 
@@ -142,12 +151,13 @@ impl Snapshots {
             group.pause();
             incoming = Incoming::Merging;
         }
-        Self { incoming, outgoing: BTreeMap::new() }
+        Self { incoming, outgoing: BTreeMap::new(), log_holds: BTreeMap::new(), timeouts: 0 }
     }
 
-    /// Receivers of this replica's snapshots will need the entries after this one.
-    pub(super) fn oldest_sent(&self) -> Option<LogIndex> {
-        self.outgoing.values().map(|outgoing| outgoing.applied).min()
+    /// Receivers of this replica's snapshots will need the entries from this one on.
+    pub(super) fn first_held(&mut self, now: Time) -> Option<LogIndex> {
+        self.log_holds.retain(|_, hold| now < hold.until);
+        self.log_holds.values().filter_map(LogHold::first).min()
     }
 
     /// Whether no snapshot is being received.

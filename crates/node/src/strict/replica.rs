@@ -23,6 +23,7 @@ use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
 use crate::config::Limits;
+use crate::log_hold::LogHold;
 use crate::pending_request::PendingRequest;
 use crate::records::{self, Held};
 use crate::turn::TurnContext;
@@ -66,6 +67,7 @@ pub(crate) struct Replica {
     pub(crate) key_expiry: KeyExpiry,
     pub(crate) unfinished: Unfinished,
     pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
+    pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
     /// Followers for which the core requested a snapshot in this turn.
     outgoing_wanted: Vec<NodeId>,
     pub(crate) incoming: Option<SnapshotReceiver>,
@@ -131,6 +133,7 @@ impl Replica {
             key_expiry: KeyExpiry::default(),
             unfinished: Unfinished::default(),
             outgoing: BTreeMap::new(),
+            log_holds: BTreeMap::new(),
             outgoing_wanted: Vec::new(),
             incoming: None,
             catalog_changed: false,
@@ -225,6 +228,7 @@ impl Replica {
                 self.writes.leadership_lost(leader, turn);
                 self.reads.leadership_lost(leader, turn);
                 self.outgoing.clear();
+                self.log_holds.clear();
                 self.stop_awaiting_members(leader, turn);
                 if !self.is_member(turn.config.node) {
                     self.watches.end_all(turn);

@@ -1,24 +1,24 @@
 //! Limits the rate at which this node sends snapshots (`cluster balance --move-rate`).
 //!
-//! The chunks of all lanes wait in one queue. A receiver pulls one chunk at a time, and a chunk
-//! replaces an earlier one of its snapshot, so the queue holds at most one chunk per snapshot.
+//! The chunks of all lanes wait in one queue. It holds no chunk twice, and so at most the window of
+//! each snapshot, which shrinks while its chunks wait.
 //!
 //! If a shard's log was cut while its snapshot was sent, another one follows. That one is not
 //! delayed, or the move of a busy shard might never end.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, ShardId};
-use atoll_replica::{ChunkEnd, ExchangeBody, PeerBody, PeerMessage};
+use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::mutex::lock;
 
-/// No chunk waits longer, whatever the rate: its receiver starts over after ten seconds.
+/// No chunk waits longer, whatever the rate: a receiver may start over after ten seconds.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time that went unused is made up for up to this long, because timers fire late.
 const BURST: Duration = Duration::from_millis(50);
@@ -53,9 +53,8 @@ impl SnapshotPacer {
         };
         for chunk in messages.extract_if(.., waits) {
             let mut queue = lock(&self.queue);
-            match queue.iter_mut().find(|it| (it.1, it.2.shard) == (to, chunk.shard)) {
-                Some(earlier) => earlier.2 = chunk,
-                None => queue.push_back((Instant::now(), to, chunk)),
+            if !queue.iter().any(|it| it.1 == to && it.2.is_same_chunk(&chunk)) {
+                queue.push_back((Instant::now(), to, chunk));
             }
             self.added.notify_one();
         }
@@ -74,8 +73,9 @@ impl SnapshotPacer {
         repeats
     }
 
+    /// The number of snapshots that have a chunk in the queue.
     pub(crate) fn waiting(&self) -> usize {
-        lock(&self.queue).len()
+        lock(&self.queue).iter().map(|it| (it.1, it.2.shard)).collect::<BTreeSet<_>>().len()
     }
 
     /// Passes the chunks to `send`, until it is aborted.
@@ -100,14 +100,7 @@ impl SnapshotPacer {
 }
 
 fn chunk_bytes(message: &PeerMessage) -> Option<u64> {
-    match &message.body {
-        PeerBody::SnapshotChunk { data, .. } => Some(data.len() as u64),
-        PeerBody::Leaderless(exchange) => match &exchange.body {
-            ExchangeBody::SnapshotChunk(chunk) => Some(chunk.data.len() as u64),
-            _ => None,
-        },
-        _ => None,
-    }
+    message.chunk_bytes().map(|bytes| bytes as u64)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, NodeId, Rng};
-use atoll_replica::{PeerBody, PeerMessage};
+use atoll_replica::PeerMessage;
 use atoll_wire::peer_v1::{Hello, PeerFrame};
 use bytes::{Bytes, BytesMut};
 use tokio::net::{TcpStream, lookup_host};
@@ -291,10 +291,10 @@ impl Links {
             add(&self.stats.dropped_down, messages.len());
             return;
         };
-        let is_bulk = |m: &PeerMessage| matches!(m.body, PeerBody::SnapshotChunk { .. });
+        let is_bulk = |m: &PeerMessage| m.chunk_bytes().is_some();
         if messages.iter().any(is_bulk) {
             let (chunks, rest): (Vec<_>, Vec<_>) = messages.into_iter().partition(is_bulk);
-            bulk.push(chunks);
+            bulk.push_chunks(chunks);
             consensus.push(rest);
         } else {
             consensus.push(messages);

@@ -137,6 +137,14 @@ impl Queue {
         }
     }
 
+    /// As `push`, without the snapshot chunks that are still queued.
+    pub(super) fn push_chunks(&self, mut chunks: Vec<PeerMessage>) {
+        let state = self.lock();
+        chunks.retain(|chunk| !state.messages.iter().any(|queued| queued.is_same_chunk(chunk)));
+        drop(state);
+        self.push(chunks);
+    }
+
     /// Encodes the data of a write.
     fn frame(&self, data: WriteData) -> Bytes {
         match data {

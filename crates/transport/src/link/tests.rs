@@ -132,8 +132,11 @@ async fn link_delivers_in_order_and_reports_liveness() {
             end: ChunkEnd::Last,
         },
     };
+    // The first copy is still queued, since its connection is not open yet.
+    let other = PeerMessage { shard: ShardId(2), ..chunk.clone() };
     a.links.send(NodeId(2), vec![chunk.clone()]);
-    assert_eq!(b.receive(1).await, [chunk]);
+    a.links.send(NodeId(2), vec![chunk.clone(), other.clone()]);
+    assert_eq!(b.receive(2).await, [chunk, other]);
     b.server.abort();
     b.links.stop().await;
     a.wait_for_liveness(false).await;

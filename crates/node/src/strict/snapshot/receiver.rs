@@ -15,30 +15,22 @@ use atoll_raft::{Membership, Role};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::{Chunk, KeyRange, SnapshotWriter, StateMachine};
 use atoll_storage::WriteBatch;
-use bytes::Bytes;
 
 use super::staged as staged_snapshot;
 use super::staged::StagedSnapshot;
-use super::state::{SnapshotReceiver, Stage};
+use super::state::{Piece, SnapshotReceiver, Stage};
+use crate::chunk_window::EarlyChunks;
 use crate::records::{self, Held};
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
 
-/// Retries before the snapshot is aborted. The leader then offers another one.
+/// Pulls without a chunk or an offer before the snapshot is aborted.
 const RETRIES_MAX: u32 = 20;
 
 /// Batches of old state deleted per turn, of about a thousand keys each.
 const CLEAR_STEPS_PER_TURN: usize = 4;
 /// Soft limit on the bytes installed per turn.
 const INSTALL_BYTES_PER_TURN: usize = 1 << 20;
-
-/// A received chunk, not yet verified.
-pub(crate) struct Piece {
-    pub(crate) chunk: u64,
-    pub(crate) data: Bytes,
-    pub(crate) crc32c: u32,
-    pub(crate) end: ChunkEnd,
-}
 
 impl Replica {
     /// Starts to fetch an offered snapshot, unless it is obsolete or a duplicate.
@@ -48,11 +40,16 @@ impl Replica {
         turn: &mut TurnContext,
     ) {
         let (from, index, term, membership) = offer;
-        if let Some(now) = &self.incoming {
+        if let Some(now) = &mut self.incoming {
             let is_here = (now.staged_snapshot.index, now.staged_snapshot.term) == (index, term);
             match now.stage {
                 // Another sender may use different chunk boundaries for the same state.
                 Stage::Fetching(sender) if sender != from || !is_here => {}
+                // The sender is alive, so its chunks are only slow.
+                Stage::Fetching(_) => {
+                    now.retries = 0;
+                    return;
+                }
                 _ => return,
             }
         }
@@ -91,6 +88,7 @@ impl Replica {
             is_for_witness: role == Role::Witness,
             wider: None,
             stage,
+            early: EarlyChunks::new(),
             asked_at: turn.now,
             retries: 0,
         })
@@ -161,12 +159,14 @@ impl Replica {
         let Some(incoming) = &mut self.incoming else { return };
         let Stage::Fetching(sender) = incoming.stage else { return };
         let StagedSnapshot { index, term, chunks: next, .. } = incoming.staged_snapshot;
-        if (sender, index, term, next) != (from, at.0, at.1, piece.chunk) {
+        if (sender, index, term) != (from, at.0, at.1) || piece.chunk < next {
             return;
         }
         if piece.end == ChunkEnd::Gone {
-            atoll_base::cov_mark!("a snapshot's sender no longer had it");
-            self.abandon_incoming("its sender no longer has it", turn);
+            if piece.chunk == next {
+                atoll_base::cov_mark!("a snapshot's sender no longer had it");
+                self.abandon_incoming("its sender no longer has it", turn);
+            }
             return;
         }
         if checksum::crc32c(&piece.data) != piece.crc32c {
@@ -174,9 +174,20 @@ impl Replica {
             return;
         }
         incoming.retries = 0;
-        if let Err(reason) = self.keep(piece, turn) {
-            self.abandon_incoming(&reason, turn);
+        if piece.chunk > next {
+            let (number, bytes) = (piece.chunk, piece.data.len());
+            return incoming.early.keep(number, piece, bytes);
         }
+        let mut ready = Some(piece);
+        while let Some(piece) = ready {
+            if let Err(reason) = self.keep(piece, turn) {
+                return self.abandon_incoming(&reason, turn);
+            }
+            let fetching =
+                self.incoming.as_mut().filter(|it| matches!(it.stage, Stage::Fetching(_)));
+            ready = fetching.and_then(|it| it.early.take(&it.staged_snapshot.chunks));
+        }
+        self.pull(turn);
     }
 
     /// Stages a chunk. The last one starts the installation.
@@ -199,7 +210,6 @@ impl Replica {
         if piece.end == ChunkEnd::Last {
             return self.begin_install(turn);
         }
-        self.pull(turn);
         Ok(())
     }
 

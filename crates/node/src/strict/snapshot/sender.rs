@@ -1,24 +1,30 @@
 //! Sends snapshots: the leader serves the chunks that a follower requests.
 //!
-//! Pulling bounds memory on both sides to a chunk or two, tolerates lost messages, and lets the
-//! follower set the pace. All chunks come from one read view.
+//! Pulling bounds memory on both sides to a window (`chunk_window`), tolerates lost messages, and
+//! lets the follower set the pace. All chunks come from one read view. The leader keeps the entries
+//! after the snapshot until the follower has caught up (`log_hold`).
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId, Term, checksum};
+use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
 use atoll_raft::Input;
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::SnapshotReader;
 use bytes::Bytes;
 
 use super::state::SnapshotSender;
+use crate::chunk_window::SendWindow;
+use crate::log_hold::LogHold;
 use crate::strict::replica::Replica;
 use crate::turn::TurnContext;
 
-/// An idle snapshot is aborted after this time, because its read view pins old data.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A snapshot is aborted if no chunk arrives for this long, because its read view pins old data.
+const CHUNK_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// An idle snapshot is offered again after this time.
+/// How long the log is held for a follower that has not responded to the offer.
+const OFFER_HELD_FOR: Duration = Duration::from_secs(2);
+
+/// A snapshot without progress is offered again after this time.
 const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
 
 impl Replica {
@@ -41,16 +47,18 @@ impl Replica {
         let (used_at, announced_at) = (turn.now, turn.now);
         let (to, envelope) = self.group.envelope(offer);
         let offer = envelope.clone();
+        let hold = LogHold::after(index, turn.now.after(OFFER_HELD_FOR));
+        let is_repeated = self.log_holds.insert(to, hold).is_some_and(|it| it.is_over_budget);
         let outgoing = SnapshotSender {
             index,
             term,
             reader,
             range: self.key_range(),
             offer,
-            last: None,
+            window: SendWindow::new(0, turn.now),
             used_at,
             announced_at,
-            sent_bytes: 0,
+            is_repeated,
         };
         self.outgoing.insert(to, outgoing);
         turn.sink.send(to, envelope);
@@ -97,8 +105,16 @@ impl Replica {
         let mut found = None;
         let sender = self.outgoing.get_mut(&from);
         if let Some(out) = sender.filter(|out| (out.index, out.term) == (index, term)) {
-            match out.chunk(chunk) {
-                Ok(Some(chunk)) => (found, out.used_at) = (Some(chunk), turn.now),
+            let is_useless = out.window.sent_bytes == 0 && index.next() < self.group.first_index();
+            match out.on_pull(chunk, turn.now) {
+                // The follower has returned late, and the log no longer continues the snapshot.
+                Ok(Some(_)) if is_useless => self.abort_outgoing(from, index, turn),
+                Ok(Some(chunks)) => {
+                    found = Some(chunks);
+                    let until = turn.now.after(out.silence_max());
+                    self.log_holds.entry(from).or_insert(LogHold::after(index, until)).until =
+                        until;
+                }
                 // Too late for a duplicate pull: the follower lost its chunks and has restarted.
                 Ok(None) if turn.now.since(out.used_at) >= ANNOUNCE_AGAIN => {
                     atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
@@ -111,11 +127,34 @@ impl Replica {
                 }
             }
         }
-        let (data, end) = found.unwrap_or((Bytes::new(), ChunkEnd::Gone));
-        let crc32c = checksum::crc32c(&data);
-        let body = PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end };
-        let message = PeerMessage { shard: self.shard(), epoch: self.group.epoch(), body };
-        turn.sink.send(from, message);
+        let mut send = |chunk, data: Bytes, end| {
+            let crc32c = checksum::crc32c(&data);
+            let body = PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end };
+            let message = PeerMessage { shard: self.shard(), epoch: self.group.epoch(), body };
+            turn.sink.send(from, message);
+        };
+        let Some(chunks) = found else { return send(chunk, Bytes::new(), ChunkEnd::Gone) };
+        for it in chunks {
+            send(it.at, it.data, if it.next.is_some() { ChunkEnd::More } else { ChunkEnd::Last });
+        }
+    }
+
+    /// The first entry that a receiver of a snapshot still needs. Ends the holds of those that have
+    /// failed, and of those that need nothing before `retained`.
+    pub(crate) fn first_held(&mut self, retained: LogIndex, now: Time) -> Option<LogIndex> {
+        let followers = self.group.core().progress();
+        self.log_holds.retain(|node, hold| {
+            let Some((_, it)) = followers.iter().find(|(id, _)| id == node) else { return false };
+            hold.advance(it.matched.next(), now);
+            now < hold.until && (it.matched.next() < retained || self.outgoing.contains_key(node))
+        });
+        self.log_holds.values().filter_map(LogHold::first).min()
+    }
+
+    /// Whether a follower needs more than one snapshot, because the log has outgrown its budget.
+    pub(crate) fn repeats_snapshot(&self) -> bool {
+        let is_over_budget = |to| self.log_holds.get(to).is_some_and(|it| it.is_over_budget);
+        self.outgoing.iter().any(|(to, out)| out.is_repeated || is_over_budget(to))
     }
 
     fn abort_outgoing(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
@@ -138,13 +177,15 @@ impl Replica {
                 .iter()
                 .any(|(node, p)| node == to && p.matched >= end && !p.is_stateless);
             // The follower may never be able to take keys that the shard has lost since.
-            let idle_max = if out.range == self.held.range { IDLE_MAX } else { ANNOUNCE_AGAIN };
-            if arrived || turn.now.since(out.used_at) > idle_max {
+            let idle_max =
+                if out.range == self.held.range { out.silence_max() } else { ANNOUNCE_AGAIN };
+            let is_stuck = out.used_at.since(out.window.progress_at) > CHUNK_TIME_MAX;
+            if arrived || is_stuck || turn.now.since(out.used_at) > idle_max {
                 over.push((*to, out.index, arrived));
                 return false;
             }
-            if turn.now.since(out.used_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
-                // The offer may have been lost.
+            if turn.now.since(out.window.progress_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
+                // The offer may have been lost. It also keeps the follower waiting for a slow chunk.
                 atoll_base::cov_mark!("a snapshot was announced again");
                 out.announced_at = turn.now;
                 turn.sink.send(*to, out.offer.clone());

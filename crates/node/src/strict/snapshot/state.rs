@@ -8,6 +8,8 @@ use atoll_state_machine::{KeyRange, SnapshotReader, SnapshotWriter};
 use bytes::Bytes;
 
 use super::staged::StagedSnapshot;
+use crate::chunk_window::{EarlyChunks, PULL_INTERVAL, SendWindow, WindowChunk};
+use crate::log_hold;
 
 /// One snapshot being sent.
 pub(crate) struct SnapshotSender {
@@ -18,38 +20,47 @@ pub(crate) struct SnapshotSender {
     pub(crate) range: KeyRange,
     /// The offer, kept for retransmission. Its term stays valid: senders are dropped on step-down.
     pub(crate) offer: PeerMessage,
-    /// The latest chunk, kept for retransmission.
-    pub(crate) last: Option<(u64, Bytes, ChunkEnd)>,
+    /// Positions are the numbers of chunks.
+    pub(crate) window: SendWindow<u64>,
+    /// The last pull, or the first offer.
     pub(crate) used_at: Time,
     pub(crate) announced_at: Time,
-    pub(crate) sent_bytes: u64,
+    /// The log outgrew its budget during the snapshot before this one.
+    pub(crate) is_repeated: bool,
 }
 
 impl SnapshotSender {
-    /// Returns chunk `number` if it is the latest or the next one.
-    pub(crate) fn chunk(&mut self, number: u64) -> Result<Option<(Bytes, ChunkEnd)>, String> {
-        if let Some((made, data, end)) = &self.last
-            && *made == number
-        {
-            atoll_base::cov_mark!("a snapshot chunk was sent again");
-            return Ok(Some((data.clone(), *end)));
-        }
-        let next = self.last.as_ref().map_or(0, |(made, ..)| made + 1);
-        if next != number {
+    /// How long the follower may send no pull. After the last chunk it installs the snapshot.
+    pub(crate) fn silence_max(&self) -> Duration {
+        log_hold::silence_max(if self.window.has_sent_all() { self.window.sent_bytes } else { 0 })
+    }
+
+    /// The chunks to send for a pull; `None` if its chunk is neither in flight nor the next one.
+    pub(crate) fn on_pull(
+        &mut self,
+        number: u64,
+        now: Time,
+    ) -> Result<Option<Vec<WindowChunk<u64>>>, String> {
+        if !self.window.on_pull(&number, now) {
             return Ok(None);
         }
-        let Some(chunk) = self.reader.next() else { return Ok(None) };
-        let chunk = chunk.map_err(|e| e.to_string())?;
-        let end = if chunk.is_last() { ChunkEnd::Last } else { ChunkEnd::More };
-        let data = chunk.encode();
-        self.sent_bytes += data.len() as u64;
-        self.last = Some((number, data.clone(), end));
-        Ok(Some((data, end)))
+        self.used_at = now;
+        let read = |at| {
+            let chunk = self.reader.next().ok_or("it has no last chunk")?;
+            let chunk = chunk.map_err(|e| e.to_string())?;
+            Ok(WindowChunk { at, data: chunk.encode(), next: (!chunk.is_last()).then_some(at + 1) })
+        };
+        self.window.fill(now, read).map(Some)
     }
 }
 
-/// The timeout of a pull.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// A received chunk, not yet verified.
+pub(crate) struct Piece {
+    pub(crate) chunk: u64,
+    pub(crate) data: Bytes,
+    pub(crate) crc32c: u32,
+    pub(crate) end: ChunkEnd,
+}
 
 /// The stage of an incoming snapshot.
 pub(crate) enum Stage {
@@ -70,6 +81,7 @@ pub(crate) struct SnapshotReceiver {
     /// Its keys, if this replica does not hold all of them: it has missed a merge.
     pub(crate) wider: Option<KeyRange>,
     pub(crate) stage: Stage,
+    pub(crate) early: EarlyChunks<u64, Piece>,
     pub(crate) asked_at: Time,
     pub(crate) retries: u32,
 }
@@ -77,7 +89,7 @@ pub(crate) struct SnapshotReceiver {
 impl SnapshotReceiver {
     pub(crate) fn retry_at(&self) -> Time {
         match self.stage {
-            Stage::Fetching(_) => self.asked_at.after(RETRY_AFTER),
+            Stage::Fetching(_) => self.asked_at.after(PULL_INTERVAL),
             Stage::Installing(_) => Time::ZERO,
             Stage::Complete => Time::MAX,
         }
