@@ -11,10 +11,10 @@ use atoll_base::{LaneId, NodeId, Revision, Rng, Time};
 use atoll_cluster::{CallerId, Catalog, ShardRequest, ShardResponse};
 use atoll_replica::PeerMessage;
 
-use crate::network::{Network, Place};
+use crate::network::{Connection, Network, Place};
 use crate::queue::EventQueue;
 use crate::trace::Trace;
-use crate::traffic::Traffic;
+use crate::traffic::{Traffic, bytes_of};
 
 /// Numbers the runs of a node's process, from boot to crash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -96,6 +96,8 @@ pub(crate) struct Fabric {
     pub(crate) network: Network,
     pub(crate) trace: Trace,
     pub(crate) traffic: Traffic,
+    /// The bytes of snapshot chunks on links whose bandwidth is limited.
+    pub(crate) chunk_bytes: u64,
     broken: BTreeSet<CallerId>,
     last_origin: u64,
     rng: Rng,
@@ -108,6 +110,7 @@ impl Fabric {
             network,
             trace,
             traffic: Traffic::default(),
+            chunk_bytes: 0,
             broken: BTreeSet::new(),
             last_origin: 0,
             rng,
@@ -128,7 +131,31 @@ impl Fabric {
             _ => {}
         }
         let (from, to) = (Place::Node(from), Place::Node(to));
-        let [first, again] = self.network.send(now, from, to);
+        let messages = match packet {
+            Packet::Peer(all) if self.network.distances().bandwidth(from, to).is_some() => all,
+            packet => {
+                let arrivals = self.network.send(now, from, to);
+                return self.deliver(arrivals, from, to, packet);
+            }
+        };
+        let (chunks, rest): (Vec<_>, _) =
+            messages.into_iter().partition(|it| it.chunk_bytes().is_some());
+        self.chunk_bytes += bytes_of(&chunks);
+        let chunks = chunks.into_iter().map(|chunk| (Connection::Bulk, vec![chunk]));
+        for (on, frame) in chunks.chain((!rest.is_empty()).then_some((Connection::Consensus, rest)))
+        {
+            let arrivals = self.network.send_bytes(now, (from, to), on, bytes_of(&frame));
+            self.deliver(arrivals, from, to, Packet::Peer(frame));
+        }
+    }
+
+    fn deliver(
+        &mut self,
+        [first, again]: [Option<Time>; 2],
+        from: Place,
+        to: Place,
+        packet: Packet,
+    ) {
         if let Some(at) = again {
             self.queue.at(at, Event::Arrive { from, to, packet: packet.clone() });
         }

@@ -7,7 +7,7 @@
 //! threads (virtual time in `world`) and clients (`client`). A seed decides the cluster's size,
 //! settings, [`faults`] and workload; the same seed and build give the same run, event by event
 //! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard, and [`scale`] runs
-//! with hundreds of nodes.
+//! with hundreds of nodes. [`slow_move`] adds a replica behind a slow link.
 //!
 //! # What is checked
 //!
@@ -40,6 +40,7 @@ pub mod script;
 pub mod shape;
 mod shell;
 pub mod shell_bug;
+pub mod slow_move;
 pub mod trace;
 mod traffic;
 pub mod value;

@@ -76,6 +76,16 @@ impl NetworkProfile {
 pub struct Distances {
     regions: BTreeMap<Place, Region>,
     round_trips: BTreeMap<(Region, Region), Duration>,
+    /// Bytes per second.
+    bandwidths: BTreeMap<(Region, Region), u64>,
+}
+
+/// The two connections from one node to another.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Connection {
+    Consensus,
+    /// For snapshot chunks. It gets the bandwidth that the other one leaves.
+    Bulk,
 }
 
 impl Distances {
@@ -88,6 +98,19 @@ impl Distances {
     pub fn connect(&mut self, a: &Region, b: &Region, round_trip: Duration) {
         self.round_trips.insert((a.clone(), b.clone()), round_trip);
         self.round_trips.insert((b.clone(), a.clone()), round_trip);
+    }
+
+    /// Limits the bytes per second from each node of one region to each node of the other.
+    pub fn limit(&mut self, a: &Region, b: &Region, bytes_per_second: u64) {
+        self.bandwidths.insert((a.clone(), b.clone()), bytes_per_second.max(1));
+        self.bandwidths.insert((b.clone(), a.clone()), bytes_per_second.max(1));
+    }
+
+    /// The bytes per second of a link, if they are limited.
+    #[must_use]
+    pub fn bandwidth(&self, from: Place, to: Place) -> Option<u64> {
+        let (a, b) = self.region(from).zip(self.region(to))?;
+        self.bandwidths.get(&(a.clone(), b.clone())).copied()
     }
 
     /// The region of an endpoint.
@@ -127,8 +150,10 @@ pub struct Network {
     cuts: BTreeSet<(Place, Place)>,
     slow: BTreeMap<(Place, Place), Duration>,
     distances: Distances,
-    /// By link: see [`link`].
+    /// By [`link`], with the connection in the highest bit.
     last_arrival: BTreeMap<u64, Time>,
+    /// When each connection of a limited link has sent what it was given.
+    busy_until: BTreeMap<u64, [Time; 2]>,
     counts: NetworkCounts,
 }
 
@@ -143,19 +168,42 @@ impl Network {
             slow: BTreeMap::new(),
             distances: Distances::default(),
             last_arrival: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             counts: NetworkCounts::default(),
         }
     }
 
     /// When a message sent now arrives: never, once or twice.
     pub fn send(&mut self, now: Time, from: Place, to: Place) -> [Option<Time>; 2] {
+        self.send_on(Connection::Consensus, now, from, to)
+    }
+
+    /// As `send`, for a message that takes its share of the link's bandwidth.
+    pub(crate) fn send_bytes(
+        &mut self,
+        now: Time,
+        (from, to): (Place, Place),
+        connection: Connection,
+        bytes: u64,
+    ) -> [Option<Time>; 2] {
+        let rate = self.distances.bandwidth(from, to).unwrap_or(u64::MAX);
+        let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        let busy_until = self.busy_until.entry(link(from, to)).or_default();
+        for until in &mut busy_until[connection as usize..] {
+            *until = now.max(*until).after(time);
+        }
+        let sent_at = busy_until[connection as usize];
+        self.send_on(connection, sent_at, from, to)
+    }
+
+    fn send_on(&mut self, on: Connection, now: Time, from: Place, to: Place) -> [Option<Time>; 2] {
         if self.is_lost(from, to, self.profile.loss_ppm) {
             return [None, None];
         }
-        let first = self.arrival(now, from, to);
+        let first = self.arrival(on, now, from, to);
         let again = self.rng.chance(self.profile.duplicate_ppm, 1_000_000).then(|| {
             self.counts.duplicated += 1;
-            self.arrival(now, from, to)
+            self.arrival(on, now, from, to)
         });
         [Some(first), again]
     }
@@ -167,7 +215,7 @@ impl Network {
             return None;
         }
         let order = std::mem::replace(&mut self.profile.order, LinkOrder::Kept);
-        let at = self.arrival(now, from, to);
+        let at = self.arrival(Connection::Consensus, now, from, to);
         self.profile.order = order;
         Some(at)
     }
@@ -182,7 +230,7 @@ impl Network {
         is_cut || is_lost
     }
 
-    fn arrival(&mut self, now: Time, from: Place, to: Place) -> Time {
+    fn arrival(&mut self, on: Connection, now: Time, from: Place, to: Place) -> Time {
         let spread = u64::try_from(self.profile.delay_spread.as_nanos()).unwrap_or(u64::MAX);
         let mut delay = self.profile.delay_min + Duration::from_nanos(self.rng.below(spread));
         if self.rng.chance(self.profile.tail_ppm, 1_000_000) {
@@ -191,7 +239,7 @@ impl Network {
         delay += self.slow.get(&(from, to)).copied().unwrap_or_default();
         delay += self.distances.round_trip(from, to) / 2;
         let at = now.after(delay);
-        let last = self.last_arrival.entry(link(from, to)).or_default();
+        let last = self.last_arrival.entry(link(from, to) | (on as u64) << 63).or_default();
         if at >= *last {
             *last = at;
             return at;
@@ -304,6 +352,21 @@ mod tests {
         assert!((50..200).contains(&counts.lost), "{counts:?}");
         assert!((50..200).contains(&counts.duplicated), "{counts:?}");
         assert!(counts.reordered > 0, "{counts:?}");
+    }
+
+    #[test]
+    fn chunks_share_the_bandwidth_and_delay_no_other_message() {
+        let (mut distances, [a, b]) =
+            (Distances::default(), ["a", "b"].map(|it| it.parse().unwrap()));
+        distances.limit(&a, &b, 1000);
+        distances.locate(A, a);
+        distances.locate(B, b);
+        let mut network = Network::new(Rng::new(1), NetworkProfile::CALM);
+        network.use_distances(distances);
+        let sent =
+            [(Connection::Bulk, 1000), (Connection::Consensus, 100), (Connection::Bulk, 500)];
+        let arrivals = sent.map(|(on, bytes)| network.send_bytes(Time::ZERO, (A, B), on, bytes)[0]);
+        assert_eq!(arrivals.map(|at| at.unwrap().since(Time::ZERO).as_millis()), [1000, 100, 1600]);
     }
 
     #[test]

@@ -25,17 +25,9 @@ pub struct Traffic {
 
 impl Traffic {
     pub(crate) fn count_frame(&mut self, messages: &[PeerMessage]) {
-        let payload = |message: &PeerMessage| match &message.body {
-            PeerBody::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
-                entries.iter().map(Entry::cost).sum()
-            }
-            PeerBody::SnapshotChunk { data, .. } => data.len(),
-            PeerBody::Leaderless(message) => message.cost(),
-            _ => 0,
-        };
         self.frames += 1;
         self.messages += messages.len() as u64;
-        self.bytes += messages.iter().map(|it| (MESSAGE_BYTES + payload(it)) as u64).sum::<u64>();
+        self.bytes += bytes_of(messages);
     }
 
     pub(crate) fn since(self, earlier: Self) -> Self {
@@ -47,4 +39,17 @@ impl Traffic {
             syncs: self.syncs - earlier.syncs,
         }
     }
+}
+
+/// The estimated size of a frame.
+pub(crate) fn bytes_of(messages: &[PeerMessage]) -> u64 {
+    let payload = |message: &PeerMessage| match &message.body {
+        PeerBody::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
+            entries.iter().map(Entry::cost).sum()
+        }
+        PeerBody::SnapshotChunk { data, .. } => data.len(),
+        PeerBody::Leaderless(message) => message.cost(),
+        _ => 0,
+    };
+    messages.iter().map(|it| (MESSAGE_BYTES + payload(it)) as u64).sum()
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::transactions::run_transactions;
-use atoll_sim::{FaultKind, Options, Script, run};
+use atoll_sim::{FaultKind, Options, Script, run, slow_move};
 
 /// Seeds after which a bug counts as missed.
 const SEEDS_MAX: u64 = 300;
@@ -67,6 +67,19 @@ fn bugs_of_transactions_are_caught_by_replay() {
         let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         assert_eq!(run_transactions(seed, None).err(), None, "seed {seed} without the bug");
         println!("{bug:?} caught by seed {seed}");
+    }
+}
+
+#[test]
+fn snapshots_and_chunks_that_are_sent_again_are_caught() {
+    for (bug, rate) in [(InjectedBug::LogNotHeld, 200), (InjectedBug::ChunkTimeoutFixed, 0)] {
+        let mut options = slow_move::MoveOptions::new(4_000_000, 250_000);
+        options.rate = rate;
+        assert_eq!(slow_move::run(&options).err(), None, "without {bug:?}");
+        atoll_base::injected_bug::inject(Some(bug));
+        let caught = slow_move::run(&options);
+        atoll_base::injected_bug::inject(None);
+        assert_eq!(caught.expect_err("a violation").checker, "one snapshot", "{bug:?}");
     }
 }
 

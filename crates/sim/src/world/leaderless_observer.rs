@@ -36,7 +36,7 @@ pub(crate) struct LeaderlessObserver {
     pub(super) quiet_inspections: u64,
     pending: BTreeMap<NodeId, BTreeMap<(CallerId, u64), Pending>>,
     /// The updates that each replica has shown to others.
-    shown: BTreeMap<NodeId, VersionVector>,
+    pub(super) shown: BTreeMap<NodeId, VersionVector>,
 }
 
 impl LeaderlessObserver {

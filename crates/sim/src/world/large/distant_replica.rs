@@ -1,0 +1,114 @@
+//! The run of [`crate::slow_move`].
+
+use std::time::Duration;
+
+use atoll_base::{LogIndex, NodeId, ShardId};
+use atoll_cluster::Protocol;
+use atoll_cluster::catalog::region::Region;
+use atoll_cluster::plan::{self, KeyspaceSpec};
+use atoll_node::Maintenance;
+use atoll_raft::Role;
+use atoll_state_machine::{Op, PutOp};
+use bytes::Bytes;
+
+use super::{FOUNDERS, LargeCluster, SHORT_BOUND, index};
+use crate::check::{Violation, require};
+use crate::client::jobs;
+use crate::network::{Distances, Place};
+use crate::scale::ScaleOptions;
+use crate::slow_move::{MoveCost, MoveOptions};
+
+const DISTANT: NodeId = NodeId(FOUNDERS as u64 + 1);
+const VALUE_BYTES: u64 = 20_000;
+/// What a put of the load adds to a snapshot, at most.
+const PUT_BYTES: u64 = 400;
+const STEP: Duration = Duration::from_millis(50);
+const CHECKER: &str = "one snapshot";
+
+impl LargeCluster {
+    pub(crate) fn add_distant_replica(options: &MoveOptions) -> Result<MoveCost, Violation> {
+        // Logs are short, so that a few seconds of writes outrun them.
+        let persist_interval = Duration::from_millis(200);
+        let maintenance =
+            Maintenance { persist_interval, log_keep_entries: 4, ..Maintenance::default() };
+        let scale = ScaleOptions::new(FOUNDERS + 1, 1);
+        let mut this = Self::start_with(&scale, FOUNDERS, maintenance)?;
+        let shard = this.create_filled(options)?;
+        this.world.fabric.network.use_distances(distances(options));
+        this.join(FOUNDERS + 1)?;
+        this.load().0.shards = vec![shard];
+        let (load, mut ctx) = this.load();
+        load.run_at(options.rate, &mut ctx);
+        this.run_for(Duration::from_secs(1))?;
+        let (began, before) = (this.world.fabric.now(), this.world.fabric.chunk_bytes);
+        this.change(|it| plan::members::add(it, shard, DISTANT, Role::Learner))?;
+        // One window may be sent twice, since the link's speed is unknown at first.
+        let chunk_bytes_max =
+            (options.shard_bytes + options.rate * PUT_BYTES * 3) * 11 / 10 + (1 << 19);
+        let bound =
+            SHORT_BOUND + Duration::from_secs(2 * options.shard_bytes / options.bytes_per_second);
+        let mut first_chunk_at = began;
+        loop {
+            if this.world.fabric.chunk_bytes == before {
+                first_chunk_at = this.world.fabric.now();
+            }
+            let wanted = this.progress(NodeId(1), shard);
+            this.run_for(if options.rate == 0 { STEP } else { 3 * options.round_trip })?;
+            let duration = this.world.fabric.now().since(first_chunk_at);
+            let cost = MoveCost { duration, chunk_bytes: this.world.fabric.chunk_bytes - before };
+            require(
+                cost.chunk_bytes <= chunk_bytes_max
+                    && first_chunk_at.since(began) + duration < bound,
+                CHECKER,
+                || format!("REGION-5: {cost:?} for a shard of {} bytes", options.shard_bytes),
+            )?;
+            if this.progress(DISTANT, shard) >= wanted {
+                return this.verify().map(|()| cost);
+            }
+        }
+    }
+
+    /// Creates a keyspace of one shard on the first nodes, and writes its values.
+    fn create_filled(&mut self, options: &MoveOptions) -> Result<ShardId, Violation> {
+        let (protocol, replicas) = (options.protocol, Some(FOUNDERS as u32));
+        self.create(&KeyspaceSpec {
+            protocol,
+            replicas,
+            shards: Some(1),
+            ..KeyspaceSpec::new("moved")
+        })?;
+        let shard = *self.load().0.shards.last().expect("the keyspace has a shard");
+        self.run_for(Duration::from_secs(2))?;
+        let leads = |node: &super::super::SimNode| node.lanes().any(|lane| lane.leads(shard));
+        let writer = self.world.nodes.iter().position(leads).unwrap_or(0);
+        let value = Bytes::from(vec![7; VALUE_BYTES as usize]);
+        for number in 0..options.shard_bytes / VALUE_BYTES {
+            let key = format!("value {number}").into();
+            let put = Op::Put(PutOp { key, value: value.clone(), ..PutOp::default() });
+            self.world.nodes[writer].request(shard, jobs::command(put), &mut self.world.fabric);
+            self.run_for(Duration::from_millis(1))?;
+        }
+        self.run_for(Duration::from_secs(1)).map(|()| shard)
+    }
+
+    /// How many entries or updates a node has applied.
+    fn progress(&self, node: NodeId, shard: ShardId) -> Option<LogIndex> {
+        let mut lanes = self.world.nodes[index(node)].lanes();
+        if self.catalog().live_shard(shard)?.protocol != Protocol::Leaderless {
+            return lanes.find_map(|lane| lane.applied(shard));
+        }
+        let shown = self.world.observer.leaderless.shown.get(&node);
+        shown.map(|vector| LogIndex(vector.updates()))
+    }
+}
+
+fn distances(options: &MoveOptions) -> Distances {
+    let [near, far] = ["near", "far"].map(|it| it.parse::<Region>().expect("a valid name"));
+    let mut distances = Distances::default();
+    for node in (1..=DISTANT.0).map(NodeId) {
+        distances.locate(Place::Node(node), if node == DISTANT { &far } else { &near }.clone());
+    }
+    distances.connect(&near, &far, options.round_trip);
+    distances.limit(&near, &far, options.bytes_per_second);
+    distances
+}
