@@ -90,6 +90,29 @@ impl LeaseWalk {
         Some((key.clone(), leases.clone()))
     }
 
+    /// The first keys of the shards after the next one that have copies of its leases too, if those
+    /// were granted without a key. They can be visited at the same time.
+    ///
+    /// Such a lease is in all parts of the keyspace's first shard. If it crosses a boundary that no
+    /// split has made, it was granted in all shards. Elsewhere its id may be that of another lease.
+    #[must_use]
+    pub fn following(&self, catalog: &Catalog, keyspace: KeyspaceId) -> Vec<Bytes> {
+        let Some(Visit { side: Side::After, key, .. }) = self.visits.last() else {
+            return Vec::new();
+        };
+        let (mut keys, mut is_in_all) = (Vec::new(), false);
+        for shard in catalog.shards_in(keyspace, b"", None).skip(1) {
+            if shard.start <= *key {
+                is_in_all |= shard.parent.is_none();
+            } else if is_in_all || shard.parent.is_some() {
+                keys.push(shard.start.clone());
+            } else {
+                break;
+            }
+        }
+        keys
+    }
+
     /// Takes that shard's response and returns it without its extent.
     ///
     /// # Errors

@@ -3,12 +3,14 @@
 pub(crate) mod batch;
 pub(crate) mod expiry;
 pub(crate) mod expiry_times;
+pub(crate) mod fan_out;
 pub(crate) mod gateway;
 pub(crate) mod keyspace;
 pub(crate) mod large_delete;
 pub(crate) mod leaderless;
 pub(crate) mod load;
 pub(crate) mod position;
+mod read_ahead;
 pub(crate) mod scan;
 pub(crate) mod snapshot;
 pub(crate) mod versions;

@@ -10,7 +10,9 @@ use atoll_cluster::{Consistency, Descriptor, RequestBody};
 use tokio::time::Instant;
 
 use super::expiry_times::ExpiryTimes;
+use super::fan_out::fan_out;
 use super::keyspace::Keyspace;
+use super::read_ahead::{self, ReadAhead};
 use super::snapshot::{HistoryPin, check_not_replaced};
 use super::versions::remaining_after;
 use crate::rpc::call::{Where, unexpected};
@@ -22,7 +24,8 @@ const PAGE_KEYS: u64 = 1000;
 /// A scan of a range of keys, in key order, across shards.
 ///
 /// Each shard is read at the revision of its first page, so different shards are read at different
-/// times. Only one page is held in memory. The keyspace handle's timeout applies per page.
+/// times, not always in key order. It holds one page in memory, and up to 8 MiB of first pages that
+/// it reads ahead where shards are small. The keyspace handle's timeout applies per page.
 ///
 /// ```no_run
 /// # use atoll_client::{Client, Failure, Keys};
@@ -51,9 +54,14 @@ pub struct Scan {
     pub(crate) snapshot: Option<(KeyspaceId, Arc<HistoryPin>)>,
     buffer: VecDeque<KeyValue>,
     expiry: Option<ExpiryTimes>,
+    ahead: ReadAhead<Fetched>,
 }
 
+/// A page, with its keys' expiry times and its staleness.
+type Fetched = (Section, (RangePage, Expiries, Duration));
+
 /// The range that the next pages may cover: keys of one shard at one revision.
+#[derive(PartialEq)]
 struct Section {
     keyspace: KeyspaceId,
     shard: ShardId,
@@ -92,6 +100,7 @@ impl Keyspace {
             snapshot: None,
             buffer: VecDeque::new(),
             expiry: None,
+            ahead: ReadAhead::new(),
         }
     }
 }
@@ -239,13 +248,21 @@ impl Scan {
             return Ok(Some(page));
         }
         let change = |query: RangeQuery| RangeQuery { limit: Some(limit), ..query };
-        let fetched = self.fetch(&rest, change, deadline).await?;
+        let fetched = match self.read_ahead(&rest, limit, deadline).await? {
+            None => self.fetch(&rest, change, deadline).await?,
+            early => early,
+        };
         let Some((section, (page, times, staleness))) = fetched else {
             self.rest = None;
             return Ok(None);
         };
         self.read_expiry((section.shard, &page.kvs), times).await?;
         self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
+        match page.more {
+            Some(_) => self.ahead.stop(),
+            None if self.pinned_for(section.keyspace, &rest).is_none() => self.ahead.widen(),
+            None => {}
+        }
         self.advance(&rest, &section, &page);
         let (revision, kvs) = (page.revision, page.kvs);
         Ok(Some(Page { shard: section.shard, revision, staleness, kvs }))
@@ -268,21 +285,93 @@ impl Scan {
     /// # Errors
     /// As [`Scan::next`].
     pub async fn count(mut self) -> Result<u64, Failure> {
-        let mut count = self.buffer.len() as u64;
+        let buffered = self.buffer.len() as u64;
         self.direction = Direction::Forward;
+        let (Some(rest), deadline) = (self.rest.clone(), self.keyspace.deadline()) else {
+            return Ok(buffered);
+        };
+        if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
+            return Ok(buffered + self.merged_count(query, &shards).await?);
+        }
+        let rests = self.rests(&rest, usize::MAX, deadline).await?;
+        let mut counts = Vec::new();
+        for (at, part) in rests.iter().enumerate() {
+            let end = rests.get(at + 1).map(Keys::start).or(rest.end());
+            counts.push(self.of(part.clip(part.start(), end)).count_in_order());
+        }
+        Ok(buffered + fan_out(counts).await.into_iter().sum::<Result<u64, _>>()?)
+    }
+
+    /// Counts one section after the other.
+    async fn count_in_order(mut self) -> Result<u64, Failure> {
+        let mut count = 0;
         while let Some(rest) = self.rest.clone() {
-            let deadline = self.keyspace.deadline();
-            if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
-                return Ok(count + self.merged_count(query, &shards).await?);
-            }
             let change = |query: RangeQuery| RangeQuery { count_only: true, ..query };
-            let fetched = self.fetch(&rest, change, deadline).await?;
+            let fetched = self.fetch(&rest, change, self.keyspace.deadline()).await?;
             let Some((section, (mut page, ..))) = fetched else { break };
             count += page.count;
             page.more = page.uncounted.take();
             self.advance(&rest, &section, &page);
         }
         Ok(count)
+    }
+
+    /// A scan of other keys with the same options and revisions.
+    fn of(&self, keys: Keys) -> Self {
+        Self {
+            keyspace: self.keyspace.clone(),
+            rest: Some(keys),
+            pinned: self.pinned.clone(),
+            snapshot: self.snapshot.clone(),
+            buffer: VecDeque::new(),
+            expiry: self.expiry.as_ref().map(|_| ExpiryTimes::default()),
+            ahead: ReadAhead::new(),
+            ..*self
+        }
+    }
+
+    /// What is left of `rest` at the start of each of its first shards.
+    async fn rests(
+        &self,
+        rest: &Keys,
+        shards_max: usize,
+        deadline: Instant,
+    ) -> Result<Vec<Keys>, Failure> {
+        let shards = self.keyspace.shards(rest, deadline).await?;
+        let shards = shards.iter();
+        Ok(match self.direction {
+            Direction::Forward => {
+                shards.take(shards_max).map(|it| rest.clip(&it.start, None)).collect()
+            }
+            Direction::Backward => {
+                let until = |it: &Descriptor| rest.clip(rest.start(), it.end.as_ref());
+                shards.rev().take(shards_max).map(until).collect()
+            }
+        })
+    }
+
+    /// Requests the first pages of the next shards, and returns that of `rest` if it is usable.
+    async fn read_ahead(
+        &mut self,
+        rest: &Keys,
+        limit: u64,
+        deadline: Instant,
+    ) -> Result<Option<Fetched>, Failure> {
+        // A page that waits would exceed a bound on the staleness.
+        if self.ahead.width() > 0 && self.consistency == Consistency::Linearizable {
+            let rests = self.rests(rest, self.ahead.width(), deadline).await?;
+            let bytes = self.page_bytes.unwrap_or(u64::MAX).min(read_ahead::PAGE_BYTES_MAX);
+            let template = self.of(rest.clone()).page_bytes(bytes);
+            self.ahead.request(rests, |rest| {
+                let scan = template.of(rest.clone());
+                let change = move |query| RangeQuery { limit: Some(limit), ..query };
+                async move { scan.fetch(&rest, change, deadline).await.ok().flatten() }
+            });
+        }
+        let Some((section, read)) = self.ahead.take(rest).await else { return Ok(None) };
+        let is_usable = read.0.kvs.len() as u64 <= limit
+            && self.section(rest, deadline).await?.as_ref() == Some(&section);
+        Ok(is_usable.then_some((section, read)))
     }
 
     async fn read_expiry(
@@ -389,7 +478,7 @@ impl Scan {
         rest: &Keys,
         change: impl Fn(RangeQuery) -> RangeQuery,
         deadline: Instant,
-    ) -> Result<Option<(Section, (RangePage, Expiries, Duration))>, Failure> {
+    ) -> Result<Option<Fetched>, Failure> {
         loop {
             let Some(section) = self.section(rest, deadline).await? else { return Ok(None) };
             let query = change(self.query(rest, &section));

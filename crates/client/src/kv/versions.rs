@@ -14,6 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::fan_out::fan_out;
 use super::keyspace::Keyspace;
 use super::leaderless::Written;
 use super::scan::{Page, Scan};
@@ -182,22 +183,23 @@ impl Scan {
         query: RangeQuery,
         shards: &[Descriptor],
     ) -> Result<u64, Failure> {
-        let mut count = 0;
+        let mut counts = Vec::new();
         for shard in shards {
-            let mut query = RangeQuery { count_only: true, ..query.clone() };
-            loop {
-                let deadline = self.keyspace().deadline();
-                let one = std::slice::from_ref(shard);
-                let (pages, _) = self.all_shards(&query, one, deadline).await?;
-                let Some(page) = pages.into_iter().next() else { break };
-                count += page.count;
-                match page.uncounted {
-                    Some(next) => query.start = next,
-                    None => break,
-                }
-            }
+            counts.push(self.count_in(shard, RangeQuery { count_only: true, ..query.clone() }));
         }
-        Ok(count)
+        fan_out(counts).await.into_iter().sum()
+    }
+
+    async fn count_in(&self, shard: &Descriptor, mut query: RangeQuery) -> Result<u64, Failure> {
+        let mut count = 0;
+        loop {
+            let (one, deadline) = (std::slice::from_ref(shard), self.keyspace().deadline());
+            let (mut pages, _) = self.all_shards(&query, one, deadline).await?;
+            let Some(page) = pages.pop() else { return Ok(count) };
+            count += page.count;
+            let Some(next) = page.uncounted else { return Ok(count) };
+            query.start = next;
+        }
     }
 }
 

@@ -1,21 +1,36 @@
 //! Lease requests. After a split, a lease has a copy in each resulting shard.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
-use atoll_base::{Code, Failure, Happened, LeaseId, Revision};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, LeaseId, Revision};
 use atoll_cluster::call::Call;
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::lease_keeper::FIRST_KEY;
+use crate::kv::fan_out::fan_out;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Inner, Where, unexpected};
 
 /// Maximum number of attached keys returned, the same as for one shard.
 const KEYS_MAX: usize = 10_000;
+
+/// A [`LeaseWalk`] with the responses of shards that it has not reached yet.
+struct Walk {
+    order: LeaseWalk,
+    /// By the first key of the shard and the leases that were requested.
+    early: BTreeMap<(Bytes, Vec<LeaseId>), Result<ResponseBody, Failure>>,
+}
+
+impl Walk {
+    fn new(key: Bytes, leases: Vec<LeaseId>) -> Self {
+        Self { order: LeaseWalk::new(key, leases), early: BTreeMap::new() }
+    }
+}
 
 impl Keyspace {
     /// For the access control of nodes: sends [`RequestBody::LeaseOutside`] to the copies of a
@@ -31,7 +46,7 @@ impl Keyspace {
         decide: impl Fn(&LeaseStatus) -> Option<T>,
     ) -> Result<Option<T>, Failure> {
         let (home, deadline) = (self.part_key(&key).await?, self.deadline());
-        let mut walk = LeaseWalk::new(key, vec![id]);
+        let mut walk = Walk::new(key, vec![id]);
         let request = |_| RequestBody::LeaseOutside { id, ranges: ranges.to_vec() };
         while let Some(response) = self.inner().visit(&home, &mut walk, request, deadline).await? {
             let ResponseBody::Lease(copy) = response else {
@@ -53,7 +68,7 @@ impl Inner {
         leases: Vec<LeaseId>,
         deadline: Instant,
     ) -> Result<Vec<KeepAliveResponse>, Failure> {
-        let mut walk = LeaseWalk::new(home.key.clone(), leases);
+        let mut walk = Walk::new(home.key.clone(), leases);
         let (mut first, mut ended) = (None, BTreeSet::new());
         let request = |leases| RequestBody::KeepAlive { leases };
         while let Some(response) = self.visit(home, &mut walk, request, deadline).await? {
@@ -75,7 +90,7 @@ impl Inner {
         (id, keys): (LeaseId, Include),
         deadline: Instant,
     ) -> Result<LeaseStatus, Failure> {
-        let mut walk = LeaseWalk::new(home.key.clone(), vec![id]);
+        let mut walk = Walk::new(home.key.clone(), vec![id]);
         let mut all: Option<LeaseStatus> = None;
         let request = |_| RequestBody::Lease { id, keys };
         loop {
@@ -116,14 +131,16 @@ impl Inner {
             return self.lease_command_at(home, (command_id, op), deadline).await;
         };
         let shard = self.map.load().find_in(home.keyspace, &home.key).map(|shard| shard.range());
-        let mut walk = LeaseWalk::new(home.key.clone(), vec![id]);
+        let mut walk = Walk::new(home.key.clone(), vec![id]);
         let request = |_| RequestBody::Lease { id, keys: Include::No };
         let range = loop {
             match self.visit(home, &mut walk, request, deadline).await {
                 Ok(Some(_)) => {}
-                Ok(None) => break walk.covered().cloned().or(shard.ok()),
+                Ok(None) => break walk.order.covered().cloned().or(shard.ok()),
                 // Copies beyond one that has ended are left to expire.
-                Err(failure) if failure.code == Code::NotFound => break walk.covered().cloned(),
+                Err(failure) if failure.code == Code::NotFound => {
+                    break walk.order.covered().cloned();
+                }
                 Err(failure) => return Err(failure),
             }
         };
@@ -133,8 +150,60 @@ impl Inner {
         self.revoke_copies(home, (command_id, id), range, deadline).await
     }
 
-    /// Revokes the copies of a lease in the shards that overlap `range`.
+    /// Revokes the copies of a lease in the shards that overlap `range`: the first one, and if that
+    /// is not refused, all others at once.
     pub(crate) async fn revoke_copies(
+        &self,
+        home: &PartKey,
+        ids: (Option<CommandId>, LeaseId),
+        range: KeyRange,
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let mut revokes = Vec::new();
+        for part in self.divide(home.keyspace, &range) {
+            revokes.push(self.revoke_in_order(home, ids, part, deadline));
+        }
+        let mut result = revokes.remove(0).await;
+        let is_missing = |it: &Failure| it.code == Code::NotFound;
+        if !result.as_ref().map_or_else(is_missing, |it| ended(it).is_some()) {
+            return result;
+        }
+        let mut failed = None;
+        for other in fan_out(revokes).await {
+            match (other, result.as_ref().ok().and_then(ended)) {
+                (Ok(reply), Some((newest, sum))) => {
+                    let (revision, deleted) = ended(&reply).unwrap_or_default();
+                    let (revision, deleted) = (newest.max(revision), sum + deleted);
+                    result = Ok(Reply::Lease(LeaseReply::Ended { revision, deleted }));
+                }
+                (Ok(reply), None) => result = Ok(reply),
+                (Err(failure), _) if is_missing(&failure) => {}
+                (Err(failure), _) => failed = Some(failure),
+            }
+        }
+        match failed {
+            // Other copies may have deleted their keys.
+            Some(failure) => Err(failure.with_happened(Happened::Maybe)),
+            None => result,
+        }
+    }
+
+    /// Divides a range at the boundaries of shards, into at least one part.
+    pub(crate) fn divide(&self, keyspace: KeyspaceId, range: &KeyRange) -> Vec<KeyRange> {
+        let map = self.map.load();
+        let (mut parts, mut start) = (Vec::new(), range.start.clone());
+        for shard in map.catalog.shards_in(keyspace, &range.start, range.end.as_deref()) {
+            if shard.start > start && !shard.protocol.is_hashed() {
+                let start = std::mem::replace(&mut start, shard.start.clone());
+                parts.push(KeyRange { start, end: Some(shard.start.clone()) });
+            }
+        }
+        parts.push(KeyRange { start, end: range.end.clone() });
+        parts
+    }
+
+    /// Revokes the copies in a range that was one shard, and may have been split since.
+    async fn revoke_in_order(
         &self,
         home: &PartKey,
         (command_id, id): (Option<CommandId>, LeaseId),
@@ -196,27 +265,68 @@ impl Inner {
     async fn visit(
         &self,
         home: &PartKey,
-        walk: &mut LeaseWalk,
+        walk: &mut Walk,
         request: impl Fn(Vec<LeaseId>) -> RequestBody,
         deadline: Instant,
     ) -> Result<Option<ResponseBody>, Failure> {
         let mut call = Call::read();
         loop {
-            let next = walk.next(&self.map.load().catalog, home.keyspace);
-            let Some((key, leases)) = next else { return Ok(None) };
-            let (at, body) = (PartKey { keyspace: home.keyspace, key }, request(leases));
-            let dest = match body {
-                RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
-                    Where::Part(&at)
-                }
-                _ => Where::Owner(&at),
-            };
-            let route = self.locate(dest, deadline).await?;
+            let next = walk.order.next(&self.map.load().catalog, home.keyspace);
+            let Some(next) = next else { return Ok(None) };
+            if home.key == FIRST_KEY && !walk.early.contains_key(&next) {
+                self.visit_following(home.keyspace, walk, &next, request(next.1.clone()), deadline)
+                    .await;
+            }
+            // A response for other keys than expected is requested again.
+            if let Some(early) = walk.early.remove(&next)
+                && let Ok(response) = walk.order.on_response(early?)
+            {
+                return Ok(Some(response));
+            }
+            let (at, body) = (PartKey { keyspace: home.keyspace, key: next.0 }, request(next.1));
+            let route = self.locate(destination(&body, &at), deadline).await?;
             let response = self.attempt(&route, body, deadline).await;
-            match response.and_then(|response| walk.on_response(response)) {
+            match response.and_then(|response| walk.order.on_response(response)) {
                 Ok(response) => return Ok(Some(response)),
                 Err(failure) => self.after(failure, &mut call, &route, deadline).await?,
             }
         }
     }
+
+    /// Sends the request of the walk's next shard also to those that follow it.
+    async fn visit_following(
+        &self,
+        keyspace: KeyspaceId,
+        walk: &mut Walk,
+        (first, leases): &(Bytes, Vec<LeaseId>),
+        body: RequestBody,
+        deadline: Instant,
+    ) {
+        let following = walk.order.following(&self.map.load().catalog, keyspace);
+        if following.is_empty() {
+            return;
+        }
+        let mut requests = Vec::new();
+        for key in following.into_iter().chain([first.clone()]) {
+            let (at, body) = (PartKey { keyspace, key }, body.clone());
+            requests.push(async move {
+                let response = self.read(destination(&body, &at), body, deadline).await;
+                ((at.key, leases.clone()), response.map(|(_, body)| body))
+            });
+        }
+        walk.early = fan_out(requests).await.into_iter().collect();
+    }
+}
+
+fn destination<'a>(body: &RequestBody, at: &'a PartKey) -> Where<'a> {
+    match body {
+        RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => Where::Part(at),
+        _ => Where::Owner(at),
+    }
+}
+
+/// The revision and the number of deleted keys, if the reply is that of a revoke.
+fn ended(reply: &Reply) -> Option<(Revision, u64)> {
+    let Reply::Lease(LeaseReply::Ended { revision, deleted }) = reply else { return None };
+    Some((*revision, *deleted))
 }

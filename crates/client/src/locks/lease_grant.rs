@@ -1,8 +1,9 @@
 //! Grants a lease for all keys of a keyspace, by creating a copy in every shard.
 //!
-//! Copies are created in key order. Each reply names the end of its shard, where the next copy
-//! starts, so a concurrent split leaves no gap. Each copy records that its neighbors have one too,
-//! so a lease whose grant was interrupted counts as lost and expires.
+//! The first shard chooses the id; the other copies are then created at once. Each reply names the
+//! end of its shard, and the grant goes on until they cover all keys, so a concurrent split leaves
+//! no gap. Each copy records that its neighbors have one too, so a lease whose grant was
+//! interrupted counts as lost and expires.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::lease_keeper::FIRST_KEY;
+use crate::kv::fan_out::fan_out;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Inner, Where, unexpected};
 use crate::rpc::clock::millis;
@@ -75,9 +77,8 @@ impl Grant<'_> {
                 }
                 other => other?,
             };
-            let mut granted = KeyRange { start: Bytes::new(), end };
-            let Err(failure) = self.complete(id, &mut granted).await else { return Ok((id, ttl)) };
-            if !self.roll_back(id, granted, ttl.saturating_sub(started.elapsed())).await {
+            let Err(failure) = self.complete(id, end).await else { return Ok((id, ttl)) };
+            if !self.roll_back(id, ttl.saturating_sub(started.elapsed())).await {
                 return Err(failure.with_happened(Happened::Maybe));
             }
             if failure.code != Code::PreconditionFailed || restarts == RESTARTS_MAX {
@@ -89,12 +90,22 @@ impl Grant<'_> {
 
     /// Refuses an id that a later shard uses, whose lease would be mistaken for a copy.
     async fn check_unused(&self, id: LeaseId) -> Result<(), Failure> {
-        let mut next = self.inner.end_of_shard(&self.home)?;
+        let Some(start) = self.inner.end_of_shard(&self.home)? else { return Ok(()) };
         // If the first shard has the id, it refuses the grant or recognizes it as a retry.
-        if next.is_none() || self.exists(id, &self.home).await? {
+        if self.exists(id, &self.home).await? {
             return Ok(());
         }
-        while let Some(key) = next {
+        let mut checks = Vec::new();
+        for part in self.inner.divide(self.home.keyspace, &KeyRange { start, end: None }) {
+            checks.push(self.check_unused_in(id, part));
+        }
+        fan_out(checks).await.into_iter().collect()
+    }
+
+    /// Checks a range that was one shard, and may have been split since.
+    async fn check_unused_in(&self, id: LeaseId, range: KeyRange) -> Result<(), Failure> {
+        let mut next = Some(range.start.clone());
+        while let Some(key) = next.filter(|key| range.contains(key)) {
             let at = PartKey { key, ..self.home };
             let before = self.inner.end_of_shard(&at)?;
             if self.exists(id, &at).await? {
@@ -115,21 +126,22 @@ impl Grant<'_> {
         }
     }
 
-    /// Extends `granted` to all keys. Then renews the lease, which checks that no copy is missing.
-    async fn complete(&self, id: LeaseId, granted: &mut KeyRange) -> Result<(), Failure> {
-        while let Some(start) = granted.end.clone() {
-            let copied = self.copy(Some(id), start.clone()).await;
-            if copied.as_ref().is_err_and(|failure| failure.code == Code::PreconditionFailed) {
-                // A merge has extended the previous copy to the shard of `start`.
-                granted.end = Some([&start[..], &[0]].concat().into());
-            }
-            let (.., end) = copied?;
-            if end.as_ref().is_some_and(|end| *end <= start) {
-                // A merged shard returned the stored reply for an earlier copy.
-                break;
-            }
-            granted.end = end;
+    /// Creates the copies from `start` on. Then renews the lease, which checks that none is missing.
+    async fn complete(&self, id: LeaseId, start: Option<Bytes>) -> Result<(), Failure> {
+        let rest = start.map(|start| KeyRange { start, end: None });
+        let (mut copies, mut failed) = (Vec::new(), None);
+        for part in rest.iter().flat_map(|rest| self.inner.divide(self.home.keyspace, rest)) {
+            copies.push(self.cover(id, part));
         }
+        for failure in fan_out(copies).await.into_iter().filter_map(Result::err) {
+            // A merge has brought the copy of one shard into another one.
+            let is_merged = matches!(failure.code, Code::AlreadyExists | Code::PreconditionFailed);
+            if !is_merged {
+                return Err(failure);
+            }
+            failed = Some(Failure::new(Code::PreconditionFailed, failure.message));
+        }
+        failed.map_or(Ok(()), Err)?;
         let kept = self.inner.keep_alive(&self.home, vec![id], self.deadline).await?;
         if kept.iter().all(|kept| kept.ttl.is_some()) {
             return Ok(());
@@ -141,8 +153,19 @@ impl Grant<'_> {
         Err(Failure::new(Code::PreconditionFailed, text))
     }
 
+    /// Creates the copies in a range that was one shard, and may have been split since.
+    async fn cover(&self, id: LeaseId, range: KeyRange) -> Result<(), Failure> {
+        let mut next = Some(range.start.clone());
+        while let Some(start) = next.filter(|key| range.contains(key)) {
+            let (.., end) = self.copy(Some(id), start.clone()).await?;
+            // A merged shard may return the stored reply for an earlier copy.
+            next = end.filter(|end| *end > start);
+        }
+        Ok(())
+    }
+
     /// Revokes the copies of a failed grant. Returns `false` if they are left to expire.
-    async fn roll_back(&self, id: LeaseId, granted: KeyRange, ttl_left: Duration) -> bool {
+    async fn roll_back(&self, id: LeaseId, ttl_left: Duration) -> bool {
         // Another call with this command id may have succeeded. After the TTL, the lease id may
         // belong to another client.
         if self.command_id.is_some() || ttl_left.is_zero() {
@@ -150,7 +173,7 @@ impl Grant<'_> {
         }
         let now = Instant::now();
         let deadline = now + ttl_left.min(self.deadline.saturating_duration_since(now));
-        self.inner.revoke_copies(&self.home, (None, id), granted, deadline).await.is_ok()
+        self.inner.revoke_copies(&self.home, (None, id), KeyRange::ALL, deadline).await.is_ok()
     }
 
     async fn copy(&self, id: Option<LeaseId>, start: Bytes) -> Result<Granted, Failure> {
