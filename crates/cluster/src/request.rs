@@ -181,8 +181,8 @@ pub enum RequestBody {
 /// How long history is kept after the last [`RequestBody::KeepHistory`].
 pub const HISTORY_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The longest delay of writes.
-pub const WRITES_DELAYED_MAX: Duration = Duration::from_millis(200);
+/// The longest delay of writes. Builds before format 3 refuse more than 200 ms.
+pub const WRITES_DELAYED_MAX: Duration = Duration::from_secs(2);
 
 impl RequestBody {
     /// Whether it may wait indefinitely for a lock or for messages. Such requests do not count

@@ -1,17 +1,15 @@
 //! Saves streams as they are at the moment of the snapshot of keys.
 //!
 //! Streams have no history: a work stream removes a message once it is acknowledged. So messages
-//! are copied *before* the snapshot. Then the positions of all streams are read, the snapshot is
-//! taken, the last messages are copied, and the positions are read again. Positions only advance,
-//! so if both reads agree, they held at the snapshot. Otherwise the round is repeated while the
-//! leaders delay writes.
+//! are copied *before* the snapshot. Each of its rounds then copies the messages up to the
+//! positions that the round before has read, and reads the positions again. Positions only advance,
+//! so if both reads agree, they held between the rounds, which is the snapshot's moment.
 //!
 //! A restore repeats the removals that limits and acknowledgements cause. After any other removal,
 //! which a stream counts as an *edit*, its messages are copied again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use atoll_api::pull_load::PullLoad;
 use atoll_api::{dead_letters_of, stream_home};
@@ -22,24 +20,26 @@ use super::error::BackupError;
 use super::files::blocks::{BlockWriter, failed};
 use super::files::manifest::{DataFile, Key, PULL_FILES, SavedPartitions};
 use super::transfer::{Backup, blocking, concurrently};
+use crate::kv::cut::Cut;
 use crate::pull::{Acks, Described, Extras, PullInfo, PullOptions};
 use crate::{
     Bytes, ClusterFormat, Code, ConsumerPosition, Failure, KeyspaceId, LoadData, Retention,
     Snapshot, Stream, StreamInfo,
 };
 
-/// The longest delay of writes in each round, in milliseconds. It ends with the round.
-const DELAYS_MS: [u64; 5] = [0, 20, 50, 100, 200];
-const ROUNDS_MAX: usize = 30;
-/// Leaders delay writes for a fifth of the time at most.
-const PAUSE_PER_DELAY: u32 = 5;
-const REQUESTS_AT_ONCE: usize = 64;
+/// How often a backup starts over because streams with partitions were created or deleted.
+const ATTEMPTS_MAX: usize = 30;
+/// Streams that are read at a time: for the first copy, and in a round, which finds few messages.
+const COPIES_AT_ONCE: usize = 64;
+const REQUESTS_AT_ONCE: usize = 512;
 /// A larger stream that is copied again after an edit obeys the rate limit.
 const RECOPIED_BYTES_MAX: u64 = 8 << 20;
 
 /// Keyspace, name, birth and edits.
 type StreamId = (String, Bytes, u64, u64);
 type Positions = BTreeMap<StreamId, SavedStream>;
+/// The expected numbers of consumers, by keyspace and name.
+type Streams = BTreeMap<(String, Bytes), u64>;
 
 /// A stream without its messages.
 #[derive(Clone)]
@@ -48,6 +48,8 @@ pub struct SavedStream {
     extras: Option<Extras>,
     edits: u64,
     pull: Vec<PullInfo>,
+    /// How many consumers it has, with those that are left out.
+    consumer_count: u64,
 }
 
 impl SavedStream {
@@ -58,23 +60,27 @@ impl SavedStream {
         for reader in pull.extract_if(.., is_reader) {
             info.consumers.retain(|consumer| consumer.name != reader.name);
         }
-        Self { info, extras: described.extras, edits: described.edits, pull }
+        let Described { extras, edits, consumers: consumer_count, .. } = described;
+        Self { info, extras, edits, pull, consumer_count }
     }
 
-    async fn read(stream: &Stream, format: ClusterFormat) -> Result<Self, Failure> {
+    /// Takes one round trip if the stream has the `expected` number of consumers.
+    async fn read(stream: &Stream, format: ClusterFormat, expected: u64) -> Result<Self, Failure> {
         if format < ClusterFormat::V3 {
             return Ok(Self {
                 info: stream.own_status().await?.info,
                 extras: None,
                 edits: 0,
                 pull: Vec::new(),
+                consumer_count: 0,
             });
         }
-        let (status, described) = tokio::try_join!(stream.own_status(), stream.describe())?;
-        let pull = match described.consumers {
-            0 => Vec::new(),
-            _ => stream.pull_consumers(Bytes::new(), u64::MAX).await?,
-        };
+        let pull = stream.pull_consumers(Bytes::new(), expected);
+        let (status, described, mut pull) =
+            tokio::try_join!(stream.own_status(), stream.describe(), pull)?;
+        if described.consumers != expected {
+            pull = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
+        }
         Ok(Self::new(status.info, described, pull))
     }
 
@@ -120,51 +126,51 @@ impl<'a> StreamBackup<'a> {
 
     /// Copies the messages of all streams, and returns a snapshot of the same moment.
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, BackupError> {
-        let (mut pace, mut example) = (Pace::RateLimited, String::new());
+        let mut pace = Pace::RateLimited;
         self.refresh().await?;
-        for round in 0..ROUNDS_MAX {
-            let delay = Duration::from_millis(DELAYS_MS[round.min(DELAYS_MS.len() - 1)]);
-            let taken = self.round(&mut pace, delay).await;
-            // The round may have missed a new stream, or failed at a deleted one.
+        for _ in 0..ATTEMPTS_MAX {
+            let taken = self.attempt(&mut pace).await;
+            // The attempt may have missed a new stream, or failed at a deleted one.
             if !self.refresh().await? {
-                let (snapshot, before) = taken?;
-                if before.iter().map(progress).eq(self.positions.iter().map(progress)) {
-                    return Ok(snapshot);
-                }
-                let mut pairs = before.iter().zip(&self.positions);
-                if let Some(((id, _), _)) = pairs.find(|(a, b)| progress(*a) != progress(*b)) {
-                    example = format!(", such as {} of {}", id.1.escape_ascii(), id.0);
-                }
+                return taken;
             }
-            tokio::time::sleep(delay * PAUSE_PER_DELAY).await;
         }
-        let text =
-            format!("backup refused: streams changed in each of {ROUNDS_MAX} rounds{example}");
+        let text = format!(
+            "backup refused: streams with partitions were created or deleted during each of \
+             {ATTEMPTS_MAX} attempts"
+        );
         Err(Failure::new(Code::Overloaded, text).into())
     }
 
-    /// Returns a snapshot and the positions before it, and keeps those after it.
-    async fn round(
-        &mut self,
-        pace: &mut Pace,
-        delay: Duration,
-    ) -> Result<(Snapshot, Positions), BackupError> {
+    /// Returns a snapshot, and keeps the positions of its moment.
+    async fn attempt(&mut self, pace: &mut Pace) -> Result<Snapshot, BackupError> {
         let client = &self.transfer.client;
         self.copy(&self.read_positions().await?, *pace).await?;
         // The first copy may take long.
         self.refresh().await?;
         *pace = Pace::Unlimited;
-        if !delay.is_zero() {
-            client.delay_writes(&self.keyspaces, delay).await?;
-        }
-        let before = self.read_positions().await?;
-        let snapshot = client.snapshot(&self.keyspaces).await?;
-        self.copy(&before, *pace).await?;
         self.positions = self.read_positions().await?;
-        if !delay.is_zero() {
-            client.delay_writes(&self.keyspaces, Duration::ZERO).await?;
+        let keyspaces = self.keyspaces.iter().cloned().collect();
+        let mut cut = Cut::begin(client, keyspaces, client.default_deadline()).await?;
+        loop {
+            if let Some(found) = cut.step(self.round(), client.default_deadline()).await? {
+                return Ok(client.snapshot_at(found));
+            }
+            cut.wait().await;
         }
-        Ok((snapshot, before))
+    }
+
+    /// Copies the messages up to the last positions, and reads those again. Names what has changed.
+    async fn round(&mut self) -> Result<Option<String>, BackupError> {
+        let before = self.positions.clone();
+        self.copy(&before, Pace::Unlimited).await?;
+        self.positions = self.read_positions().await?;
+        let mut ids = before.keys().chain(self.positions.keys());
+        let changed = ids.find(|id| {
+            before.get_key_value(*id).map(progress)
+                != self.positions.get_key_value(*id).map(progress)
+        });
+        Ok(changed.map(|id| format!("stream {} of keyspace {}", id.1.escape_ascii(), id.0)))
     }
 
     /// Reads the catalog. Returns whether the partitioned streams have changed.
@@ -208,7 +214,21 @@ impl<'a> StreamBackup<'a> {
         stream_files(&self.transfer.folder, keyspace, streams)
     }
 
+    /// Reads the streams of the last round while it lists them all, and then the new ones.
     async fn read_positions(&self) -> Result<Positions, BackupError> {
+        let known = self.positions.iter();
+        let known: Streams =
+            known.map(|(id, it)| ((id.0.clone(), id.1.clone()), it.consumer_count)).collect();
+        let (listed, read) = tokio::join!(self.list(), self.read(known.clone()));
+        let (mut listed, mut positions) = (listed?, read?);
+        positions.retain(|id, _| listed.contains_key(&(id.0.clone(), id.1.clone())));
+        listed.retain(|name, _| !known.contains_key(name));
+        positions.append(&mut self.read(listed).await?);
+        Ok(positions)
+    }
+
+    /// The streams that may exist.
+    async fn list(&self) -> Result<Streams, BackupError> {
         let client = &self.transfer.client;
         let list = |name: &String| {
             let keyspace = client.keyspace(name);
@@ -231,20 +251,26 @@ impl<'a> StreamBackup<'a> {
             let names = names.flat_map(|name| [dead_letters_of(&name), name]).collect();
             lists.push((names, client.keyspace(&record.keyspace_name())));
         }
-        let mut requests = Vec::new();
+        let mut streams = Streams::new();
         for (names, keyspace) in lists {
-            for name in names {
-                let (keyspace, format) = (keyspace.clone(), self.format);
-                requests.push(async move {
-                    match SavedStream::read(&keyspace.stream(name.clone()), format).await {
-                        Ok(it) => {
-                            Ok(Some(((keyspace.name().into(), name, it.info.birth, it.edits), it)))
-                        }
-                        Err(failure) if failure.code == Code::NotFound => Ok(None),
-                        Err(failure) => Err(failure.into()),
-                    }
-                });
-            }
+            streams.extend(names.into_iter().map(|name| ((keyspace.name().to_owned(), name), 0)));
+        }
+        Ok(streams)
+    }
+
+    /// Reads those of the streams that exist.
+    async fn read(&self, streams: Streams) -> Result<Positions, BackupError> {
+        let mut requests = Vec::new();
+        for ((keyspace, name), consumers) in streams {
+            let stream = self.transfer.client.keyspace(&keyspace).stream(name.clone());
+            let format = self.format;
+            requests.push(async move {
+                match SavedStream::read(&stream, format, consumers).await {
+                    Ok(it) => Ok(Some(((keyspace, name, it.info.birth, it.edits), it))),
+                    Err(failure) if failure.code == Code::NotFound => Ok(None),
+                    Err(failure) => Err(failure.into()),
+                }
+            });
         }
         Ok(concurrently(REQUESTS_AT_ONCE, requests).await?.into_iter().flatten().collect())
     }
@@ -269,9 +295,10 @@ impl<'a> StreamBackup<'a> {
         }
         // Both maps have the same keys now. Writes may be delayed meanwhile, so this must be quick.
         let mut copies = FuturesUnordered::new();
+        let copies_max = if pace == Pace::RateLimited { COPIES_AT_ONCE } else { REQUESTS_AT_ONCE };
         for (((id, saved), file), pace) in positions.iter().zip(self.files.values_mut()).zip(paces)
         {
-            if copies.len() == REQUESTS_AT_ONCE {
+            if copies.len() == copies_max {
                 copies.next().await.transpose()?;
             }
             copies.push(file.copy(self.transfer, id, &saved.info, pace));

@@ -1,6 +1,7 @@
 //! Keys and values: the keyspace handle, scans, snapshots, watches and expiry.
 
 pub(crate) mod batch;
+pub(crate) mod cut;
 pub(crate) mod expiry;
 pub(crate) mod expiry_times;
 pub(crate) mod fan_out;

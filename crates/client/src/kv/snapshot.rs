@@ -6,21 +6,18 @@ use std::time::Duration;
 
 use atoll_api::{KeyRange, KeyValue};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
-use atoll_cluster::call::Call;
-use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
-use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::Consistency;
+use atoll_cluster::snapshot::keep_history;
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::cut::{Cut, NamedShard, delay, send};
 use super::keyspace::{Keyspace, ReadOptions};
 use super::scan::Scan;
 use crate::client::Client;
-use crate::rpc::backoff::Backoff;
-use crate::rpc::call::{Inner, Where};
+use crate::rpc::call::Inner;
 use crate::rpc::keys::Keys;
 
 /// Interval for renewing a snapshot's history pins, which shards keep for one minute.
@@ -84,7 +81,7 @@ pub struct SnapshotKeyspace {
 
 impl Client {
     /// Takes a snapshot of all shards of these keyspaces. Costs a few reads per shard. Under
-    /// continuous write load, it delays writes for a few milliseconds.
+    /// continuous write load, it delays writes for about three round trips to the leaders.
     ///
     /// # Errors
     /// `NotFound` for an unknown keyspace; as [`Keyspace::get`].
@@ -95,26 +92,25 @@ impl Client {
         let deadline = self.default_deadline();
         let names: BTreeSet<String> =
             keyspaces.into_iter().map(|name| name.as_ref().to_owned()).collect();
-        if names.is_empty() {
-            return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
+        let mut cut = Cut::begin(self, names, deadline).await?;
+        loop {
+            if let Some(found) = cut.step(async { Ok::<_, Failure>(None) }, deadline).await? {
+                return Ok(self.snapshot_at(found));
+            }
+            if Instant::now() + cut.pause() >= deadline {
+                let text = format!("no snapshot within {:?}", self.inner().options.timeout);
+                let failure = Failure::new(Code::DeadlineExceeded, text);
+                return Err(cut.explained(failure.with_happened(Happened::No)));
+            }
+            cut.wait().await;
         }
-        let part = |((keyspace, it), revision): ((String, Descriptor), Revision)| {
+    }
+
+    pub(crate) fn snapshot_at(&self, cut: Vec<(NamedShard, Revision)>) -> Snapshot {
+        let part = |((keyspace, it), revision): (NamedShard, Revision)| {
             (it.keyspace, SnapshotPart { keyspace, shard: it.shard, range: it.range(), revision })
         };
-        let mut backoff = Backoff::new();
-        loop {
-            let shards = self.shards_of(&names, deadline).await?;
-            let failure = match take(self.inner(), &shards, deadline).await {
-                Ok(revisions) => {
-                    return Ok(self.hold(shards.into_iter().zip(revisions).map(part).collect()));
-                }
-                Err(failure) => failure,
-            };
-            if failure.code != Code::StaleEpoch {
-                return Err(failure);
-            }
-            backoff.pause(self.inner(), failure, deadline).await?;
-        }
+        self.hold(cut.into_iter().map(part).collect())
     }
 
     /// Reopens a snapshot from its [parts](Snapshot::parts), for example in another process. Reads
@@ -131,8 +127,9 @@ impl Client {
         Ok(self.hold(parts))
     }
 
-    /// Asks the leaders of these keyspaces to delay new writes, for 200 ms at most; zero ends the
-    /// delay. Best effort: a leader that has delayed writes recently declines.
+    /// Asks the leaders of these keyspaces to delay new writes, for 2 s at most (200 ms in builds
+    /// before format 3); zero ends the delay. Best effort: a leader that has delayed writes recently
+    /// declines.
     ///
     /// # Errors
     /// `NotFound` for an unknown keyspace.
@@ -143,80 +140,9 @@ impl Client {
         Ok(())
     }
 
-    async fn shards_of(
-        &self,
-        names: &BTreeSet<String>,
-        deadline: Instant,
-    ) -> Result<Vec<(String, Descriptor)>, Failure> {
-        let mut all = Vec::new();
-        for name in names {
-            let shards = self.keyspace(name).shards(&Keys::all(), deadline).await?;
-            all.extend(shards.into_iter().map(|shard| (name.clone(), shard)));
-        }
-        Ok(all)
-    }
-
     fn hold(&self, parts: Vec<(KeyspaceId, SnapshotPart)>) -> Snapshot {
         let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
         Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) }
-    }
-}
-
-/// Finds a consistent cut: one revision per shard.
-async fn take(
-    inner: &Arc<Inner>,
-    shards: &[(String, Descriptor)],
-    deadline: Instant,
-) -> Result<Vec<Revision>, Failure> {
-    let ranges = shards.iter().map(|(_, shard)| shard.range()).collect();
-    let (mut rounds, mut requests) = SnapshotRounds::begin(ranges);
-    loop {
-        let calls = requests.into_iter().map(|(at, body)| async move {
-            (at, send(inner, shards[at].1.shard, body, deadline).await)
-        });
-        let (mut calls, mut progress) = (FuturesUnordered::from_iter(calls), Progress::Waiting);
-        while let Some((at, response)) = calls.next().await {
-            progress = rounds.on_answer(at, response);
-        }
-        match progress {
-            Progress::Ask(next) => requests = next,
-            Progress::Taken(revisions) => {
-                if rounds.has_delayed() {
-                    tokio::spawn(delay(Arc::clone(inner), shards, Duration::ZERO, deadline));
-                }
-                return Ok(revisions);
-            }
-            Progress::Failed(failure) => return Err(failure),
-            Progress::Waiting => {
-                let text = "the snapshot has no shards";
-                return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
-            }
-        }
-    }
-}
-
-/// Sends a request to a shard's leader. Does not retry `StaleEpoch`, which restarts the snapshot.
-async fn send(
-    inner: &Inner,
-    shard: ShardId,
-    body: RequestBody,
-    deadline: Instant,
-) -> Result<ResponseBody, Failure> {
-    let mut call = Call::of(&body).ending_if_moved();
-    Ok(inner.run(&mut call, Where::Shard(shard), deadline, |_| body.clone()).await?.1)
-}
-
-/// Sets the write delay; zero ends it early. If a request is lost, the delay expires.
-fn delay(
-    inner: Arc<Inner>,
-    shards: &[(String, Descriptor)],
-    time: Duration,
-    deadline: Instant,
-) -> impl Future<Output = ()> + use<> {
-    let shards: Vec<ShardId> = shards.iter().map(|(_, it)| it.shard).collect();
-    async move {
-        let delay = |shard| send(&inner, shard, RequestBody::DelayWrites { time }, deadline);
-        join_all(shards.into_iter().map(delay)).await;
     }
 }
 

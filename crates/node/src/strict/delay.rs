@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Time};
+use atoll_base::{Code, Failure, Retry, Time};
 use atoll_cluster::request::WRITES_DELAYED_MAX;
 
 /// Writes are delayed for at most `1 / SHARE` of the time.
@@ -12,6 +12,7 @@ const SHARE: u32 = 5;
 #[derive(Default)]
 pub(crate) struct WriteDelay {
     until: Option<Time>,
+    began_at: Time,
     /// The earliest start of the next delay.
     free_at: Time,
 }
@@ -34,7 +35,11 @@ impl WriteDelay {
     /// Begins a delay, or ends it with a time of zero.
     pub(crate) fn set(&mut self, time: Duration, now: Time) -> Result<(), Failure> {
         if time.is_zero() {
-            self.until = self.until.map(|_| now);
+            if let Some(until) = self.until.as_mut().filter(|until| **until > now) {
+                // Only the time that was used counts against the share.
+                self.free_at = self.began_at.after(now.since(self.began_at) * SHARE);
+                *until = now;
+            }
             return Ok(());
         }
         if time > WRITES_DELAYED_MAX {
@@ -45,10 +50,10 @@ impl WriteDelay {
             return Ok(());
         }
         if now < self.free_at {
-            let text = "writes were delayed a moment ago";
-            return Err(Failure::new(Code::Overloaded, text));
+            let failure = Failure::new(Code::Overloaded, "writes were delayed a moment ago");
+            return Err(Failure { retry: Retry::After(self.free_at.since(now)), ..failure });
         }
-        self.until = Some(now.after(time));
+        (self.began_at, self.until) = (now, Some(now.after(time)));
         self.free_at = now.after(time * SHARE);
         Ok(())
     }
@@ -62,12 +67,14 @@ mod tests {
     fn delays_are_short_and_seldom() {
         let (at, ms) = (Time::from_millis, Duration::from_millis);
         let mut delay = WriteDelay::default();
-        assert!(delay.set(ms(201), at(0)).is_err());
+        assert!(delay.set(ms(2001), at(0)).is_err());
         delay.set(ms(20), at(0)).unwrap();
         assert!(delay.is_on(at(19)) && !delay.is_on(at(20)));
         assert_eq!(delay.set(ms(20), at(99)).unwrap_err().code, Code::Overloaded);
-        delay.set(ms(20), at(100)).unwrap();
+        delay.set(ms(2000), at(100)).unwrap();
         delay.set(Duration::ZERO, at(101)).unwrap();
         assert!(!delay.is_on(at(101)));
+        assert_eq!(delay.set(ms(20), at(102)).unwrap_err().retry, Retry::After(ms(3)));
+        delay.set(ms(20), at(105)).unwrap();
     }
 }

@@ -25,6 +25,7 @@ mod damage;
 mod dead_member;
 mod dev;
 mod disk_full;
+mod distances;
 mod doctor;
 mod etcd;
 mod expiry;

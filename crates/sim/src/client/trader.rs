@@ -64,7 +64,7 @@ enum Work {
     /// Commits a transaction, or recovers one, which has no goal.
     Txn(Box<txn::Coordinator>, Option<Goal>),
     /// Takes a snapshot.
-    Rounds(SnapshotRounds),
+    Rounds(Box<SnapshotRounds>),
     /// Reads one.
     Read(Vec<(Group, Pair)>),
 }
@@ -290,7 +290,7 @@ impl Trader {
     fn begin_snapshot(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         let ranges = self.groups.iter().map(|group| group.range()).collect();
         let (rounds, questions) = SnapshotRounds::begin(ranges);
-        self.coordinators[at].work = Some(Work::Rounds(rounds));
+        self.coordinators[at].work = Some(Work::Rounds(Box::new(rounds)));
         self.ask(at, questions, ctx);
     }
 

@@ -20,8 +20,13 @@ pub(crate) struct DevCluster {
 
 impl DevCluster {
     pub(crate) async fn start(nodes: usize) -> Self {
+        Self::with(&[&format!("--nodes={nodes}")]).await
+    }
+
+    pub(crate) async fn with(flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let args = ["dev".to_owned(), "--port=0".to_owned(), format!("--nodes={nodes}")];
+        let args = ["dev", "--port=0"].iter().chain(flags);
+        let args: Vec<_> = args.map(ToString::to_string).collect();
         // A killed process can't delete its data, so the data goes into this folder.
         let variables = [("TMPDIR", folder.path().to_str().expect("a UTF-8 path"))];
         let process = Process::start_with(folder.path(), "dev", &args, &variables);
