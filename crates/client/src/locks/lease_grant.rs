@@ -77,8 +77,11 @@ impl Grant<'_> {
                 }
                 other => other?,
             };
-            let Err(failure) = self.complete(id, end).await else { return Ok((id, ttl)) };
-            if !self.roll_back(id, ttl.saturating_sub(started.elapsed())).await {
+            let mut granted = vec![KeyRange { start: Bytes::new(), end: end.clone() }];
+            let Err(failure) = self.complete(id, end, &mut granted).await else {
+                return Ok((id, ttl));
+            };
+            if !self.roll_back(id, granted, ttl.saturating_sub(started.elapsed())).await {
                 return Err(failure.with_happened(Happened::Maybe));
             }
             if failure.code != Code::PreconditionFailed || restarts == RESTARTS_MAX {
@@ -126,22 +129,35 @@ impl Grant<'_> {
         }
     }
 
-    /// Creates the copies from `start` on. Then renews the lease, which checks that none is missing.
-    async fn complete(&self, id: LeaseId, start: Option<Bytes>) -> Result<(), Failure> {
+    /// Creates the copies from `start` on, and adds their keys to `granted`. Then renews the lease,
+    /// which checks that no copy is missing.
+    async fn complete(
+        &self,
+        id: LeaseId,
+        start: Option<Bytes>,
+        granted: &mut Vec<KeyRange>,
+    ) -> Result<(), Failure> {
         let rest = start.map(|start| KeyRange { start, end: None });
-        let (mut copies, mut failed) = (Vec::new(), None);
+        let (mut copies, mut failures) = (Vec::new(), Vec::new());
         for part in rest.iter().flat_map(|rest| self.inner.divide(self.home.keyspace, rest)) {
             copies.push(self.cover(id, part));
         }
-        for failure in fan_out(copies).await.into_iter().filter_map(Result::err) {
-            // A merge has brought the copy of one shard into another one.
-            let is_merged = matches!(failure.code, Code::AlreadyExists | Code::PreconditionFailed);
-            if !is_merged {
-                return Err(failure);
-            }
-            failed = Some(Failure::new(Code::PreconditionFailed, failure.message));
+        for (ranges, failed) in fan_out(copies).await {
+            granted.extend(ranges);
+            failures.extend(failed);
         }
-        failed.map_or(Ok(()), Err)?;
+        for (start, failure) in &mut failures {
+            if failure.code == Code::PreconditionFailed {
+                // A merge has extended the previous copy to the shard of `start`.
+                let end = Some([&start[..], &[0]].concat().into());
+                granted.push(KeyRange { start: start.clone(), end });
+            } else if failure.code == Code::AlreadyExists && self.is_merged(start, granted) {
+                *failure = Failure::new(Code::PreconditionFailed, failure.message.clone());
+            }
+        }
+        // A failure that a restart can't repair comes first.
+        let failures = failures.into_iter().map(|(_, failure)| failure);
+        failures.min_by_key(|it| it.code == Code::PreconditionFailed).map_or(Ok(()), Err)?;
         let kept = self.inner.keep_alive(&self.home, vec![id], self.deadline).await?;
         if kept.iter().all(|kept| kept.ttl.is_some()) {
             return Ok(());
@@ -154,18 +170,37 @@ impl Grant<'_> {
     }
 
     /// Creates the copies in a range that was one shard, and may have been split since.
-    async fn cover(&self, id: LeaseId, range: KeyRange) -> Result<(), Failure> {
-        let mut next = Some(range.start.clone());
-        while let Some(start) = next.filter(|key| range.contains(key)) {
-            let (.., end) = self.copy(Some(id), start.clone()).await?;
-            // A merged shard may return the stored reply for an earlier copy.
-            next = end.filter(|end| *end > start);
+    /// Returns their keys, and the key at which it has failed.
+    async fn cover(
+        &self,
+        id: LeaseId,
+        range: KeyRange,
+    ) -> (Vec<KeyRange>, Option<(Bytes, Failure)>) {
+        let (mut granted, mut next) = (Vec::new(), Some(range.start.clone()));
+        while let Some(start) = next.take().filter(|key| range.contains(key)) {
+            match self.copy(Some(id), start.clone()).await {
+                // A merged shard returned the stored reply for an earlier copy.
+                Ok((.., Some(end))) if end <= start => {}
+                Ok((.., end)) => {
+                    next.clone_from(&end);
+                    granted.push(KeyRange { start, end });
+                }
+                Err(failure) => return (granted, Some((start, failure))),
+            }
         }
-        Ok(())
+        (granted, None)
+    }
+
+    /// Whether the shard of `key` has absorbed one of this grant's copies.
+    fn is_merged(&self, key: &Bytes, granted: &[KeyRange]) -> bool {
+        let shard = self.inner.map.load().find_in(self.home.keyspace, key).map(|it| it.range());
+        shard.is_ok_and(|shard| {
+            granted.iter().any(|it| it.start > *key && shard.contains(&it.start))
+        })
     }
 
     /// Revokes the copies of a failed grant. Returns `false` if they are left to expire.
-    async fn roll_back(&self, id: LeaseId, ttl_left: Duration) -> bool {
+    async fn roll_back(&self, id: LeaseId, granted: Vec<KeyRange>, ttl_left: Duration) -> bool {
         // Another call with this command id may have succeeded. After the TTL, the lease id may
         // belong to another client.
         if self.command_id.is_some() || ttl_left.is_zero() {
@@ -173,7 +208,13 @@ impl Grant<'_> {
         }
         let now = Instant::now();
         let deadline = now + ttl_left.min(self.deadline.saturating_duration_since(now));
-        self.inner.revoke_copies(&self.home, (None, id), KeyRange::ALL, deadline).await.is_ok()
+        let mut revokes = Vec::new();
+        for range in granted {
+            revokes.push(self.inner.revoke_copies(&self.home, (None, id), range, deadline));
+        }
+        // Copies that a merge has joined are revoked twice.
+        let mut failures = fan_out(revokes).await.into_iter().filter_map(Result::err);
+        failures.all(|failure| failure.code == Code::NotFound)
     }
 
     async fn copy(&self, id: Option<LeaseId>, start: Bytes) -> Result<Granted, Failure> {

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use atoll_client::{Code, Keys, Keyspace, LeaseId, LeaseOp, PutOp};
+use atoll_cluster::RequestBody;
 use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_wire::v1 as pb;
 use tonic::transport::Endpoint;
@@ -55,6 +56,28 @@ async fn lease_without_a_key_holds_keys_of_all_shards() {
     assert_eq!(leases.grant_only(Some(id), LONG).await.unwrap_err().code, Code::AlreadyExists);
     assert_eq!(attach(&keyspace, id).await, Err(Code::NotFound));
     assert_eq!(keyspace.leases_for("z").renew(id).await, Ok(Some(LONG)));
+
+    // Also if that lease is granted after the check, while the first copy waits.
+    let (id, first) =
+        (LeaseId(9), client.describe_keyspace("default").await.unwrap().shards[0].shard);
+    client
+        .ask_leader(first, RequestBody::DelayWrites { time: Duration::from_secs(2) })
+        .await
+        .unwrap();
+    let other = async {
+        for _ in 0..20 {
+            keyspace.get("z").await.unwrap();
+        }
+        keyspace.leases_for("z").grant_only(Some(id), LONG).await
+    };
+    match tokio::join!(leases.grant_only(Some(id), LONG), other) {
+        (Err(failure), Ok(_)) | (Ok(_), Err(failure)) => {
+            assert_eq!(failure.code, Code::AlreadyExists)
+        }
+        both => panic!("{both:?}"),
+    }
+    assert_eq!(keyspace.leases_for("z").renew(id).await, Ok(Some(LONG)));
+    keyspace.leases_for("z").revoke(id).await.unwrap();
 
     // A client that stops after the first copy leaves a lost lease.
     let (id, start) = (LeaseId(8), "".into());
