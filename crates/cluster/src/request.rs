@@ -181,7 +181,11 @@ pub enum RequestBody {
 /// How long history is kept after the last [`RequestBody::KeepHistory`].
 pub const HISTORY_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The longest delay of writes. Builds before format 3 refuse more than 200 ms.
+/// The longest delay of writes for a user who may read only some keys, and in builds before
+/// format 3.
+pub const WRITES_DELAYED_SHORT: Duration = Duration::from_millis(200);
+
+/// The longest delay of writes.
 pub const WRITES_DELAYED_MAX: Duration = Duration::from_secs(2);
 
 impl RequestBody {

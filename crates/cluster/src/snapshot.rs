@@ -23,7 +23,7 @@ use atoll_api::KeyRange;
 use atoll_base::{Code, Failure, Retry, Revision, injected_bug};
 
 use crate::call::unexpected;
-use crate::request::{RequestBody, ResponseBody, WRITES_DELAYED_MAX};
+use crate::request::{RequestBody, ResponseBody, WRITES_DELAYED_MAX, WRITES_DELAYED_SHORT};
 
 /// Rounds before writes are delayed: the first time if rounds are short, and otherwise.
 const ROUNDS_FREE_FIRST: u32 = 4;
@@ -31,8 +31,6 @@ const ROUNDS_FREE: u32 = 2;
 /// Rounds during one delay. The first may see writes that were already in flight.
 const ROUNDS_DELAYED: u32 = 3;
 const DELAY_MIN: Duration = Duration::from_millis(20);
-/// The longest delay that builds before format 3 accept.
-const OLD_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Leaders accept the next delay after this multiple of the last one.
 const PAUSE_PER_DELAY: u32 = 4;
 /// The search fails after this time and this many delays. History is kept for a minute.
@@ -193,14 +191,16 @@ impl SnapshotRounds {
         self.changed_part
     }
 
-    /// Other failures than these two are left to the next round, which meets them too.
+    /// Other failures than these are left to the next round, which meets them too.
     fn on_refusal(&mut self, failure: &Failure) {
         let Some(delay) = &mut self.delay else { return };
         // Older builds count all of a delay that has ended early, and don't say for how long.
-        let old_wait = delay.time.min(OLD_DELAY_MAX) * (PAUSE_PER_DELAY + 1);
+        let old_wait = delay.time.min(WRITES_DELAYED_SHORT) * (PAUSE_PER_DELAY + 1);
         let wait = match (failure.code, failure.retry) {
-            (Code::InvalidArgument, _) => {
-                self.delay_max = OLD_DELAY_MAX;
+            (Code::InvalidArgument | Code::PermissionDenied, _)
+                if delay.time > WRITES_DELAYED_SHORT =>
+            {
+                self.delay_max = WRITES_DELAYED_SHORT;
                 Duration::ZERO
             }
             (Code::Overloaded, Retry::After(wait)) => wait.clamp(old_wait, SEARCH_MAX),
@@ -255,7 +255,10 @@ impl SnapshotRounds {
             return self.next_round();
         }
         let (round, limit) = (self.slowest_round().as_millis(), self.delay_max.as_millis());
-        let hint = if self.delay_max == OLD_DELAY_MAX { " until they are upgraded" } else { "" };
+        let hint = match self.delay_max == WRITES_DELAYED_SHORT {
+            true => " until they are upgraded and the user may read all keys",
+            false => "",
+        };
         let text = format!(
             "no snapshot after {} delays of writes: a round of reads takes {round} ms, two must \
              fit into one delay, and the nodes allow {limit} ms{hint}",
@@ -392,9 +395,9 @@ mod tests {
 
     #[test]
     fn older_leader_limits_the_delay() {
-        let (end, delays) = search(90, &leaders(OLD_DELAY_MAX, 0));
+        let (end, delays) = search(90, &leaders(WRITES_DELAYED_SHORT, 0));
         assert!(matches!(end, Progress::Taken(_)) && delays == [200], "{end:?}, {delays:?}");
-        let (end, _) = search(150, &leaders(OLD_DELAY_MAX, 0));
+        let (end, _) = search(150, &leaders(WRITES_DELAYED_SHORT, 0));
         let Progress::Failed(failure) = end else { panic!("{end:?}") };
         assert!(failure.message.contains("150 ms") && failure.message.contains("200 ms until"));
     }

@@ -128,8 +128,8 @@ impl Client {
     }
 
     /// Asks the leaders of these keyspaces to delay new writes, for 2 s at most (200 ms in builds
-    /// before format 3); zero ends the delay. Best effort: a leader that has delayed writes recently
-    /// declines.
+    /// before format 3, or without permission to read all keys); zero ends the delay. Best effort:
+    /// a leader that has delayed writes recently declines.
     ///
     /// # Errors
     /// `NotFound` for an unknown keyspace.

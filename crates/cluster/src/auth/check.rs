@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
+use crate::request::WRITES_DELAYED_SHORT;
 use crate::scrub::ScrubRequest;
 use crate::{Catalog, Include, LeaderlessRequest, RequestBody, StreamQuery};
 
@@ -90,6 +91,9 @@ impl Check<'_> {
             RequestBody::Stream(query) => self.stream_query(query),
             RequestBody::Leaderless(request) => self.leaderless(request),
             RequestBody::Locks { .. } => self.all_keys(Action::Read),
+            RequestBody::DelayWrites { time } if *time > WRITES_DELAYED_SHORT => {
+                self.all_keys(Action::Read)
+            }
             // The steps of a snapshot. They reveal no keys, and the shard limits their duration.
             RequestBody::KeepHistory { .. } | RequestBody::DelayWrites { .. } => {
                 self.some_key(Action::Read)

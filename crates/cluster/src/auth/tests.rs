@@ -144,6 +144,17 @@ fn check(permission: Permission, op: &Op) -> Result<(), Denied> {
 }
 
 #[test]
+fn long_delay_of_writes_needs_read_permission_on_all_keys() {
+    for (prefix, ms, is_allowed) in [("a", 200, true), ("a", 201, false), ("", 2000, true)] {
+        let body = crate::RequestBody::DelayWrites { time: std::time::Duration::from_millis(ms) };
+        let rights = Rights::merge(&[permission(Action::Read, prefix)]);
+        let checked =
+            Check { rights: &rights, keyspace: "k" }.request(&body, &crate::Catalog::new());
+        assert_eq!(checked.is_ok(), is_allowed, "{prefix:?}, {ms} ms");
+    }
+}
+
+#[test]
 fn every_transaction_step_needs_a_permission_on_its_key() {
     let (txn, key) = (TxnId { client: ClientId(1), sequence: Sequence(1) }, || Bytes::from("a"));
     let (anchor, part) = (|| PartKey { keyspace: KeyspaceId(9), key: key() }, TxnOp::default);
