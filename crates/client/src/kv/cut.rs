@@ -30,6 +30,8 @@ pub(crate) struct Cut {
     rounds: SnapshotRounds,
     requests: Vec<(usize, RequestBody)>,
     backoff: Backoff,
+    /// When to give up on shards that keep moving; cleared by a complete round.
+    moved_deadline: Option<Instant>,
     /// What differed in the last two rounds.
     changed: Option<String>,
 }
@@ -46,7 +48,16 @@ impl Cut {
         let shards = client.shards_of(&keyspaces, deadline).await?;
         let (rounds, requests) = rounds_of(&shards);
         let (client, backoff) = (client.clone(), Backoff::new());
-        Ok(Self { client, keyspaces, shards, rounds, requests, backoff, changed: None })
+        Ok(Self {
+            client,
+            keyspaces,
+            shards,
+            rounds,
+            requests,
+            backoff,
+            moved_deadline: None,
+            changed: None,
+        })
     }
 
     /// Sends one request to each shard. Returns the cut once it is found.
@@ -82,12 +93,16 @@ impl Cut {
             self.changed = other.or(shard).or(self.changed.take());
         }
         match progress {
-            Progress::Ask(next) => self.requests = next,
+            Progress::Ask(next) => {
+                self.requests = next;
+                self.moved_deadline.take_if(|_| is_round);
+            }
             Progress::Taken(revisions) => {
                 return Ok(Some(self.shards.iter().cloned().zip(revisions).collect()));
             }
             Progress::Failed(failure) if failure.code == Code::StaleEpoch => {
                 self.release();
+                let deadline = *self.moved_deadline.get_or_insert(deadline);
                 self.backoff.pause(&inner, failure, deadline).await?;
                 self.shards = self.client.shards_of(&self.keyspaces, deadline).await?;
                 (self.rounds, self.requests) = rounds_of(&self.shards);
