@@ -259,6 +259,33 @@ async fn scans_go_through_shards_in_order_in_both_directions() {
 }
 
 #[tokio::test]
+async fn scans_read_ahead_only_in_a_cluster_with_regions() {
+    for has_regions in [false, true] {
+        let fake = Fake::new(3);
+        if has_regions {
+            (1..=3).for_each(|node| fake.set_region(node, "eu"));
+        }
+        let keys = split(&fake).await.keyspace("split");
+        for key in ["a", "g", "n1", "n2", "u"] {
+            keys.put(key, "old").await.unwrap();
+        }
+        let mut scan = keys.scan(Keys::all());
+        for key in ["a", "g"] {
+            assert_eq!(scan.next().await.unwrap().unwrap().key, key);
+        }
+        // This lets the early requests finish.
+        keys.get("u").await.unwrap();
+        keys.put("u", "new").await.unwrap();
+        let rest = scan.collect().await.unwrap();
+        assert_eq!(rest.iter().map(|kv| text(&kv.key)).collect::<Vec<_>>(), ["n1", "n2", "u"]);
+        assert_eq!(rest[2].value, if has_regions { "old" } else { "new" });
+        // The early page of the third shard has more keys than the limit leaves.
+        let first = keys.scan(Keys::all()).limit(3).collect().await.unwrap();
+        assert_eq!(first.iter().map(|kv| text(&kv.key)).collect::<Vec<_>>(), ["a", "g", "n1"]);
+    }
+}
+
+#[tokio::test]
 async fn a_scan_reads_a_shard_at_one_revision() {
     let fake = Fake::new(1);
     let keys = fake.client().await.keyspace("default");

@@ -1,21 +1,28 @@
 //! Requests the first pages of a scan's next shards early, so that many small shards do not cost a
 //! round trip each.
 //!
-//! It starts after a shard that had only one page, and widens with each such shard.
+//! It starts after a shard that had only one small page, and widens with each such shard.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use atoll_api::RangePage;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::rpc::keys::Keys;
 
-/// With [`PAGE_BYTES_MAX`], this bounds the memory to 8 MiB.
+/// With [`is_small`], this bounds the memory to 16 MiB.
 const PAGES_MAX: usize = 32;
 pub(super) const PAGE_BYTES_MAX: u64 = 256 << 10;
 /// An older page is requested again: its revision may be compacted before its shard is read.
 const AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Whether a page may wait in memory. One large value takes a page beyond its limit.
+pub(super) fn is_small(page: &RangePage) -> bool {
+    let bytes: usize = page.kvs.iter().map(|it| it.key.len() + it.value.len()).sum();
+    bytes as u64 <= 2 * PAGE_BYTES_MAX
+}
 
 /// The requests in flight and their results, in the order of the scan.
 pub(super) struct ReadAhead<T> {

@@ -10,7 +10,7 @@ use atoll_cluster::{Consistency, Descriptor, RequestBody};
 use tokio::time::Instant;
 
 use super::expiry_times::ExpiryTimes;
-use super::fan_out::fan_out;
+use super::fan_out::sum_of;
 use super::keyspace::Keyspace;
 use super::read_ahead::{self, ReadAhead};
 use super::snapshot::{HistoryPin, check_not_replaced};
@@ -24,8 +24,9 @@ const PAGE_KEYS: u64 = 1000;
 /// A scan of a range of keys, in key order, across shards.
 ///
 /// Each shard is read at the revision of its first page, so different shards are read at different
-/// times, not always in key order. It holds one page in memory, and up to 8 MiB of first pages that
-/// it reads ahead where shards are small. The keyspace handle's timeout applies per page.
+/// times. It holds one page in memory. In a snapshot, and in a cluster with regions, it also reads up
+/// to 16 MiB of small shards ahead, so a later shard may be read up to 5 s before an earlier one.
+/// The keyspace handle's timeout applies per page.
 ///
 /// ```no_run
 /// # use atoll_client::{Client, Failure, Keys};
@@ -258,10 +259,10 @@ impl Scan {
         };
         self.read_expiry((section.shard, &page.kvs), times).await?;
         self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
-        match page.more {
-            Some(_) => self.ahead.stop(),
-            None if self.pinned_for(section.keyspace, &rest).is_none() => self.ahead.widen(),
-            None => {}
+        if page.more.is_some() || !read_ahead::is_small(&page) {
+            self.ahead.stop();
+        } else if self.pinned_for(section.keyspace, &rest).is_none() {
+            self.ahead.widen();
         }
         self.advance(&rest, &section, &page);
         let (revision, kvs) = (page.revision, page.kvs);
@@ -299,7 +300,7 @@ impl Scan {
             let end = rests.get(at + 1).map(Keys::start).or(rest.end());
             counts.push(self.of(part.clip(part.start(), end)).count_in_order());
         }
-        Ok(buffered + fan_out(counts).await.into_iter().sum::<Result<u64, _>>()?)
+        Ok(buffered + sum_of(counts).await?)
     }
 
     /// Counts one section after the other.
@@ -350,6 +351,14 @@ impl Scan {
         })
     }
 
+    /// A page that waits would exceed a bound on the staleness. Outside of a snapshot it also changes
+    /// the order in which shards are read, which is worth it only between regions.
+    fn may_read_ahead(&self) -> bool {
+        let map = self.keyspace.inner().map.load();
+        self.consistency == Consistency::Linearizable
+            && (self.snapshot.is_some() || map.catalog.balance().regions().next().is_some())
+    }
+
     /// Requests the first pages of the next shards, and returns that of `rest` if it is usable.
     async fn read_ahead(
         &mut self,
@@ -357,15 +366,17 @@ impl Scan {
         limit: u64,
         deadline: Instant,
     ) -> Result<Option<Fetched>, Failure> {
-        // A page that waits would exceed a bound on the staleness.
-        if self.ahead.width() > 0 && self.consistency == Consistency::Linearizable {
+        if self.ahead.width() > 0 && self.may_read_ahead() {
             let rests = self.rests(rest, self.ahead.width(), deadline).await?;
             let bytes = self.page_bytes.unwrap_or(u64::MAX).min(read_ahead::PAGE_BYTES_MAX);
             let template = self.of(rest.clone()).page_bytes(bytes);
             self.ahead.request(rests, |rest| {
                 let scan = template.of(rest.clone());
                 let change = move |query| RangeQuery { limit: Some(limit), ..query };
-                async move { scan.fetch(&rest, change, deadline).await.ok().flatten() }
+                async move {
+                    let fetched = scan.fetch(&rest, change, deadline).await.ok()?;
+                    fetched.filter(|(_, (page, ..))| read_ahead::is_small(page))
+                }
             });
         }
         let Some((section, read)) = self.ahead.take(rest).await else { return Ok(None) };

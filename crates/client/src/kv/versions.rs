@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use super::fan_out::fan_out;
+use super::fan_out::sum_of;
 use super::keyspace::Keyspace;
 use super::leaderless::Written;
 use super::scan::{Page, Scan};
@@ -187,7 +187,7 @@ impl Scan {
         for shard in shards {
             counts.push(self.count_in(shard, RangeQuery { count_only: true, ..query.clone() }));
         }
-        fan_out(counts).await.into_iter().sum()
+        sum_of(counts).await
     }
 
     async fn count_in(&self, shard: &Descriptor, mut query: RangeQuery) -> Result<u64, Failure> {
