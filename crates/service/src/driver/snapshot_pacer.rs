@@ -1,7 +1,7 @@
 //! Limits the rate at which this node sends snapshots (`cluster balance --move-rate`).
 //!
 //! The chunks of all lanes wait in one queue. It holds no chunk twice, and so at most the window of
-//! each snapshot, which shrinks while its chunks wait.
+//! each snapshot.
 //!
 //! If a shard's log was cut while its snapshot was sent, another one follows. That one is not
 //! delayed, or the move of a busy shard might never end.
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::mutex::lock;
 
-/// No chunk waits longer, whatever the rate: a receiver may start over after ten seconds.
+/// No snapshot waits longer for its next chunk, whatever the rate:
+/// a receiver may start over after ten seconds.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time that went unused is made up for up to this long, because timers fire late.
 const BURST: Duration = Duration::from_millis(50);
@@ -78,17 +79,28 @@ impl SnapshotPacer {
         lock(&self.queue).iter().map(|it| (it.1, it.2.shard)).collect::<BTreeSet<_>>().len()
     }
 
+    /// Takes the chunk that has waited longest. The others of its snapshot wait from now on, so
+    /// snapshots take turns whatever their windows.
+    fn take_next(&self) -> Option<(Instant, NodeId, PeerMessage)> {
+        let mut queue = lock(&self.queue);
+        let at = (0..queue.len()).min_by_key(|at| queue[*at].0)?;
+        let (next, now) = (queue.remove(at)?, Instant::now());
+        let same = queue.iter_mut().filter(|it| (it.1, it.2.shard) == (next.1, next.2.shard));
+        same.for_each(|it| it.0 = now);
+        Some(next)
+    }
+
     /// Passes the chunks to `send`, until it is aborted.
     pub(super) async fn run(&self, mut send: impl FnMut(NodeId, PeerMessage)) {
         let mut free_at = Instant::now();
         loop {
-            let first = lock(&self.queue).front().map(|(queued_at, ..)| *queued_at);
+            let first = lock(&self.queue).iter().map(|(queued_at, ..)| *queued_at).min();
             let Some(queued_at) = first else {
                 self.added.notified().await;
                 continue;
             };
             tokio::time::sleep_until(free_at.min(queued_at + WAIT_MAX)).await;
-            let Some((_, to, chunk)) = lock(&self.queue).pop_front() else { continue };
+            let Some((_, to, chunk)) = self.take_next() else { continue };
             let (bytes, now) = (chunk_bytes(&chunk).unwrap_or(0), Instant::now());
             let micros = (bytes * 1_000_000).checked_div(self.rate.load(Relaxed)).unwrap_or(0);
             let began = free_at.max(now.checked_sub(BURST).unwrap_or(now));
@@ -114,6 +126,22 @@ mod tests {
         let body =
             PeerBody::SnapshotChunk { index, term, chunk: 0, data, crc32c: 0, end: ChunkEnd::Last };
         PeerMessage { shard: ShardId(shard), epoch: Epoch(1), body }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn windows_of_several_snapshots_do_not_raise_the_rate() {
+        let (pacer, mut sent) = (SnapshotPacer::default(), Vec::new());
+        pacer.rate.store(1 << 20, Relaxed);
+        for number in 0..32 {
+            let mut next = chunk(2 + number / 8);
+            let PeerBody::SnapshotChunk { chunk, .. } = &mut next.body else { unreachable!() };
+            *chunk = number;
+            pacer.hold(NodeId(2), &mut vec![next]);
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let run = pacer.run(|_, it| sent.push(it.shard.0));
+        assert!(tokio::time::timeout(Duration::from_millis(7500), run).await.is_err());
+        assert_eq!(sent, [2, 3, 4, 5, 2, 3, 4, 5]);
     }
 
     #[tokio::test(start_paused = true)]
