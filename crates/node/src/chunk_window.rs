@@ -28,6 +28,7 @@ const BURST_MAX: usize = 4;
 /// Below [`PULL_INTERVAL`], so that on a fast link the first repeated pull is served.
 const TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const SMALL_CHUNK_BYTES: usize = 16 << 10;
 
 /// An encoded chunk. `P` is a position in the snapshot.
 #[derive(Clone)]
@@ -105,7 +106,7 @@ impl<P: Clone + Ord> SendWindow<P> {
             self.measure(&newest, count, now);
         } else if self.in_flight == 0 {
             self.progress_at = now;
-        } else if now.since(self.waiting_since) >= self.timeout {
+        } else if now.since(self.waiting_since) >= self.timeout_of_first() {
             (self.in_flight, self.size) = (0, 1);
             self.timeout = TIMEOUT_MAX.min(self.timeout * 2);
         } else {
@@ -113,6 +114,16 @@ impl<P: Clone + Ord> SendWindow<P> {
         }
         self.waiting_since = now;
         true
+    }
+
+    /// A small chunk is cheap to repeat. A receiver may refuse the head of a snapshot for long.
+    fn timeout_of_first(&self) -> Duration {
+        match self.unacknowledged.front() {
+            Some(it) if it.chunk.data.len() < SMALL_CHUNK_BYTES => {
+                self.timeout.min(2 * TIMEOUT_MIN)
+            }
+            _ => self.timeout,
+        }
     }
 
     /// Adapts size and timeout to the acknowledgement of `count` chunks.

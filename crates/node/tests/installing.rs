@@ -5,6 +5,7 @@ mod lanes;
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId};
+use atoll_cluster::balance::WAITING_FOR_ANOTHER_SNAPSHOT;
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
@@ -86,6 +87,31 @@ fn old_state_serves_until_snapshot_is_complete() {
     cluster.run(2 * SECOND);
     cluster.assert_equal(DATA);
     assert_eq!(stale(&mut cluster, away, "new0"), Some(100_000));
+}
+
+#[test]
+fn log_is_held_for_a_snapshot_within_its_budget() {
+    let (mut cluster, away) = behind(3);
+    cluster.run(2 * SECOND);
+    let leader = cluster.leader(DATA);
+    let held = cluster.status(leader, DATA).first_index;
+    for segments in 1..=25 {
+        cluster.put(DATA, "more", "writes");
+        let pins = vec![(DATA, cluster.nodes[&leader].lane.applied(DATA).expect("a replica"))];
+        cluster.nodes.get_mut(&leader).expect("a node").inputs.push(Input::LogPinned(pins));
+        cluster.run(Duration::from_millis(10));
+        let Ok(ResponseBody::Report(report)) = cluster.ask(leader, DATA, RequestBody::Report)
+        else {
+            panic!("there is no report");
+        };
+        let is_reported =
+            report.replicas.iter().any(|it| it.waiting_for == WAITING_FOR_ANOTHER_SNAPSHOT);
+        let is_cut = cluster.status(leader, DATA).first_index.0 > held.0 + 5;
+        assert_eq!((is_cut, is_reported), (segments == 25, segments == 25), "{segments}");
+    }
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.run(10 * SECOND);
+    assert_eq!(stale(&mut cluster, away, "more"), Some(6));
 }
 
 #[test]

@@ -89,10 +89,8 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
         Some(to) if !view.is_ready(shard, to) && shard.role_of(to) != Some(Role::Witness) => {
             status.sent_bytes = view.leader(shard).map_or(0, |it| it.snapshot_bytes);
             status.total_bytes = view.size(shard).map_or(0, |size| size.bytes);
-            match view
-                .leader(shard)
-                .is_some_and(|it| it.waiting_for == WAITING_FOR_ANOTHER_SNAPSHOT)
-            {
+            let mut senders = shard.members.iter().filter_map(|it| view.replica(shard, it.node));
+            match senders.any(|it| it.waiting_for == WAITING_FOR_ANOTHER_SNAPSHOT) {
                 true => format!("waits for {WAITING_FOR_ANOTHER_SNAPSHOT}"),
                 false => "snapshot".to_owned(),
             }

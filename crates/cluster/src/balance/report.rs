@@ -9,7 +9,7 @@ use bytes::Bytes;
 /// The planner compares it with the reports of other builds, so the text must not change.
 pub const WAITING_FOR_RESIZE: &str = "a split or merge to be applied";
 
-/// [`ReplicaReport::waiting_for`] of a leader that had to cut its log while it sent a snapshot.
+/// [`ReplicaReport::waiting_for`] of a replica that had to cut its log while it sent a snapshot.
 pub const WAITING_FOR_ANOTHER_SNAPSHOT: &str = "another snapshot: the log outgrew its budget";
 
 /// The reports of the nodes that responded.

@@ -342,6 +342,21 @@ fn move_with_failed_target_is_rolled_back() {
 }
 
 #[test]
+fn move_says_when_the_log_has_outgrown_its_budget() {
+    let mut model = Model::new(3);
+    model.join(4);
+    while model.catalog.balance().move_of(DEFAULT).is_none() {
+        assert!(model.now < Time::from_millis(100_000));
+        model.rounds(1);
+    }
+    model.replicas.insert((NodeId(4), DEFAULT), false);
+    model.waiting_for = WAITING_FOR_ANOTHER_SNAPSHOT.to_owned();
+    let moves = progress(&model.catalog, &model.reports());
+    let state = moves.iter().find(|it| it.shard == DEFAULT).map(|it| it.state.as_str());
+    assert_eq!(state, Some("waits for another snapshot: the log outgrew its budget"));
+}
+
+#[test]
 fn moving_shard_is_not_split() {
     let mut model = Model::new(3);
     model.join(4);

@@ -8,6 +8,7 @@
 //! updates. A crash after that resumes at `Retiring`.
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time};
+use atoll_cluster::balance::WAITING_FOR_ANOTHER_SNAPSHOT;
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Member;
 use atoll_replica::CoreWrite;
@@ -276,6 +277,9 @@ impl Replica {
             status.commit_index = status.applied_index;
             if running.is_voter() {
                 status.waits_for = group.change_waits_for(turn.now).unwrap_or_default();
+            }
+            if running.snapshots.is_over_budget() {
+                WAITING_FOR_ANOTHER_SNAPSHOT.clone_into(&mut status.waits_for);
             }
         }
         status

@@ -145,13 +145,9 @@ impl Running {
         if let Some((_, index)) = self.pinned.take_if(|(at, _)| turn.now.since(*at) >= PINNED_MAX) {
             expired = expired.max(index);
         }
-        let held = self.snapshots.first_held(turn.now);
+        let held = self.snapshots.first_held(&self.group, persisted, turn.now);
         let expired = held.map_or(expired, |first| expired.min(first.prev()));
-        let first = self.group.truncate(persisted, expired, &mut turn.sink)?;
-        // Entries beyond a hold are cut only when all members have them.
-        let holds = self.snapshots.log_holds.values_mut().filter(|hold| !hold.is_over_budget);
-        holds.for_each(|hold| hold.advance(first, turn.now));
-        Some(first)
+        self.group.truncate(persisted, expired, &mut turn.sink)
     }
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {

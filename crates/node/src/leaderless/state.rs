@@ -154,10 +154,29 @@ impl Snapshots {
         Self { incoming, outgoing: BTreeMap::new(), log_holds: BTreeMap::new(), timeouts: 0 }
     }
 
-    /// Receivers of this replica's snapshots will need the entries from this one on.
-    pub(super) fn first_held(&mut self, now: Time) -> Option<LogIndex> {
-        self.log_holds.retain(|_, hold| now < hold.until);
+    /// Receivers of this replica's snapshots will need the entries from this one on. Ends the holds
+    /// of those that have failed, and of those that have all entries up to `persisted`.
+    pub(super) fn first_held(
+        &mut self,
+        group: &LeaderlessGroup,
+        persisted: LogIndex,
+        now: Time,
+    ) -> Option<LogIndex> {
+        self.log_holds.retain(|node, hold| {
+            let Some(needed) = group.first_needed_by(*node) else { return false };
+            // An empty log shows nothing about a receiver that still lacks the snapshot.
+            let has_entries = needed > group.log.range().0;
+            if has_entries {
+                hold.advance(needed, now);
+            }
+            now < hold.until && !(has_entries && needed > persisted)
+        });
         self.log_holds.values().filter_map(LogHold::first).min()
+    }
+
+    /// Whether the log has outgrown its budget during a snapshot that is being sent.
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.log_holds.iter().any(|(to, it)| it.is_over_budget && self.outgoing.contains_key(to))
     }
 
     /// Whether no snapshot is being received.

@@ -335,6 +335,12 @@ impl UpdateLog {
         Some(first)
     }
 
+    /// The first entry that this vector lacks, or the one after the last.
+    pub(super) fn first_missing_from(&self, vector: &VersionVector) -> LogIndex {
+        let known = self.slots.iter().take_while(|slot| vector.has(slot.origin, slot.number));
+        LogIndex(self.log.first_index().0 + known.count() as u64)
+    }
+
     /// The updates that are durable and applied.
     #[must_use]
     pub fn has(&self) -> &VersionVector {

@@ -376,6 +376,12 @@ impl LeaderlessGroup {
         self.log.truncate(persisted, &common, expired, sink)
     }
 
+    /// The first entry of the log that a peer lacks, as far as this replica knows.
+    #[must_use]
+    pub fn first_needed_by(&self, node: NodeId) -> Option<LogIndex> {
+        Some(self.log.first_missing_from(&self.peers.get(&node)?.has))
+    }
+
     /// This replica.
     #[must_use]
     pub fn id(&self) -> ReplicaId {
