@@ -212,6 +212,8 @@ async fn place_in_region(
         tokio::spawn(network.clone().forward(public, listener.local_addr()?, region.clone()));
     }
     config.region = Some(region.clone());
+    // Each connection takes three files here.
+    config.connections_max = config.connections_max.min(500);
     // An election takes two round trips.
     let longest = network.topology.round_trips().map(|(.., time)| time).max();
     config.election_timeout = config.election_timeout.max(4 * longest.unwrap_or_default());

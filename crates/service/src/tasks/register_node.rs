@@ -18,6 +18,9 @@ use crate::driver::{Caller, NodeContext};
 /// The pause before another attempt.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The timeout of a correction doubles up to this, since the leader may be far away and busy.
+const TIMEOUT_MAX: Duration = Duration::from_secs(8);
+
 /// The pause before the record is compared again.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
@@ -46,6 +49,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
         return;
     }
+    let mut timeout = PAUSE;
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
@@ -57,7 +61,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             tokio::time::sleep(PAUSE).await;
             continue;
         }
-        match correct(ctx, client, known, member, nats).await {
+        match correct(ctx, client, known, (member, nats), timeout).await {
             Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
             Ok(true) => {
                 let at = &member.client;
@@ -66,6 +70,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             }
             Err(failure) => {
                 tracing::info!(%failure, "this node's address is not in the catalog yet");
+                timeout = TIMEOUT_MAX.min(timeout * 2);
                 tokio::time::sleep(RETRY_AFTER).await;
             }
         }
@@ -103,8 +108,8 @@ async fn correct(
     ctx: &Arc<NodeContext>,
     client: &Client,
     known: NodeRecord,
-    member: &Member,
-    nats: &str,
+    (member, nats): (&Member, &str),
+    timeout: Duration,
 ) -> Result<bool, Failure> {
     let key = RecordKey::Node(known.id).to_bytes();
     let before = Record::Node(known.clone()).encode();
@@ -119,7 +124,7 @@ async fn correct(
     let after = Record::Node(after.with_nats_address(nats));
     let unchanged = when::value_is(key.clone(), before);
     if !ctx.catalog.readiness().borrow().leads_system {
-        let system = client.keyspace("system").with_timeout(PAUSE);
+        let system = client.keyspace("system").with_timeout(timeout);
         return Ok(system.txn().when(unchanged).put(key, after.encode()).commit().await?.succeeded);
     }
     // The client would look for this node at the address that is being corrected. When all nodes
@@ -127,6 +132,6 @@ async fn correct(
     let put = TxnStep::Put(PutOp { key, value: after.encode(), ..PutOp::default() });
     let txn = TxnOp { compares: vec![unchanged], then: vec![put], otherwise: Vec::new() };
     let request = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-    let response = Caller::new(ctx.clone()).call(ShardId::SYSTEM, request, PAUSE).await.body?;
+    let response = Caller::new(ctx.clone()).call(ShardId::SYSTEM, request, timeout).await.body?;
     Ok(matches!(response, ResponseBody::Command(Reply::Txn { succeeded: true, .. })))
 }
