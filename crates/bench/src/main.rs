@@ -5,7 +5,7 @@
 //! is the interface that [`mod@etcd`] and [`mod@atoll`] implement, and [`mod@grpc`] the client for
 //! etcd's API. [`process`] runs the servers and reads their resource use, [`seen`] collects
 //! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
-//! and measures the time to recover; [`scale`] runs larger clusters.
+//! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones.
 //!
 //! Servers and load generator share the host, so the generator is kept cheap: one thread, closed
 //! loops, few connections. The report shows the CPU use of the generator, the servers and other
@@ -23,6 +23,7 @@ mod messages;
 mod plan;
 mod process;
 mod recovery;
+mod regions;
 mod report;
 mod rows;
 mod scale;
@@ -123,6 +124,8 @@ enum Task {
     },
     /// Measures how capacity, idle cost and balance change with the numbers of nodes and shards.
     Scale(scale::ScaleArgs),
+    /// Measures latencies, moves, backups and the loss of a region in `atoll dev --regions`.
+    Regions(regions::RegionsArgs),
     /// Measures the cost of connections to a running node, and of a permission check.
     Security(security::SecurityArgs),
     /// Shows two JSON reports side by side.
@@ -181,6 +184,7 @@ async fn main() -> Result<()> {
             Ok(())
         }
         Task::Scale(args) => args.run(&cli.plan).await,
+        Task::Regions(args) => args.run(&cli.plan).await,
         Task::Security(args) => args.run().await,
         Task::Compare { base, other } => {
             println!("{}", read(base)?.comparison(&read(other)?));

@@ -174,7 +174,7 @@ pub(super) fn partners(shards: &[Shard]) -> f64 {
     partners.values().map(BTreeSet::len).sum::<usize>() as f64 / partners.len() as f64
 }
 
-async fn http_get(port: u16, path: &str) -> Result<String> {
+pub(crate) async fn http_get(port: u16, path: &str) -> Result<String> {
     let (mut stream, mut text) = (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
     stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: 127.0.0.1\r\n\r\n").as_bytes()).await?;
     stream.read_to_string(&mut text).await?;

@@ -5,7 +5,7 @@
 //! of its busiest node. A cluster of three runs beside it in the same seconds. docs/scaling.md says
 //! what this method cannot show.
 
-mod cluster;
+pub(crate) mod cluster;
 mod load;
 mod plot;
 mod usage;
