@@ -73,10 +73,27 @@ async fn leases_scans_and_backups_span_shards_of_distant_nodes() {
     }
     puts.join_all().await;
     assert_eq!(wide.scan(Keys::all()).count().await, Ok(32));
-    let read = wide.scan(Keys::all()).descending().collect().await.unwrap();
+    // Shards merge and split while their pages wait.
+    let (mut scan, mut read) = (wide.scan(Keys::all()).descending(), Vec::new());
+    for _ in 0..4 {
+        read.extend(scan.next().await.unwrap());
+    }
+    let (merged, split) = tokio::join!(client.merge("wide", "k20"), client.split("wide", "k10a"));
+    merged.unwrap();
+    split.unwrap();
+    read.extend(scan.collect().await.unwrap());
     assert!(read.iter().rev().map(|it| &it.key[..]).eq(keys.iter().map(String::as_bytes)));
     assert_eq!(wide.leases().revoke(id).await, Ok(32));
     save_during_writes(&dev, &client, "wide", "").await;
+    dev.process.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn distant_client_saves_a_local_keyspace_during_writes() {
+    let _turn = Turn::among_others();
+    let mut dev = DevCluster::with(&["--regions=eu,us", "--nodes=2", "--rtt=150ms"]).await;
+    dev.run("keyspace create local --home eu --replicas 1 --split k16");
+    save_during_writes(&dev, &dev.client().await, "local", " --region us").await;
     dev.process.check_sound();
 }
 

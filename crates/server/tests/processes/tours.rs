@@ -28,7 +28,7 @@ macro_rules! tours {
 
 tours! {
     remote_calls message_passing publish_subscribe locks transactions consistency raft
-    primary_backup quorums conflicts partitioning caching mapreduce speed_up
+    primary_backup quorums conflicts partitioning regions caching mapreduce speed_up
 }
 
 #[test]
@@ -60,8 +60,8 @@ fn file_name(page: &str) -> String {
 async fn run_page(page: &str) {
     let _turn = Turn::among_others();
     let mut text = fs::read_to_string(folder().join(file_name(page))).expect("the page exists");
-    let mut dev = DevCluster::start(3).await;
-    for (port, address) in [7400, 7403, 7406].iter().zip(&dev.endpoints) {
+    let mut dev = DevCluster::with(&flags_of_dev(&text)).await;
+    for (port, address) in [7400, 7403, 7406, 7410].iter().zip(&dev.endpoints) {
         text = text.replace(&format!("127.0.0.1:{port}"), address);
     }
     let steps = parse(&text);
@@ -83,6 +83,13 @@ async fn run_page(page: &str) {
         .await;
     }
     dev.process.check_sound();
+}
+
+/// The flags with which a page tells its reader to start `atoll dev`.
+fn flags_of_dev(text: &str) -> Vec<&str> {
+    let command =
+        text.split_once("cluster with `atoll dev ").and_then(|(_, it)| it.split_once('`'));
+    command.map_or(Vec::new(), |(flags, _)| flags.split(' ').collect())
 }
 
 /// The commands of a page, each with its expected lines.
