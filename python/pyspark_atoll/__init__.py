@@ -123,13 +123,14 @@ class Writer(DataSourceArrowWriter):
         self.hidden = prefix + uuid.uuid4().hex[:16]
         shards = options.given.get("shards")
         with options.connect() as db:
-            if not overwrite and options.keyspace in db.keyspaces():
+            replaced = options.keyspace if options.keyspace in db.keyspaces() else None
+            if not overwrite and replaced:
                 raise ValueError(f'keyspace {options.keyspace} exists: mode("overwrite") replaces it')
             # Of a write whose driver died. If it is still running, it fails.
             for left in db.keyspaces():
                 if left.startswith(prefix):
                     db.drop_keyspace(left)
-            db.create_keyspace(self.hidden, shards=None if shards is None else int(shards))
+            db.create_keyspace(self.hidden, shards=None if shards is None else int(shards), regions_of=replaced)
 
     def write(self, iterator: Iterator[pyarrow.RecordBatch]) -> WriterCommitMessage:
         with self.options.connect() as db:

@@ -79,13 +79,20 @@ impl Client {
         replicas: Option<u32>,
         shards: Option<u32>,
         split: Vec<Data>,
+        regions_of: Option<String>,
     ) -> PyResult<Call> {
         let choices: Vec<_> = Protocol::ALL.iter().map(|it| (it.name(), *it)).collect();
         let protocol = choose("protocol", protocol, &choices)?;
         let split_keys = split.into_iter().map(Bytes::from).collect();
         let spec =
             KeyspaceSpec { protocol, replicas, shards, split_keys, ..KeyspaceSpec::new(name) };
-        self.0.call(|client| async move { client.create_keyspace(&spec).await.map(drop) })
+        self.0.call(|client| async move {
+            let policy = match regions_of {
+                Some(name) => client.keyspace_placement(&name).await?.policy,
+                None => atoll_client::RegionPolicy::default(),
+            };
+            client.create_keyspace_in(&spec, None, &policy).await.map(drop)
+        })
     }
 
     fn drop_keyspace(&self, name: String) -> PyResult<Call> {

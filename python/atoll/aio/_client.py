@@ -99,9 +99,13 @@ class Client(Resource):
         replicas: int | None = None,
         shards: int | None = None,
         split: Sequence[Data] = (),
+        regions_of: str | None = None,
     ) -> Keyspace:
-        """Creates a keyspace with a number of `shards`, or with shards that start at the keys in `split`."""
-        await run(self._native.create_keyspace(name, protocol, replicas, shards, split))
+        """Creates a keyspace with a number of `shards`, or with shards that start at the keys in `split`.
+
+        It gets the region policy of the keyspace `regions_of`.
+        """
+        await run(self._native.create_keyspace(name, protocol, replicas, shards, split, regions_of))
         return self.keyspace(name)
 
     async def drop_keyspace(self, name: str) -> None:
