@@ -34,6 +34,7 @@ pub mod moment;
 pub mod network;
 pub mod options;
 pub mod queue;
+mod regions;
 pub mod run;
 pub mod scale;
 pub mod script;

@@ -6,6 +6,7 @@ use atoll_base::Rng;
 
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::options::Options;
+use crate::regions::Regions;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
@@ -45,6 +46,7 @@ pub(crate) struct Mix {
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
     pub(crate) reactions: Vec<FaultKind>,
+    pub(crate) regions: Regions,
 }
 
 impl Mix {
@@ -61,7 +63,7 @@ impl Mix {
             (Some(script), _) => {
                 script.apply(shape, settings);
                 (mix.balances, mix.retires_late) = (script.drains.is_some(), script.is_late);
-                mix.is_skewed = script.is_skewed;
+                (mix.is_skewed, mix.regions) = (script.is_skewed, script.regions.clone());
                 mix.leaderless = script.has_leaderless.then_some(shape.replicas);
             }
             (None, Focus::Any | Focus::Scale) => mix.draw(options, shape, &mut rng),
@@ -96,6 +98,12 @@ impl Mix {
         self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
+        if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
+            // A policy takes spare votes from the built-in keyspaces, which faults would rely on.
+            shape.replicas = 3;
+            self.leaderless = self.leaderless.map(|_| shape.replicas);
+            self.regions = Regions::random(seed, shape);
+        }
     }
 
     fn concentrate(
@@ -123,7 +131,12 @@ impl Mix {
     /// The faults of a run without a script.
     pub(crate) fn schedule(&self, rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Schedule {
         if self.focus == Focus::Any {
-            return Schedule::random(rng, scale, kinds);
+            let mut schedule = Schedule::random(rng, scale, kinds);
+            for cut in self.regions.cuts.iter().filter(|cut| kinds.contains(&cut.kind)) {
+                let at = schedule.faults.partition_point(|planned| planned.from <= cut.from);
+                schedule.faults.insert(at, cut.clone());
+            }
+            return schedule;
         }
         // A single voter survives no damage. Logs are lost only while the shard can rebuild them.
         let kinds: Vec<_> = kinds.iter().copied().filter(|kind| !kind.damages_logs()).collect();

@@ -384,6 +384,12 @@ fn balancer_keeping_leftovers_is_caught() {
     is_caught_by_script("lost_node_replaced.txt", InjectedBug::LeftoversKept, &["liveness"]);
 }
 
+#[test]
+fn repair_outside_only_is_caught() {
+    let script = "regions_only_outranks_repair.txt";
+    is_caught_by_script(script, InjectedBug::RepairIgnoresOnly, &["regions"]);
+}
+
 /// The same in short runs, some of which have cross-shard transfers.
 fn is_caught_by_transfers(bug: InjectedBug) {
     let duration = Some(Duration::from_secs(4));

@@ -31,6 +31,7 @@ pub(crate) mod placement;
 pub mod pulling;
 pub mod ranges;
 pub mod reads;
+pub(crate) mod regions;
 pub mod serial;
 pub mod splits;
 pub mod streams;

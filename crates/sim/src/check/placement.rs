@@ -5,13 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{InSyncRecord, NodeId, ShardId};
-use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports};
+use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports, progress};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
 use atoll_cluster::{Catalog, Protocol};
 use atoll_raft::Role;
 
 use super::Violation;
+use super::regions::Policies;
 
 /// Checks every transaction of the catalog.
 #[derive(Default, Debug)]
@@ -24,6 +25,7 @@ pub(crate) struct Placement {
     adding: BTreeMap<u64, ShardId>,
     /// Operations whose goal has held while they ran.
     reached: BTreeSet<u64>,
+    policies: Policies,
 }
 
 impl Placement {
@@ -34,6 +36,9 @@ impl Placement {
         let step = after.balance().operations().filter(is_changed).last();
         self.check_moves([before, after], step)
             .map_err(|what| Violation::new("placement", what))?;
+        if after.balance().regions().next().is_some() {
+            self.policies.observe(before, after).map_err(|what| Violation::new("regions", what))?;
+        }
         let checked = self.check_operations(before, after, step);
         checked.map_err(|what| Violation::new("operations", format!("{what} after {step:?}")))
     }
@@ -159,7 +164,8 @@ pub(crate) fn in_progress(catalog: &Catalog) -> Option<String> {
     operation.or(catalog.balance().moves().next().map(|it| format!("{it:?} does not end")))
 }
 
-/// The same, or a node whose replicas don't match the catalog, or a drained one that has some.
+/// The same, or a node whose replicas don't match the catalog, or a drained one that has some, or a
+/// possible move that a region policy asks for.
 pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String> {
     let mismatch = |node: &NodeRecord| {
         let node = node.id;
@@ -170,7 +176,11 @@ pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String>
         let is_final = held.as_ref() == Some(&named) && (may_hold || named.is_empty());
         (!is_final).then(|| format!("node {node} has {held:?} and is a member of {named:?}"))
     };
-    in_progress(catalog).or_else(|| catalog.nodes().find_map(mismatch))
+    let queued = || {
+        let all = catalog.balance().regions().next().map(|_| progress(catalog, reports))?;
+        all.into_iter().find(|it| it.state == "queued").map(|it| format!("{it:?} does not start"))
+    };
+    in_progress(catalog).or_else(|| catalog.nodes().find_map(mismatch)).or_else(queued)
 }
 
 /// Whether a voter is the only in-sync replica, or the others are too few for `min_in_sync` or to

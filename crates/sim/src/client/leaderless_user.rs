@@ -20,7 +20,7 @@ use super::retrying_call::{End, RetryingCall};
 use crate::mix::Focus;
 
 /// The name of the keyspace.
-pub(super) const LEADERLESS: &str = "leaderless";
+pub(crate) const LEADERLESS: &str = "leaderless";
 /// The longest pause of a slot, and the longest time for which it retries a call.
 const PAUSE_MS: u64 = 200;
 /// The timeout of a final read.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, ShardId, Time};
 use atoll_cluster::balance::NodeMode;
+use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::operation::{self, Goal, MemberGoal, Submission};
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
 use atoll_cluster::{Catalog, Consistency, Protocol, RequestBody, ResponseBody};
@@ -153,6 +154,10 @@ impl Operator {
         let drains = due
             .map(|(_, id)| balance::update_node(catalog, *id, |it| it.mode = NodeMode::Draining));
         if let Some(txn) = [fixed, settings].into_iter().chain(drains).flatten().flatten().next() {
+            return Some(txn);
+        }
+        let regions = mix.regions.next_change(catalog, ctx.fabric.now());
+        if let Some(txn) = regions.filter(|_| !ctx.record.is_closing) {
             return Some(txn);
         }
         if let Some(replicas) = mix.leaderless.filter(|_| catalog.keyspace(LEADERLESS).is_none()) {
@@ -332,19 +337,22 @@ fn submit(
     Some(txn)
 }
 
-/// Plans the scratch keyspace with its replication protocol in this run.
+/// Plans the scratch keyspace with its replication protocol in this run, and with the region policy
+/// if that is possible.
 fn create_scratch(
     mut spec: KeyspaceSpec,
     catalog: &Catalog,
     ctx: &ClientContext<'_>,
 ) -> Option<plan::CreatePlan> {
-    match ctx.shell.shape.primary_backup.filter(|_| !ctx.shell.mix.has_raft_scratch) {
-        None => plan::create_keyspace(catalog, &spec).ok(),
-        Some(it) => {
-            (spec.protocol, spec.replicas) = (Protocol::PrimaryBackup, Some(it.replicas as u32));
-            plan::in_sync::create_keyspace(catalog, &spec, it.min_in_sync).ok()
-        }
+    let primary_backup = ctx.shell.shape.primary_backup.filter(|_| !ctx.shell.mix.has_raft_scratch);
+    if let Some(it) = primary_backup {
+        (spec.protocol, spec.replicas) = (Protocol::PrimaryBackup, Some(it.replicas as u32));
     }
+    let min_in_sync = primary_backup.map(|it| it.min_in_sync);
+    let policies = [ctx.shell.mix.regions.policy(ctx.fabric.now()), RegionPolicy::NONE];
+    policies
+        .iter()
+        .find_map(|it| plan::region::create_keyspace(catalog, &spec, min_in_sync, it).ok())
 }
 
 fn put(key: Bytes) -> TxnStep {

@@ -32,6 +32,13 @@
 //! * `operator late`: replicas are retired only at the end of the run.
 //! * `at T [on MOMENT [after T] [within T]] FAULT for T`: a fault and how long it lasts. A moment
 //!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
+//! * `region NAME nodes N,N`, `round-trip NAME NAME T`, `clients in NAME`: where nodes and clients
+//!   are. Without the last, the clients take turns. `network jitter T` adds up to T to each message.
+//! * `policy [at T] [home NAME] [only NAME,NAME] [survive] [read-in NAME,NAME]`: the region policy
+//!   of the operator's keyspaces and of `default`, which has shards 2 and 3.
+//! * `at T cut region NAME for T` cuts its nodes off from the others; `lose` turns them off.
+//! * `expect from T to T WHAT`: `shard S led in NAME`, `shard S keeps its term`, `shard S serves`
+//!   (a write in every second), or `policies hold`.
 //! * `reach MARK`: at least one of the runs takes this branch.
 //!
 //! Faults: `crash WHO [losing bit\|stretch\|engine]`,
@@ -41,6 +48,7 @@
 //! `actor`: the node that triggered the fault. Shard 1 is the catalog's.
 
 mod reader;
+mod regions;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -50,6 +58,7 @@ use atoll_cluster::operation::MemberGoal;
 
 use crate::faults::Planned;
 use crate::network::NetworkProfile;
+use crate::regions::Regions;
 use crate::shape::{LaneSettings, Shape};
 
 /// Sets one number of a run.
@@ -76,7 +85,7 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("expiry", 0..=1, |shape, _, on| shape.has_expiry = on == 1),
     ("transfers", 0..=1, |shape, _, on| shape.has_transfers = on == 1),
     ("think-ms", 1..=1_000, |shape, _, ms| shape.think = millis(ms)),
-    ("duration-ms", 100..=60_000, |shape, _, ms| shape.duration = millis(ms)),
+    ("duration-ms", 100..=90_000, |shape, _, ms| shape.duration = millis(ms)),
     ("persist-ms", 1..=1_000, |shape, _, ms| shape.persist = millis(ms)),
     ("padding-bytes", 0..=3_000, |shape, _, bytes| shape.padding_max = bytes),
     ("election-ms", 50..=2_000, |_, settings, ms| {
@@ -138,6 +147,7 @@ pub struct Script {
     pub(crate) drains: Option<Vec<(Time, NodeId)>>,
     /// Whether the run has a leaderless keyspace.
     pub(crate) has_leaderless: bool,
+    pub(crate) regions: Regions,
     /// Coverage marks that the script's runs must reach.
     pub reach: Vec<String>,
 }
@@ -194,6 +204,9 @@ impl Script {
             it.min_in_sync = it.min_in_sync.clamp(1, it.replicas as u32);
         }
         shape.changes |= self.drains.is_some();
+        if !self.regions.nodes.is_empty() {
+            (shape.changes, shape.spares) = (true, 0);
+        }
         shape.changes |= shape.reshapes || self.has_leaderless;
         shape.has_transfers &= shape.reshapes || shape.shards > 1;
     }

@@ -8,7 +8,7 @@ use atoll_base::{NodeId, ShardId, Time};
 use atoll_cluster::operation::MemberGoal;
 use atoll_raft::Role;
 
-use super::{Change, Operating, SETTINGS, Script, ScriptError};
+use super::{Change, Operating, SETTINGS, Script, ScriptError, regions};
 use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target};
 use crate::moment::{Moment, Trigger};
 use crate::network::NetworkProfile;
@@ -27,7 +27,7 @@ const MOMENTS: [(&str, Moment); 7] = [
     ("boot", Moment::Boot),
 ];
 
-type Read<T> = Result<T, String>;
+pub(super) type Read<T> = Result<T, String>;
 
 pub(super) fn read(text: &str) -> Result<Script, ScriptError> {
     let mut script = Script::default();
@@ -41,7 +41,7 @@ pub(super) fn read(text: &str) -> Result<Script, ScriptError> {
 }
 
 /// The size of the script's runs, as far as faults and changes need it.
-struct Size {
+pub(super) struct Size {
     nodes: u64,
     shards: u64,
     end: Time,
@@ -58,11 +58,11 @@ impl Size {
         Ok(Self { nodes: set("nodes")?, shards: set("shards")? + 1, end })
     }
 
-    fn node(&self, text: &str) -> Read<NodeId> {
+    pub(super) fn node(&self, text: &str) -> Read<NodeId> {
         numbered("node", text, self.nodes).map(NodeId)
     }
 
-    fn time(&self, text: &str) -> Read<Time> {
+    pub(super) fn time(&self, text: &str) -> Read<Time> {
         let at = Time::ZERO.after(duration(text)?);
         if at < self.end { Ok(at) } else { Err(format!("`{text}` is after the faults' end")) }
     }
@@ -80,8 +80,12 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
     match words.next("a statement")? {
         "set" => setting(script, &mut words)?,
         "network" => {
-            words.expect("calm")?;
-            script.network = Some(NetworkProfile::CALM);
+            let mut profile = NetworkProfile::CALM;
+            match words.may("jitter") {
+                true => profile.delay_spread += words.duration()?,
+                false => words.expect("calm")?,
+            }
+            script.network = Some(profile);
         }
         "keyspace" => {
             words.expect("leaderless")?;
@@ -93,7 +97,12 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
         }
         "at" => {
             words.1 = Some(Size::of(script)?);
-            script.faults.push(fault(&mut words)?);
+            let faults = fault(script, &mut words)?;
+            script.faults.extend(faults);
+        }
+        first @ ("region" | "round-trip" | "clients" | "policy" | "expect") => {
+            words.1 = Some(Size::of(script)?);
+            regions::statement(&mut script.regions, first, &mut words)?;
         }
         "reach" => {
             let mark = words.rest();
@@ -104,7 +113,8 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
         }
         other => {
             return Err(format!(
-                "`{other}` is not a statement; known: set, network, keyspace, operator, at, reach"
+                "`{other}` is not a statement; known: set, network, keyspace, operator, at, reach, \
+                 region, round-trip, clients, policy, expect"
             ));
         }
     }
@@ -174,14 +184,20 @@ fn timed_change(script: &mut Script, at: Time, words: &mut Words<'_>) -> Read<()
     Ok(())
 }
 
-fn fault(words: &mut Words<'_>) -> Read<Planned> {
+fn fault(script: &Script, words: &mut Words<'_>) -> Read<Vec<Planned>> {
     let from = words.next("a time")?;
     let from = words.size()?.time(from)?;
     let trigger = if words.may("on") { Some(trigger(words)?) } else { None };
-    let (kind, fault) = what(words)?;
+    let faults = match regions::faults(&script.regions, words)? {
+        Some(faults) => faults,
+        None => vec![what(words)?],
+    };
     words.expect("for")?;
     let until = from.after(words.duration()?).min(words.size()?.end);
-    Ok(Planned { from, until, kind, fault, trigger })
+    Ok(faults
+        .into_iter()
+        .map(|(kind, fault)| Planned { from, until, kind, fault, trigger })
+        .collect())
 }
 
 fn trigger(words: &mut Words<'_>) -> Read<Trigger> {
@@ -237,7 +253,7 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
         other => {
             return Err(format!(
                 "`{other}` is not a fault; known: crash, rot, blackout, pause, isolate, mute, \
-                 deafen, stall, slow, fill, fail-sync, transfer, part, storm"
+                 deafen, stall, slow, fill, fail-sync, transfer, part, storm, cut, lose"
             ));
         }
     })
@@ -271,18 +287,18 @@ fn duration(text: &str) -> Read<Duration> {
 }
 
 /// The words of a line, and the size of the runs that they are about.
-struct Words<'a>(SplitWhitespace<'a>, Option<Size>);
+pub(super) struct Words<'a>(SplitWhitespace<'a>, Option<Size>);
 
 impl<'a> Words<'a> {
-    fn size(&self) -> Read<&Size> {
+    pub(super) fn size(&self) -> Read<&Size> {
         self.1.as_ref().ok_or_else(|| "this needs the size of the run".to_owned())
     }
 
-    fn next(&mut self, wanted: &str) -> Read<&'a str> {
+    pub(super) fn next(&mut self, wanted: &str) -> Read<&'a str> {
         self.0.next().ok_or_else(|| format!("the line ends where {wanted} is expected"))
     }
 
-    fn expect(&mut self, word: &str) -> Read<()> {
+    pub(super) fn expect(&mut self, word: &str) -> Read<()> {
         match self.next(&format!("`{word}`"))? {
             found if found == word => Ok(()),
             found => Err(format!("`{found}` found where `{word}` is expected")),
@@ -290,7 +306,7 @@ impl<'a> Words<'a> {
     }
 
     /// Takes the next word if it is this one.
-    fn may(&mut self, word: &str) -> bool {
+    pub(super) fn may(&mut self, word: &str) -> bool {
         let is_next = self.0.clone().next() == Some(word);
         if is_next {
             self.0.next();
@@ -303,7 +319,7 @@ impl<'a> Words<'a> {
         text.parse().map_err(|error| format!("`{text}` is not a number: {error}"))
     }
 
-    fn duration(&mut self) -> Read<Duration> {
+    pub(super) fn duration(&mut self) -> Read<Duration> {
         duration(self.next("a duration")?)
     }
 
@@ -313,7 +329,7 @@ impl<'a> Words<'a> {
         self.size()?.node(text)
     }
 
-    fn shard(&mut self) -> Read<ShardId> {
+    pub(super) fn shard(&mut self) -> Read<ShardId> {
         self.expect("shard")?;
         let text = self.next("a shard")?;
         numbered("shard", text, self.size()?.shards).map(ShardId)

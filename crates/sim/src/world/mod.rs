@@ -132,7 +132,8 @@ impl World {
         };
         shape.damages_logs = schedule.faults.iter().any(|planned| planned.kind.damages_logs())
             || mix.leaderless.is_some() && mix.reactions.contains(&FaultKind::LostStretch);
-        let network = Network::new(rng.fork(), shape.network);
+        let mut network = Network::new(rng.fork(), shape.network);
+        network.use_distances(mix.regions.distances(shape.clients));
         let mut fabric = Fabric::new(network, Trace::new(options.lines_max), rng.fork());
         fabric.trace_line(format_args!("{shape:?} {mix:?}"));
         fabric.trace_line(format_args!("{settings:?}"));

@@ -17,6 +17,7 @@ use crate::check::in_sync::InSyncSets;
 use crate::check::logs::{Kept, Logs, Stage};
 use crate::check::machines::Machines;
 use crate::check::placement::Placement;
+use crate::check::regions::Expectations;
 use crate::check::{Violation, require};
 use crate::moment::{FaultTriggers, Moment};
 
@@ -27,6 +28,7 @@ pub(crate) struct Observer {
     pub(crate) logs: Logs,
     in_sync: InSyncSets,
     placement: Placement,
+    pub(super) expectations: Expectations,
     pub(crate) machines: Machines,
     pub(crate) bounds: Bounds,
     pub(crate) cuts: Cuts,

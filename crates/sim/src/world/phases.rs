@@ -88,6 +88,7 @@ impl World {
             _ => CheckLevel::Glance,
         })?;
         let now = self.fabric.now();
+        self.check_expectations()?;
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
             Phase::Over => {}
@@ -126,6 +127,18 @@ impl World {
             },
         }
         Ok(())
+    }
+
+    fn check_expectations(&mut self) -> Result<(), Violation> {
+        let (regions, observer) = (&self.shell.mix.regions, &mut self.observer);
+        if regions.expected.is_empty() {
+            return Ok(());
+        }
+        let lanes = self.nodes.iter().flat_map(SimNode::lanes);
+        let replicas: Vec<_> = lanes.flat_map(|lane| lane.statuses()).collect();
+        let at = (regions, self.fabric.now());
+        let checked = observer.expectations.check(at, &observer.catalog, &replicas);
+        checked.map_err(|what| Violation::new("regions", what))
     }
 
     fn enter(&mut self, phase: Phase) {
