@@ -1,6 +1,7 @@
 //! The planner against a model of a cluster whose groups follow the catalog one round later.
 
 mod operations;
+mod regions;
 mod scale;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,6 +221,15 @@ impl Model {
         let goals: Vec<_> = self.catalog.balance().operations().map(|it| &it.goal).collect();
         for node in self.catalog.nodes().filter(|it| !goals.contains(&&learners(it.id))) {
             let copies = before.iter().filter(|d| d.role_of(node.id) == Some(Role::Learner));
+            let is_permanent = |d: &Descriptor| {
+                placement::Rules::of(&self.catalog, d.keyspace).is_some_and(|it| it.is_explicit)
+                    && self
+                        .catalog
+                        .balance()
+                        .move_of(d.shard)
+                        .is_none_or(|it| it.to != Some(node.id))
+            };
+            let copies = copies.filter(|d| !is_permanent(d));
             assert!(copies.count() <= COPIES_PER_NODE_MAX, "BALANCE-3: node {}", node.id);
         }
     }

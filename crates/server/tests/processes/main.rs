@@ -52,6 +52,7 @@ mod overload;
 mod packaging;
 mod partitions;
 mod passing_conditions;
+mod placement;
 mod primary_backup;
 mod pull_consumers;
 mod quiet;
