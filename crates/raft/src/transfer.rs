@@ -15,6 +15,10 @@ use crate::message::Body;
 use crate::progress::SendState;
 use crate::state::Transfer;
 
+/// After a transfer has timed out, a voter that is behind gets no other for 16 election timeouts.
+/// That doubles with each further one, up to 512.
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+
 impl RaftCore {
     /// Whether a leadership transfer is in progress.
     #[must_use]
@@ -72,6 +76,10 @@ impl RaftCore {
             atoll_base::cov_mark!("a transfer of leadership took too long");
             self.counters.transfers_timed_out += 1;
             self.transfer = None;
+            // Each attempt refuses proposals for an election timeout.
+            self.handover.failures = (self.handover.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
+            let pause = self.config.election_timeout_min * (8 << self.handover.failures);
+            self.handover.strict_until = t.now.after(pause);
         }
     }
 
@@ -121,7 +129,10 @@ impl RaftCore {
     /// The commit index of a recent heartbeat. Under continuous writes a distant follower never has
     /// the current one. One that has this one can catch up before the deadline of a transfer.
     fn recent_commit(&mut self, now: Time) -> LogIndex {
-        let age_max = self.config.election_timeout_min * 3 / 4;
+        if now < self.handover.strict_until {
+            return self.commit;
+        }
+        let age_max = self.config.election_timeout_min / 2;
         self.handover.mark.take_if(|(at, _)| now.since(*at) > age_max);
         self.handover.mark.get_or_insert((now, self.commit)).1
     }
