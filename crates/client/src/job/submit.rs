@@ -36,7 +36,7 @@ struct Prepared {
 /// Checks the job and lists its files.
 fn prepare(
     mut job: Job,
-    shards: Vec<ShardRange>,
+    (shards, regions): (Vec<ShardRange>, JobRegions),
     slots: u32,
     attempts_max: u32,
     format: ClusterFormat,
@@ -87,7 +87,7 @@ fn prepare(
         error: String::new(),
         job,
     };
-    Ok(Prepared { record, input: JobInput { splits, files, checksums } })
+    Ok(Prepared { record, input: JobInput { splits, files, checksums, regions } })
 }
 
 fn text(path: &std::path::Path) -> Result<String, Failure> {
@@ -131,10 +131,10 @@ impl Jobs {
             true => None,
             false => Some(self.keyspace.client().snapshot(&keyspaces).await?),
         };
-        self.check_regions(&job).await?;
+        let regions = self.regions(&job).await?;
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
         let format = self.keyspace.client().catalog().format();
-        let prepare = move || prepare(job, shards, slots, attempts_max, format);
+        let prepare = move || prepare(job, (shards, regions), slots, attempts_max, format);
         let prepared = tokio::task::spawn_blocking(prepare).await;
         let Prepared { mut record, input } = prepared.map_err(panicked)??;
         let id = self.take_number().await?;
@@ -156,19 +156,21 @@ impl Jobs {
         Ok(JobHandle { _snapshot: snapshot, ..self.get(id) })
     }
 
-    /// Refuses a job whose inputs allow no region, or too few nodes for its output.
-    async fn check_regions(&self, job: &Job) -> Result<(), Failure> {
+    /// The regions that the job's inputs allow. Refuses it if there are none, or too few nodes for
+    /// its output.
+    async fn regions(&self, job: &Job) -> Result<JobRegions, Failure> {
         let client = self.keyspace.client();
         if client.catalog().balance().regions().next().is_none() {
-            return Ok(());
+            return Ok(JobRegions::default());
         }
         let catalog = client.newest_catalog().await?;
         let regions = JobRegions::of(&catalog, job.keyspace_inputs().map(|(_, name)| name))?;
         let Some(name) = job.output_keyspace().filter(|_| !regions.policy.is_empty()) else {
-            return Ok(());
+            return Ok(regions);
         };
         let spec = KeyspaceSpec { replicas: regions.replicas, ..KeyspaceSpec::new(name) };
-        check_new(&catalog, (name, &spec), None, &regions.policy)
+        check_new(&catalog, (name, &spec), None, &regions.policy)?;
+        Ok(regions)
     }
 
     /// How many tasks the cluster may run at a time, roughly. Creates the keyspace if needed.

@@ -7,12 +7,16 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_job::{InputFile, Job, PartSummary, ShardRange, Split, SplitRange, Work};
 use bytes::Bytes;
 
+use super::regions::JobRegions;
+
 /// The keyspace of jobs. It has one shard, and is created when it is first needed.
 pub const KEYSPACE: &str = "atoll.jobs";
 /// The version byte of every record.
 const VERSION: u8 = 1;
 /// The version byte of an input with checksums. Cluster format 3.
 const VERSION_WITH_CHECKSUMS: u8 = 2;
+/// Format 3: [`JobInput::regions`], followed by an input of an earlier version.
+const VERSION_WITH_REGIONS: u8 = 3;
 
 /// The number of a job, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -347,6 +351,8 @@ pub struct JobInput {
     pub files: Vec<(String, Bytes)>,
     /// [`InputFile::checksum`] for each range of each split. Empty before cluster format 3.
     pub checksums: Vec<u32>,
+    /// What the policies of the input keyspaces allowed when the job was submitted.
+    pub regions: JobRegions,
 }
 
 impl JobInput {
@@ -354,6 +360,9 @@ impl JobInput {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::default();
+        if !self.regions.policy.is_empty() {
+            self.regions.write(out.u8(VERSION_WITH_REGIONS));
+        }
         if self.checksums.is_empty() {
             out.u8(VERSION);
         } else {
@@ -380,6 +389,13 @@ impl JobInput {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (bytes, regions) = if bytes.first() == Some(&VERSION_WITH_REGIONS) {
+            let mut input = Reader::new(bytes.slice(1..));
+            let regions = JobRegions::read(&mut input)?;
+            (input.rest(), regions)
+        } else {
+            (bytes, JobRegions::default())
+        };
         let (mut input, checksums) = if bytes.first() == Some(&VERSION_WITH_CHECKSUMS) {
             let mut input = Reader::new(bytes.slice(1..));
             let checksums = input.list("checksums", |input| input.varint_u32("checksum"))?;
@@ -410,7 +426,7 @@ impl JobInput {
         let files =
             input.list("files", |input| Ok((input.string("name")?, input.bytes("content")?)))?;
         input.finish("job input")?;
-        Ok(Self { splits, files, checksums })
+        Ok(Self { splits, files, checksums, regions })
     }
 }
 

@@ -1,11 +1,13 @@
 //! The regions in which a job may run and store its output: those that all its inputs allow.
 
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, NodeId};
 
-use super::record::KEYSPACE;
+use super::KEYSPACE;
 use crate::catalog::Catalog;
+use crate::catalog::balance::Kind;
 use crate::catalog::region::{RegionPolicy, list};
-use crate::placement::replicas_of;
+use crate::placement::{replicas_of, usable_nodes};
 
 /// What a job inherits from the region policies of its input keyspaces.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -13,7 +15,8 @@ use crate::placement::replicas_of;
 pub struct JobRegions {
     /// The policy of its output keyspace, which has only `only`.
     pub policy: RegionPolicy,
-    /// The replicas of its output keyspace, if the regions may have too few nodes for the default.
+    /// The replicas of its output keyspace, if the regions have too few nodes for the default and
+    /// the inputs have fewer too.
     pub replicas: Option<u32>,
 }
 
@@ -46,7 +49,19 @@ impl JobRegions {
             }
             replicas = replicas.max(replicas_of(catalog, id).unwrap_or_default());
         }
-        Ok(Self { policy, replicas: (1..3).contains(&replicas).then_some(1) })
+        let allowed = usable_nodes(catalog).into_iter().filter(|it| policy.allows(Some(it.0)));
+        let is_small = (1..3).contains(&replicas) && allowed.map(|it| it.1).sum::<usize>() < 3;
+        Ok(Self { policy, replicas: is_small.then_some(1) })
+    }
+
+    pub(super) fn write(&self, w: &mut Writer) {
+        self.policy.write(w);
+        w.varint(self.replicas.unwrap_or(0).into());
+    }
+
+    pub(super) fn read(r: &mut Reader) -> Result<Self, DecodeError> {
+        let policy = RegionPolicy::read(r)?;
+        Ok(Self { policy, replicas: Some(r.varint_u32("replicas")?).filter(|it| *it != 0) })
     }
 
     /// Why the node must not run tasks of the job, whose files would hold its data.
@@ -56,14 +71,14 @@ impl JobRegions {
             .then(|| format!("the job's input is stored only in {}", list(&self.policy.only)))
     }
 
-    /// The text that replaces logs and skipped records, which may quote the input, while the
+    /// The text that replaces errors, logs and skipped records, which may quote the input, while the
     /// records of jobs are stored in other regions.
     #[must_use]
     pub fn withheld(&self, catalog: &Catalog) -> Option<String> {
         let jobs = catalog.keyspace(KEYSPACE).and_then(|at| catalog.region_policy(at.record.id));
         (!jobs.unwrap_or(RegionPolicy::NONE).is_within(&self.policy)).then(|| {
             let only = list(&self.policy.only);
-            format!("not recorded; to record it: atoll keyspace place {KEYSPACE} --only {only}")
+            format!("not recorded outside {only}; to record it: atoll keyspace place {KEYSPACE} --only {only}")
         })
     }
 }

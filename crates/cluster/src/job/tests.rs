@@ -136,7 +136,8 @@ fn records_keep_their_bytes() {
     let (keyspace, end) = ("k".into(), Some("z".into()));
     let shard = ShardRange { keyspace, input: 1, start: "s".into(), end, revision: 7 };
     let splits = vec![Split { ranges, shards: vec![shard] }];
-    let input = JobInput { splits, files: vec![("f".into(), "c".into())], checksums: Vec::new() };
+    let (files, mut regions) = (vec![("f".into(), "c".into())], super::JobRegions::default());
+    let input = JobInput { splits, files, checksums: Vec::new(), regions: regions.clone() };
     let bytes = input.encode();
     assert_eq!(
         &bytes[..],
@@ -149,5 +150,9 @@ fn records_keep_their_bytes() {
     }
     let input = JobInput { checksums: vec![300], ..input };
     assert_eq!(input.encode(), [b"\x02\x01\xac\x02", &bytes[1..]].concat());
+    assert_eq!(JobInput::decode(input.encode()).unwrap(), input);
+    (regions.policy.only, regions.replicas) = (["eu".parse().unwrap()].into(), Some(1));
+    let (earlier, input) = (input.encode(), JobInput { regions, ..input });
+    assert_eq!(input.encode(), [b"\x03\0\x01\x02eu\0\0\x01", &earlier[..]].concat());
     assert_eq!(JobInput::decode(input.encode()).unwrap(), input);
 }

@@ -47,21 +47,18 @@ impl PreparedJob {
             };
             input.extend_from_slice(&page.value);
         }
-        let JobInput { splits, files, checksums } = match JobInput::decode(input.freeze()) {
+        let JobInput { splits, files, checksums, regions } = match JobInput::decode(input.freeze())
+        {
             Ok(input) => input,
             Err(error) => return Ok(Err(error.to_string())),
         };
         let _snapshot = hold_history(keyspace.client(), &splits).await?;
-        let mut catalog = keyspace.client().catalog();
-        if catalog.balance().regions().next().is_some() {
-            catalog = keyspace.client().newest_catalog().await?;
-        }
+        let catalog = keyspace.client().catalog();
         let prepare = move || {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
             let functions = functions.inherit_only(&limits.variables);
-            let regions = JobRegions::of(&catalog, job.keyspace_inputs().map(|(_, name)| name));
-            let (regions, obstacle, fits) = (regions.map_err(|it| it.message)?, None, Vec::new());
+            let (obstacle, fits) = (None, Vec::new());
             let job = Self {
                 id,
                 record,

@@ -342,7 +342,13 @@ impl<'a> Worker<'a> {
 fn withhold(outcome: &mut Outcome, note: &str) {
     let texts = match outcome {
         Outcome::Done(done) => done.skipped.iter_mut().chain([&mut done.log]).collect(),
-        Outcome::Failed(fail) => vec![&mut fail.log],
+        Outcome::Failed(fail) => {
+            tracing::warn!(
+                error = fail.error.as_str(),
+                "a task failed, and its error is not recorded"
+            );
+            vec![&mut fail.error, &mut fail.log]
+        }
         _ => Vec::new(),
     };
     texts.into_iter().filter(|text| !text.is_empty()).for_each(|text| note.clone_into(text));
