@@ -280,7 +280,10 @@ fn each(
 }
 
 /// The descriptors of all replicas that this node has.
-pub(crate) fn descriptors(engine: &dyn Engine) -> Result<Vec<Descriptor>, RecordsError> {
+///
+/// # Errors
+/// [`RecordsError`] if they can't be read.
+pub fn descriptors(engine: &dyn Engine) -> Result<Vec<Descriptor>, RecordsError> {
     let mut found = Vec::new();
     each(engine.view().as_ref(), DESCRIPTOR, |shard, value| {
         found.push(decode_descriptor(shard, &value)?);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, ShardId};
 use atoll_cluster::auth::Auth;
 use atoll_cluster::catalog::Founding;
+use atoll_cluster::catalog::region::Region;
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
 use atoll_node::Input;
 use atoll_raft::Role;
@@ -47,6 +48,8 @@ impl Readiness {
 /// The catalog, as applied locally or fetched from other nodes.
 pub(crate) struct CatalogView {
     node: NodeId,
+    /// The region that this node was started with.
+    region: Option<Region>,
     state: Mutex<State>,
     readiness: watch::Sender<Readiness>,
     /// Users and roles; `None` until the catalog is known.
@@ -64,7 +67,7 @@ struct State {
     in_sync_sent: Catalog,
     /// The last `Input::CatalogSummary`.
     summary_sent: Option<(ClusterFormat, Option<KeyspaceId>)>,
-    /// Descriptors that the lanes get once this node's record is marked.
+    /// Descriptors that the lanes get once this node's record is marked, and has its region.
     withheld: BTreeMap<ShardId, Descriptor>,
     leaders: BTreeMap<ShardId, NodeId>,
     /// How often the replica of each shard has learned of a leader.
@@ -74,7 +77,7 @@ struct State {
 }
 
 impl CatalogView {
-    pub(crate) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeId, region: Option<Region>) -> Self {
         let readiness = Readiness {
             is_bootstrapped: false,
             is_unmarked: false,
@@ -87,6 +90,7 @@ impl CatalogView {
         };
         Self {
             node,
+            region,
             state: Mutex::default(),
             readiness: watch::Sender::new(readiness),
             auth: watch::Sender::new(None),
@@ -183,7 +187,13 @@ impl CatalogView {
             std::mem::replace(&mut known.recorded, recorded) != known.recorded
         });
         state.withheld.append(&mut changed);
-        if !is_unmarked {
+        // REGION-1: what was placed for the node's earlier region must not be stored in this one.
+        let has_moved = state
+            .catalog
+            .balance()
+            .region(self.node)
+            .is_some_and(|it| Some(it) != self.region.as_ref());
+        if !is_unmarked && !has_moved {
             changed = std::mem::take(&mut state.withheld);
         }
         let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use atoll_base::{ClusterFormat, NodeId};
 use atoll_cluster::catalog::Founding;
+use atoll_cluster::catalog::region::Region;
 use atoll_storage::{Disk, RealDisk};
 
 /// The contents of `IDENTITY`.
@@ -43,6 +44,11 @@ pub(crate) struct DataFolder {
 /// Why a data folder can't be used, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FolderError {
+    #[error(
+        "node {node} has replicas in region {old} and can't change to {new}: start it with --region \
+         {old}, or drain it first (atoll cluster drain {node})"
+    )]
+    OtherRegion { node: NodeId, old: String, new: String },
     #[error(
         "data folder {path} is in use by another process: stop it, or give this node a folder of \
         its own"
@@ -136,6 +142,29 @@ impl DataFolder {
             return Ok(found);
         }
         self.write(new).map(|()| new)
+    }
+
+    /// Records the region of the node, unless the folder has replicas of another one (REGION-1).
+    pub(crate) fn claim_region(
+        &self,
+        node: NodeId,
+        region: Option<&Region>,
+        has_replicas: impl FnOnce() -> bool,
+    ) -> Result<(), FolderError> {
+        let old = match std::fs::read_to_string(self.path.join("REGION")) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
+            read => read.map_err(|source| self.failed("reading REGION", source))?,
+        };
+        let new = region.map_or("", Region::as_str);
+        if old == new {
+            return Ok(());
+        }
+        if !old.is_empty() && has_replicas() {
+            let new = region.map_or("no region".to_owned(), |new| format!("region {new}"));
+            return Err(FolderError::OtherRegion { node, old, new });
+        }
+        let written = replace_file(&self.path, "REGION", new.as_bytes());
+        written.map_err(|source| self.failed("writing REGION", source))
     }
 
     /// Raises the recorded format to at least `format`, and records the founding id.

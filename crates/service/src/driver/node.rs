@@ -120,6 +120,13 @@ impl Node {
         if !is_verified && !opened.recovered.shards.is_empty() {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
+        let has_replicas = || {
+            let held = atoll_node::records::descriptors(opened.engine.as_ref());
+            held.is_ok_and(|all| {
+                all.iter().any(|d| !d.dropped && d.role_of(config.node_id).is_some())
+            })
+        };
+        folder.claim_region(config.node_id, config.region.as_ref(), has_replicas)?;
         for warning in &opened.recovered.warnings {
             tracing::warn!("log: {warning}");
         }
@@ -376,7 +383,7 @@ pub(super) fn ctx(
         in_sync: Default::default(),
         engine,
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
-        catalog: CatalogView::new(config.node_id),
+        catalog: CatalogView::new(config.node_id, config.region.clone()),
         request_budget: Arc::new(RequestBudget::new(
             config.request_memory_bytes,
             config.message_bytes_max,
