@@ -147,11 +147,13 @@ fn pending(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
 fn misplaced(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
     let (rules, records) = (view.rules(shard)?, view.catalog.balance());
     let change = format!("{} ({REGION})", rules.problem(shard)?);
-    let has_step =
-        view.correction(&rules, shard).is_some() || view.home_leader(&rules, shard).is_some();
+    let correction = view.correction(&rules, shard);
+    let awaited = correction.and_then(|(it, role)| view.awaited_voter(shard, it, role));
+    let awaited = awaited.map(|node| format!("waits for node {node}"));
+    let has_step = correction.is_some() || view.home_leader(&rules, shard).is_some();
     let is_repairable = votes(shard) < rules.replicas && view.targets(shard, None).next().is_some();
     let state = match records.settings().enabled {
-        is_on if has_step && (is_on || rules.is_explicit) => "queued",
+        is_on if has_step && (is_on || rules.is_explicit) => awaited.as_deref().unwrap_or("queued"),
         _ if records.shard(shard.shard).pin == Pin::Members => "is pinned",
         true if is_repairable => "queued",
         false if is_repairable || has_step => "waits for `cluster balance on`",

@@ -50,16 +50,12 @@ impl Round<'_> {
                 if self.transfers_left > 0 && self.transfer_leader(shard, from, to) {
                     cov_mark!("the balancer gave a shard a leader in its home");
                 }
-            } else if let Some((it, role)) = self.view.correction(&rules, shard) {
-                let mut staying = voters(shard).filter(|node| Some(*node) != it.from);
-                let is_safe =
-                    role == Role::Learner || staying.all(|id| self.view.is_ready(shard, id));
-                if is_safe
-                    && it.to.is_none_or(|to| self.is_steady(to))
-                    && self.start_move_as(shard, it, role)
-                {
-                    cov_mark!("the balancer moved a replica for a region policy");
-                }
+            } else if let Some((it, role)) = self.view.correction(&rules, shard)
+                && self.view.awaited_voter(shard, it, role).is_none()
+                && it.to.is_none_or(|to| self.is_steady(to))
+                && self.start_move_as(shard, it, role)
+            {
+                cov_mark!("the balancer moved a replica for a region policy");
             }
         }
     }
@@ -93,7 +89,12 @@ impl View<'_> {
             false => Defects { unread: 0, ..it },
         };
         let members = shard.members.iter().filter(|_| urgent(now) != Defects::default());
+        // Nobody asked for the catalog's default: it leaves the operator's nodes alone, and gives up
+        // a vote only when it is certain that no node could take it.
+        let members = members.filter(|m| rules.is_explicit || self.is_automatic(m.node));
+        let may_shrink = || rules.is_explicit || self.nodes.keys().all(|id| self.has_space(*id));
         let steps = members.flat_map(|m| self.ways_out(shard, m).map(move |to| (m, to)));
+        let steps = steps.filter(|(_, to)| to.is_some() || may_shrink());
         let ranked = steps.map(|(m, to)| {
             let after = rules.after(shard, Some(m.node), to.map(|to| (to, m.role)));
             let held = self.nodes.get(&m.node).map(|it| it.replicas.total);
@@ -110,6 +111,12 @@ impl View<'_> {
             shard.members.iter().map(|m| m.node).filter(|it| rules.is_surplus(shard, *it));
         let from = surplus.min_by_key(|node| self.is_ready(shard, *node)).filter(|_| to.is_none());
         from.or(to).map(|_| (Move { from, to, reason }, Role::Learner))
+    }
+
+    /// A voter that stays and is not ready. No other vote moves meanwhile.
+    pub(super) fn awaited_voter(&self, shard: &Descriptor, it: Move, role: Role) -> Option<NodeId> {
+        let mut staying = voters(shard).filter(|node| role.votes() && Some(*node) != it.from);
+        staying.find(|node| !self.is_ready(shard, *node))
     }
 
     /// The best target of a member that votes, and `None` if the shard can do without the member.

@@ -516,7 +516,7 @@ impl<'a> View<'a> {
         near.into_iter().chain(far.flatten()).map(|(.., id)| id)
     }
 
-    /// How well a target suits the region policy, and whether it is in another region than `from`;
+    /// How well a target suits the region policy, and whether it changes the shares of regions;
     /// `None` if the policy forbids it.
     fn region_rank(
         &self,
@@ -530,7 +530,8 @@ impl<'a> View<'a> {
         let is_useful =
             role != Role::Learner || after.unread < rules.after(shard, from, None).unread;
         let is_allowed = rules.allows(to) || is_repair && injected_bug!(RepairIgnoresOnly);
-        let region = |node| rules.records.region(node);
+        let keeps_shares = rules.policy.survives_region || rules.policy.home.is_some();
+        let region = |node| rules.records.region(node).filter(|_| keeps_shares);
         (is_allowed && is_useful && (is_repair || !rules.weakens(shard, after)))
             .then(|| (after, from.is_some_and(|from| region(from) != region(to))))
     }

@@ -109,7 +109,8 @@ impl Rules<'_> {
         } else if shard.members.iter().any(|m| self.is_surplus(shard, m.node)) {
             "a learner is no longer needed".to_owned()
         } else {
-            open.filter(|it| it.reason == MoveReason::Zone)
+            // After a rollback the group may still have the source of the first move.
+            open.filter(|it| matches!(it.reason, MoveReason::Zone | MoveReason::Rollback))
                 .map(|_| "a replica is moving".to_owned())?
         })
     }

@@ -56,7 +56,9 @@ impl<'a> Rules<'a> {
         let recorded = records.placements.get(owner.0.into());
         let is_default = keyspace == KeyspaceId::SYSTEM
             && recorded.is_none_or(RegionPolicy::is_empty)
-            && usable_nodes(catalog).len() >= SURVIVAL_MIN;
+            && usable_nodes(catalog).len() >= SURVIVAL_MIN
+            // Nodes get their regions one by one.
+            && catalog.nodes().all(|it| records.region(it.id).is_some() || !is_usable(records, it.id));
         let policy = if is_default { &SURVIVAL } else { recorded? };
         let replicas = replicas_of(catalog, keyspace)?;
         Some(Self { records, policy, replicas, is_explicit: !is_default })

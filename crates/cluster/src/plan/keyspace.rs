@@ -234,6 +234,8 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
         txn.then.push(put(&Record::Keyspace(record)));
         if let Some(replaced) = replaced {
             check_replacement(catalog, &renamed.record, &replaced.record)?;
+            let ids = [renamed.record.id, replaced.record.id].into_iter();
+            txn.compares.extend(ids.filter_map(|id| super::region::unchanged_policy(catalog, id)));
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }

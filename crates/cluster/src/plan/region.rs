@@ -1,7 +1,7 @@
 //! Plans the regions of nodes and the region policies of keyspaces.
 
 use atoll_api::{Compare, TxnOp};
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId};
 
 use super::keyspace::create_counted_as;
 use super::txn::compare;
@@ -47,7 +47,8 @@ pub(crate) fn check_relocation(
     let Some(old) = catalog.balance().region(id).filter(|old| Some(*old) != new) else {
         return Ok(());
     };
-    if !catalog.descriptors().any(|it| !it.dropped && it.role_of(id).is_some()) {
+    let is_member = catalog.descriptors().any(|it| !it.dropped && it.role_of(id).is_some());
+    if !is_member && catalog.balance().moves().all(|(_, it)| it.from != Some(id)) {
         return Ok(());
     }
     let new = new.map_or("no region".to_owned(), |new| format!("region {new}"));
@@ -148,10 +149,35 @@ fn check(catalog: &Catalog, name: &str, policy: &RegionPolicy) -> Result<(), Fai
     if policy.is_empty() {
         return Ok(());
     }
+    if let Some((shard, node)) = witness_in_home(catalog, keyspace.id, policy) {
+        let text = format!(
+            "{name} can't be led in its home, where shard {shard} has only a witness: remove node \
+             {node} from it first"
+        );
+        return Err(Failure::new(Code::PreconditionFailed, text));
+    }
     let replicas = replicas_of(catalog, keyspace.id).unwrap_or_default();
     let first = catalog.shards_in(keyspace.id, b"", None).next();
     let min_in_sync = first.and_then(|it| catalog.in_sync(it.shard)).map(|set| set.min_in_sync);
     check_policy(catalog, (name, keyspace.protocol), (replicas, min_in_sync), policy)
+}
+
+/// A witness that has the home's share of the votes, so that no voter could move there.
+fn witness_in_home(
+    catalog: &Catalog,
+    keyspace: KeyspaceId,
+    policy: &RegionPolicy,
+) -> Option<(ShardId, NodeId)> {
+    let home = policy.home.as_ref().filter(|_| policy.survives_region)?;
+    let mut shards =
+        catalog.descriptors().filter(|d| !d.dropped && catalog.owner(d.keyspace) == keyspace);
+    shards.find_map(|shard| {
+        let in_home = |role| {
+            let mut members = shard.members.iter().filter(|m| m.role == role).map(|m| m.node);
+            members.find(|node| catalog.balance().region(*node) == Some(home))
+        };
+        Some(shard.shard).zip(in_home(Role::Witness)).filter(|_| in_home(Role::Voter).is_none())
+    })
 }
 
 fn check_policy(

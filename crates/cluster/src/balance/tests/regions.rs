@@ -369,3 +369,54 @@ fn load_is_evened_out_within_the_home() {
     assert_eq!(busy.iter().map(leader).collect::<BTreeSet<_>>(), [1, 2, 3].into());
     assert_eq!(model.layouts("a"), ["eu eu eu"]);
 }
+
+#[test]
+fn catalog_keeps_five_voters_while_nodes_get_their_regions() {
+    let mut model = Model::new(5);
+    for (id, region) in (1..).zip(["eu", "us", "ap", "eu", "us"]) {
+        model.locate(id, region);
+        model.settle();
+    }
+    assert_eq!((model.members(ShardId::SYSTEM).len(), model.problems("system").len()), (5, 0));
+}
+
+#[test]
+fn policy_does_not_hold_during_a_rollback() {
+    let mut model = Model::in_regions("eu eu eu eu");
+    model.create_in("a", 1, "only=eu");
+    let shard = model.of_keyspace("a").remove(0);
+    let from = (1..=4).map(NodeId).find(|id| shard.role_of(*id).is_none());
+    let undo = Move { from, to: Some(shard.members[0].node), reason: MoveReason::Rollback };
+    model.apply(|c| Ok(Some(balance::with_move(c, shard.shard, undo, TxnOp::default()))));
+    assert_eq!(model.problems("a"), ["a replica is moving"]);
+}
+
+#[test]
+fn home_with_only_a_witness_is_refused() {
+    let mut model = Model::in_regions("us us us eu eu ap");
+    model.create_in("a", 1, "home=us");
+    let shard = model.of_keyspace("a")[0].shard;
+    model.apply(|c| members::add(c, shard, NodeId(4), Role::Witness));
+    let refused = place(&model.catalog, "a", &policy("home=eu survive")).unwrap_err();
+    assert!(refused.message.contains("only a witness: remove node 4"), "{refused}");
+}
+
+#[test]
+fn replacement_conflicts_with_a_new_policy() {
+    let mut model = Model::in_regions("eu eu eu");
+    ["old", "new"].into_iter().for_each(|name| model.create_in(name, 1, ""));
+    let txn = plan::rename_keyspaces(&model.catalog, &[("new".into(), "old".into())]).unwrap();
+    model.apply(|c| place(c, "old", &policy("only=eu")));
+    assert!(!carry_out(&mut model.catalog, &txn, &mut model.present));
+}
+
+#[test]
+fn zones_are_spread_across_the_allowed_regions() {
+    let mut model = Model::in_regions("eu eu eu eu us");
+    for (id, zone) in (1..).zip(["a", "a", "b", "b", "a"]) {
+        model.node(id, |it| it.zone = zone.to_owned());
+    }
+    model.create_in("a", 1, "only=eu");
+    model.place("a", "only=eu,us");
+    assert!(model.layouts("a")[0].contains("us"));
+}
