@@ -87,10 +87,14 @@ impl Client {
         let spec =
             KeyspaceSpec { protocol, replicas, shards, split_keys, ..KeyspaceSpec::new(name) };
         self.0.call(|client| async move {
-            let policy = match regions_of {
-                Some(name) => client.keyspace_placement(&name).await?.policy,
-                None => atoll_client::RegionPolicy::default(),
-            };
+            let (mut spec, mut policy) = (spec, atoll_client::RegionPolicy::default());
+            if let Some(name) = regions_of {
+                policy = client.keyspace_placement(&name).await?.policy;
+                // Its regions may have no nodes for three replicas.
+                let replicas = client.describe_keyspace(&name).await?.keyspace.replicas;
+                let is_small = replicas < 3 && !policy.is_empty() && !policy.survives_region;
+                spec.replicas = spec.replicas.or(is_small.then_some(1));
+            }
             client.create_keyspace_in(&spec, None, &policy).await.map(drop)
         })
     }
