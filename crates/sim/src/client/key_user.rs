@@ -111,6 +111,8 @@ impl Client {
                 let revision = Revision(newest.0 - 150);
                 return (Job::Operator, jobs::command(Op::Compact { revision }));
             }
+            // The script has expectations of leaders.
+            _ if !ctx.shell.mix.regions.expected.is_empty() => Call::Get,
             _ => {
                 let members = ctx.shell.members(shard);
                 let to = *self.rng.pick(&members).expect("every shard has members");

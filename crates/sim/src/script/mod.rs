@@ -92,6 +92,10 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
         settings.0.election_timeout_min = millis(ms);
         settings.0.heartbeat_interval = millis(ms / 6);
     }),
+    ("inflight-bytes", 4 << 10..=1 << 30, |_, settings, bytes| {
+        let raft = &mut settings.0;
+        (raft.inflight_bytes_max, raft.inflight_messages_max) = (bytes as usize, 256);
+    }),
     ("quiesce", 0..=1, |_, settings, on| settings.0.quiesce = on == 1),
     ("snapshot-chunk-bytes", 100..=1 << 20, |_, settings, bytes| {
         settings.1.snapshot_chunk_bytes = bytes as usize;
