@@ -7,6 +7,7 @@
 //! A replica in recent contact with a leader grants neither kind of vote (thesis 4.2.3), except
 //! during a leadership transfer. Replicas that lost entries cast a weaker vote (`log_loss`).
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use atoll_base::{EntryKind, LogIndex, NodeId, Term, Time};
@@ -213,6 +214,18 @@ impl RaftCore {
             self.on_candidate_behind();
         }
         t.out.messages.push(message);
+        if granted && self.yields_to(from) {
+            self.become_follower(t, self.term, None);
+        }
+    }
+
+    /// Two pre-candidates whose requests cross would both campaign, and split the vote. Between
+    /// regions that is common, so the one with the lower priority or else the larger id gives up.
+    fn yields_to(&self, other: NodeId) -> bool {
+        let rank = |node| (self.membership().priority(node), Reverse(node));
+        self.role == CoreRole::PreCandidate
+            && !self.config.primary_backup
+            && rank(other) > rank(self.config.id)
     }
 
     pub(crate) fn on_pre_vote_reply(
