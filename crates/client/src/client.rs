@@ -247,7 +247,12 @@ impl ClientBuilder {
         let seed = |address: &String| NodeSessions::start(address, &*links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
-        let map = ShardMap::new(seeds, self.region.map(|region| Location::new(region, self.node)));
+        let mut map =
+            ShardMap::new(seeds, self.region.map(|region| Location::new(region, self.node)));
+        if self.node.is_some() {
+            // The node may adopt this catalog, and pass it on to its clients.
+            map.catalog = atoll_cluster::Catalog::with_pages();
+        }
         let inner = Arc::new(Inner::new(options, links, map, outcome));
         let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), outcome: sender };
         let catalog_watcher = tokio::spawn(catalog_watcher.run());

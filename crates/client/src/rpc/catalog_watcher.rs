@@ -217,7 +217,7 @@ impl CatalogWatcher {
                 return Ok((catalog, first_key.clone()));
             }
         }
-        let (mut catalog, mut first_key) = (Catalog::new(), None);
+        let (mut catalog, mut first_key) = (self.inner.map.load().catalog.emptied(), None);
         loop {
             let page = self.read_page(node, query.clone(), consistency).await?;
             first_key = first_key.or_else(|| Some(Bytes::copy_from_slice(&page.kvs.first()?.key)));

@@ -149,7 +149,7 @@ impl Catalog {
             self.last_check = Some(Arc::new(CheckReport::decode(value)?));
         }
         self.revision = self.revision.max(revision);
-        self.raw.0.insert(Bytes::copy_from_slice(key), (value.clone(), revision));
+        self.raw.set(key, Some(value), revision);
         match record {
             None => {}
             Some(Record::Cluster(record)) => self.cluster = Some(At { record, revision }),
@@ -219,7 +219,7 @@ impl Catalog {
         self.stream_subjects.delete(key);
         self.partitioned.delete(key);
         self.last_check.take_if(|_| key == REPORT_KEY.as_bytes());
-        self.raw.0.remove(&Bytes::copy_from_slice(key));
+        self.raw.set(key, None, revision);
         let key = RecordKey::parse(key)?;
         self.revision = self.revision.max(revision);
         match key {

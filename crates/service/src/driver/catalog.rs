@@ -91,7 +91,7 @@ impl CatalogView {
         Self {
             node,
             region,
-            state: Mutex::default(),
+            state: Mutex::new(State { catalog: Catalog::with_pages(), ..State::default() }),
             readiness: watch::Sender::new(readiness),
             auth: watch::Sender::new(None),
             nats_addresses: watch::Sender::default(),
