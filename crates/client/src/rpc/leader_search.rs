@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, Time};
-use atoll_cluster::RequestBody;
+use atoll_base::{NodeId, ShardId, Time};
 use atoll_cluster::routing::LeaderSearch;
+use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +26,19 @@ impl Inner {
             return leader;
         }
         std::future::pending().await
+    }
+
+    /// The status of a node's replica, if it has one and responds in time.
+    pub(crate) async fn status_of(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Option<ReplicaStatus> {
+        match self.call_node(shard, node, RequestBody::Status, Instant::now() + timeout).await {
+            Ok(ResponseBody::Status(status)) => Some(status),
+            _ => None,
+        }
     }
 
     /// One call searches; the others wait for its result.

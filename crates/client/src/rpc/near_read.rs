@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::NodeId;
+use atoll_base::{Code, Failure, LogIndex, NodeId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::time::Instant;
 
@@ -10,9 +10,10 @@ use super::call::Inner;
 use super::clock::now;
 use super::map::Route;
 
-/// How many replicas are tried, and how long each may take.
+/// How many replicas are tried.
 const REPLICAS_MAX: usize = 2;
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the replica of a slow read is checked, and how long it may take to respond.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inner {
     /// `None` if the request is for the leader, or no near replica has served it.
@@ -24,16 +25,38 @@ impl Inner {
     ) -> Option<ResponseBody> {
         for _ in 0..REPLICAS_MAX {
             let (node, body) = self.near_replica(route, body)?;
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let until = Instant::now() + TIMEOUT.min(remaining / 2);
-            // Without an epoch: the replica checks the keys, and may lag behind the catalog.
-            match self.call_node(route.shard, node, body, until).await {
-                Ok(response) => return Some(response),
-                Err(failure) if route.state.avoided().on_failure(node, &failure, now()) => {}
-                Err(_) => break,
+            let failure = tokio::select! {
+                // Without an epoch: the replica checks the keys, and may lag behind the catalog.
+                response = self.call_node(route.shard, node, body, deadline) => match response {
+                    Ok(response) => return Some(response),
+                    Err(failure) => failure,
+                },
+                () = self.until_unfit(route, node) => {
+                    Failure::new(Code::DeadlineExceeded, "the replica is silent or lags")
+                }
+            };
+            if !route.state.avoided().on_failure(node, &failure, now())
+                || Instant::now() >= deadline
+            {
+                break;
             }
         }
         None
+    }
+
+    /// Completes when a replica does not respond, or lacks what was committed at the last check. A
+    /// read that is merely large goes on.
+    async fn until_unfit(&self, route: &Route, node: NodeId) {
+        let mut committed = LogIndex::ZERO;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let status = |node| self.status_of(route.shard, node, CHECK_INTERVAL);
+            let (replica, leader) = tokio::join!(status(node), status(route.node));
+            if replica.is_none_or(|it| it.applied_index < committed) {
+                return;
+            }
+            committed = leader.map_or(committed, |it| it.commit_index);
+        }
     }
 
     fn near_replica(&self, route: &Route, body: &RequestBody) -> Option<(NodeId, RequestBody)> {

@@ -123,7 +123,7 @@ impl<'a, D: Fn(NodeId) -> Option<Duration>> Proximity<'a, D> {
         };
         let nodes = descriptor.members.iter().filter(is_current).map(|member| member.node);
         let nodes = nodes.filter(|node| !avoided.contains(*node, now));
-        let nearest = *self.order(descriptor.shard, nodes, Some(leader)).first()?;
+        let nearest = *self.order(descriptor, nodes, Some(leader)).first()?;
         match is_linearizable {
             true => Some((nearest, as_follower_read(body).filter(|_| self.is_local(nearest))?)),
             false => Some((nearest, body.clone())),
@@ -132,7 +132,7 @@ impl<'a, D: Fn(NodeId) -> Option<Duration>> Proximity<'a, D> {
 
     /// The replicas that serve a leaderless shard, the nearest first. `preferred` breaks a tie.
     pub fn voters(&self, descriptor: &Descriptor, preferred: Option<NodeId>) -> Vec<NodeId> {
-        self.order(descriptor.shard, voters(descriptor), preferred)
+        self.order(descriptor, voters(descriptor), preferred)
     }
 
     /// The voters in the caller's region, of which a local quorum is a majority.
@@ -162,18 +162,22 @@ impl<'a, D: Fn(NodeId) -> Option<Duration>> Proximity<'a, D> {
         self.catalog.balance().region(node) == Some(&self.location.region)
     }
 
-    /// Among equally near nodes, different shards begin with different ones.
+    /// Among equally near nodes, learners come last, since they may be catching up. Otherwise
+    /// different shards begin with different nodes.
     fn order(
         &self,
-        shard: ShardId,
+        descriptor: &Descriptor,
         nodes: impl Iterator<Item = NodeId>,
         preferred: Option<NodeId>,
     ) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = nodes.collect();
-        let first = shard.0 % nodes.len().max(1) as u64;
+        let first = descriptor.shard.0 % nodes.len().max(1) as u64;
         nodes.rotate_left(first as usize);
         // A measurement may arrive meanwhile, so each is read once.
-        nodes.sort_by_cached_key(|node| (self.distance_of(*node), Some(*node) != preferred));
+        nodes.sort_by_cached_key(|&node| {
+            let is_learner = descriptor.role_of(node) == Some(Role::Learner);
+            (self.distance_of(node), Some(node) != preferred, is_learner)
+        });
         nodes
     }
 

@@ -169,14 +169,16 @@ impl Keyspace {
         }
         let (inner, session) = (self.inner(), self.leaderless.session.as_deref());
         let copies = self.leaderless.copies.unwrap_or_default();
-        if self.leaderless.is_local {
-            self.local_voters(&inner.locate(dest, deadline).await?)?;
-        }
+        let first_voters = match self.leaderless.is_local {
+            true => self.local_voters(&inner.locate(dest, deadline).await?)?,
+            false => None,
+        };
         let body = |route: &Route| {
             let after = session.map(|it| it.seen(route.shard)).unwrap_or_default();
-            let op = match self.local_voters(route) {
-                Ok(Some(local)) => LeaderlessOp::Among(local, Box::new(op.clone())),
-                _ => op.clone(),
+            // If the region has lost its replicas meanwhile, the shard refuses the old ones.
+            let op = match self.local_voters(route).unwrap_or_else(|_| first_voters.clone()) {
+                Some(local) => LeaderlessOp::Among(local, Box::new(op.clone())),
+                None => op.clone(),
             };
             RequestBody::Leaderless(LeaderlessRequest { op, copies, after })
         };
