@@ -65,6 +65,16 @@ pub enum Reply {
     Lock(LockReply),
     /// The reply to a step of a transaction over several shards.
     Intent(IntentReply),
+    /// What is stored under the caller's id by [`Op::CommitOnce`](crate::Op::CommitOnce). Since
+    /// format 3.
+    CommittedOnce {
+        /// The revision of the anchor shard.
+        revision: Revision,
+        /// Whether the caller's conditions held.
+        succeeded: bool,
+        /// The attempt that committed.
+        attempt: crate::TxnId,
+    },
     /// The reply to a stream command.
     Stream(StreamReply),
     /// The reply to a command for JetStream's API.
@@ -88,6 +98,7 @@ impl Reply {
             | Self::Txn { revision, .. }
             | Self::Compact { revision, .. }
             | Self::Reshaped { revision }
+            | Self::CommittedOnce { revision, .. }
             | Self::Lease(LeaseReply::Ended { revision, .. }) => Some(*revision),
             Self::Intent(reply) => reply.revision(),
             Self::SessionsExpired { .. }

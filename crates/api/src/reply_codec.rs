@@ -28,6 +28,7 @@ const COMPACT: u8 = 6;
 const SESSIONS_EXPIRED: u8 = 7;
 const FAILED: u8 = 8;
 const RANGE: u8 = 9;
+const COMMITTED_ONCE: u8 = 53;
 const SPLIT: u8 = 56;
 // Tags 16 and 17: leases; 18 to 21: locks; 33 to 35 and 46: streams; 48 to 52: cross-shard
 // transactions.
@@ -55,6 +56,9 @@ impl Reply {
             Self::Lease(reply) => reply.encode(w),
             Self::Lock(reply) => reply.encode(w),
             Self::Intent(reply) => reply.encode(w),
+            Self::CommittedOnce { revision, succeeded, attempt } => {
+                attempt.encode(w.u8(COMMITTED_ONCE).varint(revision.0).u8((*succeeded).into()));
+            }
             Self::Stream(reply) => reply.encode(w),
             Self::Pull(reply) => reply.encode(w.u8(REPLY_PULL)),
             Self::Failed(failure) => encode_failure(failure, w.u8(FAILED)),
@@ -94,6 +98,11 @@ impl Reply {
             }
             REPLY_ACQUIRED..=REPLY_DONE => Self::Lock(LockReply::decode(tag, r)?),
             PREPARE..=FORGET => Self::Intent(IntentReply::decode(tag, r)?),
+            COMMITTED_ONCE => Self::CommittedOnce {
+                revision: Revision(r.varint("reply revision")?),
+                succeeded: r.bool("reply succeeded")?,
+                attempt: crate::TxnId::decode(r)?,
+            },
             REPLY_PULL => Self::Pull(PullReply::decode(r)?),
             _ => Self::Stream(StreamReply::decode(tag, r, "reply")?),
         })

@@ -12,9 +12,9 @@ use atoll_client::{
     Bytes, Client, Code, Happened, KeyspaceId, KeyspaceSpec, NodeId, Retry, TxnOutcome, TxnStep,
     TxnTicket, when,
 };
+use atoll_cluster::RequestBody;
 use atoll_cluster::txn::Plan;
-use atoll_cluster::{Consistency, RequestBody};
-use atoll_state_machine::{Command, CommandId, Op};
+use atoll_state_machine::{Command, CommandId, IntentOp, Op};
 use fake::{Fake, Fault, address};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -42,14 +42,11 @@ async fn reads_go_to_the_region_and_fall_back_to_the_leader() {
     keys.get_stale("k", None).await.unwrap().kv.unwrap();
     assert_eq!(requests(), [eu, us + 2, ap]);
 
-    fake.filter(|request| {
-        let RequestBody::Get { consistency, .. } = request.body else { return None };
-        (consistency != Consistency::Linearizable).then_some(Fault::DropResponse)
-    });
+    fake.silence(2);
     for _ in 0..2 {
         keys.get("k").await.unwrap().unwrap();
     }
-    assert_eq!(requests(), [eu + 2, us + 3, ap], "the replica is avoided after its timeout");
+    assert_eq!(fake.requests(2), us + 4, "one read and one check, then the replica is avoided");
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,9 +158,9 @@ async fn failed_conditions_and_aborts_are_final_for_their_id() {
 async fn timeout_has_a_ticket_for_the_request() {
     let (fake, client, plan) = creation().await;
     fake.filter(|request| {
-        let is_commit =
-            matches!(request.body, RequestBody::Command(Command { op: Op::CommitOnce(_), .. }));
-        is_commit.then_some(Fault::DropResponse)
+        let RequestBody::Command(Command { op, .. }) = &request.body else { return None };
+        let is_lost = matches!(op, Op::CommitOnce(_) | Op::Intent(IntentOp::Outcome { .. }));
+        is_lost.then_some(Fault::DropResponse)
     });
     let failure = client.keyspace("").commit_once(&plan, id(1)).await.unwrap_err();
     let ticket = TxnTicket::of(&failure).unwrap();
@@ -172,6 +169,24 @@ async fn timeout_has_a_ticket_for_the_request() {
     let plan = Plan { then: plan.then[..1].to_vec(), ..Plan::default() };
     client.keyspace("").commit_once(&plan, id(1)).await.unwrap();
     assert_eq!(client.txn_outcome(&ticket).await, Ok(TxnOutcome::Applied { succeeded: true }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_that_meets_the_locks_of_its_commit_does_not_deny_it() {
+    let (fake, client, mut plan) = creation().await;
+    plan.then.pop();
+    fake.filter(|request| {
+        let RequestBody::Command(Command { op: Op::Intent(op), .. }) = &request.body else {
+            return None;
+        };
+        matches!(op, IntentOp::Resolve { .. }).then_some(Fault::DropResponse)
+    });
+    let keys = client.keyspace("").with_timeout(Duration::from_millis(300));
+    keys.commit_once(&plan, id(1)).await.unwrap();
+    let failure = keys.commit_once(&plan, id(1)).await.unwrap_err();
+    assert_eq!((failure.code, failure.happened), (Code::Indeterminate, Happened::Maybe));
+    let outcome = client.txn_outcome(&TxnTicket::of(&failure).unwrap()).await;
+    assert_eq!(outcome, Ok(TxnOutcome::Applied { succeeded: true }));
 }
 
 #[test]

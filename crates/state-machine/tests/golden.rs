@@ -276,6 +276,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("failed", Reply::Failed(failure)),
         ("failed, retry later", Reply::Failed(Failure::new(Code::Overloaded, "full"))),
         ("split", Reply::Reshaped { revision }),
+        ("committed once", Reply::CommittedOnce { revision, succeeded: true, attempt: txn_id() }),
     ]
     .into_iter()
     .chain(intent_replies())

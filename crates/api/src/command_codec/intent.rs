@@ -14,11 +14,11 @@ pub(crate) const OUTCOME: u8 = 51;
 pub(crate) const FORGET: u8 = 52;
 
 impl TxnId {
-    fn encode(self, w: &mut Writer) {
+    pub(crate) fn encode(self, w: &mut Writer) {
         w.u64_fixed(self.client.0).varint(self.sequence.0);
     }
 
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let client = ClientId(r.u64_fixed("transaction client")?);
         match r.varint("transaction sequence")? {
             0 => Err(unknown("transaction sequence", 0_u8)),
@@ -52,7 +52,7 @@ impl crate::CommitOnceOp {
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             request: super::decode_id(r)?,
-            succeeded: r.one_of("succeeded", &[false, true])?,
+            succeeded: r.bool("succeeded")?,
             anchor: PartKey::decode(r)?,
             intents: r.list("part keys", PartKey::decode)?,
             part: decode_txn(r, DEPTH_MAX)?,

@@ -63,7 +63,7 @@ impl Inner {
             Ok(recorded) => recorded.map(|txn| without_results(plan, txn, terms)),
             Err(failure) => {
                 id_guard.retire();
-                let ticket = TxnTicket::of_request(id_guard.id.into(), &anchor, terms.selected);
+                let ticket = TxnTicket::new(id_guard.id.into(), &anchor, terms.selected);
                 Some(Outcome::Failed(ticket.attach(failure)))
             }
         }
@@ -100,7 +100,8 @@ impl Inner {
         Ok(OnceResponse { txn: TxnResponse { shard, revision, succeeded, results }, is_repeated })
     }
 
-    /// Ends the wait at the deadline, or when another node than the route's leads the shard.
+    /// Ends the wait at the deadline, or when the node is silent and another one leads the shard.
+    /// The node's status also corrects the client's view of the leader.
     async fn unless_silent<T>(
         &self,
         call: impl Future<Output = Result<T, Failure>>,
@@ -108,7 +109,12 @@ impl Inner {
         deadline: Instant,
     ) -> Result<T, Failure> {
         let replaced = async {
-            sleep(LeaderSearch::SLOW_AFTER).await;
+            while let Some(status) =
+                self.status_of(route.shard, route.node, LeaderSearch::TIMEOUT).await
+            {
+                status.leader.into_iter().for_each(|it| route.state.learn_leader(Some(it)));
+                sleep(LeaderSearch::SLOW_AFTER).await;
+            }
             route.state.learn_leader(Some(self.new_leader(route).await));
         };
         tokio::select! {

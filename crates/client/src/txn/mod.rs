@@ -197,7 +197,8 @@ impl Txn {
     /// # Errors
     /// As [`Keyspace::put`]; `Conflict` if conflicts persist until the deadline; `TooLarge` for
     /// more than 64 shards. A failed condition is not an error. If the outcome is unknown, the
-    /// failure contains a [`TxnTicket`](crate::TxnTicket).
+    /// failure contains a [`TxnTicket`](crate::TxnTicket). `ReplyForgotten` if it was applied
+    /// but its results are lost, as when the node that coordinated it in another region fails.
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;

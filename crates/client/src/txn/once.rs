@@ -1,13 +1,13 @@
 //! Transactions under an id of the caller, which any number of nodes may coordinate at once.
 //!
 //! Each attempt has an id of its own, as in any transaction. Its commit also stores the outcome
-//! under the caller's id, and is refused if one is stored (TXN-6). An attempt that ends otherwise
+//! under the caller's id, and is refused if one is stored (TXN-7). An attempt that ends otherwise
 //! may have met the writes of an earlier one, so its result counts only once the anchor has stored
 //! it in the same way.
 
 use std::sync::Arc;
 
-use atoll_api::{CommandId, IntentReply, PartKey, Reply, TxnStep};
+use atoll_api::{CommandId, PartKey, Reply, TxnStep};
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_cluster::txn::{Outcome, Plan};
 use tokio::time::Instant;
@@ -44,10 +44,12 @@ impl Keyspace {
             Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
             Err(failure) => failure,
         };
+        let ticket = TxnTicket::new(id.into(), &anchor, None);
+        // Only the anchor can say that the id had no effect. Asking it would abort the id, which a
+        // passing failure is no reason for.
         if failure.happened == Happened::No && failure.retry != Retry::Never {
-            return Err(failure);
+            return Err(ticket.attach(Failure::new(Code::Indeterminate, failure.message)));
         }
-        let ticket = TxnTicket::of_request(id.into(), &anchor, None);
         match (self.inner().recorded(plan, (id, &anchor), deadline).await, failure) {
             (Ok(Some(txn)), _) => Ok(OnceResponse { txn, is_repeated: true }),
             (Ok(None), it) if it.happened != Happened::No || it.code == Code::AlreadyExists => {
@@ -109,10 +111,11 @@ impl Inner {
         (id, anchor): (CommandId, &PartKey),
         deadline: Instant,
     ) -> Result<Option<TxnResponse>, Failure> {
-        let (revision, succeeded) = match self.recorded_reply(id.into(), anchor, deadline).await? {
+        let reply = self.recorded_reply(id.into(), anchor, deadline).await?;
+        let (revision, succeeded, attempt) = match reply {
             None => return Ok(None),
-            Some(Reply::Intent(IntentReply::Committed { revision, succeeded, .. })) => {
-                (revision, succeeded)
+            Some(Reply::CommittedOnce { revision, succeeded, attempt }) => {
+                (revision, succeeded, attempt)
             }
             Some(_) => {
                 let text = "the transaction's id belongs to an earlier request of another kind";
@@ -127,7 +130,7 @@ impl Inner {
             .iter()
             .any(|(at, step)| *at != anchor.keyspace || matches!(step, TxnStep::Stream(_)))
         {
-            self.confirm(&TxnTicket::of_request(id.into(), anchor, None), deadline).await?;
+            self.confirm(attempt, anchor, deadline).await?;
         }
         Ok(Some(TxnResponse { shard, revision, succeeded, results: Vec::new() }))
     }

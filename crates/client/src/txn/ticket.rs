@@ -8,7 +8,6 @@ use std::str::FromStr;
 
 use atoll_api::{IntentReply, PartKey, Reply, TxnId};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
-use atoll_cluster::RequestBody;
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
 
@@ -28,8 +27,6 @@ pub struct TxnTicket {
     /// Whether the conditions held, where the client evaluated them. The conditions that the shard
     /// saw then only validate the client's reads.
     selected: Option<bool>,
-    /// Whether `txn` is the id of a request, whose attempts have ids of their own.
-    is_request: bool,
 }
 
 /// The final outcome of a transaction.
@@ -57,8 +54,8 @@ impl TxnTicket {
         &self.anchor
     }
 
-    pub(crate) fn of_request(txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
-        Self { txn, anchor: anchor.clone(), selected, is_request: true }
+    pub(crate) fn new(txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
+        Self { txn, anchor: anchor.clone(), selected }
     }
 
     /// Appends this ticket to a failure, instead of any other.
@@ -79,8 +76,7 @@ pub(crate) fn with_ticket(
     if outcome.retires_id() {
         id_guard.retire();
         if let Outcome::Failed(failure) = &mut outcome {
-            let (txn, anchor) = (id_guard.id.into(), anchor.clone());
-            let ticket = TxnTicket { txn, anchor, selected, is_request: false };
+            let ticket = TxnTicket::new(id_guard.id.into(), anchor, selected);
             failure.message += &format!("{MARKER}{ticket}");
         }
     }
@@ -97,8 +93,8 @@ pub(crate) fn without_effect(mut failure: Failure) -> Failure {
 
 impl fmt::Display for TxnTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { txn: TxnId { client, sequence }, anchor, selected, is_request } = self;
-        let selected = selected.map_or(2, u8::from) + 3 * u8::from(*is_request);
+        let Self { txn: TxnId { client, sequence }, anchor, selected } = self;
+        let selected = selected.map_or(2, u8::from);
         write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
         anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
@@ -129,12 +125,11 @@ fn parse(text: &str) -> Option<TxnTicket> {
             key: (0..key.len()).step_by(2).map(byte).collect::<Option<_>>()?,
         },
         selected: match selected {
-            "0" | "3" => Some(false),
-            "1" | "4" => Some(true),
-            "2" | "5" => None,
+            "0" => Some(false),
+            "1" => Some(true),
+            "2" => None,
             _ => return None,
         },
-        is_request: selected >= "3",
     })
 }
 
@@ -154,15 +149,11 @@ impl Inner {
     /// Ensures that a committed transaction is applied outside its anchor's keyspace.
     pub(crate) async fn confirm(
         &self,
-        ticket: &TxnTicket,
+        txn: TxnId,
+        anchor: &PartKey,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if ticket.is_request {
-            // The id of the attempt that committed is not known, so all decisions must be gone.
-            let all = self.read(Where::Owner(&ticket.anchor), RequestBody::AwaitResolved, deadline);
-            all.await.map_err(|failure| failure.with_happened(Happened::Maybe))?;
-        }
-        let mut confirmation = Coordinator::confirm(ticket.txn, ticket.anchor.clone());
+        let mut confirmation = Coordinator::confirm(txn, anchor.clone());
         match self.coordinate(&mut confirmation, deadline).await {
             Some(Outcome::Failed(failure)) => Err(failure),
             _ => Ok(()),
@@ -194,14 +185,22 @@ impl Client {
     pub async fn txn_outcome(&self, ticket: &TxnTicket) -> Result<TxnOutcome, Failure> {
         let deadline = self.default_deadline();
         let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
-        if let Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) = reply {
-            self.inner().confirm(ticket, deadline).await?;
+        let committed = match reply {
+            Ok(Some(Reply::CommittedOnce { attempt, .. })) => Some(attempt),
+            Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) => {
+                Some(ticket.txn)
+            }
+            _ => None,
+        };
+        if let Some(txn) = committed {
+            self.inner().confirm(txn, &ticket.anchor, deadline).await?;
         }
         let held = match reply? {
             None => return Ok(TxnOutcome::Aborted),
             Some(Reply::Intent(IntentReply::Outcome(_))) => true,
             Some(
                 Reply::Txn { succeeded, .. }
+                | Reply::CommittedOnce { succeeded, .. }
                 | Reply::Intent(IntentReply::Committed { succeeded, .. }),
             ) => succeeded,
             Some(_) => {

@@ -102,7 +102,6 @@ impl Check<'_> {
             | RequestBody::WatchCredit { .. }
             | RequestBody::Status
             | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic)
-            | RequestBody::AwaitResolved
             | RequestBody::Revision { .. } => Ok(()),
             _ => self.root(),
         }
@@ -166,9 +165,7 @@ impl Check<'_> {
                 self.stream(Action::Read, stream)
             }
             RequestBody::KeepAlive { .. } => self.stream(Action::ReadWrite, stream),
-            RequestBody::Status | RequestBody::AwaitResolved | RequestBody::Revision { .. } => {
-                Ok(())
-            }
+            RequestBody::Status | RequestBody::Revision { .. } => Ok(()),
             _ => self.root(),
         }
     }

@@ -21,6 +21,7 @@ pub fn check_write(op: &Op) -> Result<(), Failure> {
         | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
             is_step(txn)
         }
+        Op::CommitOnce(commit) => is_step(&commit.part),
         Op::Compact { .. } | Op::ExpireSessions { .. } | Op::Lease(_) | Op::Intent(_) => true,
         _ => false,
     };

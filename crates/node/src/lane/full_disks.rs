@@ -148,6 +148,7 @@ fn is_delete(op: &Op) -> bool {
     match op {
         Op::Guarded(guarded) => is_delete(&guarded.op),
         Op::Txn(txn) => only_deletes(txn),
+        Op::CommitOnce(commit) => commit.intents.is_empty() && only_deletes(&commit.part),
         op => matches!(op, Op::Delete(_)),
     }
 }

@@ -46,6 +46,8 @@ pub(crate) struct Metrics {
     pub(crate) requests_rejected: Counter,
     /// Responses sent.
     pub(crate) responses: Counter,
+    /// Calls of `Kv.Transact`.
+    pub(crate) transactions: Counter,
     /// Peer messages dropped at a full lane queue.
     pub(crate) peer_dropped: Counter,
     /// Open sessions and in-process callers.
@@ -110,6 +112,7 @@ impl Metrics {
             requests: add(r, "requests", "Requests accepted"),
             requests_rejected: add(r, "requests_rejected", "Requests rejected on arrival"),
             responses: add(r, "responses", "Responses sent"),
+            transactions: add(r, "transactions_coordinated", "Calls of Kv.Transact"),
             peer_dropped: add(r, "peer_dropped", "Peer messages dropped at a full lane queue"),
             callers: add(r, "callers", "Open sessions and in-process callers"),
             leader_replicas: add(r, "leader_replicas", "Shards led by this node"),

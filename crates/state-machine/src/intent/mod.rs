@@ -28,7 +28,7 @@
 //! - **TXN-3** A locked key does not change, and a write-locked key is not read.
 //! - **TXN-4** A decision exists until every intent is resolved.
 //! - **TXN-5** A part takes effect at most once.
-//! - **TXN-6** Of the attempts for one request id, at most one commits, and none after the request
+//! - **TXN-7** Of the attempts for one request id, at most one commits, and none after the request
 //!   has been reported as aborted.
 //!
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
@@ -146,7 +146,7 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// Commits unless the request has a stored reply, and stores one with the decision (TXN-6).
+    /// Commits unless the request has a stored reply, and stores one with the decision (TXN-7).
     pub(crate) fn commit_once(
         &mut self,
         op: CommitOnceOp,
@@ -154,9 +154,9 @@ impl ApplyBatch<'_> {
     ) -> Result<Reply, MachineError> {
         let CommitOnceOp { request, succeeded, anchor, intents, part, guards } = op;
         let refused = |code, text: &str| Ok(Reply::Failed(Failure::new(code, text)));
-        if id.is_none_or(|id| id.client == request.client) {
+        let Some(attempt) = id.map(TxnId::from).filter(|it| it.client != request.client) else {
             return refused(Code::InvalidArgument, "a commit needs a client id of its own");
-        }
+        };
         // After a split, the request's reply may be stored in the other half only.
         if let Err(failure) = check_holds(&self.kv.scope, &anchor.key) {
             return Ok(Reply::Failed(failure));
@@ -168,9 +168,9 @@ impl ApplyBatch<'_> {
         }
         let reply = self.intent(IntentOp::Commit { anchor, intents, part, guards }, id)?;
         if let Reply::Intent(IntentReply::Committed { revision, succeeded: true, .. }) = reply {
-            let kept = IntentReply::Committed { revision, succeeded, results: Vec::new() };
+            let kept = Reply::CommittedOnce { revision, succeeded, attempt };
             let next = &mut self.kv.state.forgotten_next;
-            self.sessions.keep(&request, &Reply::Intent(kept), &self.kv.limits, next);
+            self.sessions.keep(&request, &kept, &self.kv.limits, next);
         }
         Ok(reply)
     }

@@ -265,6 +265,9 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
         Reply::Lease(reply) => encode_lease_reply(reply),
         Reply::Lock(reply) => encode_lock_reply(reply)?,
         Reply::Intent(reply) => encode_intent_reply(reply),
+        Reply::CommittedOnce { revision, succeeded, attempt } => {
+            intent::encode_committed_once(attempt, encode_results(revision, succeeded, Vec::new()))
+        }
         Reply::Stream(reply) => Body::Stream(stream::encode_reply(reply)),
         Reply::Pull(reply) => Body::Stream(super::pull::encode_reply(&reply)),
         Reply::Failed(failure) => return Err(failure),

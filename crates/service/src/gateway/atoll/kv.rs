@@ -375,6 +375,7 @@ impl kv_server::Kv for Services {
         &self,
         request: Request<pb::TransactRequest>,
     ) -> RpcResult<pb::TransactResponse> {
+        self.ctx.metrics.transactions.inc();
         super::transact::run(&self.client, request).await.map(Response::new)
     }
 

@@ -454,6 +454,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             Reply::Compact { .. }
             | Reply::SessionsExpired { .. }
             | Reply::Reshaped { .. }
+            | Reply::CommittedOnce { .. }
             | Reply::Failed(_) => 256,
             Reply::Lock(LockReply::Busy(busy)) => 256 + busy.holders.len() * 64,
             Reply::Lease(_) | Reply::Lock(_) | Reply::Intent(_) => 256,

@@ -137,6 +137,7 @@ pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> WireResponse {
         IntentReply::Outcome(intents) => WireResponse::Outcome(pb::OutcomeResponse {
             committed: intents.is_some(),
             intents: intents.unwrap_or_default().into_iter().map(encode_key).collect(),
+            ..Default::default()
         }),
         IntentReply::Forgotten => WireResponse::Forget(pb::ForgetResponse {}),
     }
@@ -159,7 +160,22 @@ pub(in crate::call) fn decode_resolved(wire: &pb::ResolveResponse) -> Reply {
     })
 }
 
+pub(super) fn encode_committed_once(attempt: TxnId, outcome: pb::TxnResponse) -> WireResponse {
+    let (attempt, outcome) = (encode_name(attempt), Some(outcome));
+    WireResponse::Outcome(pb::OutcomeResponse {
+        committed: true,
+        intents: Vec::new(),
+        attempt,
+        outcome,
+    })
+}
+
 pub(in crate::call) fn decode_decision(wire: pb::OutcomeResponse) -> Reply {
+    if let (Some(pb::TxnName { client, sequence }), Some(outcome)) = (wire.attempt, wire.outcome) {
+        let attempt = TxnId { client: ClientId(client), sequence: Sequence(sequence) };
+        let (revision, succeeded) = (Revision(outcome.revision), outcome.succeeded);
+        return Reply::CommittedOnce { revision, succeeded, attempt };
+    }
     let intents = wire.intents.into_iter().map(decode_key).collect();
     Reply::Intent(IntentReply::Outcome(wire.committed.then_some(intents)))
 }
