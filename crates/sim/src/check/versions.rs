@@ -84,6 +84,9 @@ impl Versions {
         clock: RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
         let mut seen = response.seen.clone();
+        // A local quorum promises nothing to other regions.
+        let is_quorum =
+            request.copies != Copies::One && !matches!(request.op, LeaderlessOp::Among(..));
         if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) =
             request.op.plain()
         {
@@ -92,17 +95,17 @@ impl Versions {
             let missing = || Violation::new("lost update", format!("{writes:?} is in no update"));
             seen.merge(&update.ok_or_else(missing)?.before);
         } else {
-            require(request.copies == Copies::One || seen.covers(on_quorum), "quorum", || {
+            require(!is_quorum || seen.covers(on_quorum), "quorum", || {
                 format!("LEADERLESS-10: read {seen:?} after {on_quorum:?}")
             })?;
-            self.check_read(&request.op, response, &clock)?;
+            self.check_read(request.op.plain(), response, &clock)?;
         }
         require(seen.covers(&request.after), "session", || {
             format!("LEADERLESS-9: {seen:?} after {:?}", request.after)
         })?;
         self.exposed.merge(&seen);
         self.acknowledged.merge(&seen);
-        if request.copies != Copies::One {
+        if is_quorum {
             self.on_quorum.merge(&seen);
         }
         Ok(())

@@ -106,6 +106,13 @@ impl Agents {
         Self { load, others: vec![Box::new(Controller::new(1, rng.fork()))], ..Self::default() }
     }
 
+    /// Adds an agent and returns its number.
+    #[cfg(test)]
+    pub(super) fn add(&mut self, agent: Box<dyn Agent>) -> u32 {
+        self.others.push(agent);
+        self.all().count() as u32 - 1
+    }
+
     pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         self.all().for_each(|it| it.start(ctx));
     }

@@ -4,6 +4,8 @@
 //! phases, and clients share the catalog that the observer follows.
 
 mod distant_replica;
+#[cfg(test)]
+mod round_trips;
 
 use std::rc::Rc;
 use std::time::Duration;
