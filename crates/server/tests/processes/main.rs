@@ -45,6 +45,7 @@ mod lease_copies;
 mod locks;
 mod members;
 mod merge;
+mod near;
 mod old_clients;
 mod operations;
 mod options;

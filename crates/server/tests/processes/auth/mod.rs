@@ -8,6 +8,7 @@ mod library;
 pub(crate) mod nats;
 mod subjects;
 mod teams;
+mod transact;
 
 use std::time::Duration;
 

@@ -1,0 +1,101 @@
+//! `Kv.Transact`: repeats through other nodes, and the rights of each part.
+
+use atoll_client::{Bytes, KeyspaceSpec, NewMessage, StreamOptions};
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1 as pb;
+use pb::txn_step::Step;
+
+use super::grpc::Caller;
+use super::*;
+use crate::harness::{Turn, done, within};
+
+fn part(keyspace: &str, steps: impl IntoIterator<Item = Step>) -> pb::TxnRequest {
+    let then = steps.into_iter().map(|step| pb::TxnStep { step: Some(step) }).collect();
+    pb::TxnRequest { keyspace: keyspace.into(), then, ..Default::default() }
+}
+
+fn put(key: &'static str, lease: u64) -> Step {
+    Step::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() })
+}
+
+fn request(sequence: u64, parts: impl Into<Vec<pb::TxnRequest>>) -> pb::TransactRequest {
+    let id = Some(pb::CommandId { client: 0x5eed, sequence, first_unacknowledged: 0 });
+    pb::TransactRequest { id, parts: parts.into(), ..Default::default() }
+}
+
+async fn send(
+    caller: &Caller,
+    request: &pb::TransactRequest,
+) -> Result<pb::TransactResponse, Failure> {
+    let response =
+        KvClient::new(caller.channel.clone()).transact(caller.request(request.clone())).await;
+    response
+        .map(tonic::Response::into_inner)
+        .map_err(|it| atoll_transport::status::from_status(&it))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_over_keyspaces_applies_once_within_the_users_rights() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(2, &[]).await;
+    done(&cluster, &["stream", "create", "app/sent", "--partitions=2"]).await;
+    let root = enable(&cluster).await;
+    root.create_keyspace(&KeyspaceSpec::new("etcd")).await.unwrap();
+    let (own, other) = (root.keyspace("default"), root.keyspace("etcd"));
+    let jobs = own.stream("app/jobs");
+    jobs.create(StreamOptions::default()).await.unwrap();
+    jobs.publish(NewMessage::default()).await.unwrap();
+    let mut worker = jobs.consumer("c").from(1).start().await.unwrap();
+    let job = within("the delivery", LONG, worker.next()).await.unwrap().unwrap();
+    let held = own.lock("app/lock").ttl(LONG).acquire().await.unwrap();
+
+    let (stream, consumer) = ("app/jobs".into(), "c".into());
+    let ack = pb::StreamAck { offset: job.id().offset, token: job.id().token.0, stream, consumer };
+    let messages = vec![pb::NewStreamMessage::default()];
+    let publish =
+        pb::StreamPublishRequest { stream: "app/sent".into(), messages, ..Default::default() };
+    let guards =
+        vec![pb::Guard { lock: "app/lock".into(), token: held.token().0, ..Default::default() }];
+    let compare = vec![pb::Compare { key: "app/done".into(), ..Default::default() }];
+    let whole = request(
+        1,
+        [
+            pb::TxnRequest { guards, ..part("", [Step::Ack(ack), Step::Publish(publish)]) },
+            pb::TxnRequest { compare, ..part("etcd", [put("app/done", 0)]) },
+        ],
+    );
+    let first = Caller::log_in(&cluster.client_address(1), "app").await;
+    let second = Caller::log_in(&cluster.client_address(2), "app").await;
+    let (a, b) = tokio::try_join!(send(&first, &whole), send(&second, &whole)).unwrap();
+    assert_ne!(a.repeated, b.repeated);
+    let results = [a, b].map(|it| it.txn.filter(|it| it.succeeded).unwrap().results.len());
+    assert_eq!(results.iter().sum::<usize>(), 3);
+
+    // By now its ack, guard and condition would fail, and its anchor has moved to a new shard.
+    held.release().await.unwrap();
+    root.split("default", Bytes::from("app/m")).await.unwrap();
+    for outcome_only in [false, true] {
+        let again =
+            send(&second, &pb::TransactRequest { outcome_only, ..whole.clone() }).await.unwrap();
+        assert!(again.repeated && again.txn.unwrap().succeeded);
+    }
+    assert_eq!(other.get("app/done").await.unwrap().unwrap().version, 1);
+    let late = send(&first, &request(2, whole.parts.clone())).await;
+    assert!(!late.is_ok_and(|it| it.txn.unwrap().succeeded), "a new id is a new transaction");
+
+    let lease = other.leases().grant(LONG).await.unwrap();
+    let foreign =
+        atoll_client::PutOp { key: "secret".into(), lease: Some(lease.id()), ..Default::default() };
+    other.put_with(foreign).await.unwrap();
+    let guards = vec![pb::Guard { lock: "shared/lock".into(), token: 1, ..Default::default() }];
+    for denied in [
+        part("etcd", [put("shared/k", 0)]),
+        part("etcd", [put("app/k", lease.id().0)]),
+        part("system", [put("app/k", 0)]),
+        pb::TxnRequest { guards, ..part("etcd", []) },
+    ] {
+        assert_denied(send(&first, &request(3, [part("", [put("app/k", 0)]), denied])).await);
+    }
+    let without_id = pb::TransactRequest { id: None, ..whole };
+    assert_eq!(send(&first, &without_id).await.unwrap_err().code, Code::InvalidArgument);
+}
