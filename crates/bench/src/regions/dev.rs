@@ -19,7 +19,7 @@ pub(super) struct Dev {
     binary: PathBuf,
     /// What it has printed.
     output: String,
-    pub(super) folder: TempDir,
+    folder: TempDir,
 }
 
 impl Dev {
@@ -57,6 +57,17 @@ impl Dev {
         let console = self.addresses("console: http://").next().context("there is no console")?;
         let args = ["dev", action, "--region", region, "--console", console];
         let output = Command::new(&self.binary).args(args).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    /// Runs `atoll backup create`. In this process its file IO would delay the measured writes.
+    pub(super) async fn backup_from(&self, region: &str) -> Result<()> {
+        let endpoints = self.addresses(": clients ").collect::<Vec<_>>().join(",");
+        let mut command = Command::new(&self.binary);
+        command.args(["backup", "create"]).arg(self.folder.path().join("backup"));
+        command.args(["--timeout=60", "--region", region, "--endpoints", &endpoints]);
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }

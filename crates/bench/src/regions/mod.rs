@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use atoll_client::backup::Interrupted;
 use atoll_client::{
     Client, Keys, Keyspace, KeyspaceSpec, NewMessage, Protocol, RegionPolicy, StreamOptions,
 };
@@ -62,7 +61,7 @@ impl RegionsArgs {
         latency::print_table(&eu, &us).await?;
         println!();
         many_shards(&us.keyspace(WIDE)).await?;
-        backup(&dev, &local, &us).await?;
+        backup(&dev, &local).await?;
         lose_home(&dev, &local, &us).await?;
         fill(&local.keyspace(MOVED), self.megabytes).await?;
         row("move of one replica, idle", move_to(&dev, &local, "us").await?);
@@ -169,7 +168,7 @@ async fn during_puts<T>(
     during(rate, put, work).await
 }
 
-async fn backup(dev: &Dev, local: &Client, far: &Client) -> Result<()> {
+async fn backup(dev: &Dev, local: &Client) -> Result<()> {
     let wide = local.keyspace(WIDE);
     wide.stream("events").create(StreamOptions::default()).await?;
     let write = |number| {
@@ -182,7 +181,7 @@ async fn backup(dev: &Dev, local: &Client, far: &Client) -> Result<()> {
     };
     let work = async {
         let start = Instant::now();
-        far.backup(dev.folder.path().join("backup")).create(Interrupted::Restart).await?;
+        dev.backup_from("us").await?;
         Ok(start.elapsed())
     };
     let (took, longest) = during(50.0, write, work).await?;

@@ -37,7 +37,9 @@ async fn save_during_writes(dev: &DevCluster, client: &Client, keyspace: &str, f
     };
     let saves = async {
         let export = format!("export -k {} --timeout 60{flags}", keyspace.name());
-        for args in [&format!("backup create saved{flags}"), "backup verify saved", &export] {
+        for args in
+            [&format!("backup create saved --timeout 60{flags}"), "backup verify saved", &export]
+        {
             let (code, output) = atoll(dev, args).await;
             assert_eq!(code, 0, "{args}: {output}");
             assert!(args != export || output.contains("k00"), "{output}");
