@@ -228,6 +228,9 @@ const PEERS: &[&str] = &[
     "fakeroot",
     "systemd-analyze",
     "promtool",
+    "curl",
+    "grpcurl",
+    "weed",
     "kubernetes-validate",
 ];
 

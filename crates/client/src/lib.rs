@@ -56,6 +56,9 @@ pub mod json;
 mod kv;
 mod locks;
 mod rpc;
+#[cfg(feature = "s3")]
+#[doc(hidden)]
+pub mod s3;
 mod stream;
 mod subjects;
 mod txn;

@@ -11,6 +11,9 @@ pub const TASKS_MAX: usize = 10_000;
 /// The prefix that marks an input or output as a keyspace: `keyspace:orders`.
 pub const KEYSPACE_INPUT: &str = "keyspace:";
 
+/// The prefix of an input or output in an object store.
+const URL_PREFIX: &str = "s3://";
+
 /// The functions of a job by name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
@@ -31,7 +34,7 @@ pub enum Work {
 pub struct Job {
     /// The functions to run.
     pub work: Work,
-    /// Files, folders and patterns.
+    /// Files, folders and patterns, also at `s3://BUCKET/`.
     pub inputs: Vec<String>,
     /// The folder for the parts. It must be missing or empty. Or `keyspace:NAME`, a new one.
     pub output: Option<String>,
@@ -103,7 +106,7 @@ impl Job {
         self
     }
 
-    /// Sets the output: a folder, or `keyspace:NAME`.
+    /// Sets the output: a folder, `s3://BUCKET/FOLDER`, or `keyspace:NAME`.
     #[must_use]
     pub fn output(mut self, output: impl Into<String>) -> Self {
         self.output = Some(output.into());
@@ -162,8 +165,20 @@ impl Job {
     /// The output folder, if the output is one.
     #[must_use]
     pub fn output_path(&self) -> Option<PathBuf> {
-        let output = self.output.as_ref().filter(|_| self.output_keyspace().is_none())?;
-        Some(self.folder.join(output))
+        let is_folder = self.output_keyspace().or(self.output_url()).is_none();
+        Some(self.folder.join(self.output.as_ref().filter(|_| is_folder)?))
+    }
+
+    /// The output, if it is in an object store.
+    #[must_use]
+    pub fn output_url(&self) -> Option<&str> {
+        self.output.as_deref().filter(|output| output.starts_with(URL_PREFIX))
+    }
+
+    /// The inputs and the output that are in an object store.
+    pub fn urls(&self) -> impl Iterator<Item = &str> {
+        let all = self.inputs.iter().chain(&self.output).map(String::as_str);
+        all.filter(|name| name.starts_with(URL_PREFIX))
     }
 
     /// The name of the output keyspace, if the output is one.

@@ -66,13 +66,13 @@ impl Split {
 /// An input file, as it was when the job was submitted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InputFile {
-    /// Its path, relative to the job's folder if the input was.
+    /// Its path, relative to the job's folder if the input was; or the URL of an object.
     pub name: String,
     /// Which of the job's inputs it belongs to, from 0.
     pub input: u32,
     /// Its length in bytes.
     pub len: u64,
-    /// When it was last changed, in nanoseconds since 1970.
+    /// When it was last changed, in nanoseconds since 1970; of an object, a hash of its version.
     pub modified: i64,
 }
 

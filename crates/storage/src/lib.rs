@@ -8,6 +8,7 @@
 //!   turn. The format is `docs/formats/log.md`.
 //! - [`engine`]: ordered keys with atomic batches and read views. [`FjallEngine`] is on disk;
 //!   [`MemEngine`] is in memory and can simulate the loss of unpersisted batches.
+//! - [`objects`]: the interface of an object store, which nodes use only for jobs.
 //!
 //! Only the log is fsynced per commit. The engine is persisted in the background, and the log is
 //! compacted only up to the persisted index, so no acknowledged write is lost.
@@ -21,6 +22,7 @@
 pub mod disk;
 pub mod engine;
 pub mod log;
+pub mod objects;
 
 pub use atoll_base::Direction;
 pub use disk::{Disk, DiskFile, MemDisk, OpenMode, RealDisk};

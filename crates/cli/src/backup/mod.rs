@@ -9,6 +9,7 @@ use atoll_client::backup::{
     self, Backup, BackupError, Contents, Existing, Interrupted, KeyspaceContents, Progress, Users,
 };
 use atoll_client::{Client, Keys};
+use atoll_storage::objects::is_url;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,7 +34,7 @@ enum BackupCommand {
     Create {
         #[command(flatten)]
         transfer: TransferArgs,
-        /// Destination folder; must be new, empty, or contain an interrupted backup
+        /// Destination folder or s3://BUCKET/FOLDER; must be new, empty, or contain an interrupted backup
         folder: PathBuf,
         /// Discard an interrupted backup in the folder and start over
         #[arg(long)]
@@ -44,14 +45,14 @@ enum BackupCommand {
     },
     /// Check that a backup is complete and undamaged
     Verify {
-        /// Folder of the backup, or a file from `etcdctl snapshot save`
+        /// Folder of the backup, s3://BUCKET/FOLDER, or a file from `etcdctl snapshot save`
         folder: PathBuf,
     },
     /// Restore all keyspaces of a backup atomically, or resume an interrupted restore
     Restore {
         #[command(flatten)]
         transfer: TransferArgs,
-        /// Folder of the backup, or a file from `etcdctl snapshot save`
+        /// Folder of the backup, s3://BUCKET/FOLDER, or a file from `etcdctl snapshot save`
         #[arg(required_unless_present = "abort")]
         folder: Option<PathBuf>,
         /// The keyspace that a snapshot of etcd becomes: the nodes' setting of this name
@@ -112,22 +113,26 @@ impl TransferArgs {
 
 impl BackupArgs {
     pub(crate) async fn run(mut self) -> Result<Ended, Problem> {
-        let (path, keyspace) = match &mut self.command {
-            BackupCommand::Verify { folder } if folder.is_file() => (folder, ETCD_KEYSPACE),
+        let etcd_snapshot = match &mut self.command {
+            BackupCommand::Verify { folder } if folder.is_file() => Some((folder, ETCD_KEYSPACE)),
             BackupCommand::Restore { folder: Some(folder), etcd_keyspace, .. }
                 if folder.is_file() =>
             {
-                (folder, etcd_keyspace.as_str())
+                Some((folder, etcd_keyspace.as_str()))
             }
+            BackupCommand::Create { folder, .. } if folder.to_str().is_some_and(is_url) => None,
             _ => return self.run_on_folder().await,
         };
-        // Handles signals from here on, so that the converted data is removed.
+        // Handles signals from here on, so that temporary files are removed.
         let listen =
             |kind| signal(kind).map_err(|error| Problem::local("a signal handler", &error));
         let (mut interrupt, mut terminate) =
             (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-        let converted = from_etcd::convert(path, keyspace)?;
-        *path = converted.path().to_owned();
+        let convert = |(path, keyspace): (&mut PathBuf, &str)| {
+            from_etcd::convert(path, keyspace)
+                .inspect(|converted| *path = converted.path().to_owned())
+        };
+        let _converted = etcd_snapshot.map(convert).transpose()?;
         tokio::select! {
             biased;
             _ = interrupt.recv() => Err(Problem::Local("interrupted".to_owned())),

@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 
 use crate::exit::{Ended, Problem};
 
-use super::work::{Summary, WorkArgs, problem};
+use super::work::{Summary, WorkArgs, functions, problem};
 use crate::output::style;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ impl LocalArgs {
             LocalOptions { plain: self.plain, memory: self.job_memory, ..LocalOptions::default() };
         options.slots = self.slots.unwrap_or(options.slots);
         let job = self.work.job()?;
-        let functions = job.functions().map_err(problem)?;
+        let functions = functions(&job).map_err(problem)?;
         let (ended, is_ended) = mpsc::sync_channel::<()>(0);
         let done = std::thread::scope(|scope| {
             scope.spawn(move || show(progress, &is_ended));

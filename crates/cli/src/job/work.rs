@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use atoll_job::{Job, JobError, KEYSPACE_INPUT, PartSummary, part_name};
+use atoll_job::{Functions, Job, JobError, KEYSPACE_INPUT, PartSummary, part_name};
 use clap::Args;
 use indicatif::HumanBytes;
 
@@ -45,12 +45,13 @@ pub(super) struct WorkArgs {
     /// Partition by the first N key fields only (secondary sort)
     #[arg(long, value_name = "N")]
     part_fields: Option<u32>,
-    /// Input file, folder, glob pattern or keyspace:NAME; may be repeated
+    /// Input file, folder, glob pattern, the same at s3://BUCKET/, or keyspace:NAME; may be repeated
     #[arg(long = "input", value_name = "PATH", required = true, num_args = 1..)]
     inputs: Vec<String>,
     #[command(flatten)]
     records: RecordArgs,
-    /// New or empty output folder, or keyspace:NAME for a new keyspace [default: standard output]
+    /// New or empty output folder, s3://BUCKET/FOLDER, or keyspace:NAME for a new keyspace
+    /// [default: standard output]
     #[arg(long, value_name = "PATH")]
     output: Option<String>,
     /// Maximum number of output files of a reduce function [default: based on the data size]
@@ -151,9 +152,18 @@ impl WorkArgs {
         if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
             note!("--parts has no effect without a reduce function: each map task writes a part");
         }
-        job.warnings().iter().for_each(|warning| note!("warning: {warning}"));
+        functions(&job)
+            .map(|it| it.warnings(&job))
+            .unwrap_or_default()
+            .iter()
+            .for_each(|warning| note!("warning: {warning}"));
         Ok(job)
     }
+}
+
+/// The functions of a job, with access to `s3://`.
+pub(super) fn functions(job: &Job) -> Result<Functions, JobError> {
+    Ok(job.functions()?.with_object_store(atoll_client::s3::store()))
 }
 
 /// Converts a job error, which decides the exit code.

@@ -7,8 +7,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_cluster::Catalog;
 
+use super::destination::Destination;
 use super::error::BackupError;
-use super::files::blocks::{BlockWriter, Recovered, Summary, failed};
+use super::files::blocks::{Recovered, Summary, failed};
 use super::files::manifest::{
     DataFile, IN_PROGRESS, Key, Manifest, PULL_FILES, SavedKeyspace, SavedRange, TEMPORARY, VERSION,
 };
@@ -39,9 +40,9 @@ pub(super) async fn create(
     interrupted: Interrupted,
 ) -> Result<Manifest, BackupError> {
     let Backup { client, folder, .. } = transfer;
-    let lock = Arc::new(lock(folder)?);
+    let destination = Arc::new(blocking(|| Destination::open(folder))?);
     let earlier = match interrupted {
-        Interrupted::Continue => Manifest::read(&folder.join(IN_PROGRESS))?,
+        Interrupted::Continue => blocking(|| Manifest::read(folder, IN_PROGRESS))?,
         Interrupted::Restart => None,
     };
     let (mut manifest, snapshot) = match earlier.filter(|found| !found.keyspaces.is_empty()) {
@@ -51,13 +52,14 @@ pub(super) async fn create(
             let snapshot = client.resume_snapshot(parts(&manifest)).await?;
             (manifest, snapshot)
         }
-        None => begin(transfer).await?,
+        None => begin(transfer, &destination).await?,
     };
+    blocking(|| destination.name_files(&mut manifest))?;
     let mut copies = Vec::new();
     for saved in &manifest.keyspaces {
         for range in saved.ranges.iter().cloned() {
             let (snapshot, name) = (snapshot.clone(), saved.name.clone());
-            copies.push(copy(transfer.clone(), snapshot, name, range, lock.clone()));
+            copies.push(copy(transfer.clone(), snapshot, name, range, destination.clone()));
         }
     }
     let copied = concurrently(SHARDS_AT_ONCE, copies).await?;
@@ -66,7 +68,7 @@ pub(super) async fn create(
         range.file.summary = *summary;
     }
     check_source(client, &manifest).await?;
-    manifest.save_complete(folder)?;
+    blocking(|| destination.save_complete(&manifest))?;
     Ok(manifest)
 }
 
@@ -93,20 +95,27 @@ pub fn clear(folder: &Path) -> Result<Manifest, BackupError> {
     let manifest = Manifest { version: VERSION, ..Manifest::default() };
     manifest.save_progress(folder)?;
     for entry in fs::read_dir(folder).map_err(failed("read", folder))?.flatten() {
-        let mut prefixes = DATA_FILES.iter().chain(&leaderless::FILES);
         if entry.file_name() == COPIES {
             fs::remove_dir_all(entry.path()).map_err(failed("removal", &entry.path()))?;
-        } else if prefixes.any(|name| entry.file_name().to_string_lossy().starts_with(name)) {
+        } else if is_data_file(&entry.file_name().to_string_lossy()) {
             fs::remove_file(entry.path()).map_err(failed("removal", &entry.path()))?;
         }
     }
     Ok(manifest)
 }
 
+pub(super) fn is_data_file(name: &str) -> bool {
+    DATA_FILES.iter().chain(&leaderless::FILES).any(|prefix| name.starts_with(prefix))
+}
+
 /// Takes the snapshot and saves users and streams, which cannot be read at a past revision.
-async fn begin(transfer: &Backup) -> Result<(Manifest, Snapshot), BackupError> {
+async fn begin(
+    transfer: &Backup,
+    destination: &Destination,
+) -> Result<(Manifest, Snapshot), BackupError> {
+    let transfer = &transfer.in_folder(destination.local_folder());
     let Backup { client, folder, .. } = transfer;
-    let mut manifest = clear(folder)?;
+    let mut manifest = blocking(|| destination.clear())?;
     manifest.users = Some(users::save(folder, &*client.auth().await?)?);
     let mut keyspaces = client.keyspaces().await?;
     keyspaces.retain(|info| !is_internal(&info.keyspace.name));
@@ -126,7 +135,7 @@ async fn begin(transfer: &Backup) -> Result<(Manifest, Snapshot), BackupError> {
             .extend(snapshot.parts().filter(|part| part.keyspace == saved.name).map(range_of));
         manifest.keyspaces.push(saved);
     }
-    manifest.save_progress(folder)?;
+    blocking(|| destination.save_progress(&manifest))?;
     Ok((manifest, snapshot))
 }
 
@@ -218,24 +227,24 @@ async fn copy(
     snapshot: Snapshot,
     keyspace: String,
     range: SavedRange,
-    lock: Arc<File>,
+    destination: Arc<Destination>,
 ) -> Result<Summary, BackupError> {
     transfer.report(Progress::Keyspace(&keyspace));
-    let path = transfer.folder.join(&range.file.name);
-    let (mut writer, keys) = match blocking(|| BlockWriter::recover(path))? {
+    let (mut writer, keys) = match blocking(|| destination.recover(&range.file.name))? {
         Recovered::Complete(summary) => return Ok(summary),
         Recovered::Partial(writer, last) => (writer, range.keys_after(last.as_ref())),
     };
     if range.revision == 0 {
         let saved = leaderless::save(&transfer, &keyspace, &range.file.name, (writer, keys));
-        return saved.await;
+        let writer = saved.await?;
+        return blocking(|| destination.finish(writer));
     }
     let mut scan = snapshot.keyspace(&keyspace)?.scan(keys).page_bytes(PAGE_BYTES).with_expiry();
     let mut next = scan.next_page().await;
     loop {
         let pairs = match next {
             Ok(Some(page)) => page.kvs,
-            Ok(None) => return blocking(|| writer.finish()),
+            Ok(None) => return blocking(|| destination.finish(writer)),
             Err(mut failure) if failure.code == Code::Compacted => {
                 let SavedRange { shard, revision, .. } = range;
                 failure.message =
@@ -246,7 +255,7 @@ async fn copy(
         };
         let times: Vec<_> = pairs.iter().map(|pair| scan.expires_at(&pair.key)).collect();
         // The write continues if this task is dropped, so it holds the folder's lock.
-        let lock = lock.clone();
+        let lock = destination.clone();
         let writing = tokio::task::spawn_blocking(move || {
             let _lock = lock;
             writer.write_pairs(pairs.into_iter().zip(times).collect()).map(|bytes| (writer, bytes))

@@ -8,7 +8,7 @@ use atoll_base::Timestamp;
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 
 use super::error::BackupError;
-use super::files::blocks::{BlockWriter, SavedPair, Summary, damaged, from_millis, millis};
+use super::files::blocks::{BlockWriter, SavedPair, damaged, from_millis, millis};
 use super::files::manifest::DataFile;
 use super::transfer::{Backup, blocking, concurrently};
 use crate::{Bytes, Code, Copies, Failure, KeyValue, Keys, Keyspace, Write};
@@ -22,15 +22,15 @@ const REQUESTS_AT_ONCE: usize = 128;
 /// Per shard.
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// Writes one file. Values resume at `keys`; counters and sets are unordered and start over.
+/// Fills one file. Values resume at `keys`; counters and sets are unordered and start over.
 pub(super) async fn save(
     transfer: &Backup,
     keyspace: &str,
     file: &str,
     (mut writer, keys): (BlockWriter, Keys),
-) -> Result<Summary, BackupError> {
+) -> Result<BlockWriter, BackupError> {
     let keyspace = transfer.client.keyspace(keyspace).copies(Copies::Quorum);
-    if !file.starts_with(VALUES) {
+    if !file.starts_with(VALUES) && !writer.is_empty() {
         writer = BlockWriter::create(transfer.folder.join(file))?;
     }
     let mut write = |pairs| blocking(|| writer.write_pairs(pairs));
@@ -56,7 +56,7 @@ pub(super) async fn save(
             transfer.advance(write(values.concat())?).await;
         }
     }
-    blocking(|| writer.finish())
+    Ok(writer)
 }
 
 /// Reads all concurrent values of a key. The one that a scan returns comes last.
@@ -115,7 +115,7 @@ pub(super) async fn restore(
     file: &DataFile,
 ) -> Result<u64, BackupError> {
     let keyspace = keyspace.clone().copies(Copies::Quorum);
-    let (mut blocks, mut total) = (file.open(&transfer.folder)?, 0_u128);
+    let (mut blocks, mut total) = (blocking(|| file.open(&transfer.folder))?, 0_u128);
     let mut expired = 0;
     while let Some(mut pairs) = blocking(|| blocks.next_pairs())? {
         if file.name.starts_with(VALUES) {

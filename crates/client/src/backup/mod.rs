@@ -12,6 +12,7 @@
 //! ```
 
 mod create;
+mod destination;
 mod error;
 #[doc(hidden)]
 pub mod files;
@@ -30,8 +31,9 @@ pub use restore::Existing;
 pub use transfer::{Backup, Progress};
 pub use users::Users;
 
+use self::files::folder::Folder;
 use self::files::manifest::Manifest;
-use self::transfer::concurrently;
+use self::transfer::{blocking, concurrently};
 use self::users::MissingUsers;
 use crate::client::Client;
 
@@ -86,12 +88,12 @@ impl From<Manifest> for Contents {
     }
 }
 
-/// Checks every byte of a backup. Blocks while it reads.
+/// Checks every byte of a backup in a folder or at `s3://BUCKET/FOLDER`. Blocks while it reads.
 ///
 /// # Errors
 /// [`BackupError::Local`] if it is incomplete or damaged.
 pub fn verify(folder: &Path) -> Result<Contents, BackupError> {
-    Manifest::verified(folder).map(Contents::from)
+    Manifest::verified(&Folder::new(folder)).map(Contents::from)
 }
 
 impl Backup {
@@ -153,6 +155,7 @@ impl Client {
     /// # Errors
     /// [`BackupError::Local`] if the folder has no backup; as [`Client::drop_keyspace`].
     pub async fn abort_restore(&self, only: Option<&Path>) -> Result<usize, BackupError> {
-        restore::abort(self, only.map(Manifest::unverified).transpose()?.as_ref()).await
+        let only = only.map(|folder| blocking(|| Manifest::unverified(&Folder::new(folder))));
+        restore::abort(self, only.transpose()?.as_ref()).await
     }
 }

@@ -271,7 +271,7 @@ async fn put_expiring(
     keyspace: Keyspace,
     range: SavedRange,
 ) -> Result<u64, BackupError> {
-    let (mut blocks, mut expired) = (range.file.open(&transfer.folder)?, 0);
+    let (mut blocks, mut expired) = (blocking(|| range.file.open(&transfer.folder))?, 0);
     while let Some(pairs) = blocking(|| blocks.next_pairs())? {
         let (mut puts, mut bytes) = (Vec::new(), 0);
         for (pair, time) in pairs {
@@ -312,8 +312,8 @@ async fn load_streams(
     loader: &Loader,
 ) -> Result<(), BackupError> {
     for file in files {
-        let mut blocks = file.open(&transfer.folder)?;
-        while let Some(block) = blocks.next_block()? {
+        let mut blocks = blocking(|| file.open(&transfer.folder))?;
+        while let Some(block) = blocking(|| blocks.next_block())? {
             loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;
         }
@@ -371,7 +371,7 @@ async fn fill_range(
 ) -> Result<(), BackupError> {
     let mut loaded = keyspace.scan(range.keys_after(None)).descending().keys_only().limit(1);
     let last = loaded.next().await?.map(|pair| pair.key).unwrap_or_default();
-    let mut blocks = range.file.open(&transfer.folder)?;
+    let mut blocks = blocking(|| range.file.open(&transfer.folder))?;
     while let Some(mut pairs) = blocking(|| blocks.next_pairs())? {
         pairs.retain(|(pair, time)| pair.key > last && time.is_none());
         let pairs: Vec<_> = pairs.into_iter().map(|(pair, _)| pair).collect();

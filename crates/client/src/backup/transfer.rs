@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::error::BackupError;
+use super::files::folder::Folder;
 use crate::Client;
 
 /// Shards that are read or filled at a time.
@@ -20,7 +21,7 @@ pub(super) const SHARDS_AT_ONCE: usize = 4;
 pub struct Backup {
     pub(super) client: Client,
     pub(super) ignores_regions: bool,
-    pub(super) folder: PathBuf,
+    pub(super) folder: Folder,
     on_progress: Arc<dyn Fn(Progress<'_>) + Send + Sync>,
     /// Bytes per second.
     rate_limit: Option<u64>,
@@ -43,12 +44,13 @@ pub enum Progress<'a> {
 }
 
 impl Client {
-    /// Returns a handle for the backup in this folder, which need not exist yet.
+    /// Returns a handle for the backup in this folder, which need not exist yet. It may be
+    /// `s3://BUCKET/FOLDER`; the `AWS_*` variables of the process then say how to reach it.
     pub fn backup(&self, folder: impl Into<PathBuf>) -> Backup {
         Backup {
             client: self.clone(),
             ignores_regions: false,
-            folder: folder.into(),
+            folder: Folder::new(folder),
             on_progress: Arc::new(|_| {}),
             rate_limit: None,
             next_block_at: Arc::new(Mutex::new(Instant::now())),
@@ -57,6 +59,11 @@ impl Client {
 }
 
 impl Backup {
+    /// The same transfer with another folder.
+    pub(super) fn in_folder(&self, folder: Folder) -> Self {
+        Self { folder, ..self.clone() }
+    }
+
     /// Limits the bytes per second; 0 is unlimited.
     pub fn rate_limit(self, bytes: u64) -> Self {
         Self { rate_limit: (bytes > 0).then_some(bytes), ..self }

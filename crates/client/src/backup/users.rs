@@ -10,7 +10,7 @@ use atoll_cluster::plan::Change;
 use super::error::BackupError;
 use super::files::blocks::BlockWriter;
 use super::files::manifest::DataFile;
-use super::transfer::Backup;
+use super::transfer::{Backup, blocking};
 use crate::{Auth, AuthChange, Bytes, Failure, KeyValue, LoadData, Revision, TxnOp};
 
 pub(super) const FILE: &str = "users";
@@ -49,8 +49,8 @@ impl MissingUsers {
     ) -> Result<Self, BackupError> {
         let auth = transfer.client.auth().await?;
         let existing: BTreeMap<_, _> = auth.export().into_iter().collect();
-        let (mut blocks, mut records) = (file.open(&transfer.folder)?, Vec::new());
-        while let Some(LoadData::Pairs(pairs)) = blocks.next_block()? {
+        let (mut blocks, mut records) = (blocking(|| file.open(&transfer.folder))?, Vec::new());
+        while let Some(LoadData::Pairs(pairs)) = blocking(|| blocks.next_block())? {
             let new = pairs.into_iter().filter(|pair| !existing.contains_key(&pair.key));
             records.extend(new.map(|pair| (pair.key, pair.value)));
         }

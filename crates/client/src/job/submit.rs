@@ -4,7 +4,7 @@ use atoll_base::{ClusterFormat, Code, Failure};
 use atoll_cluster::job::{JobId, JobInput, JobRecord, JobRegions, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::region::check_new;
-use atoll_job::{Job, JobError, ShardRange, Split, Staging, TASKS_MAX};
+use atoll_job::{Job, JobError, ObjectOutput, ShardRange, Split, Staging, TASKS_MAX};
 use bytes::Bytes;
 
 use super::{Jobs, TRIES};
@@ -41,7 +41,14 @@ fn prepare(
     attempts_max: u32,
     format: ClusterFormat,
 ) -> Result<Prepared, Failure> {
-    let functions = job.functions().map_err(refused)?;
+    let store = crate::s3::store();
+    let functions = job.functions().map_err(refused)?.with_object_store(store.clone());
+    if job.urls().next().is_some() {
+        format.require(ClusterFormat::V3, "jobs with s3://")?;
+    }
+    job.output_url()
+        .map_or(Ok(()), |url| ObjectOutput::new(&*store, url).check())
+        .map_err(refused)?;
     if job.has_options() {
         format.require(ClusterFormat::V3, "options of jobs")?;
     }
@@ -52,14 +59,14 @@ fn prepare(
     if let Some(output) = job.output_path() {
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
-    let files = job.input_files().map_err(refused)?;
+    let files = functions.input_files(&job).map_err(refused)?;
     if format < ClusterFormat::V3
         && let Some(file) = job.converted_by_content(&files)
     {
         let what = format!("compressed or UTF-16 files such as {}", file.name);
         format.require(ClusterFormat::V3, &what)?;
     }
-    let mut splits = job.splits(&files, job.split_size(slots));
+    let mut splits = functions.splits(&job, &files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
     splits.extend(shards);
     // Functions see the inputs in their order.
@@ -108,7 +115,8 @@ fn panicked(error: tokio::task::JoinError) -> Failure {
 }
 
 impl Jobs {
-    /// Submits a job. Its files must be visible, under the same paths, to the nodes that run it.
+    /// Submits a job. Its files must be visible, under the same paths, to the nodes that run it;
+    /// for `s3://` both need the `AWS_*` variables.
     /// Without an output, [`JobHandle::results`] reads the result of the task `collect`.
     ///
     /// # Errors

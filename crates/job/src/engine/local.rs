@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::function::Functions;
 use super::input::{Split, SplitSize};
+use super::object_output::ObjectOutput;
 use super::options::Options;
 use super::output::{Staging, success};
 use super::plain;
@@ -97,22 +98,30 @@ pub fn run_local(
         let refused = format!("the keyspace {keyspace} needs a cluster: use `job run`");
         return Err(JobError::Refused(refused));
     }
-    if job.output.is_some() {
-        staging.check()?;
+    let objects = job
+        .output_url()
+        .map(|url| functions.input.store(url).map(|store| ObjectOutput::new(store, url)))
+        .transpose()?;
+    match objects {
+        Some(objects) => objects.check()?,
+        None if job.output.is_some() => staging.check()?,
+        None => {}
     }
     let functions = &functions.clone().with_options(Options::of(&job.files)?);
-    let files = job.input_files()?;
+    let files = functions.input_files(job)?;
     // Remove the leftovers of a killed process with the same pid.
     staging.remove()?;
     staging.create()?;
     let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
     let run = LocalRun { job, functions, options, progress, id: &id, folder: staging.folder() };
-    let result = run.tasks(&job.splits(&files, size)).and_then(|(done, paths)| {
-        if job.output.is_some() {
-            let left_out = progress.report().skipped;
-            staging.publish(&paths, &success(&format!("job {id}"), &left_out))?;
-        } else {
-            paths.iter().try_for_each(|path| copy(path, out))?;
+    let result = run.tasks(&functions.splits(job, &files, size)).and_then(|(done, paths)| {
+        let success = success(&format!("job {id}"), &progress.report().skipped);
+        match objects {
+            Some(objects) => {
+                upload(objects, &paths, progress).and_then(|()| objects.publish(&success))?
+            }
+            None if job.output.is_some() => staging.publish(&paths, &success)?,
+            None => paths.iter().try_for_each(|path| copy(path, out))?,
         }
         Ok(done)
     });
@@ -120,6 +129,19 @@ pub fn run_local(
     let done = result?;
     removed?;
     Ok(done)
+}
+
+fn upload(
+    output: ObjectOutput<'_>,
+    parts: &[PathBuf],
+    progress: &Progress,
+) -> Result<(), JobError> {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    output.reserve(&format!("the local job {}-{now}", std::process::id()))?;
+    parts.iter().enumerate().try_for_each(|(number, path)| {
+        let file = File::open(path).map_err(JobError::io("open", path))?;
+        output.upload(number, file, progress)
+    })
 }
 
 fn copy(path: &Path, out: &mut dyn io::Write) -> Result<(), JobError> {
@@ -151,7 +173,12 @@ impl LocalRun<'_> {
         };
         let part = |number: usize| self.folder.join(format!("part-{number}"));
         if self.options.plain {
-            done.parts = vec![plain::run(self.job, splits, &part(0), self.progress)?];
+            done.parts = vec![plain::run(
+                (self.job, &self.functions.input),
+                splits,
+                &part(0),
+                self.progress,
+            )?];
         } else if self.functions.is_map_only() {
             done.parts = self.for_each("m", splits.len(), |number, attempt| {
                 attempt.map_only(&splits[number], &self.job.folder, &part(number))

@@ -4,7 +4,9 @@
 //! records stay as they are, and a build that does not know an option refuses the job.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use atoll_storage::objects::ObjectStore;
 use atoll_text::Charset;
 use atoll_text::record::{FileFormat, Quotes, Spaces};
 use bytes::Bytes;
@@ -36,6 +38,8 @@ pub(crate) struct InputOptions {
     pub(crate) decimal: Option<[u8; 2]>,
     /// Whether the functions are of no use with keys alone.
     pub(crate) needs_values: bool,
+    /// Serves `s3://`.
+    pub(crate) store: Option<Arc<dyn ObjectStore>>,
 }
 
 /// How commands run.
@@ -109,6 +113,12 @@ fn either<T: Copy>(value: &str, choices: [(&str, T); 2]) -> Result<T, String> {
 }
 
 impl InputOptions {
+    /// The store that has `url`.
+    pub(crate) fn store(&self, url: &str) -> Result<&dyn ObjectStore, JobError> {
+        let missing = || JobError::Refused(format!("{url} needs Functions::with_object_store"));
+        self.store.as_deref().ok_or_else(missing)
+    }
+
     /// True if files are read as records, not as lines.
     pub(crate) fn has_records(&self) -> bool {
         self.format.is_some() || !self.keys.is_empty() || !self.values.is_empty()

@@ -10,6 +10,7 @@ use std::path::Path;
 use super::decimal::Decimal;
 use super::function::{Functions, Map, Program, Reduce, encode_pair};
 use super::input::{Content, InputFile, Split};
+use super::options::InputOptions;
 use super::progress::Progress;
 use crate::JobError;
 use crate::job::Job;
@@ -19,21 +20,21 @@ type Pair = (Vec<u8>, Option<Vec<u8>>);
 
 /// Runs a job and writes its output to one part.
 pub(crate) fn run(
-    job: &Job,
+    (job, input): (&Job, &InputOptions),
     splits: &[Split],
     part: &Path,
     progress: &Progress,
 ) -> Result<PartSummary, JobError> {
-    let Functions { map, reduce, input, .. } = job.functions()?;
+    let Functions { map, reduce, .. } = job.functions()?;
     let mut files: Vec<_> =
         splits.iter().flat_map(|s| &s.ranges).map(|range| &range.file).collect();
     files.dedup();
     let (mut pairs, mut output) = (Vec::new(), Vec::new());
     for file in files {
         progress.check()?;
-        let path = job.folder.join(&file.name);
+        let path = file.path(&job.folder);
         let mut text = Vec::new();
-        let opened = Content::open(&job.folder, file, &input)?.into_reader(file.len);
+        let opened = Content::open(&job.folder, file, input)?.into_reader(file.len);
         let read = opened.and_then(|mut content| content.read_to_end(&mut text));
         read.map_err(JobError::io("read", &path))?;
         if !text.is_empty() && !text.ends_with(b"\n") {

@@ -1,8 +1,8 @@
 //! Checks a job, and finds and splits its input.
 
 use super::function::Functions;
-use super::input::{Content, SplitSize, expand, split_with};
-use super::options::Options;
+use super::input::{Content, SplitSize, expand_with, split_with};
+use super::options::{InputOptions, Options};
 use super::shipped::is_below;
 use crate::JobError;
 use crate::job::{Job, PREFIX, TASKS_MAX, Work};
@@ -58,10 +58,14 @@ impl Job {
     /// # Errors
     /// [`JobError::Refused`] if there is no input, or one names no file.
     pub fn input_files(&self) -> Result<Vec<InputFile>, JobError> {
+        self.find_files(&InputOptions::default())
+    }
+
+    fn find_files(&self, options: &InputOptions) -> Result<Vec<InputFile>, JobError> {
         if self.inputs.is_empty() {
             return Err(JobError::Refused("no input is given".into()));
         }
-        expand(&self.folder, &self.inputs)
+        expand_with(&self.folder, &self.inputs, options)
     }
 
     /// Returns the split size for this number of slots.
@@ -73,9 +77,17 @@ impl Job {
     /// Cuts the input files into splits. A file that has to be converted stays whole.
     #[must_use]
     pub fn splits(&self, files: &[InputFile], size: SplitSize) -> Vec<Split> {
-        let options = Options::of(&self.files).unwrap_or_default().input;
+        self.split_files(files, size, &Options::of(&self.files).unwrap_or_default().input)
+    }
+
+    fn split_files(
+        &self,
+        files: &[InputFile],
+        size: SplitSize,
+        options: &InputOptions,
+    ) -> Vec<Split> {
         split_with(files, size, |file| {
-            options.has_records() || Content::is_whole(&self.folder, file, &options)
+            options.has_records() || Content::is_whole(&self.folder, file, options)
         })
     }
 
@@ -86,5 +98,21 @@ impl Job {
         let options = Options::of(&self.files).unwrap_or_default().input;
         let mut others = files.iter().filter(|file| !file.is_always_decompressed());
         others.find(|file| Content::is_whole(&self.folder, file, &options))
+    }
+}
+
+impl Functions {
+    /// As [`Job::input_files`], with the objects of [`Functions::with_object_store`].
+    ///
+    /// # Errors
+    /// As [`Job::input_files`]; [`JobError::Io`] if objects can't be listed.
+    pub fn input_files(&self, job: &Job) -> Result<Vec<InputFile>, JobError> {
+        job.find_files(&self.input)
+    }
+
+    /// As [`Job::splits`], also for objects.
+    #[must_use]
+    pub fn splits(&self, job: &Job, files: &[InputFile], size: SplitSize) -> Vec<Split> {
+        job.split_files(files, size, &self.input)
     }
 }

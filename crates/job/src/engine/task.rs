@@ -300,7 +300,7 @@ impl Attempt<'_> {
 
     fn source<'r>(&'r self, range: &'r SplitRange, folder: &Path) -> Source<'r> {
         let mut source = self.source_named(&range.file.name, range.file.input);
-        let path = folder.join(&range.file.name).to_string_lossy().into_owned();
+        let path = range.file.path(folder).to_string_lossy().into_owned();
         source.environment.push(("mapreduce_map_input_file", path));
         source.environment.push(("mapreduce_map_input_start", range.bytes.start.to_string()));
         source

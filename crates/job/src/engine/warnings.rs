@@ -17,17 +17,23 @@ impl Job {
     /// lines. Looks at the start of the first files of each input; running reports any errors.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let (Ok(functions), Ok(files)) = (self.functions(), self.input_files()) else {
-            return Vec::new();
-        };
+        self.functions().map(|functions| functions.warnings(self)).unwrap_or_default()
+    }
+}
+
+impl Functions {
+    /// As [`Job::warnings`], also for objects.
+    #[must_use]
+    pub fn warnings(&self, job: &Job) -> Vec<String> {
+        let Ok(files) = self.input_files(job) else { return Vec::new() };
         let warning = |file: &InputFile| {
-            let content = Content::open(&self.folder, file, &functions.input).ok()?;
+            let content = Content::open(&job.folder, file, &self.input).ok()?;
             if let Content::Records(records) = &content {
                 return Some(format!("{}: {}", file.name, records.notes().first()?));
             }
             let mut start = Vec::new();
             content.into_reader(file.len).ok()?.take(BYTES).read_to_end(&mut start).ok()?;
-            Some(format!("{} {}", file.name, about(&start, &functions)?))
+            Some(format!("{} {}", file.name, about(&start, self)?))
         };
         let inputs = files.chunk_by(|a, b| a.input == b.input).take(FILES);
         inputs.filter_map(|files| files.iter().take(FILES).find_map(warning)).collect()

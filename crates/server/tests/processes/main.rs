@@ -58,6 +58,7 @@ mod primary_backup;
 mod pull_consumers;
 mod quiet;
 mod readiness;
+mod s3;
 mod scan;
 mod split;
 mod start;

@@ -6,6 +6,7 @@
 //! the setting, the value, its source and the allowed values.
 
 mod bootstrap;
+pub(crate) mod buckets;
 mod deprecated;
 mod load;
 mod retention;

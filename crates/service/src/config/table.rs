@@ -8,6 +8,7 @@ use atoll_text::quantity;
 use atoll_transport::Tls;
 
 use super::bootstrap::Bootstrap;
+use super::buckets::Buckets;
 use super::retention::{CompactionMode, Retention};
 use super::value::{self, Bad, within};
 
@@ -64,6 +65,7 @@ pub(crate) struct NodeConfig {
     pub(crate) etcd_auto_compaction_mode: CompactionMode,
     /// `None` if history is kept until a client compacts it.
     pub(crate) etcd_auto_compaction_retention: Option<Retention>,
+    pub(crate) job_buckets: Buckets,
     pub(crate) job_folders: Vec<PathBuf>,
     pub(crate) job_memory: usize,
     pub(crate) job_programs: bool,
@@ -525,11 +527,18 @@ pub(crate) const SETTINGS: &[Setting] = &[
         },
     ),
     setting(
+        "job_buckets",
+        Some(""),
+        "BUCKET or BUCKET/FOLDER, separated by commas; or *",
+        "Where in S3 jobs may read and write with this node's credentials.",
+        |c, v| v.parse().map(|buckets| c.job_buckets = buckets),
+    ),
+    setting(
         "job_folders",
         Some(""),
         "absolute paths, separated by commas",
-        "Folders that MapReduce jobs may read and write on this node. If empty, it runs only jobs \
-         over keyspaces.",
+        "Folders that MapReduce jobs may read and write on this node. If empty, it runs no jobs \
+         over its files.",
         |c, v| {
             c.job_folders =
                 v.split(',').map(str::trim).filter(|v| !v.is_empty()).map(PathBuf::from).collect();

@@ -167,6 +167,7 @@ fn defaults(log: &str) -> anyhow::Result<NodeConfig> {
         "--engine-write-buffer-bytes=16MiB",
         "--election-timeout=500ms",
         "--heartbeat-interval=50ms",
+        "--job-buckets=*",
         "--job-folders=/",
         "--job-programs",
         "--job-slots=1",

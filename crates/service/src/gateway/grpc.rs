@@ -69,6 +69,7 @@ pub(super) fn serve(
         old_clients: old_clients.clone(),
         requests_in_flight_max: config.requests_in_flight_max,
         message_bytes_max: config.message_bytes_max,
+        job_buckets: config.job_buckets.clone(),
         job_folders: config.job_folders.clone(),
         job_results: results_folder(&config.data),
         flight: flight.clone(),

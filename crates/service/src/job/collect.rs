@@ -1,5 +1,5 @@
-//! The task that gathers the parts from the nodes: into a hidden keyspace, or into one file for the
-//! client to print.
+//! The task that gathers the parts from the nodes: into a hidden keyspace, into an object store, or
+//! into one file for the client to print.
 //!
 //! Each attempt fills a keyspace of its own from committed parts only. So the output is right also
 //! for functions that are not deterministic, or that print keys twice or out of order.
@@ -12,7 +12,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, Read as _, Seek as _, Write as _};
+use std::panic::resume_unwind;
 use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_client::{
     Client, ClusterFormat, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData,
@@ -20,7 +23,7 @@ use atoll_client::{
 };
 use atoll_cluster::job::JobRegions;
 use atoll_cluster::plan::check_room;
-use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress, escape, unescape};
+use atoll_job::{JobError, LINE_BYTES_MAX, ObjectOutput, PartSummary, Progress, escape, unescape};
 use atoll_wire::v1::JobLoadRequest;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -29,7 +32,7 @@ use tokio::runtime::Handle;
 
 use super::results::{TaskResult, result_path};
 
-/// Parts that one node loads at a time.
+/// Parts that one node loads or uploads at a time.
 const PARTS_PER_NODE: usize = 4;
 /// Bytes per `load`: a shard serves no other request while it applies one.
 const LOAD_BYTES: u64 = 256 << 10;
@@ -51,6 +54,27 @@ pub(super) fn into_file(
     }
     file.sync_all().map_err(failed)?;
     Ok(PartSummary { bytes: parts.iter().map(|part| part.location.bytes).sum(), lines: 0 })
+}
+
+pub(super) fn into_objects(
+    parts: &[TaskResult],
+    output: ObjectOutput<'_>,
+    progress: &Progress,
+) -> Result<(), JobError> {
+    let next = AtomicUsize::new(0);
+    let upload = || {
+        loop {
+            let number = next.fetch_add(1, Relaxed);
+            let Some(part) = parts.get(number) else { return Ok(()) };
+            let uploaded = output.upload(number, part.reader(), progress);
+            uploaded.inspect_err(|_| next.store(parts.len(), Relaxed))?;
+        }
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..PARTS_PER_NODE).map(|_| scope.spawn(upload)).collect();
+        let mut ended = threads.into_iter().map(|thread| thread.join());
+        ended.try_for_each(|it| it.unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// The hidden keyspace of one attempt, which gets the lines `key TAB value` of the parts.

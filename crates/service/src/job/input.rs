@@ -9,7 +9,7 @@ use atoll_client::{
 };
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, JobRegions, Task, plan};
-use atoll_job::{Functions, Job, SUCCESS, ShardRange, Split, SplitRange};
+use atoll_job::{Functions, Job, ObjectOutput, SUCCESS, ShardRange, Split, SplitRange};
 use bytes::BytesMut;
 
 use super::limits::JobLimits;
@@ -57,7 +57,8 @@ impl PreparedJob {
         let prepare = move || {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
-            let functions = functions.inherit_only(&limits.variables);
+            let functions =
+                functions.inherit_only(&limits.variables).with_object_store(limits.store.clone());
             let (obstacle, fits) = (None, Vec::new());
             let job = Self {
                 id,
@@ -88,6 +89,7 @@ impl PreparedJob {
         if self.functions.runs_commands() && !self.limits.allows_programs {
             return Err("it runs no programs of jobs (setting job_programs)".to_owned());
         }
+        self.record.job.output_url().map_or(Ok(()), |url| self.limits.buckets.check(url))?;
         if self.record.has_shared_folder() || self.output().is_some() {
             self.check_staging()?;
         }
@@ -124,6 +126,11 @@ impl PreparedJob {
         self.record.job.output_path()
     }
 
+    /// The output, if it is in an object store.
+    pub(super) fn object_output(&self) -> Option<ObjectOutput<'_>> {
+        self.record.job.output_url().map(|url| ObjectOutput::new(&*self.limits.store, url))
+    }
+
     /// The first line of the output's `_SUCCESS`.
     pub(super) fn marker(&self) -> String {
         self.folder().file_name().unwrap_or_default().to_string_lossy().into_owned()
@@ -156,6 +163,10 @@ impl PreparedJob {
     pub(super) fn check_files(&self, map: u32) -> Result<(), String> {
         let ranges = self.splits.get(map as usize).map(|split| &split.ranges);
         for range in ranges.into_iter().flatten() {
+            if range.file.is_object() {
+                self.limits.buckets.check(&range.file.name)?;
+                continue;
+            }
             let path = self.record.job.folder.join(&range.file.name);
             if !path.exists() {
                 let bytes = range.file.len;
@@ -172,6 +183,10 @@ impl PreparedJob {
         let before: usize = splits.by_ref().take(map as usize).map(|it| it.ranges.len()).sum();
         let ranges = splits.next().into_iter().flat_map(|split| &split.ranges);
         for (at, SplitRange { file, .. }) in (before..).zip(ranges) {
+            if file.is_object() {
+                // Each read checks its version.
+                continue;
+            }
             let checksum = self.checksums.get(at);
             if !file.is_here(folder) && !checksum.is_some_and(|it| file.has_grown(folder, *it)) {
                 let hint = match checksum {

@@ -1,6 +1,11 @@
 //! This node's settings for jobs.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use atoll_storage::objects::ObjectStore;
+
+use crate::config::buckets::Buckets;
 
 /// This node's settings for jobs.
 #[derive(Clone, Debug)]
@@ -12,6 +17,9 @@ pub(crate) struct JobLimits {
     pub(crate) results: PathBuf,
     /// Folders that jobs may read and write.
     pub(crate) folders: Vec<PathBuf>,
+    /// The same in `store`.
+    pub(crate) buckets: Buckets,
+    pub(crate) store: Arc<dyn ObjectStore>,
     /// Whether jobs may run commands.
     pub(crate) allows_programs: bool,
     /// The environment variables that commands inherit.

@@ -108,6 +108,12 @@ impl Slot {
             Task::Collect if self.job.record.job.output.is_none() => {
                 collect::into_file(&self.open_inputs(), &file, &self.progress)?
             }
+            Task::Collect if let Some(output) = self.job.object_output() => {
+                let cluster = self.client.catalog().unique_id();
+                output.reserve(&format!("job {} of cluster {cluster:x}", self.job.id))?;
+                collect::into_objects(&self.open_inputs(), output, &self.progress)?;
+                PartSummary::default()
+            }
             Task::Collect => {
                 let output = collect::OutputKeyspace {
                     job: self.job.id,
@@ -190,6 +196,9 @@ impl Slot {
             let (jobs, hidden) = (self.client.jobs(), self.job.id.hidden_keyspace(filled.attempt));
             let published = self.runtime.block_on(jobs.publish_keyspace(&hidden, name));
             return published.map_err(collect::refused);
+        }
+        if let Some(output) = self.job.object_output() {
+            return output.publish(&success(&format!("job {}", self.job.id), &self.skipped));
         }
         let Some(output) = self.job.output() else { return Ok(()) };
         let parts: Vec<PathBuf> = self.open_inputs().into_iter().map(|part| part.path).collect();

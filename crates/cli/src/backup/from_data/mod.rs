@@ -27,6 +27,11 @@ use crate::expiry;
 /// Writes a backup of all that can be read. If data is known to be missing, that is an error
 /// although the backup is usable.
 pub(super) fn create(folder: &Path, data: &[PathBuf]) -> Result<(), Problem> {
+    if folder.to_str().is_some_and(atoll_storage::objects::is_url) {
+        let text = "--from-data works on copies inside the backup's folder: give a local folder, \
+                    then copy its files to the bucket";
+        return Err(Problem::usage(text));
+    }
     let nodes: Vec<_> =
         data.iter().map(|path| StoppedNode::open(path)).collect::<Result<_, _>>()?;
     check_folders(folder, &nodes)?;

@@ -1,15 +1,18 @@
 //! The data files of a backup: checksummed blocks, each the data of one `load` command.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_base::checksum::{crc32c, crc32c_append};
 use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_storage::objects::Upload;
 use serde::{Deserialize, Serialize};
 
+use super::folder::Folder;
 use crate::backup::error::BackupError;
 use crate::{Bytes, KeyValue, LoadData};
 
@@ -77,6 +80,8 @@ pub struct BlockWriter {
     path: PathBuf,
     summary: Summary,
     synced_bytes: u64,
+    /// Gets the blocks in place of the file. The mutex only makes the writer `Sync`.
+    upload: Option<Mutex<Box<dyn Upload>>>,
 }
 
 /// The state of a data file after an interrupted backup.
@@ -92,10 +97,27 @@ impl BlockWriter {
         Self::truncate(path, Summary::default())
     }
 
+    /// Starts an object, which appears when it is finished.
+    pub fn upload(url: PathBuf, upload: Box<dyn Upload>) -> Self {
+        Self {
+            path: url,
+            summary: Summary::default(),
+            synced_bytes: 0,
+            upload: Some(upload.into()),
+        }
+    }
+
+    /// Whether it has no block yet.
+    pub fn is_empty(&self) -> bool {
+        self.summary.bytes == 0
+    }
+
     /// Continues after the last intact block of a file, which may be missing.
     pub fn recover(path: PathBuf) -> Result<Recovered, BackupError> {
         let file = open_private(&path).map_err(failed("creation", &path))?;
-        let mut reader = BlockReader::open(path.clone(), None)?;
+        let opened = File::open(&path).and_then(|it| Ok((it.metadata()?.len(), it)));
+        let (size, content) = opened.map_err(failed("read", &path))?;
+        let mut reader = BlockReader::new(path.clone(), Box::new(content), size);
         let mut last_key = None;
         loop {
             let intact = reader.read;
@@ -115,7 +137,7 @@ impl BlockWriter {
     fn truncate(path: PathBuf, summary: Summary) -> Result<Self, BackupError> {
         let cut = open_private(&path).and_then(|file| file.set_len(summary.bytes));
         cut.map_err(failed("creation", &path))?;
-        Ok(Self { path, summary, synced_bytes: 0 })
+        Ok(Self { path, summary, synced_bytes: 0, upload: None })
     }
 
     /// Appends a block and returns its size.
@@ -152,15 +174,21 @@ impl BlockWriter {
     /// Makes the file complete and durable.
     pub fn finish(mut self) -> Result<Summary, BackupError> {
         self.append(END, None).map_err(failed("write", &self.path))?;
+        let upload = self.upload.map(|it| it.into_inner().unwrap_or_else(PoisonError::into_inner));
+        upload.map_or(Ok(()), Upload::finish).map_err(failed("write", &self.path))?;
         Ok(self.summary)
     }
 
     fn append(&mut self, content: &[u8], data: Option<&LoadData>) -> io::Result<()> {
         let header = [content.len() as u32, crc32c(content)].map(u32::to_le_bytes).concat();
+        self.summary.add(&header, content.len(), data);
+        if let Some(upload) = &mut self.upload {
+            let upload = upload.get_mut().unwrap_or_else(PoisonError::into_inner);
+            return upload.write_all(&header).and_then(|()| upload.write_all(content));
+        }
         let mut file = OpenOptions::new().append(true).open(&self.path)?;
         file.write_all(&header)?;
         file.write_all(content)?;
-        self.summary.add(&header, content.len(), data);
         if data.is_none() || self.summary.bytes - self.synced_bytes >= UNSYNCED_BYTES_MAX {
             file.sync_data()?;
             self.synced_bytes = self.summary.bytes;
@@ -172,7 +200,8 @@ impl BlockWriter {
 /// Reads and checks the blocks of a file.
 pub struct BlockReader {
     path: PathBuf,
-    file: File,
+    file: Box<dyn Read + Send>,
+    size: u64,
     expected: Option<Summary>,
     read: Summary,
     block: u64,
@@ -182,17 +211,25 @@ pub struct BlockReader {
 }
 
 impl BlockReader {
-    pub fn open(path: PathBuf, expected: Option<Summary>) -> Result<Self, BackupError> {
-        let file = File::open(&path).map_err(failed("read", &path))?;
-        Ok(Self {
-            path,
-            file,
-            expected,
-            read: Summary::default(),
-            block: 0,
-            block_bytes: 0,
-            times: Vec::new(),
-        })
+    pub fn open(
+        folder: &Folder,
+        name: &str,
+        expected: Option<Summary>,
+    ) -> Result<Self, BackupError> {
+        let path = folder.join(name);
+        let (file, size) = folder.open(name).map_err(failed("read", &path))?;
+        Ok(Self { expected, ..Self::new(path, file, size) })
+    }
+
+    fn new(path: PathBuf, file: Box<dyn Read + Send>, size: u64) -> Self {
+        let (read, times) = Default::default();
+        Self { path, file, size, expected: None, read, block: 0, block_bytes: 0, times }
+    }
+
+    /// Checks all blocks.
+    pub fn summary(mut self) -> Result<Summary, BackupError> {
+        while self.next_block()?.is_some() {}
+        Ok(self.read)
     }
 
     /// The size of the block that was read last.
@@ -209,7 +246,7 @@ impl BlockReader {
         if length > BLOCK_BYTES_MAX {
             return Err(self.bad(format!("has {length} bytes, limit is {BLOCK_BYTES_MAX}")));
         }
-        let size = self.file.metadata().map_err(failed("read", &self.path))?.len();
+        let size = self.size;
         if self.read.bytes + u64::from(length) > size {
             return Err(self.bad("is truncated"));
         }

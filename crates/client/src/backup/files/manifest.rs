@@ -1,7 +1,7 @@
 //! The manifest of a backup: `progress.json` while it is written, then `backup.json`.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
 use atoll_base::checksum::crc32c;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::blocks::{BlockReader, Summary, damaged, failed, open_private};
+use super::folder::Folder;
 use crate::backup::error::BackupError;
 use crate::{Bytes, Keys};
 
@@ -156,36 +157,35 @@ impl SavedKeyspace {
 }
 
 impl DataFile {
-    pub fn open(&self, folder: &Path) -> Result<BlockReader, BackupError> {
-        BlockReader::open(folder.join(&self.name), Some(self.summary))
+    pub fn open(&self, folder: &Folder) -> Result<BlockReader, BackupError> {
+        BlockReader::open(folder, &self.name, Some(self.summary))
     }
 }
 
 impl Manifest {
     /// Reads the manifest of a complete backup without checking its files.
-    pub fn unverified(folder: &Path) -> Result<Self, BackupError> {
+    pub fn unverified(folder: &Folder) -> Result<Self, BackupError> {
         let missing = || BackupError::Local(format!("{} has no {COMPLETE}", folder.display()));
-        Self::read(&folder.join(COMPLETE))?.ok_or_else(missing)
+        Self::read(folder, COMPLETE)?.ok_or_else(missing)
     }
 
     /// Reads a complete backup and checks every byte of it.
-    pub fn verified(folder: &Path) -> Result<Self, BackupError> {
-        let Some(manifest) = Self::read(&folder.join(COMPLETE))? else {
-            let cause = match folder.join(IN_PROGRESS).exists() {
+    pub fn verified(folder: &Folder) -> Result<Self, BackupError> {
+        let Some(manifest) = Self::read(folder, COMPLETE)? else {
+            let cause = match folder.open(IN_PROGRESS).is_ok() {
                 true => "is an interrupted backup: `backup create` continues it",
                 false => "is not a backup: it has no backup.json",
             };
             return Err(BackupError::Local(format!("{} {cause}", folder.display())));
         };
         for file in manifest.files() {
-            let mut blocks = file.open(folder)?;
-            while blocks.next_block()?.is_some() {}
+            file.open(folder)?.summary()?;
         }
         Ok(manifest)
     }
 
     /// `None` if the file does not exist.
-    pub fn read(path: &Path) -> Result<Option<Self>, BackupError> {
+    pub fn read(folder: &Folder, name: &str) -> Result<Option<Self>, BackupError> {
         #[derive(Deserialize)]
         struct Checked {
             backup: Box<RawValue>,
@@ -194,7 +194,8 @@ impl Manifest {
         struct Versioned {
             version: u32,
         }
-        let text = match fs::read(path) {
+        let (path, mut text) = (&folder.join(name), Vec::new());
+        match folder.open(name).and_then(|(mut file, _)| file.read_to_end(&mut text)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(failed("read", path))?,
         };
@@ -216,14 +217,18 @@ impl Manifest {
         Ok(Some(manifest))
     }
 
+    /// The content of its file.
+    pub fn to_text(&self) -> String {
+        with_checksum(&serde_json::to_string_pretty(self).expect("a manifest is always JSON"))
+    }
+
     /// Replaces `progress.json` atomically.
     pub fn save_progress(&self, folder: &Path) -> Result<(), BackupError> {
-        let text = serde_json::to_string_pretty(self).expect("a manifest is always JSON");
         let path = folder.join(TEMPORARY);
         let write = || {
             let mut file = open_private(&path)?;
             file.set_len(0)?;
-            file.write_all(with_checksum(&text).as_bytes())?;
+            file.write_all(self.to_text().as_bytes())?;
             file.sync_all()
         };
         write().map_err(failed("write", &path))?;
@@ -232,12 +237,17 @@ impl Manifest {
 
     /// Marks the backup as complete.
     pub fn save_complete(&self, folder: &Path) -> Result<(), BackupError> {
+        self.completed().save_progress(folder)?;
+        rename(folder, IN_PROGRESS, COMPLETE)
+    }
+
+    /// The same with the oldest version that holds its data.
+    pub fn completed(&self) -> Self {
         let has_expiry = self.files().any(|file| file.summary.expiring > 0);
         let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());
         let is_new = self.has_jetstream() || self.has_partitions() || has_regions;
         let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
-        Self { version, ..self.clone() }.save_progress(folder)?;
-        rename(folder, IN_PROGRESS, COMPLETE)
+        Self { version, ..self.clone() }
     }
 
     /// Whether it holds pull consumers or streams with extras.

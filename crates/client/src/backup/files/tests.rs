@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use super::blocks::{BlockWriter, Recovered, from_millis};
+use super::folder::Folder;
 use super::manifest::{COMPLETE, DataFile, Manifest, SavedKeyspace, SavedRange, VERSION};
 use crate::{KeyValue, LoadData};
 
@@ -42,13 +43,15 @@ fn verify_names_the_file_with_any_changed_byte() {
         for bad in changed.chain([[&good[..], b" "].concat(), without_first_block]) {
             fs::remove_file(&path).unwrap();
             fs::write(&path, bad).unwrap();
-            let error = Manifest::verified(folder.path()).unwrap_err().to_string();
+            let error = Manifest::verified(&Folder::new(folder.path())).unwrap_err().to_string();
             assert!(error.contains(name), "{error}");
         }
         fs::remove_file(&path).unwrap();
-        assert!(Manifest::verified(folder.path()).unwrap_err().to_string().contains(name));
+        assert!(
+            Manifest::verified(&Folder::new(folder.path())).unwrap_err().to_string().contains(name)
+        );
         fs::write(&path, good).unwrap();
-        assert_eq!(Manifest::verified(folder.path()).unwrap().keyspaces[0].keys(), 3);
+        assert_eq!(Manifest::verified(&Folder::new(folder.path())).unwrap().keyspaces[0].keys(), 3);
     }
 }
 
@@ -86,7 +89,7 @@ fn data_file_keeps_its_bytes() {
 fn expiry_times_keep_their_bytes_and_need_version_2() {
     let folder = tempfile::tempdir().unwrap();
     let (mut manifest, path) = (write_backup(folder.path()), folder.path().join(FILE));
-    assert_eq!(Manifest::verified(folder.path()).unwrap().version, 1);
+    assert_eq!(Manifest::verified(&Folder::new(folder.path())).unwrap().version, 1);
     let pair = |key: &'static str| KeyValue { key: key.into(), ..KeyValue::default() };
     let pairs = vec![(pair("a"), None), (pair("b"), Some(from_millis(9)))];
     let mut writer = BlockWriter::create(path.clone()).unwrap();
@@ -94,7 +97,7 @@ fn expiry_times_keep_their_bytes_and_need_version_2() {
     let file = &mut manifest.keyspaces[0].ranges[0].file;
     file.summary = writer.finish().unwrap();
     assert_eq!(fs::read(path).unwrap()[8..16], *b"\xfe\x02\0\x09\x01\x02\x01a");
-    assert_eq!(file.open(folder.path()).unwrap().next_pairs().unwrap(), Some(pairs));
+    assert_eq!(file.open(&Folder::new(folder.path())).unwrap().next_pairs().unwrap(), Some(pairs));
     manifest.save_complete(folder.path()).unwrap();
-    assert_eq!(Manifest::verified(folder.path()).unwrap().version, 2);
+    assert_eq!(Manifest::verified(&Folder::new(folder.path())).unwrap().version, 2);
 }

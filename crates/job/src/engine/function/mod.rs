@@ -9,6 +9,9 @@ mod program;
 mod reduce;
 mod wasm;
 
+use std::sync::Arc;
+
+use atoll_storage::objects::ObjectStore;
 use bytes::Bytes;
 use regex::bytes::Regex;
 
@@ -192,7 +195,15 @@ impl Functions {
         }
         let needs_values =
             matches!((&self.map, &self.reduce), (Map::Tagged, _) | (Map::Pairs, Some(Reduce::Sum)));
-        Self { input: InputOptions { needs_values, ..options.input }, ..self }
+        let store = self.input.store.take();
+        Self { input: InputOptions { needs_values, store, ..options.input }, ..self }
+    }
+
+    /// Reads and writes `s3://` through this store.
+    #[must_use]
+    pub fn with_object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
+        self.input.store = Some(store);
+        self
     }
 
     /// Lets commands inherit only these variables of this process. A final `*` stands for any end

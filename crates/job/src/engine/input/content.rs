@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
+use atoll_storage::objects::SeekRead;
 use atoll_text::Text;
 
 use super::records::RecordLines;
@@ -14,7 +15,7 @@ use crate::engine::options::InputOptions;
 /// The text of an input file.
 pub(crate) enum Content {
     /// The bytes of the file from this offset on, which is after a byte order mark.
-    Plain(File, u64),
+    Plain(Box<dyn SeekRead>, u64),
     /// Text that can only be read from its start, and so by one task.
     Converted(Box<dyn Read + Send>),
     /// The same for records.
@@ -27,13 +28,26 @@ impl Content {
         input: &InputFile,
         options: &InputOptions,
     ) -> Result<Self, JobError> {
-        let path = folder.join(&input.name);
-        let file = File::open(&path).map_err(JobError::io("open", &path))?;
-        Self::of(file, input, options).map_err(JobError::io("read", &path))
+        let path = input.path(folder);
+        let content = if input.is_object() {
+            let store = options.store(&input.name)?;
+            Self::of(&|| store.open(&input.object()), input, options)
+        } else {
+            let file = File::open(&path).map_err(JobError::io("open", &path))?;
+            Self::of(&|| Ok(Box::new(file.try_clone()?)), input, options)
+        };
+        content.map_err(JobError::io("read", &path))
     }
 
-    fn of(mut file: File, input: &InputFile, options: &InputOptions) -> io::Result<Self> {
-        let len = file.metadata()?.len();
+    /// The readers that `open` returns may share their position.
+    fn of(
+        open: &dyn Fn() -> io::Result<Box<dyn SeekRead>>,
+        input: &InputFile,
+        options: &InputOptions,
+    ) -> io::Result<Self> {
+        let mut file = open()?;
+        let len = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
         if len < input.len {
             let why = format!("it had {} bytes when the job was submitted, now {len}", input.len);
             return Err(io::Error::other(why));
@@ -41,7 +55,7 @@ impl Content {
         if options.is_raw() && !input.is_always_decompressed() {
             return Ok(Self::Plain(file, 0));
         }
-        let text = Text::new(file.try_clone()?.take(input.len), options.charset);
+        let text = Text::new(open()?.take(input.len), options.charset);
         let text = text.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData
                 if !options.has_records() && !input.is_always_decompressed() =>
@@ -64,7 +78,7 @@ impl Content {
             {
                 return Ok(Self::Converted(Box::new(io::empty())));
             }
-            let end = if is_plain { end_of_line(&file, input.len)? } else { input.len };
+            let end = if is_plain { end_of_line(&mut file, input.len)? } else { input.len };
             file.rewind()?;
             return Ok(Self::Records(Box::new(RecordLines::new(file.take(end), input, options)?)));
         }
@@ -85,7 +99,7 @@ impl Content {
             Self::Converted(text) => Ok(text),
             Self::Records(lines) => Ok(lines),
             Self::Plain(mut file, start) => {
-                let end = end_of_line(&file, len)?;
+                let end = end_of_line(&mut file, len)?;
                 file.seek(SeekFrom::Start(start))?;
                 Ok(Box::new(file.take(end.saturating_sub(start))))
             }
@@ -94,7 +108,7 @@ impl Content {
 }
 
 /// The end of the line that has the last of the first `len` bytes.
-fn end_of_line(mut file: &File, len: u64) -> io::Result<u64> {
+fn end_of_line(file: &mut Box<dyn SeekRead>, len: u64) -> io::Result<u64> {
     let Some(last) = len.checked_sub(1) else { return Ok(0) };
     file.seek(SeekFrom::Start(last))?;
     Ok(last + BufReader::new(file.take(LINE_BYTES_MAX as u64)).skip_until(b'\n')? as u64)

@@ -6,25 +6,35 @@ use std::os::unix::fs::{FileExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use atoll_base::checksum::crc32c_append;
-use atoll_storage::disk::is_system_entry;
+use atoll_storage::objects::is_url;
 use glob::{MatchOptions, Pattern};
 
+use super::names::{FILES_MAX, alternatives, is_marker};
+use super::objects;
 use crate::JobError;
+use crate::engine::options::InputOptions;
 use crate::engine::output::SUCCESS;
 use crate::job::KEYSPACE_INPUT;
 use crate::split::InputFile;
 
-/// Maximum input files of one job.
-const FILES_MAX: usize = 1_000_000;
 /// Bytes at each end of a file that its checksum covers.
 const CHECKED_BYTES: u64 = 4 << 10;
-/// Maximum patterns that the braces of one input stand for.
-const ALTERNATIVES_MAX: usize = 10_000;
 
 impl InputFile {
     fn new(name: &str, input: u32, metadata: &Metadata) -> Self {
         let name = name.to_owned();
         Self { name, input, len: metadata.len(), modified: modified(metadata) }
+    }
+
+    /// True if it is in an object store.
+    #[must_use]
+    pub fn is_object(&self) -> bool {
+        is_url(&self.name)
+    }
+
+    /// Its path, or the URL of an object.
+    pub(crate) fn path(&self, folder: &Path) -> PathBuf {
+        if self.is_object() { PathBuf::from(&self.name) } else { folder.join(&self.name) }
     }
 
     /// True if its name says that it is compressed. Other files may be compressed too.
@@ -78,6 +88,15 @@ fn modified(metadata: &Metadata) -> i64 {
 /// # Errors
 /// [`JobError::Refused`] if an input names no file.
 pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobError> {
+    expand_with(folder, inputs, &InputOptions::default())
+}
+
+/// As [`expand`], also for inputs in the object store of `options`.
+pub(crate) fn expand_with(
+    folder: &Path,
+    inputs: &[String],
+    options: &InputOptions,
+) -> Result<Vec<InputFile>, JobError> {
     let mut files = Vec::new();
     for (number, input) in (0..).zip(inputs) {
         // A shell expands `out/*` to the parts and the marker.
@@ -86,7 +105,13 @@ pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobErr
             continue;
         }
         let (from, mut seen) = (files.len(), BTreeSet::new());
-        if folder.join(input).exists() {
+        if is_url(input) {
+            files.extend(objects::expand(
+                options.store(input)?,
+                (number, input),
+                FILES_MAX - from,
+            )?);
+        } else if folder.join(input).exists() {
             add(folder, input, number, &mut seen, &mut files)?;
         } else {
             let mut names = matches(folder, input)?;
@@ -143,32 +168,6 @@ fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
         names.push(text(name)?);
     }
     Ok(names)
-}
-
-/// Whether a name is that of a file of Hadoop or the system, and not of data.
-fn is_marker(name: &str) -> bool {
-    name.starts_with('_') || is_system_entry(name.as_ref())
-}
-
-/// The patterns that one with `{a,b}` stands for.
-fn alternatives(input: &str) -> Result<Vec<String>, JobError> {
-    let (mut open, mut done, mut count) = (vec![input.to_owned()], Vec::new(), 0);
-    while let Some(pattern) = open.pop() {
-        let innermost = pattern.split_once('}').and_then(|(start, after)| {
-            start.rsplit_once('{').map(|(before, list)| (before, list, after))
-        });
-        let Some((before, list, after)) = innermost else {
-            done.push(pattern);
-            continue;
-        };
-        count += list.split(',').count();
-        if count > ALTERNATIVES_MAX {
-            let refused = format!("input {input} has over {ALTERNATIVES_MAX} alternatives");
-            return Err(JobError::Refused(refused));
-        }
-        open.extend(list.split(',').map(|one| format!("{before}{one}{after}")));
-    }
-    Ok(done)
 }
 
 fn add(

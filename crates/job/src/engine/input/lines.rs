@@ -105,7 +105,7 @@ impl<'p> LineReader<'p> {
         (options, skipped): (&InputOptions, &[u64]),
         progress: &'p Progress,
     ) -> Result<Self, JobError> {
-        let (name, path) = (&file.name, &folder.join(&file.name));
+        let (name, path) = (&file.name, &file.path(folder));
         let (mut file, start) = match Content::open(folder, file, options)? {
             Content::Plain(file, start) => (file, start),
             mut whole => {

@@ -3,12 +3,15 @@
 mod content;
 mod files;
 mod lines;
+mod names;
+mod objects;
 mod records;
 mod split;
 
 pub(crate) use crate::split::{InputFile, ShardRange, Split, SplitRange};
 pub(crate) use content::Content;
 pub use files::expand;
+pub(crate) use files::expand_with;
 pub use lines::LINE_BYTES_MAX;
 pub(crate) use lines::{LineReader, Lines, PADDING, without_return};
 pub(crate) use split::split_with;

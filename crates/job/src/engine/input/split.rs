@@ -12,6 +12,8 @@ const SPLIT_BYTES_MIN: u64 = 16 * MIB;
 const SPLIT_BYTES_MAX: u64 = 256 * MIB;
 /// Files that share a split.
 const SHARED_FILES_MAX: usize = 4_096;
+/// Fewer objects do, since a task waits for a request to open each.
+const SHARED_OBJECTS_MAX: usize = 128;
 
 /// The size of splits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +54,8 @@ pub(crate) fn split_with(
     let mut splits = Vec::new();
     let mut shared = Split::default();
     for file in files {
-        let is_full = shared.len() + file.len > size || shared.ranges.len() == SHARED_FILES_MAX;
+        let files_max = if file.is_object() { SHARED_OBJECTS_MAX } else { SHARED_FILES_MAX };
+        let is_full = shared.len() + file.len > size || shared.ranges.len() >= files_max;
         if is_full && !shared.ranges.is_empty() {
             splits.push(std::mem::take(&mut shared));
         }

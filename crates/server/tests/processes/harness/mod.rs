@@ -7,6 +7,7 @@ mod load;
 mod ports;
 mod process;
 mod process_group;
+mod seaweed;
 mod turn;
 mod wait;
 
@@ -17,6 +18,7 @@ pub(crate) use load::Load;
 pub(crate) use ports::Ports;
 pub(crate) use process::{Process, Signal, command, http_get, resident_bytes};
 pub(crate) use process_group::ProcessGroup;
+pub(crate) use seaweed::Seaweed;
 pub(crate) use turn::Turn;
 pub(crate) use wait::{eventually, within};
 

@@ -30,7 +30,7 @@ pub(crate) struct Process {
     name: String,
 }
 
-/// A command for the binary under test, isolated from `ATOLL_*` variables and `atoll.toml`.
+/// A command for the binary under test, isolated from `ATOLL_*`, `AWS_*` and `atoll.toml`.
 pub(crate) fn command(folder: &Path) -> Command {
     command_of(Path::new(BINARY), folder)
 }
@@ -38,7 +38,7 @@ pub(crate) fn command(folder: &Path) -> Command {
 fn command_of(binary: &Path, folder: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("ATOLL_") {
+        if ["ATOLL_", "AWS_"].iter().any(|it| name.to_string_lossy().starts_with(it)) {
             command.env_remove(name);
         }
     }

@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use atoll_base::{Code, Failure};
 use atoll_client::{ATTEMPTS_MAX, Job, JobId, JobResults, JobState};
 use atoll_job::KEYSPACE_INPUT;
+use atoll_storage::objects::is_url;
 use atoll_transport::stub::v1::jobs_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
@@ -65,6 +66,12 @@ impl jobs_server::Jobs for Services {
 impl Services {
     /// Submitting lists the input and creates a folder beside the output, here on the node.
     fn check_job_path(&self, text: &str) -> Result<(), Status> {
+        if is_url(text) {
+            return self
+                .job_buckets
+                .check(text)
+                .map_err(|why| invalid(format!("job refused: {why}")));
+        }
         let path = Path::new(text);
         let is_within = |folder: &PathBuf| path.parent().is_some_and(|at| at.starts_with(folder));
         let leads_up = path.components().any(|component| component == Component::ParentDir);

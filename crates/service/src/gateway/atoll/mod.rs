@@ -18,6 +18,7 @@ use atoll_client::Client;
 use tokio::sync::watch;
 
 use self::old_clients::OldClients;
+use crate::config::buckets::Buckets;
 use crate::driver::NodeContext;
 use crate::rpc::in_flight::InFlight;
 
@@ -29,6 +30,7 @@ pub(super) struct Services {
     pub(super) old_clients: OldClients,
     pub(super) requests_in_flight_max: usize,
     pub(super) message_bytes_max: usize,
+    pub(super) job_buckets: Buckets,
     pub(super) job_folders: Vec<PathBuf>,
     pub(super) job_results: PathBuf,
     pub(super) flight: InFlight,
