@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         [
             "atoll/v1/atoll.proto",
             "atoll/v1/jobs.proto",
+            "atoll/v1/snapshots.proto",
             "atoll/v1/subjects.proto",
             "atoll/v1/streams.proto",
             "atoll/peer/v1/peer.proto",

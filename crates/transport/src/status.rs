@@ -1,9 +1,11 @@
 //! Failures on the wire: a message in session streams, a gRPC status elsewhere.
 //!
-//! A status carries the whole [`Failure`] in the binary metadata `atoll-failure-bin`; its gRPC code
-//! is the nearest one for clients that ignore the metadata. A code that generic clients retry on
-//! their own (`UNAVAILABLE`) is only used if the request had no effect.
+//! A status carries the whole [`Failure`] in the binary metadata `atoll-failure-bin`, and again as
+//! the standard details `ErrorInfo` and `RetryInfo`. Its gRPC code is the nearest one. A code that
+//! generic clients retry on their own
+//! (`UNAVAILABLE`) is only used if the request had no effect.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, NodeId, Retry};
@@ -11,12 +13,25 @@ use atoll_wire::v1 as pb;
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code as Grpc, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// The metadata that holds an encoded `atoll.v1.Failure`.
 pub const FAILURE_METADATA: &str = "atoll-failure-bin";
 
+/// The schema of the details, for reflection.
+pub const DETAILS_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
+
 /// Longest message text put into a status; statuses travel in headers.
 const STATUS_TEXT_BYTES_MAX: usize = 2048;
+/// The trailer with the ticket of a transaction whose outcome is unknown.
+const TICKET_METADATA: &str = "atoll-ticket";
+/// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
+const TICKET_BYTES_MAX: usize = 2560;
+/// The details repeat message and ticket. Each byte of a message takes almost four in the
+/// trailers, so one that is longer leaves no room for them.
+const DETAILED_BYTES_MAX: usize = 1900;
+/// The domain of `google.rpc.ErrorInfo`.
+const DOMAIN: &str = "atoll";
 
 /// Encodes a failure.
 #[must_use]
@@ -69,6 +84,12 @@ pub fn decode_failure(wire: pb::Failure) -> Failure {
 /// Converts a failure to a gRPC status.
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
+    to_status_with_ticket(failure, None)
+}
+
+/// The same with the ticket of a transaction whose outcome is unknown.
+#[must_use]
+pub fn to_status_with_ticket(failure: &Failure, ticket: Option<&str>) -> Status {
     let mut detail = encode_failure(failure);
     let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
     while !detail.message.is_char_boundary(end) {
@@ -80,7 +101,42 @@ pub fn to_status(failure: &Failure) -> Status {
     }
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(FAILURE_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
-    Status::with_metadata(grpc_code(failure.code), detail.message, metadata)
+    let ticket = ticket.filter(|it| it.len() <= TICKET_BYTES_MAX);
+    if let Some(Ok(ticket)) = ticket.map(str::parse) {
+        metadata.insert(TICKET_METADATA, ticket);
+    }
+    let (code, text) = (grpc_code(failure.code), detail.message);
+    // The trailer `grpc-message` has three bytes for some characters.
+    let escaped = text.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
+    let ticket_bytes = ticket.map_or(0, str::len);
+    let bytes = text.len() + escaped / 2 + ticket_bytes / 3;
+    if bytes > DETAILED_BYTES_MAX {
+        return Status::with_metadata(code, text, metadata);
+    }
+    let ticket = ticket.filter(|_| bytes + ticket_bytes / 2 <= DETAILED_BYTES_MAX);
+    Status::with_error_details_and_metadata(code, text, details(failure, ticket), metadata)
+}
+
+fn details(failure: &Failure, ticket: Option<&str>) -> ErrorDetails {
+    let happened = match failure.happened {
+        Happened::No => "no",
+        Happened::Maybe => "maybe",
+        Happened::Yes => "yes",
+    };
+    let (retry, delay) = match failure.retry {
+        Retry::Never => ("never", None),
+        Retry::Now => ("now", Some(Duration::ZERO)),
+        Retry::After(delay) => ("after", Some(delay)),
+    };
+    let fields = [("happened", happened), ("retry", retry)].into_iter();
+    let fields = fields.chain(ticket.map(|ticket| ("ticket", ticket)));
+    let fields: HashMap<_, _> = fields.map(|(name, it)| (name.to_owned(), it.to_owned())).collect();
+    let reason = failure.code.name().to_ascii_uppercase();
+    let mut details = ErrorDetails::with_error_info(reason, DOMAIN, fields);
+    if delay.is_some() {
+        details.set_retry_info(delay);
+    }
+    details
 }
 
 /// Extracts the failure from a status. Without Atoll's metadata, derives it from the gRPC code.
@@ -149,6 +205,35 @@ mod tests {
             assert_eq!(from_status(&status), failure);
             if status.code() == Grpc::Unavailable {
                 assert_eq!(failure.happened, Happened::No, "{code:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn details_tell_the_outcome_and_when_to_retry() {
+        let mut failure = Failure::new(Code::DiskFull, "no room");
+        failure.retry = Retry::After(Duration::from_millis(250));
+        let details = to_status_with_ticket(&failure, Some("t1")).get_error_details();
+        let info = details.error_info().unwrap();
+        assert_eq!((&*info.reason, &*info.domain), ("DISK_FULL", "atoll"));
+        let field = |name| info.metadata[name].as_str();
+        assert_eq!([field("happened"), field("retry"), field("ticket")], ["no", "after", "t1"]);
+        assert_eq!(details.retry_info().unwrap().retry_delay, Some(Duration::from_millis(250)));
+    }
+
+    #[test]
+    fn details_never_take_the_trailers_over_8_kib() {
+        for (sign, length) in
+            ["a", " ", "a "].into_iter().flat_map(|it| (0..60).map(move |n| (it, 40 * n)))
+        {
+            for ticket in [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))] {
+                let failure = Failure::new(Code::Indeterminate, sign.repeat(length));
+                let status = to_status_with_ticket(&failure, ticket.as_deref());
+                let response = status.clone().into_http::<()>();
+                let sizes = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32);
+                let bytes: usize = sizes.sum();
+                assert!(status.details().is_empty() || bytes <= 8192, "{length}: {bytes}");
+                assert!(length > 500 || !status.details().is_empty(), "{length}");
             }
         }
     }

@@ -17,6 +17,7 @@ use super::cut::{Cut, NamedShard, delay, send};
 use super::keyspace::{Keyspace, ReadOptions};
 use super::scan::Scan;
 use crate::client::Client;
+use crate::rpc::backoff::Backoff;
 use crate::rpc::call::Inner;
 use crate::rpc::keys::Keys;
 
@@ -151,24 +152,28 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
     let mut ticks = tokio::time::interval(RENEW_EVERY);
     loop {
         ticks.tick().await;
-        let deadline = Instant::now() + RENEW_EVERY;
-        // Concurrently, so that an unavailable shard does not delay the others.
-        let (inner, mut requests) = (&inner, Vec::new());
-        for (_, part) in &parts {
-            let KeyRange { start, end } = &part.range;
-            let found = inner.map.load().find_range(&part.keyspace, start, end.as_deref());
-            for shard in found.unwrap_or_default() {
-                let Some(range) = part.range.intersection(&shard.range()) else { continue };
-                let body = keep_history(&range, part.revision);
-                requests.push(async move {
-                    if let Err(failure) = send(inner, shard.shard, body, deadline).await {
-                        tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
-                    }
-                });
-            }
+        if let Err(failure) = pin(&inner, &parts, Instant::now() + RENEW_EVERY).await {
+            tracing::warn!(%failure, "history pin failed");
         }
-        join_all(requests).await;
     }
+}
+
+/// Pins all parts concurrently, so that an unavailable shard does not delay the others.
+async fn pin(
+    inner: &Inner,
+    parts: &[(KeyspaceId, SnapshotPart)],
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let mut requests = Vec::new();
+    for (_, part) in parts {
+        let KeyRange { start, end } = &part.range;
+        let found = inner.map.load().find_range(&part.keyspace, start, end.as_deref());
+        for shard in found.unwrap_or_default() {
+            let Some(range) = part.range.intersection(&shard.range()) else { continue };
+            requests.push(send(inner, shard.shard, keep_history(&range, part.revision), deadline));
+        }
+    }
+    join_all(requests).await.into_iter().try_for_each(|pinned| pinned.map(drop))
 }
 
 impl HistoryPin {
@@ -194,6 +199,24 @@ impl Snapshot {
     /// All parts, ordered by keyspace and key. Useful for dividing work.
     pub fn parts(&self) -> impl Iterator<Item = &SnapshotPart> {
         self.held.parts.iter().map(|(_, part)| part)
+    }
+
+    /// Keeps its history for a minute from now, also if it is dropped: for a process that will
+    /// [resume](Client::resume_snapshot) it.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`].
+    pub async fn renew(&self) -> Result<(), Failure> {
+        let (inner, deadline) = (self.client.inner(), self.client.default_deadline());
+        let mut backoff = Backoff::new();
+        loop {
+            match pin(inner, &self.held.parts, deadline).await {
+                Err(failure) if failure.code == Code::StaleEpoch => {
+                    backoff.pause(inner, failure, deadline).await?;
+                }
+                pinned => return pinned,
+            }
+        }
     }
 
     /// Returns a read-only handle to one keyspace of the snapshot.

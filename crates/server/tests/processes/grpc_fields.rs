@@ -234,6 +234,37 @@ async fn node_forgets_deliveries_that_transactions_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn confirmation_tells_whether_an_ack_was_applied() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let jobs = cluster.client(LONG).await.stream("jobs");
+    jobs.create(StreamOptions::default()).await.unwrap();
+    jobs.publish_all(vec![NewMessage::default(); 2]).await.unwrap();
+    let (sender, requests) = tokio::sync::mpsc::channel(4);
+    let send = |it| sender.try_send(pb::StreamConsumeRequest { request: Some(it) }).unwrap();
+    let (stream, consumer) = ("jobs".into(), "w".into());
+    let join = pb::StreamJoin { stream, consumer, from: Some(1), ..Default::default() };
+    send(Consume::Join(pb::StreamJoin { confirm: true, ..join.clone() }));
+    let mut streams = StreamsClient::new(channel(&cluster));
+    let mut responses = streams.consume(ReceiverStream::new(requests)).await.unwrap().into_inner();
+    let mut next = async || within("a response", LONG, responses.message()).await.unwrap().unwrap();
+    let tokens = [next().await.deliveries[0].token, next().await.deliveries[0].token];
+    let ack = |at: usize| pb::StreamAck {
+        offset: at as u64 + 1,
+        token: tokens[at],
+        stream: join.stream.clone(),
+        consumer: join.consumer.clone(),
+    };
+    KvClient::new(channel(&cluster)).txn(txn([Step::Ack(ack(1))])).await.unwrap();
+    for (at, applied) in [(0, true), (1, false)] {
+        send(Consume::Ack(ack(at)));
+        let expected = pb::StreamConfirmation { token: tokens[at], applied };
+        assert_eq!(next().await.confirmations, [expected]);
+        assert!(jobs.info().await.unwrap().consumers[0].unacknowledged.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
     use atoll_transport::stub::etcdserverpb::{cluster_client, kv_client};
     use atoll_transport::stub::v3electionpb::election_client::ElectionClient;

@@ -33,6 +33,7 @@ mod faults;
 mod founding;
 mod from_data;
 mod grpc_fields;
+mod grpc_snapshots;
 mod guide;
 mod hostile;
 mod import;

@@ -31,6 +31,14 @@ tours! {
     primary_backup quorums conflicts partitioning regions caching mapreduce speed_up
 }
 
+#[tokio::test]
+async fn grpc_manual() {
+    match Command::new("grpcurl").arg("-version").output() {
+        Ok(_) => run_page("../grpc").await,
+        Err(_) => crate::harness::not_checked("docs/grpc.md needs the program grpcurl"),
+    }
+}
+
 #[test]
 fn every_page_is_run_and_listed() {
     let index = fs::read_to_string(folder().join("README.md")).unwrap();

@@ -11,6 +11,7 @@ use atoll_transport::stub::v1::coordination_server::CoordinationServer;
 use atoll_transport::stub::v1::jobs_server::JobsServer;
 use atoll_transport::stub::v1::kv_server::KvServer;
 use atoll_transport::stub::v1::session_server::SessionServer;
+use atoll_transport::stub::v1::snapshots_server::SnapshotsServer;
 use atoll_transport::stub::v1::streams_server::StreamsServer;
 use atoll_transport::stub::v1::subjects_server::SubjectsServer;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
@@ -33,12 +34,13 @@ use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
 /// Service names for gRPC health checks. The empty name means the whole node.
-const SERVICES: [&str; 7] = [
+const SERVICES: [&str; 8] = [
     "",
     "atoll.v1.Kv",
     "atoll.v1.Session",
     "atoll.v1.Coordination",
     "atoll.v1.Subjects",
+    "atoll.v1.Snapshots",
     "atoll.v1.Streams",
     "atoll.v1.Admin",
 ];
@@ -60,6 +62,7 @@ pub(super) fn serve(
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(atoll_wire::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(atoll_transport::status::DETAILS_DESCRIPTORS)
         .build_v1()
         .expect("the schema was compiled by this build");
     let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
@@ -98,6 +101,7 @@ pub(super) fn serve(
                 .max_decoding_message_size(bytes_max)
                 .max_encoding_message_size(bytes_max),
         )
+        .add_service(SnapshotsServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
         .add_service(SubjectsServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
         .add_service(
             StreamsServer::from_arc(atoll.clone())

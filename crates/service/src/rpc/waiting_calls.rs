@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use atoll_base::{Code, Failure};
+use atoll_transport::status::to_status;
 use tokio::sync::Semaphore;
-use tonic::Status;
 
 use super::service::Service;
 use super::stream::IncomingCall;
@@ -39,6 +40,6 @@ impl WaitingCalls {
         }
         let text = format!("call refused: too many wait on this connection, limit {}", self.limit);
         service.handled.count(call.head.uri.path(), tonic::Code::ResourceExhausted);
-        service.refuse(call, Status::resource_exhausted(text));
+        service.refuse(call, to_status(&Failure::new(Code::Overloaded, text)));
     }
 }

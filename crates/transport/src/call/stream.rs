@@ -230,6 +230,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             hold_ms: join.hold_ms,
             worker: encode_worker(join.worker),
             position: String::new(),
+            confirm: false,
         }),
         StreamOp::Leave { stream, consumer, worker } => {
             Command::Leave(pb::StreamLeave { stream, consumer, worker: encode_worker(worker) })
@@ -489,6 +490,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         StreamQueryResponse::Deliveries(all) => {
             WireResponse::Deliveries(pb::StreamConsumeResponse {
                 deliveries: all.into_iter().map(encode_delivery).collect(),
+                confirmations: Vec::new(),
             })
         }
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),

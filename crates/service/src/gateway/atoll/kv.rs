@@ -18,7 +18,7 @@ use atoll_transport::call::{
     decode_txn, encode_leaderless, encode_page, encode_reply, encode_watch_events, key_value,
     range_end,
 };
-use atoll_transport::status::to_status;
+use atoll_transport::status::to_status_with_ticket;
 use atoll_transport::stub::v1::kv_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
@@ -37,10 +37,6 @@ pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Bounds of the part of a caller's timeout that is left for sending it an error.
 const RESPONSE_TIME_MIN: Duration = Duration::from_millis(40);
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
-/// The trailer with the ticket of a transaction whose outcome is unknown.
-const TICKET_METADATA: &str = "atoll-ticket";
-/// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
-const TICKET_BYTES_MAX: usize = 2560;
 /// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
@@ -108,20 +104,15 @@ pub(super) async fn guards_of(
 }
 
 pub(super) fn refused(failure: Failure) -> Status {
-    let mut status = to_status(&failure);
     let ticket = TxnTicket::of(&failure).map(|it| it.to_string());
-    if let Some(Ok(ticket)) = ticket.filter(|it| it.len() <= TICKET_BYTES_MAX).map(|it| it.parse())
-    {
-        status.metadata_mut().insert(TICKET_METADATA, ticket);
-    }
-    status
+    to_status_with_ticket(&failure, ticket.as_deref())
 }
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {
     refused(Failure::new(Code::InvalidArgument, text))
 }
 
-fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
+pub(super) fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
     match end {
         KeyEnd::Single => Keys::one(start),
         KeyEnd::Until(end) => Keys::between(start, end),
@@ -192,9 +183,16 @@ fn first_key(op: &TxnOp) -> Option<Bytes> {
 
 /// Builds the scan for a request. Its `limit` applies to the whole scan.
 fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
+    scan_with(request, |keys| keyspace.scan(keys))
+}
+
+pub(super) fn scan_with(
+    request: pb::RangeRequest,
+    scan: impl FnOnce(Keys) -> Scan,
+) -> Result<Scan, Failure> {
     let with_expiry = request.with_expiry;
     let (query, consistency) = decode_range(request)?;
-    let mut scan = keyspace.scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
+    let mut scan = scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
     if query.direction == atoll_client::Direction::Backward {
         scan = scan.descending();
     }
@@ -234,7 +232,10 @@ async fn counted_page(
 }
 
 /// The next page of a scan; `None` after the last.
-async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeResponse>, Failure> {
+pub(super) async fn page(
+    scan: &mut Scan,
+    is_descending: bool,
+) -> Result<Option<pb::RangeResponse>, Failure> {
     let Some(page) = scan.next_page().await? else { return Ok(None) };
     let rest = scan.remaining();
     let more = if is_descending { rest.and_then(Keys::end) } else { rest.map(Keys::start) };

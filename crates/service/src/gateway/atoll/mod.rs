@@ -7,6 +7,7 @@ mod jobs;
 mod kv;
 pub(crate) mod old_clients;
 mod session;
+mod snapshots;
 mod streams;
 mod subjects;
 mod transact;

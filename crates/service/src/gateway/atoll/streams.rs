@@ -168,9 +168,10 @@ impl streams_server::Streams for Services {
         };
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
         let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
+        let confirms = join.confirm;
         let consumer = start(&keyspace, join).await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(consume(consumer, held, requests, sender, self.stop.clone()));
+        tokio::spawn(consume(consumer, held, requests, (sender, confirms), self.stop.clone()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -232,7 +233,7 @@ async fn consume(
     mut consumer: Consumer,
     mut held: Deliveries,
     mut requests: Streaming<pb::StreamConsumeRequest>,
-    sender: mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>,
+    (sender, confirms): (mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>, bool),
     stop: watch::Receiver<bool>,
 ) {
     let stopped = crate::rpc::deadline::stopped(stop);
@@ -252,11 +253,17 @@ async fn consume(
                 None => return fail(consumer, held).await,
             },
             request = requests.message() => match request {
-                Ok(Some(request)) => {
-                    if let Err(failure) = settle(request, &mut held).await {
-                        break refused(failure);
+                Ok(Some(request)) => match settle(request, &mut held).await {
+                    Ok(one) if confirms => {
+                        let confirmations = vec![one];
+                        let answer = pb::StreamConsumeResponse { confirmations, deliveries: vec![] };
+                        if sender.send(Ok(answer)).await.is_err() {
+                            return fail(consumer, held).await;
+                        }
                     }
-                }
+                    Ok(_) => {}
+                    Err(failure) => break refused(failure),
+                },
                 Ok(None) => return leave(consumer, held).await,
                 Err(_) => return fail(consumer, held).await,
             },
@@ -301,11 +308,14 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
         partition: delivery.partition(),
         message: Some(encode_message(delivery.take_message())),
     };
-    pb::StreamConsumeResponse { deliveries: vec![one] }
+    pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }
 }
 
 /// Acknowledges or fails a delivery. If another worker has the message by now, the call continues.
-async fn settle(request: pb::StreamConsumeRequest, held: &mut Deliveries) -> Result<(), Failure> {
+async fn settle(
+    request: pb::StreamConsumeRequest,
+    held: &mut Deliveries,
+) -> Result<pb::StreamConfirmation, Failure> {
     let malformed = |text: &str| Err(Failure::new(Code::InvalidArgument, text));
     let (ack, nak) = match request.request {
         Some(IncomingCall::Ack(ack)) => (ack, None),
@@ -313,7 +323,8 @@ async fn settle(request: pb::StreamConsumeRequest, held: &mut Deliveries) -> Res
         Some(IncomingCall::Join(_)) => return malformed("a call joins one consumer only"),
         None => return malformed("the request is empty or of an unknown type"),
     };
-    let Some(delivery) = held.take(&ack)? else { return Ok(()) };
+    let confirmation = |applied| pb::StreamConfirmation { token: ack.token, applied };
+    let Some(delivery) = held.take(&ack)? else { return Ok(confirmation(false)) };
     let settled = match nak {
         None => delivery.ack().await,
         Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
@@ -321,8 +332,8 @@ async fn settle(request: pb::StreamConsumeRequest, held: &mut Deliveries) -> Res
     match settled {
         Err(failure) if failure.code == Code::PreconditionFailed => {
             tracing::debug!(%failure, "an acknowledgement was late");
-            Ok(())
+            Ok(confirmation(false))
         }
-        other => other,
+        other => other.map(|()| confirmation(true)),
     }
 }

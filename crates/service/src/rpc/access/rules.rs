@@ -111,6 +111,7 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
         ("atoll.v1.Session", "Open") => Rule::Session,
         ("atoll.v1.Kv", _) => kv(method)?,
         ("atoll.v1.Coordination", _) => coordination(method)?,
+        ("atoll.v1.Snapshots", _) => snapshots(method)?,
         ("atoll.v1.Streams", _) => streams(method)?,
         ("atoll.v1.Subjects", "Open") => Stream(USER),
         ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch" | "Load") => Unary(ROOT),
@@ -177,6 +178,22 @@ fn kv(method: &str) -> Option<Rule> {
                 |failure| check.malformed(failure),
                 |txn| check.txn(&txn).and_then(|()| check.attachments(&Op::Txn(txn))),
             )
+        })),
+        _ => return None,
+    })
+}
+
+fn snapshots(method: &str) -> Option<Rule> {
+    Some(match method {
+        "Take" => {
+            Unary(message!(|call, m: pb::SnapshotTakeRequest| { call.snapshot(m.keyspaces) }))
+        }
+        "Keep" => Unary(message!(|call, m: pb::SnapshotKeepRequest| {
+            call.snapshot(m.parts.into_iter().map(|part| part.keyspace).collect())
+        })),
+        "Scan" => Stream(message!(|call, m: pb::SnapshotScanRequest| {
+            let m = m.range.unwrap_or_default();
+            call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
         })),
         _ => return None,
     })
@@ -354,6 +371,12 @@ fn put(check: Check<'_>, put: PutOp) -> Result<(), Denied> {
 impl Call<'_> {
     fn keyspace<'a>(&'a self, name: &'a str) -> Check<'a> {
         Check { rights: self.etcd.rights, keyspace: if name.is_empty() { "default" } else { name } }
+    }
+
+    /// Checks that the caller may hold the history of these keyspaces.
+    fn snapshot(&self, mut names: Vec<String>) -> Result<(), Denied> {
+        names.resize(names.len().max(1), String::new());
+        names.iter().try_for_each(|name| self.keyspace(name).some_key(Read))
     }
 
     /// Checks the guards of a request to a keyspace.
