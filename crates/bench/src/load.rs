@@ -15,6 +15,7 @@ use crate::fanout;
 use crate::seen::{Pace, Samples, Window};
 use crate::target::{Client, Streams};
 use crate::workload::{RANGE_KEYS, Workload};
+use crate::ycsb::{Mix, Request};
 
 /// How long to wait for the last response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,6 +48,24 @@ pub(crate) enum Operation {
     #[value(name = "watch-shared")]
     #[serde(rename = "watch-shared")]
     WatchShared,
+    /// YCSB A: half reads, half updates.
+    #[serde(rename = "ycsb-a")]
+    YcsbA,
+    /// YCSB B: 95 % reads, the rest updates.
+    #[serde(rename = "ycsb-b")]
+    YcsbB,
+    /// YCSB C: reads only.
+    #[serde(rename = "ycsb-c")]
+    YcsbC,
+    /// YCSB D: 95 % reads of recent keys, the rest inserts.
+    #[serde(rename = "ycsb-d")]
+    YcsbD,
+    /// YCSB E: 95 % short scans, the rest inserts.
+    #[serde(rename = "ycsb-e")]
+    YcsbE,
+    /// YCSB F: half reads, half read-modify-writes.
+    #[serde(rename = "ycsb-f")]
+    YcsbF,
 }
 
 impl fmt::Display for Operation {
@@ -155,10 +174,20 @@ impl<C: Client> Loop<C> {
                 Ok(())
             }
             Operation::Cas => self.swap().await,
+            Operation::YcsbA => self.ycsb((50, Request::Read, Request::Update)).await,
+            Operation::YcsbB => self.ycsb((95, Request::Read, Request::Update)).await,
+            Operation::YcsbC => self.ycsb((100, Request::Read, Request::Read)).await,
+            Operation::YcsbD => self.ycsb((95, Request::ReadLatest, Request::Insert)).await,
+            Operation::YcsbE => self.ycsb((95, Request::Scan, Request::Insert)).await,
+            Operation::YcsbF => self.ycsb((50, Request::Read, Request::ReadModifyWrite)).await,
             Operation::Lock | Operation::Watch | Operation::WatchShared => {
                 bail!("{} is no single request", self.operation)
             }
         }
+    }
+
+    async fn ycsb(&mut self, mix: Mix) -> Result<()> {
+        self.workload.records.run(mix, &mut self.client, (&self.workload, &mut self.rng)).await
     }
 
     /// The first swap of a key fails and learns its revision; all others must succeed.

@@ -33,6 +33,7 @@ mod target;
 mod transactions;
 mod versus;
 mod workload;
+mod ycsb;
 
 use std::path::{Path, PathBuf};
 

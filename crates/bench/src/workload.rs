@@ -1,9 +1,12 @@
 //! Keys and values: 16-byte keys in numeric order, values that do not compress.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use atoll_base::Rng;
 use bytes::Bytes;
+
+use crate::ycsb::Records;
 
 /// Keys that a range read asks for.
 pub(crate) const RANGE_KEYS: u64 = 100;
@@ -16,6 +19,7 @@ pub(crate) struct Workload {
     keys: u64,
     value_bytes: usize,
     pool: Bytes,
+    pub(crate) records: Rc<Records>,
 }
 
 impl Workload {
@@ -24,7 +28,7 @@ impl Workload {
         let mut rng = Rng::new(1);
         let words = (POOL_BYTES + value_bytes) / 8 + 1;
         let pool: Vec<u8> = (0..words).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
-        Self { keys, value_bytes, pool: pool.into() }
+        Self { keys, value_bytes, pool: pool.into(), records: Rc::new(Records::new(keys)) }
     }
 
     /// The key with this number.
