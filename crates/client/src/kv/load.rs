@@ -5,6 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
 use atoll_base::{Code, Failure, Revision};
+use atoll_cluster::catalog::StreamSubjects;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
 use bytes::Bytes;
@@ -77,14 +78,23 @@ fn rename(catalog: &Catalog, old: &str, new: &str) -> Result<TxnOp, Failure> {
         subjects.insert(stream.1.clone(), patterns.iter().map(ToString::to_string).collect());
         removals.extend(current.plan(stream, &[])?);
     }
-    let mut txn =
-        publish(catalog, &[LoadedKeyspace { hidden: old.into(), name: new.into(), subjects }])?;
+    let loaded = LoadedKeyspace { hidden: old.into(), name: new.into(), subjects };
+    let mut txn = publish_beside(catalog, &[loaded], &current.without(old))?;
     txn.then.extend(removals);
     Ok(txn)
 }
 
 /// Plans the transaction of [`Client::publish_keyspaces`].
 pub(crate) fn publish(catalog: &Catalog, loaded: &[LoadedKeyspace]) -> Result<TxnOp, Failure> {
+    publish_beside(catalog, loaded, catalog.stream_subjects())
+}
+
+/// `current` has the subjects that count against their limit.
+fn publish_beside(
+    catalog: &Catalog,
+    loaded: &[LoadedKeyspace],
+    current: &StreamSubjects,
+) -> Result<TxnOp, Failure> {
     let names: Vec<_> = loaded.iter().map(|it| (it.hidden.clone(), it.name.clone())).collect();
     let mut wanted = BTreeMap::new();
     for LoadedKeyspace { name, subjects, .. } in loaded {
@@ -95,7 +105,7 @@ pub(crate) fn publish(catalog: &Catalog, loaded: &[LoadedKeyspace]) -> Result<Tx
             wanted.insert((name.clone(), stream.clone()), parsed?);
         }
     }
-    let (mut txn, current) = (plan::rename_keyspaces(catalog, &names)?, catalog.stream_subjects());
+    let mut txn = plan::rename_keyspaces(catalog, &names)?;
     for (stream, _) in current.iter().filter(|(stream, _)| !wanted.contains_key(*stream)) {
         if loaded.iter().any(|it| it.name == stream.0) {
             txn.then.extend(current.plan(stream, &[])?);

@@ -34,6 +34,14 @@ impl StreamSubjects {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
+    /// Those of all other keyspaces.
+    #[must_use]
+    pub fn without(&self, keyspace: &str) -> Self {
+        let mut others = BTreeMap::clone(&self.0);
+        others.retain(|name, _| name.0 != keyspace);
+        Self(Arc::new(others))
+    }
+
     /// The step that replaces a stream's patterns; `None` if it has these already.
     ///
     /// # Errors
@@ -135,6 +143,15 @@ fn decode(value: Bytes) -> Option<Vec<Pattern>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn patterns_that_move_to_another_keyspace_count_once() {
+        let patterns: Vec<_> = (0..600).map(|n| Pattern::new(&format!("s.{n}")).unwrap()).collect();
+        let name = |keyspace: &str| (keyspace.to_owned(), Bytes::from("events"));
+        let all = StreamSubjects(Arc::new([(name("old"), patterns.clone())].into()));
+        assert!(all.plan(&name("new"), &patterns).is_err());
+        assert!(all.without("old").plan(&name("new"), &patterns).is_ok());
+    }
 
     #[test]
     fn record_has_golden_bytes_and_a_limit() {
