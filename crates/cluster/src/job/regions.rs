@@ -1,12 +1,12 @@
 //! The regions in which a job may run and store its output: those that all its inputs allow.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Code, Failure, NodeId};
+use atoll_base::{Code, Failure};
 
 use super::KEYSPACE;
 use crate::catalog::Catalog;
 use crate::catalog::balance::Kind;
-use crate::catalog::region::{RegionPolicy, list};
+use crate::catalog::region::{Region, RegionPolicy, list};
 use crate::placement::{replicas_of, usable_nodes};
 
 /// What a job inherits from the region policies of its input keyspaces.
@@ -54,6 +54,21 @@ impl JobRegions {
         Ok(Self { policy, replicas: is_small.then_some(1) })
     }
 
+    /// Takes the policies of the inputs if none was recorded: released clients record none.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if the inputs allow no common region.
+    pub fn or_of<'a>(
+        self,
+        catalog: &Catalog,
+        inputs: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Self, Failure> {
+        if !self.policy.is_empty() {
+            return Ok(self);
+        }
+        Self::of(catalog, inputs.into_iter().filter(|name| catalog.keyspace(name).is_some()))
+    }
+
     pub(super) fn write(&self, w: &mut Writer) {
         self.policy.write(w);
         w.varint(self.replicas.unwrap_or(0).into());
@@ -64,10 +79,10 @@ impl JobRegions {
         Ok(Self { policy, replicas: Some(r.varint_u32("replicas")?).filter(|it| *it != 0) })
     }
 
-    /// Why the node must not run tasks of the job, whose files would hold its data.
+    /// Why a node in this region must not run tasks of the job, whose files would hold its data.
     #[must_use]
-    pub fn obstacle(&self, catalog: &Catalog, node: NodeId) -> Option<String> {
-        (!self.policy.allows(catalog.balance().region(node)))
+    pub fn obstacle(&self, region: Option<&Region>) -> Option<String> {
+        (!self.policy.allows(region))
             .then(|| format!("the job's input is stored only in {}", list(&self.policy.only)))
     }
 

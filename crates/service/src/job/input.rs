@@ -59,6 +59,8 @@ impl PreparedJob {
             let functions = job.functions().map_err(|error| error.to_string())?;
             let functions =
                 functions.inherit_only(&limits.variables).with_object_store(limits.store.clone());
+            let regions = regions.or_of(&catalog, job.keyspace_inputs().map(|(_, name)| name));
+            let regions = regions.map_err(|failure| failure.message)?;
             let (obstacle, fits) = (None, Vec::new());
             let job = Self {
                 id,
@@ -83,7 +85,7 @@ impl PreparedJob {
         if system.and_then(|shard| shard.role_of(node)) == Some(Role::Witness) {
             return Err("it is a witness".to_owned());
         }
-        if let Some(obstacle) = self.regions.obstacle(catalog, node) {
+        if let Some(obstacle) = self.regions.obstacle(self.limits.region.as_ref()) {
             return Err(obstacle);
         }
         if self.functions.runs_commands() && !self.limits.allows_programs {

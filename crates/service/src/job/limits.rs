@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use atoll_client::Region;
 use atoll_storage::objects::ObjectStore;
 
 use crate::config::buckets::Buckets;
@@ -11,6 +12,8 @@ use crate::config::buckets::Buckets;
 #[derive(Clone, Debug)]
 pub(crate) struct JobLimits {
     pub(crate) slots: usize,
+    /// From the settings: the catalog may still have an earlier one.
+    pub(crate) region: Option<Region>,
     /// Bytes per slot.
     pub(crate) memory: usize,
     /// The local folder for results of jobs without a shared folder.

@@ -42,6 +42,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
     let limits = JobLimits {
         slots: slots(&config),
+        region: config.region.clone(),
         memory: config.job_memory,
         results: results_folder(&config.data),
         folders: config.job_folders,

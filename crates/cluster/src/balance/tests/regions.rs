@@ -345,7 +345,9 @@ fn jobs_and_replacements_inherit_only() {
     let catalog = &model.catalog;
     let job = JobRegions::of(catalog, ["a", "d", "b"]).unwrap();
     assert_eq!(job.policy, policy("only=eu"));
-    assert_eq!([1, 4].map(|id| job.obstacle(catalog, NodeId(id)).is_some()), [false, true]);
+    let is_blocked = |id| job.obstacle(catalog.balance().region(NodeId(id))).is_some();
+    assert_eq!([1, 4].map(is_blocked), [false, true]);
+    assert_eq!(JobRegions::default().or_of(catalog, ["a", "gone", "b"]).unwrap(), job);
     assert!(job.withheld(catalog).is_some());
     assert_eq!(JobRegions::of(catalog, ["d"]).unwrap().withheld(catalog), None);
     assert!(JobRegions::of(catalog, ["b", "c"]).unwrap_err().message.contains("only in us"));
