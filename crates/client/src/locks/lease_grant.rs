@@ -146,14 +146,18 @@ impl Grant<'_> {
             granted.extend(ranges);
             failures.extend(failed);
         }
+        // Whether the copy before a merged shard may be that of another client.
+        let mut is_taken = false;
+        failures.sort_by(|a, b| a.0.cmp(&b.0));
         for (start, failure) in &mut failures {
-            if failure.code == Code::PreconditionFailed {
+            if failure.code == Code::PreconditionFailed && !is_taken {
                 // A merge has extended the previous copy to the shard of `start`.
                 let end = Some([&start[..], &[0]].concat().into());
                 granted.push(KeyRange { start: start.clone(), end });
             } else if failure.code == Code::AlreadyExists && self.is_merged(start, granted) {
                 *failure = Failure::new(Code::PreconditionFailed, failure.message.clone());
             }
+            is_taken |= failure.code == Code::AlreadyExists;
         }
         // A failure that a restart can't repair comes first.
         let failures = failures.into_iter().map(|(_, failure)| failure);
