@@ -49,6 +49,11 @@ impl LogHold {
         }
     }
 
+    /// The log begins at `first` now, for a limit of its own. Returns whether that ends the hold.
+    pub(crate) fn on_cut(&mut self, first: LogIndex) -> bool {
+        first > self.first && !std::mem::replace(&mut self.is_over_budget, true)
+    }
+
     /// The log has a new segment, and the entries through this index keep old ones. Returns whether
     /// the budget runs out by that.
     pub(crate) fn on_pinned(&mut self, through: LogIndex, segments_max: usize) -> bool {
@@ -64,6 +69,13 @@ impl LogHold {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cut_into_held_entries_ends_the_hold_once() {
+        let mut hold = LogHold::after(LogIndex(10), Time::ZERO);
+        assert_eq!([11, 12, 13].map(|first| hold.on_cut(LogIndex(first))), [false, true, false]);
+        assert_eq!(hold.first(), None);
+    }
 
     #[test]
     fn only_segments_that_the_receiver_needs_count() {

@@ -147,7 +147,14 @@ impl Running {
         }
         let held = self.snapshots.first_held(&self.group, persisted, turn.now);
         let expired = held.map_or(expired, |first| expired.min(first.prev()));
-        self.group.truncate(persisted, expired, &mut turn.sink)
+        let first = self.group.truncate(persisted, expired, &mut turn.sink)?;
+        for (node, hold) in &mut self.snapshots.log_holds {
+            if hold.on_cut(first) {
+                let (shard, to) = (self.shard.0, node.0);
+                tracing::warn!(shard, to, "the log outgrew its budget during a snapshot");
+            }
+        }
+        Some(first)
     }
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
