@@ -35,9 +35,10 @@ pub(crate) struct Handover {
     pub(crate) after: Time,
     /// A recent time and the commit index then, which the voter must have.
     pub(crate) mark: Option<(Time, LogIndex)>,
-    /// Transfers that have timed out in this term.
+    /// The target of the last transfer that has timed out in this term, and how many to it have.
+    pub(crate) failed: Option<NodeId>,
     pub(crate) failures: u32,
-    /// Until this time the voter must have the current commit index.
+    /// Until this time that voter must have the current commit index.
     pub(crate) strict_until: Time,
 }
 

@@ -72,10 +72,12 @@ impl RaftCore {
     }
 
     pub(crate) fn on_transfer_deadline(&mut self, t: &mut StepContext<'_>) {
-        if self.transfer.as_ref().is_some_and(|transfer| transfer.deadline <= t.now) {
+        if let Some(Transfer { target, .. }) = self.transfer.take_if(|it| it.deadline <= t.now) {
             atoll_base::cov_mark!("a transfer of leadership took too long");
             self.counters.transfers_timed_out += 1;
-            self.transfer = None;
+            if self.handover.failed.replace(target) != Some(target) {
+                self.handover.failures = 0;
+            }
             // Each attempt refuses proposals for an election timeout.
             self.handover.failures = (self.handover.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
             let pause = self.config.election_timeout_min * (8 << self.handover.failures);
@@ -106,7 +108,8 @@ impl RaftCore {
         {
             return;
         }
-        let (mine, needed) = (self.rank(self.config.id), self.recent_commit(t.now));
+        let (mine, recent_commit) = (self.rank(self.config.id), self.recent_commit(t.now));
+        let failed = self.handover.failed.filter(|_| t.now < self.handover.strict_until);
         let membership = self.membership();
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
@@ -115,7 +118,7 @@ impl RaftCore {
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
-                && p.matched >= needed
+                && p.matched >= if failed == Some(*node) { self.commit } else { recent_commit }
                 && t.now < p.last_contact.after(recent)
         });
         let best = ready.max_by_key(|(node, _)| self.rank(*node)).map(|(node, _)| *node);
@@ -129,9 +132,6 @@ impl RaftCore {
     /// The commit index of a recent heartbeat. Under continuous writes a distant follower never has
     /// the current one. One that has this one can catch up before the deadline of a transfer.
     fn recent_commit(&mut self, now: Time) -> LogIndex {
-        if now < self.handover.strict_until {
-            return self.commit;
-        }
         let age_max = self.config.election_timeout_min / 2;
         self.handover.mark.take_if(|(at, _)| now.since(*at) > age_max);
         self.handover.mark.get_or_insert((now, self.commit)).1
