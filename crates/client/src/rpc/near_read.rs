@@ -31,7 +31,7 @@ impl Inner {
                     Ok(response) => return Some(response),
                     Err(failure) => failure,
                 },
-                () = self.until_unfit(route, node) => {
+                () = self.until_unfit(route, node, deadline) => {
                     Failure::new(Code::DeadlineExceeded, "the replica is silent or lags")
                 }
             };
@@ -44,13 +44,14 @@ impl Inner {
         None
     }
 
-    /// Completes when a replica does not respond, or lacks what was committed at the last check. A
-    /// read that is merely large goes on.
-    async fn until_unfit(&self, route: &Route, node: NodeId) {
+    /// Completes when a replica does not respond, or lacks what was committed at the last check.
+    /// A silent one takes at most half of the time that is left.
+    async fn until_unfit(&self, route: &Route, node: NodeId, deadline: Instant) {
+        let interval = CHECK_INTERVAL.min(deadline.saturating_duration_since(Instant::now()) / 4);
         let mut committed = LogIndex::ZERO;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let status = |node| self.status_of(route.shard, node, CHECK_INTERVAL);
+            tokio::time::sleep(interval).await;
+            let status = |node| self.status_of(route.shard, node, interval);
             let (replica, leader) = tokio::join!(status(node), status(route.node));
             if replica.is_none_or(|it| it.applied_index < committed) {
                 return;

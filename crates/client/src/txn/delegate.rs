@@ -100,8 +100,8 @@ impl Inner {
         Ok(OnceResponse { txn: TxnResponse { shard, revision, succeeded, results }, is_repeated })
     }
 
-    /// Ends the wait at the deadline, or when the node is silent and another one leads the shard.
-    /// The node's status also corrects the client's view of the leader.
+    /// Ends the wait at the deadline, or when another node leads the shard and this one is silent or
+    /// knows no leader. Its status also corrects the client's view of the leader.
     async fn unless_silent<T>(
         &self,
         call: impl Future<Output = Result<T, Failure>>,
@@ -111,8 +111,9 @@ impl Inner {
         let replaced = async {
             while let Some(status) =
                 self.status_of(route.shard, route.node, LeaderSearch::TIMEOUT).await
+                && status.leader.is_some()
             {
-                status.leader.into_iter().for_each(|it| route.state.learn_leader(Some(it)));
+                route.state.learn_leader(status.leader);
                 sleep(LeaderSearch::SLOW_AFTER).await;
             }
             route.state.learn_leader(Some(self.new_leader(route).await));
