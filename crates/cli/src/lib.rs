@@ -134,7 +134,15 @@ pub fn run(command: Command, program: fn() -> clap::Command) -> ExitCode {
             .enable_all()
             .build()
             .map_err(|error| Problem::local("start of the runtime", &error))
-            .and_then(|runtime| runtime.block_on(dispatch(other))),
+            .and_then(|runtime| {
+                let is_backup = matches!(other, Command::Backup(_));
+                let ended = runtime.block_on(dispatch(other));
+                if is_backup {
+                    // After a signal, a request to S3 may block a task for minutes.
+                    runtime.shutdown_timeout(std::time::Duration::from_secs(5));
+                }
+                ended
+            }),
     };
     match ended {
         Ok(ended) => ended.code(),
