@@ -10,11 +10,9 @@ use atoll_cluster::catalog::region::{Region, RegionPolicy};
 use atoll_cluster::plan::region::{place, set_region};
 use atoll_state_machine::TxnOp;
 
-use crate::client::leaderless_user::LEADERLESS;
-use crate::client::range_user::SCRATCH;
 use crate::faults::{Fault, FaultKind, Planned};
 use crate::network::{Distances, Place};
-use crate::shape::Shape;
+use crate::shape::{LEADERLESS, SCRATCH, Shape};
 
 const REGIONS_SEED: u64 = 0x51ee_b11f_0000_0035;
 
@@ -86,7 +84,7 @@ impl Regions {
     /// The positions of the region's nodes.
     pub(crate) fn indexes(&self, region: &Region) -> Vec<usize> {
         let nodes = self.nodes.iter().filter(|(_, it)| *it == region);
-        nodes.map(|(node, _)| crate::world::index(*node)).collect()
+        nodes.map(|(node, _)| node.0 as usize - 1).collect()
     }
 
     /// The fault that cuts a region off from the other nodes.

@@ -9,6 +9,11 @@ use atoll_storage::LogOptions;
 
 use crate::network::NetworkProfile;
 
+/// The leaderless keyspace.
+pub(crate) const LEADERLESS: &str = "leaderless";
+/// The keyspace of the range clients. In runs without them the operator creates and drops it.
+pub(crate) const SCRATCH: &str = "scratch";
+
 /// The settings of all lanes of a run.
 pub(crate) type LaneSettings = (RaftSettings, Limits, Maintenance);
 

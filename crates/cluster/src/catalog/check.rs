@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Role, injected_bug};
 
-use super::region::list;
+use super::region::{Region, list};
 use super::{Catalog, KeyspaceRecord};
 use crate::descriptor::Descriptor;
 use crate::plan::{can_split, validate_name};
@@ -283,7 +283,7 @@ fn check_shard(
 fn check_regions(before: &Catalog, after: &Catalog) -> Checked {
     let moved = after.balance.regions.differences(&before.balance.regions);
     for node in moved.into_iter().map(NodeId) {
-        crate::plan::region::check_relocation(before, node, after.balance.region(node))?;
+        check_relocation(before, node, after.balance.region(node))?;
     }
     for new in after.changed_descriptors(before).filter(|it| !it.dropped) {
         let Some(policy) = after.region_policy(new.keyspace) else { continue };
@@ -377,6 +377,26 @@ fn covered_keys<'a>(
         }
     }
     ranges
+}
+
+/// Refuses another region for a node that has one and holds replicas.
+pub(crate) fn check_relocation(
+    catalog: &Catalog,
+    id: NodeId,
+    new: Option<&Region>,
+) -> Result<(), String> {
+    let Some(old) = catalog.balance().region(id).filter(|old| Some(*old) != new) else {
+        return Ok(());
+    };
+    let is_member = catalog.descriptors().any(|it| !it.dropped && it.role_of(id).is_some());
+    if !is_member && catalog.balance().moves().all(|(_, it)| it.from != Some(id)) {
+        return Ok(());
+    }
+    let new = new.map_or("no region".to_owned(), |new| format!("region {new}"));
+    Err(format!(
+        "node {id} has replicas in region {old} and can't change to {new}: start it with --region \
+         {old}, or drain it first (atoll cluster drain {id})"
+    ))
 }
 
 #[cfg(test)]

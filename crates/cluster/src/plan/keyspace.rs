@@ -235,7 +235,7 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
         if let Some(replaced) = replaced {
             check_replacement(catalog, &renamed.record, &replaced.record)?;
             let ids = [renamed.record.id, replaced.record.id].into_iter();
-            txn.compares.extend(ids.filter_map(|id| super::region::unchanged_policy(catalog, id)));
+            txn.compares.extend(ids.filter_map(|id| super::txn::unchanged_policy(catalog, id)));
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }

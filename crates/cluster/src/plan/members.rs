@@ -267,7 +267,7 @@ fn check_region(
     if let Some(rules) = rules.filter(|_| !injected_bug!(RepairIgnoresOnly)) {
         rules.check_allowed(shard, node)?;
     }
-    Ok(super::region::unchanged_policy(catalog, shard.keyspace))
+    Ok(super::txn::unchanged_policy(catalog, shard.keyspace))
 }
 
 fn shard_of(catalog: &Catalog, shard: ShardId) -> Result<&At<ShardRecord>, Failure> {

@@ -65,7 +65,7 @@ pub fn create(
     let mut txn = plan.txn;
     txn.compares.push(unchanged(&RecordKey::Keyspace(keyspace.into()), Some(parent.revision)));
     txn.compares.push(compare(Partitions::key(record.parent, stream), None));
-    txn.compares.extend(super::region::unchanged_policy(catalog, record.parent));
+    txn.compares.extend(super::txn::unchanged_policy(catalog, record.parent));
     txn.then.push(record.put());
     Ok(Some(txn))
 }

@@ -1,12 +1,13 @@
 //! Plans the regions of nodes and the region policies of keyspaces.
 
-use atoll_api::{Compare, TxnOp};
+use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId};
 
 use super::keyspace::create_counted_as;
-use super::txn::compare;
+
 use super::{CreatePlan, KeyspaceSpec, in_sync, set, unchanged};
 use crate::catalog::balance::{Pin, ShardPolicy};
+use crate::catalog::check::check_relocation;
 use crate::catalog::region::{Region, RegionPolicy};
 use crate::catalog::{Catalog, RecordKey};
 use crate::descriptor::Protocol;
@@ -36,26 +37,6 @@ pub fn set_region(
     let mut txn = TxnOp::default();
     set(&mut txn, &catalog.balance().regions, id.0, region);
     Ok(Some(txn))
-}
-
-/// Refuses another region for a node that has one and holds replicas.
-pub(crate) fn check_relocation(
-    catalog: &Catalog,
-    id: NodeId,
-    new: Option<&Region>,
-) -> Result<(), String> {
-    let Some(old) = catalog.balance().region(id).filter(|old| Some(*old) != new) else {
-        return Ok(());
-    };
-    let is_member = catalog.descriptors().any(|it| !it.dropped && it.role_of(id).is_some());
-    if !is_member && catalog.balance().moves().all(|(_, it)| it.from != Some(id)) {
-        return Ok(());
-    }
-    let new = new.map_or("no region".to_owned(), |new| format!("region {new}"));
-    Err(format!(
-        "node {id} has replicas in region {old} and can't change to {new}: start it with --region \
-         {old}, or drain it first (atoll cluster drain {id})"
-    ))
 }
 
 /// Plans a keyspace together with its policy. To survive a region, it has by default three replicas
@@ -204,11 +185,4 @@ fn check_in_sync(name: &str, replicas: u32, min_in_sync: u32) -> Result<(), Fail
          {min_in_sync}"
     );
     Err(Failure::new(Code::InvalidArgument, text))
-}
-
-/// Holds while the keyspace has the policy that a plan was made for, so that a concurrent change
-/// makes its caller plan again. Without regions there is no policy to compare.
-pub(super) fn unchanged_policy(catalog: &Catalog, keyspace: KeyspaceId) -> Option<Compare> {
-    let (table, id) = (&catalog.balance().placements, catalog.owner(keyspace).0.into());
-    catalog.balance().regions().next().map(|_| compare(table.key(id), table.revision(id)))
 }

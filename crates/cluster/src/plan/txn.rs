@@ -1,11 +1,11 @@
 //! The compare-and-set transactions that plans are made of.
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
-use atoll_base::Revision;
+use atoll_base::{KeyspaceId, Revision};
 use bytes::Bytes;
 
 use crate::catalog::balance::{Kind, Table};
-use crate::catalog::{At, Record, RecordKey, ShardRecord};
+use crate::catalog::{At, Catalog, Record, RecordKey, ShardRecord};
 use crate::descriptor::Descriptor;
 
 /// Writes a record if it is as it was at `revision`; with `None`, if there is none.
@@ -52,4 +52,11 @@ pub(super) fn delete(key: &RecordKey) -> TxnStep {
 pub(super) fn compare(key: Bytes, revision: Option<Revision>) -> Compare {
     let target = revision.map_or(CompareTarget::Version(0), CompareTarget::Mod);
     Compare { key, end: KeyEnd::Single, target, relation: Relation::Equal }
+}
+
+/// Holds while the keyspace has the policy that a plan was made for, so that a concurrent change
+/// makes its caller plan again. Without regions there is no policy to compare.
+pub(super) fn unchanged_policy(catalog: &Catalog, keyspace: KeyspaceId) -> Option<Compare> {
+    let (table, id) = (&catalog.balance().placements, catalog.owner(keyspace).0.into());
+    catalog.balance().regions().next().map(|_| compare(table.key(id), table.revision(id)))
 }

@@ -18,9 +18,8 @@ use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::mix::Focus;
+pub(crate) use crate::shape::LEADERLESS;
 
-/// The name of the keyspace.
-pub(crate) const LEADERLESS: &str = "leaderless";
 /// The longest pause of a slot, and the longest time for which it retries a call.
 const PAUSE_MS: u64 = 200;
 /// The timeout of a final read.

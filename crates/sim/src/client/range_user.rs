@@ -23,9 +23,8 @@ use crate::check::Violation;
 use crate::check::continuity::{Continuity, ensure};
 use crate::check::expiry::{ExpiringKey, LONG, PAST};
 use crate::check::holding::trusted;
+pub(crate) use crate::shape::SCRATCH;
 
-/// The keyspace. In runs without these clients the operator creates and drops it.
-pub(crate) const SCRATCH: &str = "scratch";
 /// Clients of the keyspace. Shards split between their keys.
 pub(crate) const USERS: u8 = 4;
 const TTL_MS: u64 = 600;
