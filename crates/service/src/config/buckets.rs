@@ -29,7 +29,7 @@ impl FromStr for Buckets {
         let prefix = |entry: &str| match entry.strip_prefix(SCHEME).unwrap_or(entry) {
             "*" => Ok(SCHEME.to_owned()),
             name if name.contains(['*', '{', '}']) => Err(format!("{entry} has a wildcard")),
-            name if name.is_empty() || name.starts_with('/') => {
+            name if !is_bucket(name.split('/').next().unwrap_or_default()) => {
                 Err(format!("{entry} names no bucket"))
             }
             name => Ok(join(&format!("{SCHEME}{name}"), "")),
@@ -37,6 +37,10 @@ impl FromStr for Buckets {
         let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         Ok(Self { prefixes: entries.map(prefix).collect::<Result<_, _>>()? })
     }
+}
+
+fn is_bucket(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 #[cfg(test)]
@@ -54,6 +58,8 @@ mod tests {
         }
         assert!(Buckets::default().check("s3://logs/a").is_err());
         assert_eq!("*".parse::<Buckets>().unwrap().check("s3://logs/a"), Ok(()));
-        assert!(["logs-*", "s3://", "/data"].iter().all(|it| it.parse::<Buckets>().is_err()));
+        assert!(
+            ["logs-*", "s3://", "/data", "a b"].iter().all(|it| it.parse::<Buckets>().is_err())
+        );
     }
 }
