@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::json::call;
+use super::json::{agreed_leader, call};
 use super::store::SOON;
 use crate::harness::{Cluster, Turn, eventually};
 
@@ -26,9 +26,8 @@ async fn compacted_to(at: &str, revision: u64) {
 }
 
 /// Returns the leader, and the address of another node.
-fn leader_and_other(cluster: &Cluster) -> (usize, String) {
-    let (_, status) = call(&cluster.client_address(1), "maintenance/status", &json!({}));
-    let leader: usize = status["leader"].as_str().and_then(|id| id.parse().ok()).expect("a leader");
+async fn leader_and_other(cluster: &Cluster) -> (usize, String) {
+    let leader = agreed_leader(cluster).await;
     (leader, cluster.client_address(leader % 3 + 1))
 }
 
@@ -36,7 +35,7 @@ fn leader_and_other(cluster: &Cluster) -> (usize, String) {
 async fn compaction_by_age_continues_with_a_new_leader() {
     let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--etcd-auto-compaction-retention=1s"]).await;
-    let (leader, at) = leader_and_other(&cluster);
+    let (leader, at) = leader_and_other(&cluster).await;
     let began = Instant::now();
     compacted_to(&at, put(&at)).await;
     assert!(began.elapsed() >= Duration::from_secs(1));
@@ -50,7 +49,7 @@ async fn compaction_by_count_continues_with_a_new_leader() {
     let _turn = Turn::among_others();
     let settings = ["--etcd-auto-compaction-mode=revision", "--etcd-auto-compaction-retention=3"];
     let mut cluster = Cluster::start(3, &settings).await;
-    let (leader, at) = leader_and_other(&cluster);
+    let (leader, at) = leader_and_other(&cluster).await;
     assert_eq!([(); 4].map(|()| put(&at)), [2, 3, 4, 5]);
     compacted_to(&at, 2).await;
     let revision = put(&at);

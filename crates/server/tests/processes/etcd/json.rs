@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::peer::{Peer, program};
 use super::store::SOON;
-use crate::harness::{Cluster, Turn, http_json, within};
+use crate::harness::{Cluster, Turn, eventually, http_json, within};
 
 /// A route and its body in each line. `ROOT` and `APP` stand for the token of that user.
 const SCRIPT: &str = r#"kv/put {"key":"YQ==","value":"MQ==","unknown":{"a":[1]}}
@@ -52,6 +52,20 @@ const SCRIPT: &str = r#"kv/put {"key":"YQ==","value":"MQ==","unknown":{"a":[1]}}
     ROOT auth/user/get {"name":"app"}
     ROOT auth/role/get {"role":"app"}
     ROOT auth/disable"#;
+
+/// Waits until all nodes name the same leader: a new cluster may elect once more, when it raises
+/// its format.
+pub(super) async fn agreed_leader(cluster: &Cluster) -> usize {
+    let named_by = |node| {
+        let (_, status) = call(&cluster.client_address(node), "maintenance/status", &json!({}));
+        status["leader"].as_str().and_then(|id| id.parse().ok())
+    };
+    eventually("all nodes name one leader", SOON, async || {
+        let all: Vec<Option<usize>> = cluster.all().map(named_by).collect();
+        all[0].filter(|_| all.iter().all(|it| *it == all[0])).ok_or_else(|| format!("{all:?}"))
+    })
+    .await
+}
 
 /// Returns the status and the JSON values of the body, which may still be arriving.
 pub(super) fn post(

@@ -4,7 +4,7 @@ use std::ops::RangeBounds;
 
 use serde_json::json;
 
-use super::json::{call, post};
+use super::json::{agreed_leader, call, post};
 use super::store::{SOON, Store, prefix, put};
 use crate::harness::{Cluster, Turn, eventually, http_get};
 
@@ -30,8 +30,7 @@ fn handled(code: &str, service: &str, method: &str) -> String {
 async fn etcds_metrics_follow_calls_and_the_loss_of_nodes() {
     let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--persist-interval=100ms"]).await;
-    let (_, status) = call(&cluster.client_address(1), "maintenance/status", &json!({}));
-    let leader: usize = status["leader"].as_str().unwrap().parse().unwrap();
+    let leader = agreed_leader(&cluster).await;
     let (other, last) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let at = cluster.client_address(last);
     let mut kv = Store::connect(&at).await.kv();
