@@ -81,6 +81,10 @@ bugs! {
     LeftoversKept,
     /// The replicas of a lost node are replaced in any region, whatever the policy allows.
     RepairIgnoresOnly,
+    /// Replicas move to any region, although their keyspace must survive the loss of one.
+    SurvivalIgnored,
+    /// A leader takes writes only while it reaches all members, also learners in other regions.
+    LearnersRequired,
     /// Locks of cross-shard transactions block nothing.
     LocksPassed,
     /// Such transactions lock only what they write.

@@ -390,6 +390,17 @@ fn repair_outside_only_is_caught() {
     is_caught_by_script(script, InjectedBug::RepairIgnoresOnly, &["regions"]);
 }
 
+#[test]
+fn move_that_weakens_survival_is_caught() {
+    let script = "regions_survive_drain_and_loss.txt";
+    is_caught_by_script(script, InjectedBug::SurvivalIgnored, &["regions"]);
+}
+
+#[test]
+fn home_that_needs_other_regions_is_caught() {
+    is_caught_by_script("regions_home_cut_off.txt", InjectedBug::LearnersRequired, &["regions"]);
+}
+
 /// The same in short runs, some of which have cross-shard transfers.
 fn is_caught_by_transfers(bug: InjectedBug) {
     let duration = Some(Duration::from_secs(4));

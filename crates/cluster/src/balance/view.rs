@@ -531,6 +531,7 @@ impl<'a> View<'a> {
             role != Role::Learner || after.unread < rules.after(shard, from, None).unread;
         let is_allowed = rules.allows(to) || is_repair && injected_bug!(RepairIgnoresOnly);
         let keeps_shares = rules.policy.survives_region || rules.policy.home.is_some();
+        let keeps_shares = keeps_shares && !injected_bug!(SurvivalIgnored);
         let region = |node| rules.records.region(node).filter(|_| keeps_shares);
         (is_allowed && is_useful && (is_repair || !rules.weakens(shard, after)))
             .then(|| (after, from.is_some_and(|from| region(from) != region(to))))

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role, injected_bug};
 
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode, Pin};
@@ -108,7 +108,7 @@ impl<'a> Rules<'a> {
             unread.retain(|it| role == Role::Witness || Some(*it) != region);
         }
         defects.unread = unread.len();
-        if self.policy.survives_region {
+        if self.policy.survives_region && !injected_bug!(SurvivalIgnored) {
             let total = votes.values().sum::<usize>().max(self.replicas);
             let excess = |(region, count): (Option<&Region>, usize)| match region {
                 Some(_) => (2 * count + 1).saturating_sub(total),

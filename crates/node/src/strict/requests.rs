@@ -174,6 +174,12 @@ impl Replica {
             let text = format!("node {node} is no longer a member of shard {shard}");
             return Err(Failure::new(Code::NotLeader, text).with_leader(core.leader()));
         }
+        let is_down = |node| turn.peers.get(&node) == Some(&false);
+        if injected_bug!(LearnersRequired)
+            && self.descriptor.members.iter().any(|m| is_down(m.node))
+        {
+            return Err(not_leader(shard, None));
+        }
         self.check_reshaping(&request.body, turn.now)?;
         self.admit_sizes(request, turn)?;
         let max = turn.config.limits.requests_per_shard_max;
