@@ -1,7 +1,7 @@
 //! The parts of a core's state that belong to one feature each. The modules of the features change
 //! them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use atoll_base::{InSyncRecord, LogIndex, NodeId, Term, Time};
@@ -29,16 +29,16 @@ pub(crate) enum StateHealth {
 }
 
 /// When a leader may transfer to a voter of higher priority.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Handover {
     /// The earliest time.
     pub(crate) after: Time,
     /// A recent time and the commit index then, which the voter must have.
     pub(crate) mark: Option<(Time, LogIndex)>,
-    /// The target of the last transfer that has timed out in this term, and how many to it have.
-    pub(crate) failed: Option<NodeId>,
+    /// The targets of the transfers that have timed out in this term, and the number of those.
+    pub(crate) failed: BTreeSet<NodeId>,
     pub(crate) failures: u32,
-    /// Until this time that voter must have the current commit index.
+    /// Until this time those voters must have the current commit index.
     pub(crate) strict_until: Time,
 }
 

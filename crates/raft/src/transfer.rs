@@ -75,9 +75,7 @@ impl RaftCore {
         if let Some(Transfer { target, .. }) = self.transfer.take_if(|it| it.deadline <= t.now) {
             atoll_base::cov_mark!("a transfer of leadership took too long");
             self.counters.transfers_timed_out += 1;
-            if self.handover.failed.replace(target) != Some(target) {
-                self.handover.failures = 0;
-            }
+            self.handover.failed.insert(target);
             // Each attempt refuses proposals for an election timeout.
             self.handover.failures = (self.handover.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
             let pause = self.config.election_timeout_min * (8 << self.handover.failures);
@@ -109,7 +107,8 @@ impl RaftCore {
             return;
         }
         let (mine, recent_commit) = (self.rank(self.config.id), self.recent_commit(t.now));
-        let failed = self.handover.failed.filter(|_| t.now < self.handover.strict_until);
+        let has_failed =
+            |node| t.now < self.handover.strict_until && self.handover.failed.contains(node);
         let membership = self.membership();
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
@@ -118,7 +117,7 @@ impl RaftCore {
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
-                && p.matched >= if failed == Some(*node) { self.commit } else { recent_commit }
+                && p.matched >= if has_failed(node) { self.commit } else { recent_commit }
                 && t.now < p.last_contact.after(recent)
         });
         let best = ready.max_by_key(|(node, _)| self.rank(*node)).map(|(node, _)| *node);
