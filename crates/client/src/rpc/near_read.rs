@@ -45,9 +45,12 @@ impl Inner {
     }
 
     /// Completes when a replica does not respond, or lacks what was committed at the last check.
-    /// A silent one takes at most half of the time that is left.
+    /// A silent one in the client's region takes at most half of the time that is left; a distant
+    /// one may need longer than that to respond.
     async fn until_unfit(&self, route: &Route, node: NodeId, deadline: Instant) {
-        let interval = CHECK_INTERVAL.min(deadline.saturating_duration_since(Instant::now()) / 4);
+        let is_local = self.map.load().proximity().is_some_and(|it| it.is_local(node));
+        let quarter = deadline.saturating_duration_since(Instant::now()) / 4;
+        let interval = if is_local { CHECK_INTERVAL.min(quarter) } else { CHECK_INTERVAL };
         let mut committed = LogIndex::ZERO;
         loop {
             tokio::time::sleep(interval).await;
