@@ -109,14 +109,21 @@ impl Inner {
         deadline: Instant,
     ) -> Result<T, Failure> {
         let replaced = async {
-            while let Some(status) =
-                self.status_of(route.shard, route.node, LeaderSearch::TIMEOUT).await
-                && status.leader.is_some()
-            {
-                route.state.learn_leader(status.leader);
-                sleep(LeaderSearch::SLOW_AFTER).await;
+            loop {
+                while let Some(status) =
+                    self.status_of(route.shard, route.node, LeaderSearch::TIMEOUT).await
+                    && status.leader.is_some()
+                {
+                    route.state.learn_leader(status.leader);
+                    sleep(LeaderSearch::SLOW_AFTER).await;
+                }
+                // The same node may be elected again, and fall silent later.
+                if let Ok(leader) =
+                    tokio::time::timeout(2 * LeaderSearch::TIMEOUT, self.new_leader(route)).await
+                {
+                    return route.state.learn_leader(Some(leader));
+                }
             }
-            route.state.learn_leader(Some(self.new_leader(route).await));
         };
         tokio::select! {
             result = call => return result,
