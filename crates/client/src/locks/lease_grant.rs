@@ -157,7 +157,7 @@ impl Grant<'_> {
             } else if failure.code == Code::AlreadyExists && self.is_merged(start, granted) {
                 *failure = Failure::new(Code::PreconditionFailed, failure.message.clone());
             }
-            is_taken |= failure.code == Code::AlreadyExists;
+            is_taken |= failure.code != Code::PreconditionFailed;
         }
         // A failure that a restart can't repair comes first.
         let failures = failures.into_iter().map(|(_, failure)| failure);
