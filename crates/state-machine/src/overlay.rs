@@ -15,6 +15,8 @@ type Change = (Bytes, Option<Bytes>);
 #[derive(Default)]
 struct Changes {
     unread: Vec<Change>,
+    /// Whether the keys of `unread` do not ascend.
+    is_unordered: bool,
     /// All writes, sorted by key on the first read.
     sorted: OnceCell<BTreeMap<Bytes, Option<Bytes>>>,
 }
@@ -23,8 +25,18 @@ impl Changes {
     fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         match self.sorted.get_mut() {
             Some(sorted) => drop(sorted.insert(key, value)),
-            None => self.unread.push((key, value)),
+            None => {
+                self.is_unordered = self.is_unordered || !self.is_after_all(&key);
+                self.unread.push((key, value));
+            }
         }
+    }
+
+    /// Whether `key` is known to be above all changed keys. So writes in key order need no sorting.
+    fn is_after_all(&self, key: &[u8]) -> bool {
+        !self.is_unordered
+            && self.sorted.get().is_none()
+            && self.unread.last().is_none_or(|(last, _)| **last < *key)
     }
 
     fn sorted(&self) -> &BTreeMap<Bytes, Option<Bytes>> {
@@ -169,7 +181,7 @@ fn slot(tree: Tree) -> usize {
 impl Reads for Overlay<'_> {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let changes = &self.changes[slot(tree)];
-        let change = if changes.is_empty() { None } else { changes.sorted().get(key) };
+        let change = if changes.is_after_all(key) { None } else { changes.sorted().get(key) };
         match change {
             Some(value) => Ok(value.clone()),
             None => self.engine.get(tree, key),

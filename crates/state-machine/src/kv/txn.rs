@@ -105,7 +105,9 @@ impl KvBatch<'_> {
         }
         for steps in [&txn.then, &txn.otherwise] {
             // One step alone touches nothing twice, unless it is a transaction itself.
-            if !matches!(&steps[..], [] | [TxnStep::Put(_) | TxnStep::Delete(_)]) {
+            // Neither do puts in key order, as those of a batch.
+            let ascends = |a: &TxnStep, b: &TxnStep| matches!((a, b), (TxnStep::Put(a), TxnStep::Put(b)) if a.key < b.key);
+            if matches!(&steps[..], [TxnStep::Txn(_)]) || !steps.is_sorted_by(ascends) {
                 touched(steps)?;
             }
         }
