@@ -14,6 +14,8 @@ use atoll_transport::call::{
 };
 use atoll_transport::stub::v1::streams_server;
 use atoll_wire::v1 as pb;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use pb::stream_consume_request::Request as IncomingCall;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -27,6 +29,8 @@ use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE, on_stop};
 
+/// Acknowledgements of one call that are in progress at a time.
+const SETTLING_MAX: usize = 1024;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
 
@@ -239,44 +243,68 @@ async fn consume(
     let stopped = crate::rpc::deadline::stopped(stop);
     tokio::pin!(stopped);
 
-    let status = loop {
+    let mut settling = FuturesOrdered::new();
+    let sender = &sender;
+    let confirm = |one| async move {
+        let answer = pb::StreamConsumeResponse { confirmations: vec![one], deliveries: vec![] };
+        if confirms {
+            // The loop notices a closed call.
+            let _ = sender.send(Ok(answer)).await;
+        }
+    };
+    let mut has_gap = false;
+    let (is_broken, mut status) = loop {
         tokio::select! {
             next = consumer.next() => match next {
                 Some(Ok(mut delivery)) => {
                     let answer = encode(&mut delivery);
                     held.insert(delivery).await;
                     if sender.send(Ok(answer)).await.is_err() {
-                        return fail(consumer, held).await;
+                        break (true, None);
                     }
                 }
-                Some(Err(failure)) => break refused(failure),
-                None => return fail(consumer, held).await,
+                Some(Err(failure)) => break (true, Some(refused(failure))),
+                None => break (true, None),
             },
-            request = requests.message() => match request {
-                Ok(Some(request)) => match settle(request, &mut held).await {
-                    Ok(one) if confirms => {
-                        let confirmations = vec![one];
-                        let answer = pb::StreamConsumeResponse { confirmations, deliveries: vec![] };
-                        if sender.send(Ok(answer)).await.is_err() {
-                            return fail(consumer, held).await;
-                        }
-                    }
-                    Ok(_) => {}
-                    Err(failure) => break refused(failure),
+            request = requests.message(), if settling.len() < SETTLING_MAX => match request {
+                Ok(Some(request)) => match settle(request, &mut held) {
+                    Ok(settled) => settling.push_back(settled),
+                    Err(failure) => break (true, Some(refused(failure))),
                 },
-                Ok(None) => return leave(consumer, held).await,
-                Err(_) => return fail(consumer, held).await,
+                Ok(None) => break (false, None),
+                Err(_) => break (true, None),
             },
-            () = sender.closed() => return fail(consumer, held).await,
-            () = &mut stopped => {
-                leave(consumer, held).await;
-                let _ = sender.send(Err(stopping())).await;
-                return;
-            }
+            Some(settled) = settling.next() => match settled {
+                Ok(one) => confirm(one).await,
+                Err(failure) => {
+                    has_gap = true;
+                    break (true, Some(refused(failure)));
+                }
+            },
+            () = sender.closed() => break (true, None),
+            () = &mut stopped => break (false, Some(stopping())),
         }
     };
-    let _ = sender.send(Err(status)).await;
-    fail(consumer, held).await;
+    // Confirmations have no gaps: none follows a failure.
+    while let Some(settled) = settling.next().await {
+        match settled {
+            Ok(one) if !has_gap => confirm(one).await,
+            Ok(_) => {}
+            Err(failure) => (has_gap, status) = (true, status.or(Some(refused(failure)))),
+        }
+    }
+    let report = async {
+        if let Some(status) = status {
+            let _ = sender.send(Err(status)).await;
+        }
+    };
+    if is_broken || has_gap {
+        report.await;
+        fail(consumer, held).await;
+    } else {
+        leave(consumer, held).await;
+        report.await;
+    }
 }
 
 /// After a broken call, fails each unacknowledged delivery before closing the consumer.
@@ -311,29 +339,37 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
     pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }
 }
 
-/// Acknowledges or fails a delivery. If another worker has the message by now, the call continues.
-async fn settle(
+/// Starts to acknowledge or fail a delivery. If another worker has the message by now, the call
+/// continues.
+fn settle(
     request: pb::StreamConsumeRequest,
     held: &mut Deliveries,
-) -> Result<pb::StreamConfirmation, Failure> {
-    let malformed = |text: &str| Err(Failure::new(Code::InvalidArgument, text));
+) -> Result<impl Future<Output = Result<pb::StreamConfirmation, Failure>> + use<>, Failure> {
+    let malformed = |text: &str| Failure::new(Code::InvalidArgument, text);
     let (ack, nak) = match request.request {
         Some(IncomingCall::Ack(ack)) => (ack, None),
         Some(IncomingCall::Nak(nak)) => (nak.delivery.unwrap_or_default(), Some(nak.pause_ms)),
-        Some(IncomingCall::Join(_)) => return malformed("a call joins one consumer only"),
-        None => return malformed("the request is empty or of an unknown type"),
+        Some(IncomingCall::Join(_)) => return Err(malformed("a call joins one consumer only")),
+        None => return Err(malformed("the request is empty or of an unknown type")),
     };
-    let confirmation = |applied| pb::StreamConfirmation { token: ack.token, applied };
-    let Some(delivery) = held.take(&ack)? else { return Ok(confirmation(false)) };
-    let settled = match nak {
-        None => delivery.ack().await,
-        Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
-    };
-    match settled {
-        Err(failure) if failure.code == Code::PreconditionFailed => {
-            tracing::debug!(%failure, "an acknowledgement was late");
-            Ok(confirmation(false))
+    let (token, delivery) = (ack.token, held.take(&ack)?);
+    // A task, so that it goes on while the call waits for a slow reader.
+    let task = tokio::spawn(async move {
+        let Some(delivery) = delivery else { return Ok(false) };
+        let settled = match nak {
+            None => delivery.ack().await,
+            Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
+        };
+        match settled {
+            Err(failure) if failure.code == Code::PreconditionFailed => {
+                tracing::debug!(%failure, "an acknowledgement was late");
+                Ok(false)
+            }
+            other => other.map(|()| true),
         }
-        other => other.map(|()| confirmation(true)),
-    }
+    });
+    Ok(async move {
+        let applied = task.await.map_err(|it| Failure::new(Code::Internal, it.to_string()))??;
+        Ok(pb::StreamConfirmation { token, applied })
+    })
 }
