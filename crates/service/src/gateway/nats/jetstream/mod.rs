@@ -12,7 +12,9 @@
 //!
 //! Invariants:
 //! - JETSTREAM-1 A message is delivered only after its claim is committed.
-//! - JETSTREAM-2 The requests of a connection take effect in its order.
+//! - JETSTREAM-2 The requests of a connection take effect in its order. Only a pull request that
+//!   waits may begin before earlier acks are committed, so an ack after its
+//!   timeout may not prevent the redelivery.
 //! - JETSTREAM-3 A delivery counts 0 pending messages exactly if no match follows it. Clients end
 //!   their listings of keys there.
 //! - JETSTREAM-4 A consumer's info reaches a client after the deliveries of this node that it counts.

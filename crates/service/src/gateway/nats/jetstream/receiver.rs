@@ -98,6 +98,12 @@ impl PullRequest {
         request.batch = request.batch.max(1);
         Ok(request)
     }
+
+    /// Whether it waits for messages much longer than a commit takes.
+    pub(super) fn waits_long(&self) -> bool {
+        let is_long = |nanos| Duration::from_nanos(nanos) >= Duration::from_millis(500);
+        !self.no_wait && limit(self.expires).is_none_or(is_long)
+    }
 }
 
 impl Receiver {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_base::ClusterFormat;
 use atoll_client::Action;
-use atoll_client::pull::VERDICTS_MAX;
+use atoll_client::pull::{VERDICTS_MAX, Verdict};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
@@ -96,7 +96,9 @@ impl Session {
                         acks.entry((ack.stream, ack.consumer)).or_default().push((envelope, ack));
                         continue;
                     }
-                    self.settle(std::mem::take(&mut acks)).await;
+                    if !may_overtake(subject, body, &acks) {
+                        self.settle(std::mem::take(&mut acks)).await;
+                    }
                     if !SEARCHES.iter().any(|it| subject.starts_with(it)) {
                         self.on_call(envelope, body).await;
                     } else if timeout(SEARCH_TIMEOUT, self.on_call(envelope, body)).await.is_err() {
@@ -266,6 +268,15 @@ impl Session {
             deny(&self.client, "Publish", envelope.subject);
         }
     }
+}
+
+/// Whether a call need not wait for the commit of the acknowledgements before it: a pull request
+/// that waits long enough also gets those for which they make room.
+fn may_overtake(subject: &str, body: &[u8], acks: &Acks<'_>) -> bool {
+    subject.starts_with("$JS.API.CONSUMER.MSG.NEXT.")
+        && acks.len() <= 1
+        && acks.values().flatten().all(|(_, it)| it.verdict == Verdict::Ack && it.next.is_none())
+        && PullRequest::parse(body).is_ok_and(|it| it.waits_long())
 }
 
 async fn expire_soon(consumer: &Consumer, idle_ms: u64) {
