@@ -4,6 +4,7 @@ mod from_data;
 mod from_etcd;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use atoll_client::backup::{
     self, Backup, BackupError, Contents, Existing, Interrupted, KeyspaceContents, Progress, Users,
@@ -18,6 +19,9 @@ use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::left_out::note_locks;
 use super::output::{Format, note, style};
+
+/// How long an interrupted command may take to remove its temporary files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const ETCD_KEYSPACE: &str = "etcd";
 
@@ -82,7 +86,7 @@ enum BackupCommand {
 struct TransferArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// Maximum bytes per second, for example 50MiB; 0 is unlimited
+    /// Maximum bytes per second, for example 50MiB; 0 is unlimited [default: create yields to writes]
     #[arg(long, value_name = "BYTES", value_parser = atoll_text::quantity::bytes)]
     rate_limit: Option<u64>,
 }
@@ -107,7 +111,10 @@ impl TransferArgs {
             Progress::Note(text) => bar.suspend(|| note!("{text}")),
             _ => {}
         };
-        client.backup(folder).rate_limit(self.rate_limit.unwrap_or(0)).on_progress(show)
+        self.rate_limit
+            .into_iter()
+            .fold(client.backup(folder), Backup::rate_limit)
+            .on_progress(show)
     }
 }
 
@@ -133,12 +140,17 @@ impl BackupArgs {
                 .inspect(|converted| *path = converted.path().to_owned())
         };
         let _converted = etcd_snapshot.map(convert).transpose()?;
-        tokio::select! {
+        // A task, because its file and S3 calls block.
+        let mut task = tokio::spawn(self.run_on_folder());
+        let why = tokio::select! {
             biased;
-            _ = interrupt.recv() => Err(Problem::Local("interrupted".to_owned())),
-            _ = terminate.recv() => Err(Problem::Local("terminated".to_owned())),
-            ended = self.run_on_folder() => ended,
-        }
+            _ = interrupt.recv() => "interrupted",
+            _ = terminate.recv() => "terminated",
+            ended = &mut task => return ended.map_err(|error| Problem::local("a task", &error))?,
+        };
+        task.abort();
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, task).await;
+        Err(Problem::Local(why.to_owned()))
     }
 
     async fn run_on_folder(self) -> Result<Ended, Problem> {

@@ -3,8 +3,9 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use atoll_base::ordkey::successor;
 use atoll_cluster::Catalog;
 
 use super::destination::Destination;
@@ -16,10 +17,17 @@ use super::files::manifest::{
 use super::streams::StreamBackup;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::{leaderless, users};
-use crate::{Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart};
+use crate::{
+    Client, Code, KeyRange, Keys, Keyspace, KeyspaceInfo, ReadOptions, Revision, ShardId, Snapshot,
+    SnapshotPart,
+};
 
 /// A shard serves no other request while it reads a page, so pages are small.
 const PAGE_BYTES: u64 = 256 << 10;
+/// While a shard takes writes its pages are smaller still, and each is followed by a pause.
+const BUSY_PAGE_BYTES: u64 = 64 << 10;
+/// A page that takes longer mostly waits, for the network or behind writes, and needs no pause.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
 const DATA_FILES: [&str; 6] =
@@ -240,6 +248,7 @@ async fn copy(
         return blocking(|| destination.finish(writer));
     }
     let mut scan = snapshot.keyspace(&keyspace)?.scan(keys).page_bytes(PAGE_BYTES).with_expiry();
+    let (live, mut newest) = (transfer.client.keyspace(&keyspace), None);
     let mut next = scan.next_page().await;
     loop {
         let pairs = match next {
@@ -260,10 +269,27 @@ async fn copy(
             let _lock = lock;
             writer.write_pairs(pairs.into_iter().zip(times).collect()).map(|bytes| (writer, bytes))
         });
-        next = scan.next_page().await;
+        let (began, position) =
+            (Instant::now(), scan.remaining().filter(|_| transfer.yields).cloned());
+        let revision;
+        (next, revision) = tokio::join!(scan.next_page(), shard_revision(&live, position));
+        let took = began.elapsed();
+        let is_busy = revision.is_some() && std::mem::replace(&mut newest, revision) != revision;
+        let yields = is_busy && took < PAUSE_MAX;
+        scan = scan.page_bytes(if yields { BUSY_PAGE_BYTES } else { PAGE_BYTES });
+        if yields {
+            tokio::time::sleep(took).await;
+        }
         let bytes;
         (writer, bytes) =
             writing.await.map_err(|error| BackupError::local("a write", &error))??;
         transfer.advance(bytes).await;
     }
+}
+
+/// The current revision of the shard in which these keys begin.
+async fn shard_revision(keyspace: &Keyspace, keys: Option<Keys>) -> Option<Revision> {
+    // Of a key that is unlikely to have a value.
+    let read = keyspace.get_with(successor(keys?.start()), ReadOptions::default()).await;
+    Some(read.ok()?.revision)
 }

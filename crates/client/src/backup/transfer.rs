@@ -25,6 +25,8 @@ pub struct Backup {
     on_progress: Arc<dyn Fn(Progress<'_>) + Send + Sync>,
     /// Bytes per second.
     rate_limit: Option<u64>,
+    /// Whether reads slow down for shards that take writes.
+    pub(super) yields: bool,
     /// When the rate limit allows the next block.
     next_block_at: Arc<Mutex<Instant>>,
 }
@@ -53,6 +55,7 @@ impl Client {
             folder: Folder::new(folder),
             on_progress: Arc::new(|_| {}),
             rate_limit: None,
+            yields: true,
             next_block_at: Arc::new(Mutex::new(Instant::now())),
         }
     }
@@ -64,9 +67,10 @@ impl Backup {
         Self { folder, ..self.clone() }
     }
 
-    /// Limits the bytes per second; 0 is unlimited.
+    /// Limits the bytes per second; 0 is unlimited. Without this call, a backup slows down while a
+    /// shard takes writes.
     pub fn rate_limit(self, bytes: u64) -> Self {
-        Self { rate_limit: (bytes > 0).then_some(bytes), ..self }
+        Self { rate_limit: (bytes > 0).then_some(bytes), yields: false, ..self }
     }
 
     /// Calls `report` with each event, from several tasks.
