@@ -18,28 +18,33 @@
 //! Standard input and pipes are not seekable and have no progress file. All their records are
 //! written conditionally, so the same input can be replayed after an interruption.
 //!
-//! Records with the same key are written one at a time, in input order.
+//! Records with the same key are written one at a time, in input order. A large file is first sorted
+//! by key (`sorted`), and new keys go in batches (`store`).
 
 mod progress;
 mod read_ahead;
+mod sorted;
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
+use std::mem::take;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_client::{Bytes, Failure, Keyspace};
+use atoll_client::{Bytes, Keyspace};
 use atoll_text::Charset;
 use atoll_text::record::{Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use self::progress::{Destination, Progress, ProgressFile, Witness};
-use self::read_ahead::read_ahead;
-use self::store::{Sent, Stored, store};
+use self::read_ahead::{Record, Source, read_ahead};
+use self::sorted::{Sorted, Unsorted};
+use self::store::{Results, Sent, Stored, Writer};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
@@ -49,6 +54,10 @@ use super::text::TextArgs;
 
 /// Input bytes per claim. Bounds the conditional writes after an interruption.
 const CLAIM_BYTES: u64 = 8 << 20;
+/// The most records that are written together.
+const GROUP_RECORDS_MAX: usize = 512;
+/// Unacknowledged records, as a multiple of that.
+const GROUPS_OPEN: usize = 8;
 /// How often the progress file is written while records are acknowledged.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -88,7 +97,7 @@ pub struct ImportArgs {
     /// Prefix to add to all keys
     #[arg(long, default_value = "")]
     key_prefix: String,
-    /// Number of concurrent writes
+    /// Number of concurrent writes; 1 keeps the order of the input
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=4096))]
     parallel: u32,
     /// Start over, even if an earlier import of this file was interrupted
@@ -96,12 +105,12 @@ pub struct ImportArgs {
     restart: bool,
 }
 
-/// The result of writing one record.
+/// The result of writing a group of consecutive records.
 struct WriteResult {
-    key: Bytes,
-    line: u64,
-    end: u64,
-    result: Result<Stored, Failure>,
+    pairs: Vec<Pair>,
+    /// The input offset of the group.
+    start: u64,
+    results: Results,
 }
 
 /// An input position and the number of records before it.
@@ -112,16 +121,19 @@ struct Checkpoint {
 }
 
 struct Import {
-    keyspace: Keyspace,
-    records: mpsc::Receiver<Result<Pair, Problem>>,
+    writer: Writer,
+    records: mpsc::Receiver<Result<Record, Problem>>,
     file: ProgressFile,
-    parallel: usize,
+    group_records_max: usize,
+    /// No group is begun while more records are unacknowledged.
+    open_records_max: usize,
     key_prefix: Bytes,
     bar: ProgressBar,
     running: JoinSet<WriteResult>,
-    /// Start position of each unacknowledged record, keyed by its end offset.
+    /// The start of each unacknowledged group, keyed by its offset.
     open: BTreeMap<u64, Checkpoint>,
-    keys: BTreeSet<Bytes>,
+    /// The keys of those groups and of the next one.
+    keys: HashSet<Bytes>,
     /// End of the last record sent.
     sent: Checkpoint,
     /// Offset up to which an earlier run may have sent records.
@@ -141,7 +153,7 @@ impl ImportArgs {
             cluster: keyspace.client().catalog().unique_id(),
             keyspace: u64::from(keyspace.id().await?.0),
         };
-        let file = match self.is_stream() {
+        let mut file = match self.is_stream() {
             true => ProgressFile::none(destination),
             false => {
                 let settings = self.settings(format);
@@ -149,26 +161,34 @@ impl ImportArgs {
             }
         };
         check_witness(&keyspace, &file).await?;
-        let from = file.progress();
-        let (reader, bar) = match self.reader(format, from) {
+        let (from, started) = (file.progress(), Instant::now());
+        // A hash of the key would undo the order.
+        let sorts = file.is_sorted()
+            || self.parallel > 1
+                && file.is_new(sorted::FILE_BYTES_MIN)
+                && !keyspace.protocol().await?.is_hashed();
+        let sorted = if sorts { self.sorted(format, &mut file).await } else { Ok(None) };
+        let (source, bar) = match sorted.transpose().unwrap_or_else(|| self.unsorted(format, from))
+        {
             Ok(opened) => opened,
             Err(problem) => return Err(abort(file, problem)),
         };
-        reader.notes().iter().for_each(|text| note!("{text}"));
-        if from.records > 0 {
-            note!("resuming at line {}, after {} records", from.line, from.records);
-        }
-        let started = Instant::now();
+        let parallel = self.parallel as usize;
+        let group_records_max = if parallel == 1 { 1 } else { GROUP_RECORDS_MAX.min(2 * parallel) };
         let mut import = Import {
-            keyspace,
-            records: read_ahead(reader),
+            writer: Writer {
+                keyspace: keyspace.clone(),
+                writes: Arc::new(Semaphore::new(parallel)),
+            },
+            records: read_ahead(source),
             file,
-            parallel: self.parallel as usize,
+            group_records_max,
+            open_records_max: if parallel == 1 { 0 } else { GROUPS_OPEN * group_records_max },
             key_prefix: Bytes::from(self.key_prefix.clone()),
             bar,
             running: JoinSet::new(),
             open: BTreeMap::new(),
-            keys: BTreeSet::new(),
+            keys: HashSet::new(),
             sent: Checkpoint { position: position_of(from), records: from.records },
             maybe_sent: from.claimed,
             stored: from.records,
@@ -183,7 +203,7 @@ impl ImportArgs {
             return Err(abort(import.file, problem));
         }
         import.file.remove()?;
-        if let Err(failure) = import.keyspace.client().spread(import.keyspace.name()).await {
+        if let Err(failure) = keyspace.client().spread(keyspace.name()).await {
             tracing::debug!(%failure, "the balancer spreads the keyspace later");
         }
         let text = format!("{records} records imported in {seconds:.1} s");
@@ -194,6 +214,63 @@ impl ImportArgs {
             note!("{} of them had expired and were left out", import.expired);
         }
         Ok(Ended::Success)
+    }
+
+    /// The remaining records in the order of the input.
+    fn unsorted(
+        &self,
+        format: Option<FileFormat>,
+        from: Progress,
+    ) -> Result<(Source, ProgressBar), Problem> {
+        let (reader, bar) = self.reader(format, from)?;
+        reader.notes().iter().for_each(|text| note!("{text}"));
+        if from.records > 0 {
+            note!("resuming at line {}, after {} records", from.line, from.records);
+        }
+        Ok((Source::File(Box::new(reader)), bar))
+    }
+
+    /// The remaining records in key order; `None` if the file is imported in its own order.
+    async fn sorted(
+        &self,
+        format: Option<FileFormat>,
+        file: &mut ProgressFile,
+    ) -> Result<Option<(Source, ProgressBar)>, Problem> {
+        let (reader, bar) = self.reader(format, Progress::default())?;
+        let (notes, input, (sender, result)) =
+            (reader.notes().to_vec(), self.file.clone(), oneshot::channel());
+        // An import that was begun in key order has no other way to go on.
+        let keeps_free = if file.is_sorted() { 0 } else { sorted::free_bytes_min(&input) };
+        let shown = bar.clone().with_message("sorting");
+        std::thread::spawn(move || {
+            drop(sender.send(Sorted::of(reader, &input, keeps_free, &shown)))
+        });
+        let result = tokio::select! {
+            result = result => result.map_err(|error| Problem::local("sorting of the input", &error)),
+            () = interrupted() => Err(Problem::Local(file.interrupted().to_owned())),
+        };
+        bar.finish_and_clear();
+        let sorted = match result? {
+            Ok(sorted) => sorted,
+            Err(Unsorted::Disk(problem) | Unsorted::Input(problem)) if file.is_sorted() => {
+                return Err(problem);
+            }
+            Err(_) if file.is_sorted() => return Err(file.refuse_changed()),
+            Err(Unsorted::Disk(problem)) => {
+                note!("{problem}; importing in the order of the file, which is slower");
+                return Ok(None);
+            }
+            // The import then stores the records before a malformed one, and reports it.
+            Err(Unsorted::Unsuited | Unsorted::Input(_)) => return Ok(None),
+        };
+        file.set_sorted(sorted.digest)?;
+        notes.iter().for_each(|text| note!("{text}"));
+        let Progress { done, records, .. } = file.progress();
+        if records > 0 {
+            note!("resuming in key order, after {records} records");
+        }
+        let bar = progress_bar(sorted.bytes, done);
+        Ok(Some((Source::Sorted(sorted, done), bar)))
     }
 
     fn reader(
@@ -293,6 +370,8 @@ impl Import {
             stored = self.store_all() => stored,
             () = interrupted() => Err(Problem::Local(self.file.interrupted().to_owned())),
         };
+        // Writes that have not begun fail at once.
+        self.writer.writes.close();
         while let Some(done) = self.running.join_next().await {
             // Only the first error is reported; later results just advance the progress.
             let _ = self.finished(done);
@@ -304,56 +383,73 @@ impl Import {
     }
 
     async fn store_all(&mut self) -> Result<(), Problem> {
-        while let Some(pair) = self.next_record().await {
-            let mut pair = pair?;
+        let mut group = Vec::new();
+        let input = loop {
+            let next = match self.records.try_recv() {
+                Ok(next) => Some(next),
+                // No record waits for more input.
+                Err(_) => {
+                    self.start(take(&mut group))?;
+                    self.next_record().await?
+                }
+            };
+            let (mut pair, permit) = match next {
+                Some(Ok(record)) => record,
+                Some(Err(problem)) => break Err(problem),
+                None => break Ok(()),
+            };
             if !self.key_prefix.is_empty() {
                 pair.key = [&self.key_prefix[..], &pair.key[..]].concat().into();
             }
-            while self.running.len() >= self.parallel || self.keys.contains(&pair.key) {
+            while !self.keys.insert(pair.key.clone()) {
+                self.start(take(&mut group))?;
                 self.one_finished().await?;
             }
-            let claimed = self.file.progress().claimed;
-            if pair.end.offset > claimed {
-                self.save_claim(pair.end.offset.saturating_add(CLAIM_BYTES))?;
+            group.push((pair, permit));
+            if group.len() == self.group_records_max {
+                self.start(take(&mut group))?;
             }
-            self.start(pair);
-            if self.saved.elapsed() >= SAVE_INTERVAL {
-                self.save()?;
+            while group.len() <= 1 && self.keys.len() > self.open_records_max {
+                self.one_finished().await?;
             }
-        }
+        };
+        // The records before a malformed one are stored.
+        self.start(group)?;
         while !self.running.is_empty() {
             self.one_finished().await?;
         }
-        Ok(())
+        input
     }
 
-    /// Waits for the next record and handles completed writes meanwhile.
-    async fn next_record(&mut self) -> Option<Result<Pair, Problem>> {
+    /// Waits for the next record and handles completed writes meanwhile. Fails if one of them does.
+    async fn next_record(&mut self) -> Result<Option<Result<Record, Problem>>, Problem> {
         loop {
             tokio::select! {
                 biased;
-                record = self.records.recv() => return record,
-                Some(done) = self.running.join_next() => {
-                    if let Err(problem) = self.finished(done) {
-                        return Some(Err(problem));
-                    }
-                }
+                record = self.records.recv() => return Ok(record),
+                Some(done) = self.running.join_next() => self.finished(done)?,
             }
         }
     }
 
-    fn start(&mut self, pair: Pair) {
-        let sent =
-            if self.sent.position.offset < self.maybe_sent { Sent::Maybe } else { Sent::Never };
-        let (keyspace, key, Pair { line, end, .. }) =
-            (self.keyspace.clone(), pair.key.clone(), pair.clone());
-        self.open.insert(end.offset, self.sent);
-        self.sent = Checkpoint { position: end, records: self.sent.records + 1 };
-        self.keys.insert(key.clone());
+    /// Claims a group of records and starts to write it.
+    fn start(&mut self, group: Vec<Record>) -> Result<(), Problem> {
+        let Some(end) = group.last().map(|(pair, _)| pair.end) else { return Ok(()) };
+        if end.offset > self.file.progress().claimed {
+            self.save_claim(end.offset.saturating_add(CLAIM_BYTES))?;
+        } else if self.saved.elapsed() >= SAVE_INTERVAL {
+            self.save()?;
+        }
+        let (writer, start) = (self.writer.clone(), self.sent.position.offset);
+        let sent = if start < self.maybe_sent { Sent::Maybe } else { Sent::Never };
+        self.open.insert(start, self.sent);
+        self.sent = Checkpoint { position: end, records: self.sent.records + group.len() as u64 };
         self.running.spawn(async move {
-            let result = store(keyspace, pair, sent).await;
-            WriteResult { key, line, end: end.offset, result }
+            let (pairs, _permits): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+            let results = writer.store_all(&pairs, sent).await;
+            WriteResult { pairs, start, results }
         });
+        Ok(())
     }
 
     async fn one_finished(&mut self) -> Result<(), Problem> {
@@ -368,26 +464,28 @@ impl Import {
         done: Result<WriteResult, tokio::task::JoinError>,
     ) -> Result<(), Problem> {
         let done = done.map_err(|e| Problem::local("a record's task", &e))?;
-        let WriteResult { key, line, end, result } = done;
-        self.keys.remove(&key);
-        // A failed record stays in `open`, so that `done` never passes it (IMPORT-1).
-        let stored = result.map_err(|mut failure| {
-            failure.message = format!("line {line}: {}", failure.message);
-            failure
-        })?;
-        self.open.remove(&end);
-        match stored {
-            Stored::Permanent(revision) => {
-                self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+        let WriteResult { pairs, start, results } = done;
+        let mut first_failure = None;
+        for (Pair { key, line, .. }, result) in pairs.into_iter().zip(results) {
+            self.keys.remove(&key);
+            self.stored += u64::from(result.is_ok());
+            match result {
+                Ok(Stored::Permanent(revision)) => {
+                    self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+                }
+                Ok(Stored::Expired) => self.expired += 1,
+                Ok(Stored::Other) => {}
+                Err(failure) => first_failure = first_failure.or(Some((line, failure))),
             }
-            Stored::Expired => self.expired += 1,
-            Stored::Other => {}
         }
-        self.stored += 1;
+        // A group with a failure stays in `open`, so that `done` never passes it (IMPORT-1).
+        if let Some((line, mut failure)) = first_failure {
+            failure.message = format!("line {line}: {}", failure.message);
+            return Err(failure.into());
+        }
+        self.open.remove(&start);
         self.bar.set_position(self.done().position.offset);
-        if self.stored.is_multiple_of(1000) {
-            self.bar.set_message(format!("{} records", self.stored));
-        }
+        self.bar.set_message(format!("{} records", self.stored));
         Ok(())
     }
 

@@ -13,8 +13,12 @@ use crate::output::note;
 
 /// The format of the progress file.
 const VERSION: u32 = 2;
+/// That of a sorted import, whose offsets older programs would take for those of the file.
+const VERSION_SORTED: u32 = 3;
 /// Length of the input prefix that is checksummed to detect a different file.
 const SAMPLE_BYTES: u64 = 64 << 10;
+
+const OTHER_FILE: &str = "of another file, or the file has changed since";
 
 /// The progress of an import. Offsets count bytes of decoded text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -56,6 +60,9 @@ struct Contents {
     input_sample: u32,
     progress: Progress,
     witness: Option<Witness>,
+    /// In a sorted import, the checksum of all records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sorted_digest: Option<u64>,
 }
 
 /// The progress of one import, persisted if possible.
@@ -77,6 +84,7 @@ impl ProgressFile {
             input_sample: 0,
             progress,
             witness: None,
+            sorted_digest: None,
         };
         Self { path: None, contents }
     }
@@ -109,6 +117,7 @@ impl ProgressFile {
             input_sample,
             progress,
             witness: None,
+            sorted_digest: None,
         };
         let old = match (restart, fs::read(&path)) {
             (false, Ok(bytes)) => Some(bytes),
@@ -117,14 +126,14 @@ impl ProgressFile {
         let Some(bytes) = old else { return Self::begin(path, new) };
         let refuse = |why: &str| Err(refusal(&path, why));
         let version = serde_json::from_slice::<Version>(&bytes).map(|old| old.version);
-        if version.is_ok_and(|version| version != VERSION) {
+        if version.is_ok_and(|version| ![VERSION, VERSION_SORTED].contains(&version)) {
             return refuse("by another version of this program");
         }
         let Ok(old) = serde_json::from_slice::<Contents>(&bytes) else {
             return refuse("but cannot be read");
         };
         if (old.input_bytes, old.input_sample) != (new.input_bytes, new.input_sample) {
-            return refuse("of another file, or the file has changed since");
+            return refuse(OTHER_FILE);
         }
         if old.settings != new.settings {
             return refuse("with other settings (keyspace, format, key, value or prefix)");
@@ -154,6 +163,29 @@ impl ProgressFile {
 
     pub(super) fn progress(&self) -> Progress {
         self.contents.progress
+    }
+
+    /// Whether the records were sent in key order, and must be again.
+    pub(super) fn is_sorted(&self) -> bool {
+        self.contents.sorted_digest.is_some()
+    }
+
+    /// Whether a file of at least `bytes_min` is imported, of which nothing was sent yet.
+    pub(super) fn is_new(&self, bytes_min: u64) -> bool {
+        self.contents.progress.claimed == 0 && self.contents.input_bytes >= bytes_min
+    }
+
+    /// Records that offsets refer to the key order of the records with this checksum.
+    pub(super) fn set_sorted(&mut self, digest: u64) -> Result<(), Problem> {
+        self.contents.version = VERSION_SORTED;
+        match *self.contents.sorted_digest.get_or_insert(digest) == digest {
+            true => Ok(()),
+            false => Err(self.refuse_changed()),
+        }
+    }
+
+    pub(super) fn refuse_changed(&self) -> Problem {
+        self.refuse(OTHER_FILE)
     }
 
     /// A record that must exist for the import to resume.

@@ -1,23 +1,54 @@
 //! Reads the input on a separate thread, so that a blocked read does not delay an interruption.
 
-use atoll_text::record::{Pair, RecordReader};
-use tokio::sync::mpsc;
+use std::sync::Arc;
 
+use atoll_text::record::{Pair, RecordReader};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::sorted::Sorted;
 use crate::exit::Problem;
 
 /// Records that were read and not yet sent.
-const RECORDS_AHEAD: usize = 16;
+const RECORDS_AHEAD: usize = 1024;
+/// Bytes of the records that were read and are not yet acknowledged.
+const BYTES_MAX: usize = 32 << 20;
 
-/// Yields the records of `reader` up to its end or first error.
-pub(super) fn read_ahead(mut reader: RecordReader) -> mpsc::Receiver<Result<Pair, Problem>> {
+/// A record, and its share of [`BYTES_MAX`].
+pub(super) type Record = (Pair, OwnedSemaphorePermit);
+
+/// Where records come from.
+pub(super) enum Source {
+    File(Box<RecordReader>),
+    /// With the offset to continue at.
+    Sorted(Sorted, u64),
+}
+
+impl Source {
+    /// Passes records to `send` as long as it returns true.
+    fn send_all(self, send: &dyn Fn(Pair) -> bool) -> Result<(), Problem> {
+        match self {
+            Self::File(mut reader) => while reader.next_pair()?.is_some_and(send) {},
+            Self::Sorted(sorted, from) => sorted.send_from(from, send)?,
+        }
+        Ok(())
+    }
+}
+
+/// Yields the records of `source` up to its end or first error.
+pub(super) fn read_ahead(source: Source) -> mpsc::Receiver<Result<Record, Problem>> {
     let (sender, records) = mpsc::channel(RECORDS_AHEAD);
+    let (runtime, budget) = (Handle::current(), Arc::new(Semaphore::new(BYTES_MAX)));
     // The thread is not joined: it may block in a read forever.
     std::thread::spawn(move || {
-        while let Some(record) = reader.next_pair().map_err(Problem::from).transpose() {
-            let is_last = record.is_err();
-            if sender.blocking_send(record).is_err() || is_last {
-                return;
-            }
+        let send = |pair: Pair| {
+            let bytes = (pair.key.len() + pair.value.len()).min(BYTES_MAX) as u32;
+            let permit = runtime.block_on(budget.clone().acquire_many_owned(bytes));
+            permit.is_ok_and(|permit| sender.blocking_send(Ok((pair, permit))).is_ok())
+        };
+        if let Err(problem) = source.send_all(&send) {
+            // Fails only if the import has ended.
+            let _ = sender.blocking_send(Err(problem));
         }
     });
     records

@@ -12,7 +12,7 @@ use super::sorter::prefix_of;
 use crate::JobError;
 
 /// Pairs between two checks for cancellation.
-const CHECKED_PAIRS: u32 = 1 << 14;
+const CHECKED_PAIRS: u32 = 1 << 9;
 
 /// A key and its value, if it has one.
 pub(crate) type Pair<'a> = (&'a [u8], Option<&'a [u8]>);

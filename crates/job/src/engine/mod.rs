@@ -3,7 +3,9 @@
 mod collector;
 mod decimal;
 mod escape;
+mod external_sort;
 mod function;
+mod huge_pages;
 pub(crate) mod input;
 mod local;
 mod merge;
@@ -20,8 +22,10 @@ mod table;
 mod task;
 mod warnings;
 mod words;
+mod yielding;
 
 pub use escape::{escape, unescape};
+pub use external_sort::{ExternalSort, SortedPairs};
 pub use function::{BUILT_IN, Emit, Functions, MapFunction, Record, ReduceFunction, Values};
 pub use input::{LINE_BYTES_MAX, SplitSize, expand, split};
 pub use local::{Done, LocalOptions, SLOT_MEMORY, local, run_local};
@@ -30,3 +34,4 @@ pub use output::{Output, SUCCESS, Staging, part_name, success};
 pub use progress::{Progress, Report};
 pub use run::{ResultFile, RunSummary};
 pub use task::{Attempt, MapResult, OpenKeyspace, TaskId};
+pub use yielding::run_in_background;

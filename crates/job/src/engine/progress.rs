@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::yielding::yield_point;
 use crate::JobError;
 
 /// Maximum counters of one attempt; further ones are dropped.
@@ -85,6 +86,7 @@ impl Progress {
     /// # Errors
     /// [`JobError::Cancelled`].
     pub fn check(&self) -> Result<(), JobError> {
+        yield_point();
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(JobError::Cancelled);
         }

@@ -12,6 +12,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_storage::{Disk, DiskFile, OpenMode};
 use bytes::Bytes;
 
+use super::yielding::yield_point;
 use crate::JobError;
 
 /// Bytes of pairs in a block, unless one pair has more.
@@ -107,6 +108,7 @@ impl RunWriter {
         if len == 0 {
             return Ok(());
         }
+        yield_point();
         let crc = crc32c(&self.block[HEADER_BYTES..]);
         self.block[..4].copy_from_slice(&len.to_le_bytes());
         self.block[4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -203,13 +205,25 @@ impl RunFile {
     /// # Errors
     /// [`JobError::Damaged`] if it is missing, is from another attempt, or is corrupt.
     pub(crate) fn open(disk: &dyn Disk, path: &Path, attempt: u64) -> Result<Self, JobError> {
-        let unreadable = |error: std::io::Error| JobError::damaged(path, error.to_string());
-        let file = disk.open(path, OpenMode::Read).map_err(unreadable)?;
-        let size = file.len().map_err(unreadable)?;
+        let file = disk.open(path, OpenMode::Read);
+        Self::of_file(
+            file.map_err(|error| JobError::damaged(path, error.to_string()))?,
+            path,
+            attempt,
+        )
+    }
+
+    /// The same for a local file that is open.
+    pub(crate) fn of_file(
+        file: Box<dyn DiskFile>,
+        path: &Path,
+        attempt: u64,
+    ) -> Result<Self, JobError> {
+        let size = file.len().map_err(|error| JobError::damaged(path, error.to_string()))?;
         Self::new(Arc::new(LocalFile { file, path: path.to_owned(), size }), path, attempt)
     }
 
-    /// The same for a file that is open; `path` names it in errors.
+    /// The same for a file on any node; `path` names it in errors.
     pub(crate) fn new(
         file: Arc<dyn ResultFile>,
         path: &Path,

@@ -7,7 +7,9 @@
 
 use std::hint::black_box;
 
+use super::huge_pages::HugeBuffer;
 use super::run::RunWriter;
+use super::yielding::{self, yield_point};
 use crate::JobError;
 
 const PREFIX: usize = 8;
@@ -17,7 +19,9 @@ const LENGTHS_BYTES: usize = 8;
 const COPIED: usize = 32;
 
 pub(crate) struct Sorter {
-    arena: Vec<u8>,
+    arena: HugeBuffer<u8>,
+    /// The bytes of the arena that are in use.
+    used: usize,
     index: Vec<u128>,
     memory: usize,
     /// High-water marks of the arena and the index; this memory stays allocated.
@@ -27,12 +31,12 @@ pub(crate) struct Sorter {
 
 impl Sorter {
     pub(crate) fn new(memory: usize) -> Self {
-        let (arena, index) = (Vec::new(), Vec::new());
-        Self { arena, index, memory, arena_high: 0, index_high: 0 }
+        let (arena, index) = (HugeBuffer::empty(), Vec::new());
+        Self { arena, used: 0, index, memory, arena_high: 0, index_high: 0 }
     }
 
     fn bytes(&self) -> usize {
-        self.arena.len() + size_of_val(&self.index[..])
+        self.used + size_of_val(&self.index[..])
     }
 
     /// Adds a pair. If 7/8 of the memory is used, first spills all pairs as a run.
@@ -46,18 +50,18 @@ impl Sorter {
         if self.bytes() + bytes > self.memory / 8 * 7 {
             self.write_run(runs)?;
         }
-        if self.arena.capacity() == 0 {
+        if self.index.is_empty() && self.arena.len() < self.memory.max(bytes) {
             // Untouched pages take no memory. Growing step by step would copy the pairs.
-            self.arena.reserve(self.memory.max(bytes));
+            self.arena = HugeBuffer::zeroed(self.memory.max(bytes));
             self.index.reserve(self.memory / 2 / size_of::<u128>());
         }
-        let place = self.arena.len() as u128;
-        self.index.push(u128::from(prefix_of(key)) << 64 | place);
-        self.arena.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        let value_len = value.map_or(0, |value| value.len() as u32 + 1);
-        self.arena.extend_from_slice(&value_len.to_le_bytes());
-        self.arena.extend_from_slice(key);
-        self.arena.extend_from_slice(value.unwrap_or_default());
+        self.index.push(u128::from(prefix_of(key)) << 64 | self.used as u128);
+        let lengths = [key.len() as u32, value.map_or(0, |value| value.len() as u32 + 1)];
+        let (head, rest) = self.arena[self.used..][..bytes].split_at_mut(LENGTHS_BYTES);
+        head.copy_from_slice(lengths.map(u32::to_le_bytes).as_flattened());
+        rest[..key.len()].copy_from_slice(key);
+        rest[key.len()..].copy_from_slice(value.unwrap_or_default());
+        self.used += bytes;
         Ok(())
     }
 
@@ -85,9 +89,9 @@ impl Sorter {
     }
 
     fn clear(&mut self) {
-        self.arena_high = self.arena_high.max(self.arena.len());
+        self.arena_high = self.arena_high.max(self.used);
         self.index_high = self.index_high.max(size_of_val(&self.index[..]));
-        self.arena.clear();
+        self.used = 0;
         self.index.clear();
         if self.arena_high + self.index_high > self.memory {
             // The size of pairs changed: free the buffers, or both would stay at their peak.
@@ -97,11 +101,12 @@ impl Sorter {
 
     fn sort(&mut self) {
         let mut index = std::mem::take(&mut self.index);
-        index.sort_unstable();
+        yielding::sort_by(&mut index, u128::cmp);
         for group in index.chunk_by_mut(|a, b| a >> 64 == b >> 64) {
             if group.len() > 1 {
                 let key = |place: &u128| self.pair(*place).0;
-                group.sort_unstable_by(|a, b| key(a).cmp(key(b)).then(a.cmp(b)));
+                yield_point();
+                yielding::sort_by(group, |a, b| key(a).cmp(key(b)).then(a.cmp(b)));
             }
         }
         self.index = index;

@@ -9,7 +9,9 @@
 use std::hint::black_box;
 use std::ops::Range;
 
+use super::huge_pages::HugeBuffer;
 use super::input::PADDING;
+use super::yielding::{self, yield_point};
 
 /// Keys added at a time.
 pub(crate) const BATCH: usize = 64;
@@ -20,7 +22,7 @@ const SLOT_BYTES: usize = size_of::<Slot>();
 /// Odd constants with evenly spread bits, from the fractional digits of pi.
 const MULTIPLIERS: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7345];
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, bytemuck::Pod, bytemuck::Zeroable)]
 #[repr(C, align(32))]
 struct Slot {
     /// The key's first bytes, big-endian and zero-padded, so that it sorts like the key.
@@ -43,7 +45,7 @@ pub(crate) struct Addition {
 }
 
 pub(crate) struct Table {
-    slots: Vec<Slot>,
+    slots: HugeBuffer<Slot>,
     used: usize,
     /// The key bytes beyond [`PREFIX`].
     long: Vec<u8>,
@@ -60,7 +62,7 @@ impl Table {
         // Rounded down to a power of two.
         let slots_max = 1 << slots_max.ilog2();
         let long_max = (memory / 4).min(1 << 30);
-        Self { slots: Vec::new(), used: 0, long: Vec::new(), slots_max, long_max, seed }
+        Self { slots: HugeBuffer::empty(), used: 0, long: Vec::new(), slots_max, long_max, seed }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -86,27 +88,35 @@ impl Table {
         if batch.is_empty() || is_full() || !self.reserve(batch.len()) {
             return 0;
         }
-        let shift = u64::BITS - self.slots.len().ilog2();
+        yield_point();
+        let (slots, long) = (&mut *self.slots, &mut self.long);
+        let shift = u64::BITS - slots.len().ilog2();
         let mut loaded = 0;
         for key in batch {
-            loaded ^= self.slots[(key.hash >> shift) as usize].len;
+            loaded ^= slots[(key.hash >> shift) as usize].len;
         }
         black_box(loaded);
-        let mask = self.slots.len() - 1;
+        let mask = slots.len() - 1;
         for (done, key) in batch.iter().enumerate() {
             let mut at = (key.hash >> shift) as usize;
             loop {
-                let slot = self.slots[at];
+                let slot = slots[at];
                 if slot.len == 0 {
-                    self.insert(at, padded, key);
+                    let rest = long.len() as u32;
+                    if key.len as usize > PREFIX {
+                        long.extend_from_slice(rest_in(padded, key));
+                    }
+                    slots[at] =
+                        Slot { prefix: key.prefix, total: key.number, len: key.len + 1, rest };
+                    self.used += 1;
                     break;
                 }
                 if slot.prefix == key.prefix && slot.len == key.len + 1 {
-                    let is_same = key.len as usize <= PREFIX
-                        || rest_of(&slot, &self.long) == rest_in(padded, key);
+                    let is_same =
+                        key.len as usize <= PREFIX || rest_of(&slot, long) == rest_in(padded, key);
                     if is_same {
                         let Some(total) = slot.total.checked_add(key.number) else { return done };
-                        self.slots[at].total = total;
+                        slots[at].total = total;
                         break;
                     }
                 }
@@ -114,15 +124,6 @@ impl Table {
             }
         }
         batch.len()
-    }
-
-    fn insert(&mut self, at: usize, padded: &[u8], key: &Addition) {
-        let rest = self.long.len() as u32;
-        if key.len as usize > PREFIX {
-            self.long.extend_from_slice(rest_in(padded, key));
-        }
-        self.slots[at] = Slot { prefix: key.prefix, total: key.number, len: key.len + 1, rest };
-        self.used += 1;
     }
 
     /// Makes space for `more` keys. False if the table may not grow that far.
@@ -135,18 +136,20 @@ impl Table {
         if len > self.slots_max || !fits(len) {
             return false;
         }
-        let old = std::mem::replace(&mut self.slots, vec![Slot::default(); len]);
+        let old = std::mem::replace(&mut self.slots, HugeBuffer::zeroed(len));
         let shift = u64::BITS - len.ilog2();
-        for slot in old.into_iter().filter(|slot| slot.len > 0) {
+        for slot in
+            old.chunks(SLOTS_MIN).inspect(|_| yield_point()).flatten().filter(|it| it.len > 0)
+        {
             let mut hash = mix(slot.prefix, self.seed ^ u64::from(slot.len - 1));
             if slot.len as usize > PREFIX + 1 {
-                hash = hash_rest(rest_of(&slot, &self.long), hash);
+                hash = hash_rest(rest_of(slot, &self.long), hash);
             }
             let mut at = (hash >> shift) as usize;
             while self.slots[at].len > 0 {
                 at = (at + 1) & (len - 1);
             }
-            self.slots[at] = slot;
+            self.slots[at] = *slot;
         }
         true
     }
@@ -156,16 +159,19 @@ impl Table {
         &mut self,
         mut each: impl FnMut(&[u8], i64) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut used = 0;
-        for at in 0..self.slots.len() {
-            if self.slots[at].len > 0 {
-                self.slots.swap(used, at);
+        let (slots, mut used) = (&mut *self.slots, 0);
+        for at in 0..slots.len() {
+            if at.is_multiple_of(SLOTS_MIN) {
+                yield_point();
+            }
+            if slots[at].len > 0 {
+                slots.swap(used, at);
                 used += 1;
             }
         }
         let long = &self.long;
-        let sorted = &mut self.slots[..used];
-        sorted.sort_unstable_by(|a, b| {
+        let sorted = &mut slots[..used];
+        yielding::sort_by(sorted, |a, b| {
             let rests = || rest_of(a, long).cmp(rest_of(b, long)).then(a.len.cmp(&b.len));
             a.prefix.cmp(&b.prefix).then_with(rests)
         });

@@ -37,6 +37,7 @@ mod grpc_snapshots;
 mod guide;
 mod hostile;
 mod import;
+mod import_batches;
 mod interrupted;
 mod jetstream;
 mod jobs;

@@ -338,10 +338,7 @@ fn read_value(
         text.truncate(start);
         input.back_to(mark);
     }
-    while let Some(byte) = input.peek()?.filter(|byte| !is_end(*byte, dialect.separator)) {
-        input.advance();
-        text.push(byte);
-    }
+    input.read_field(dialect.separator, text)?;
     Ok(false)
 }
 

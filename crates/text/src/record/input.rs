@@ -75,6 +75,20 @@ impl TextInput {
         Ok(Some(self.text[self.next]))
     }
 
+    /// Consumes the bytes before the next `separator` or line end, and appends them to `out`.
+    pub(super) fn read_field(&mut self, separator: u8, out: &mut Vec<u8>) -> Result<(), TextError> {
+        while self.peek()?.is_some() {
+            let rest = &self.text[self.next..];
+            let end = memchr::memchr3(separator, b'\r', b'\n', rest);
+            out.extend_from_slice(&rest[..end.unwrap_or(rest.len())]);
+            self.next += end.unwrap_or(rest.len());
+            if end.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Consumes the peeked byte.
     pub(super) fn advance(&mut self) {
         self.next += 1;
@@ -185,10 +199,6 @@ impl TextInput {
 
 /// Counts LF, CRLF and CR line endings.
 fn line_ends(text: &[u8]) -> u64 {
-    let ends = text.iter().enumerate().filter(|(i, byte)| match byte {
-        b'\n' => true,
-        b'\r' => text.get(i + 1) != Some(&b'\n'),
-        _ => false,
-    });
-    ends.count() as u64
+    let ends = memchr::memchr2_iter(b'\n', b'\r', text);
+    ends.filter(|at| !text[*at..].starts_with(b"\r\n")).count() as u64
 }

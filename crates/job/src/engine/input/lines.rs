@@ -11,7 +11,7 @@ use crate::engine::options::InputOptions;
 use crate::engine::progress::Progress;
 
 /// Bytes read at a time.
-const BLOCK_BYTES: usize = 1 << 20;
+const BLOCK_BYTES: usize = 128 << 10;
 /// The longest line that a job accepts.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
 /// Readable bytes after every block, so that fixed-size loads need no check for its end.
