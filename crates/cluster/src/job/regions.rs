@@ -57,7 +57,7 @@ impl JobRegions {
     /// Takes the policies of the inputs if none was recorded: released clients record none.
     ///
     /// # Errors
-    /// `InvalidArgument` if the inputs allow no common region.
+    /// As [`Self::of`]: an input that is gone may have been restricted.
     pub fn or_of<'a>(
         self,
         catalog: &Catalog,
@@ -66,7 +66,7 @@ impl JobRegions {
         if !self.policy.is_empty() {
             return Ok(self);
         }
-        Self::of(catalog, inputs.into_iter().filter(|name| catalog.keyspace(name).is_some()))
+        Self::of(catalog, inputs)
     }
 
     pub(super) fn write(&self, w: &mut Writer) {

@@ -24,6 +24,8 @@ pub(super) struct PreparedJob {
     pub(super) functions: Functions,
     pub(super) limits: JobLimits,
     pub(super) regions: JobRegions,
+    /// Why its regions are unknown, so that its tasks must fail.
+    pub(super) refusal: Option<String>,
     /// Why this node cannot run one of the map tasks.
     pub(super) obstacle: Option<String>,
     /// How well this node suits each map task.
@@ -53,14 +55,18 @@ impl PreparedJob {
             Err(error) => return Ok(Err(error.to_string())),
         };
         let _snapshot = hold_history(keyspace.client(), &splits).await?;
-        let catalog = keyspace.client().catalog();
+        let mut catalog = keyspace.client().catalog();
+        if regions.policy.is_empty() && catalog.balance().regions().next().is_some() {
+            // The policy of an input may be new.
+            catalog = keyspace.client().newest_catalog().await?;
+        }
         let prepare = move || {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
             let functions =
                 functions.inherit_only(&limits.variables).with_object_store(limits.store.clone());
             let regions = regions.or_of(&catalog, job.keyspace_inputs().map(|(_, name)| name));
-            let regions = regions.map_err(|failure| failure.message)?;
+            let refusal = regions.as_ref().err().map(|failure| failure.message.clone());
             let (obstacle, fits) = (None, Vec::new());
             let job = Self {
                 id,
@@ -69,7 +75,8 @@ impl PreparedJob {
                 checksums,
                 functions,
                 limits,
-                regions,
+                regions: regions.unwrap_or_default(),
+                refusal,
                 obstacle,
                 fits,
                 _snapshot,

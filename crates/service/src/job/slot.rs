@@ -72,6 +72,7 @@ impl Slot {
             if cfg!(target_os = "linux") {
                 let _ = rustix::process::nice(NICE);
             }
+            atoll_job::run_in_background();
             let result = self.run();
             // No caller waits if the node stops.
             let _ = sender.send(result);
@@ -96,6 +97,9 @@ impl Slot {
     }
 
     fn run_task(&self) -> Result<(PartSummary, Vec<(Bytes, u64)>), JobError> {
+        if let Some(why) = self.job.refusal.as_ref().filter(|_| self.task != Task::Publish) {
+            return Err(JobError::Refused(why.clone()));
+        }
         if !self.job.record.has_shared_folder() {
             let path = self.job.folder();
             let created = fs::create_dir_all(&path);

@@ -347,7 +347,9 @@ fn jobs_and_replacements_inherit_only() {
     assert_eq!(job.policy, policy("only=eu"));
     let is_blocked = |id| job.obstacle(catalog.balance().region(NodeId(id))).is_some();
     assert_eq!([1, 4].map(is_blocked), [false, true]);
-    assert_eq!(JobRegions::default().or_of(catalog, ["a", "gone", "b"]).unwrap(), job);
+    assert_eq!(JobRegions::default().or_of(catalog, ["a", "b"]).unwrap(), job);
+    assert!(JobRegions::default().or_of(catalog, ["a", "gone"]).is_err());
+    assert_eq!(job.clone().or_of(catalog, ["gone"]).unwrap(), job);
     assert!(job.withheld(catalog).is_some());
     assert_eq!(JobRegions::of(catalog, ["d"]).unwrap().withheld(catalog), None);
     assert!(JobRegions::of(catalog, ["b", "c"]).unwrap_err().message.contains("only in us"));
