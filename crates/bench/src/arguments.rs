@@ -53,6 +53,10 @@ impl PlanArgs {
         self.operations.iter().copied().flat_map(of).collect()
     }
 
+    pub(crate) fn with_keys(&self, keys: u64) -> Self {
+        Self { keys, ..self.clone() }
+    }
+
     pub(crate) fn seconds(&self) -> Duration {
         Duration::from_secs_f64(self.seconds)
     }

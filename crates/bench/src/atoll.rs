@@ -29,6 +29,8 @@ pub(crate) struct Atoll {
     ports: Vec<[u16; PORTS]>,
     /// Of each node, or none.
     pub(crate) nats_ports: Vec<u16>,
+    /// Further flags of all nodes.
+    pub(crate) flags: Vec<String>,
     servers: Vec<Server>,
 }
 
@@ -51,12 +53,20 @@ impl Atoll {
             version,
             ports: ports.to_vec(),
             nats_ports: Vec::new(),
+            flags: Vec::new(),
             servers: Vec::new(),
         })
     }
 
     pub(crate) fn client_ports(&self) -> Vec<u16> {
         self.ports.iter().map(|[client, ..]| *client).collect()
+    }
+
+    /// The command line, connected to this cluster.
+    pub(crate) fn cli(&self) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.env("ATOLL_ENDPOINTS", addresses(&self.client_ports()).join(","));
+        command
     }
 
     /// A client of the whole cluster.
@@ -78,6 +88,7 @@ impl Target for Atoll {
             list.map(|([c, p, h], id)| format!("{id}=127.0.0.1:{c}/{p}/{h}")).collect();
         let mut command = serve(&self.binary, node, self.ports[node], folder, &list.join(","));
         command.args(self.nats_ports.get(node).map(|it| format!("--nats-listen=127.0.0.1:{it}")));
+        command.args(&self.flags);
         command
     }
 

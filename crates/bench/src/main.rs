@@ -5,19 +5,26 @@
 //! is the interface that [`mod@etcd`] and [`mod@atoll`] implement, and [`mod@grpc`] the client for
 //! etcd's API. [`process`] runs the servers and reads their resource use, [`seen`] collects
 //! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
-//! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones.
+//! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones. [`all`]
+//! runs the measurements of the performance page.
 //!
 //! Servers and load generator share the host, so the generator is kept cheap: one thread, closed
 //! loops, few connections. The report shows the CPU use of the generator, the servers and other
 //! programs. On a busy host compare CPU time per operation, and only at high rates: at low rates a
 //! server's background work dominates it.
 
+mod all;
 mod arguments;
 mod atoll;
+mod background;
+mod comparison;
 mod etcd;
 mod fanout;
 mod grpc;
+mod import;
+mod jobs;
 mod kubernetes;
+mod layouts;
 mod load;
 mod messages;
 mod plan;
@@ -59,6 +66,35 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
+    /// Measures everything for docs/performance.md; takes about half an hour.
+    All(all::AllArgs),
+    /// Measures `atoll import` of `--keys` random keys.
+    Import {
+        /// The atoll binary; defaults to the one next to this program.
+        #[arg(long, env = "ATOLL_BIN")]
+        binary: Option<PathBuf>,
+    },
+    /// Measures word count and sort beside DuckDB.
+    Jobs {
+        /// The atoll binary; defaults to the one next to this program.
+        #[arg(long, env = "ATOLL_BIN")]
+        binary: Option<PathBuf>,
+        /// DuckDB's command line.
+        #[arg(long, default_value = "duckdb")]
+        peer: PathBuf,
+    },
+    /// Measures the latency of puts during a backup and during a job.
+    Background {
+        /// The atoll binary; defaults to the one next to this program.
+        #[arg(long, env = "ATOLL_BIN")]
+        binary: Option<PathBuf>,
+    },
+    /// Measures puts and gets by protocol and by number of shards.
+    Layouts {
+        /// The atoll binary; defaults to the one next to this program.
+        #[arg(long, env = "ATOLL_BIN")]
+        binary: Option<PathBuf>,
+    },
     /// Measures Atoll.
     Atoll {
         /// The atoll binary; defaults to the one next to this program.
@@ -151,7 +187,20 @@ enum Peer {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let cli = Cli::parse();
+    std::fs::create_dir_all(&cli.plan.folder)?;
     match &cli.task {
+        Task::All(args) => args.run(&cli.plan).await,
+        Task::Import { binary } => import::measure(binary.as_deref(), &cli.plan).await,
+        Task::Jobs { binary, peer } => {
+            let text = jobs::Text::generate(&cli.plan.folder)?;
+            println!("{}", comparison::table(&jobs::measure(binary.as_deref(), peer, &text)?)?);
+            Ok(())
+        }
+        Task::Background { binary } => {
+            let text = jobs::Text::generate(&cli.plan.folder)?;
+            rows::run(background::measure(binary.as_deref(), &text, &cli.plan)).await
+        }
+        Task::Layouts { binary } => rows::run(layouts::measure(binary.as_deref(), &cli.plan)).await,
         Task::Atoll { binary } => {
             measure(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan).await
         }
@@ -163,7 +212,7 @@ async fn main() -> Result<()> {
             rows::run(transactions::measure(binary.as_deref(), peer, &cli.plan)).await
         }
         Task::Messages { binary, peer } => {
-            rows::run(messages::measure(binary.as_deref(), peer, &cli.plan)).await
+            rows::run(messages::measure(binary.as_deref(), peer, &cli.plan)).await.map(drop)
         }
         Task::Kubernetes { binary, peer, apiserver } => {
             rows::run(kubernetes::measure(apiserver, binary.as_deref(), peer, &cli.plan)).await

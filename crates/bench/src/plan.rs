@@ -18,7 +18,6 @@ pub(crate) async fn measure<T: Target>(
     list: &[(Operation, usize)],
     args: &PlanArgs,
 ) -> Result<Report> {
-    std::fs::create_dir_all(&args.folder)?;
     let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(&args.folder)?;
     let workload = Workload::new(args.keys, args.value_bytes);
     let mut memory = Memory::default();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 /// Ticks per second of the CPU times in `/proc`; the kernel's interface fixes it at 100 on Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -72,6 +72,34 @@ impl Server {
     pub(crate) fn memory_bytes(&self) -> Result<u64> {
         memory_bytes_of(self.child.id())
     }
+}
+
+/// Bytes that the whole machine has written to its disks. The counter of a process would count a
+/// large folio of the page cache for each small write to it.
+pub(crate) fn written_bytes() -> Result<u64> {
+    let text = fs::read_to_string("/proc/vmstat").context("cannot read /proc/vmstat")?;
+    let kib = text.lines().find_map(|line| line.strip_prefix("pgpgout "));
+    Ok(kib.context("/proc/vmstat has no pgpgout")?.parse::<u64>()? << 10)
+}
+
+/// Waits for the end of flushes and compactions, for two minutes at most.
+pub(crate) async fn await_quiet_disk() -> Result<()> {
+    for _ in 0..40 {
+        let before = written_bytes()?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        if written_bytes()? - before < 1 << 20 {
+            return Ok(());
+        }
+    }
+    bail!("something keeps writing to the disk")
+}
+
+/// Runs a program to its end. Its output is shown only if it fails.
+pub(crate) fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} ended with {}: {errors}", output.status);
+    Ok(())
 }
 
 /// Resident memory of a process in bytes.

@@ -53,7 +53,6 @@ impl fmt::Display for Recovery {
 
 /// Fills a target, then kills its servers. Its data is removed afterwards.
 pub(crate) async fn measure<T: Target>(target: &mut T, args: &PlanArgs) -> Result<Recovery> {
-    std::fs::create_dir_all(&args.folder)?;
     let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(&args.folder)?;
     let folder = folder.path();
     let workload = Workload::new(args.keys, args.value_bytes);

@@ -3,6 +3,7 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde::{Deserialize, Serialize};
 
+use crate::comparison::Figures;
 use crate::load::Operation;
 use crate::target::Route;
 
@@ -76,6 +77,13 @@ pub(crate) struct CellReport {
     pub(crate) other_cores: f64,
     /// Resident bytes of the largest server at the cell's end.
     pub(crate) memory_bytes: u64,
+}
+
+impl CellReport {
+    pub(crate) fn figures(&self) -> Figures {
+        let (p99_us, cpu_us) = (Some(self.p99_us), Some(self.server_cpu_us));
+        Figures { per_second: self.per_second, p99_us, cpu_us }
+    }
 }
 
 /// Results are unreliable when other programs use more cores than this.
@@ -174,7 +182,7 @@ impl Report {
     }
 
     /// Warnings about errors and interference from other programs.
-    fn warnings(&self) -> String {
+    pub(crate) fn warnings(&self) -> String {
         let mut text = String::new();
         let others = self.cells.iter().map(|cell| cell.other_cores).fold(0.0, f64::max);
         if others > OTHER_CORES_MAX {

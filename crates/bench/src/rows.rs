@@ -8,13 +8,14 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use crate::arguments::PlanArgs;
+use crate::comparison::Figures;
 use crate::process::Server;
 
 /// How long the last operations of a row may take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints the heading and runs the measurement on one thread.
-pub(crate) async fn run(measurement: impl Future<Output = Result<()>>) -> Result<()> {
+pub(crate) async fn run<T>(measurement: impl Future<Output = Result<T>>) -> Result<T> {
     println!("{:13}{:40}per second   p50 us   p99 us  server CPU us", "system", "load");
     LocalSet::new().run_until(measurement).await
 }
@@ -27,6 +28,13 @@ pub(crate) enum Did {
     Many(u64),
     /// Nothing is left to do.
     Finish,
+}
+
+/// One measured load.
+pub(crate) struct Row {
+    pub(crate) load: String,
+    pub(crate) count: u64,
+    pub(crate) figures: Figures,
 }
 
 /// The rows of one system.
@@ -45,12 +53,16 @@ impl<'a> Rows<'a> {
         Self { system, servers, length: plan.seconds(), warmup: plan.warmup(), pace: None }
     }
 
-    /// Calls each client in a loop. Returns the number of operations after the warm-up.
+    pub(crate) fn lasting(self, length: Duration) -> Self {
+        Self { length, ..self }
+    }
+
+    /// Calls each client in a loop. Counts the operations after the warm-up.
     pub(crate) async fn measure<F: AsyncFnMut() -> Result<Did> + 'static>(
         self,
         load: &str,
         clients: impl IntoIterator<Item = F>,
-    ) -> Result<u64> {
+    ) -> Result<Row> {
         let start = Instant::now() + self.warmup;
         let end = start + self.length;
         let mut loops = JoinSet::new();
@@ -75,7 +87,9 @@ impl<'a> Rows<'a> {
         let cost = (cpu()? - cpu_before).as_secs_f64() * 1e6 / count as f64;
         let (system, rate) = (self.system, count as f64 / seconds);
         println!("{system:13}{load:40}{rate:10.0}{p50:>9}{p99:>9}{cost:15.2}");
-        Ok(count)
+        let p99_us = (latencies.total() > 0).then(|| latencies.quantile(990).as_micros() as u64);
+        let figures = Figures { per_second: rate, p99_us, cpu_us: Some(cost) };
+        Ok(Row { load: load.to_owned(), count, figures })
     }
 }
 

@@ -66,7 +66,9 @@ impl Records {
         match request {
             Request::Read | Request::ReadLatest => {}
             Request::Scan => {
-                let found = client.page(key, 1 + rng.below(RANGE_KEYS)).await?;
+                // With an end: etcd's API would count all keys of an open range.
+                let end = Workload::key(number + 1 + rng.below(RANGE_KEYS));
+                let found = client.range(key..end).await?;
                 ensure!(found > 0, "a scan from key {number} is empty");
             }
             Request::Update | Request::ReadModifyWrite | Request::Insert => {
@@ -91,21 +93,21 @@ impl Records {
 }
 
 /// Draws ranks from 0, the most popular (Gray et al., SIGMOD 1994, section 3.2).
-struct Zipf {
+pub(crate) struct Zipf {
     count: u64,
     zeta: f64,
     eta: f64,
 }
 
 impl Zipf {
-    fn new(count: u64) -> Self {
+    pub(crate) fn new(count: u64) -> Self {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         let (all, two) = (zeta(count), zeta(2));
         let eta = (1.0 - (2.0 / count as f64).powf(1.0 - THETA)) / (1.0 - two / all);
         Self { count, zeta: all, eta }
     }
 
-    fn draw(&self, rng: &mut Rng) -> u64 {
+    pub(crate) fn draw(&self, rng: &mut Rng) -> u64 {
         let uniform = (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
         let rank = match uniform * self.zeta {
             ..1.0 => 0.0,

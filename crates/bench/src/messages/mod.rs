@@ -18,8 +18,9 @@ use tokio::time::timeout;
 use self::nats::Nats;
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
+use crate::comparison::Comparison;
 use crate::process;
-use crate::rows::{Did, Rows};
+use crate::rows::{Did, Row, Rows};
 use crate::target::{self, Target};
 
 /// 128 bytes.
@@ -34,19 +35,35 @@ const PACE: Duration = Duration::from_millis(2);
 /// Messages of one pull request. Two requests are open at a time.
 const BATCH: u64 = 250;
 
-pub(crate) async fn measure(binary: Option<&Path>, peer: &Path, plan: &PlanArgs) -> Result<()> {
+pub(crate) async fn measure(
+    binary: Option<&Path>,
+    peer: &Path,
+    plan: &PlanArgs,
+) -> Result<Vec<Comparison>> {
     let folder = tempfile::tempdir_in(&plan.folder)?;
-    measure_atoll(binary, folder.path(), plan).await?;
-    measure_nats(peer, folder.path(), plan).await
+    let ours = measure_atoll(binary, folder.path(), plan).await?;
+    let theirs = measure_nats(peer, folder.path(), plan).await?;
+    // The library's worker is compared with the last row, a pull consumer.
+    let pairs = ours.into_iter().zip(theirs.iter().chain(theirs.last()));
+    let compare = |(ours, theirs): (Row, &Row)| Comparison {
+        load: ours.load,
+        peer: "NATS",
+        ours: ours.figures,
+        theirs: theirs.figures,
+    };
+    Ok(pairs.map(compare).collect())
 }
 
-/// The rows of the NATS client. Returns how many messages the stream has at least.
-async fn measure_clients(ports: &[u16], mut rows: Rows<'_>) -> Result<u64> {
-    subjects::measure(ports, rows).await?;
+/// The rows of the NATS client. Returns those of throughput, and how many messages the stream
+/// has at least.
+async fn measure_clients(ports: &[u16], mut rows: Rows<'_>) -> Result<(Vec<Row>, u64)> {
+    let mut all = subjects::measure(ports, rows).await?;
     let mut backlog = 0;
     for clients in [1, 64, 1000] {
-        let load = format!("stream publish, {clients} clients");
-        backlog += subjects::requests(ports, STREAM, clients, &load, rows).await?;
+        let load = format!("stream publish x{clients}");
+        let row = subjects::requests(ports, STREAM, clients, &load, rows).await?;
+        backlog += row.count;
+        all.push(row);
     }
 
     let mut worker = consumer(ports[0], "latest", "new", true).await?;
@@ -75,9 +92,9 @@ async fn measure_clients(ports: &[u16], mut rows: Rows<'_>) -> Result<u64> {
             worker.publish(&reply, &inbox, "+ACK");
             asked -= u64::from(!is_push);
         };
-        rows.measure(&format!("{name} consumer with acks"), [consume]).await?;
+        all.push(rows.measure(&format!("{name} consumer with acks"), [consume]).await?);
     }
-    Ok(backlog)
+    Ok((all, backlog))
 }
 
 async fn create_stream(port: u16) -> Result<()> {
@@ -87,13 +104,14 @@ async fn create_stream(port: u16) -> Result<()> {
     timeout(Duration::from_secs(5), nats.request(&subject, &config)).await?
 }
 
-async fn measure_atoll(binary: Option<&Path>, folder: &Path, plan: &PlanArgs) -> Result<()> {
+async fn measure_atoll(binary: Option<&Path>, folder: &Path, plan: &PlanArgs) -> Result<Vec<Row>> {
     let (mut atoll, ports) = (Atoll::new(binary)?, process::free_ports(3)?);
     atoll.nats_ports.clone_from(&ports);
     atoll.start(folder).await?;
     create_stream(ports[0]).await?;
     let mut rows = Rows::new("atoll", atoll.servers(), plan);
-    let mut backlog = 0..measure_clients(&ports, rows).await?;
+    let (mut all, backlog) = measure_clients(&ports, rows).await?;
+    let mut backlog = 0..backlog;
 
     let stream = atoll.library().await?.stream(STREAM);
     let mut worker = stream.consumer("all").from(1).prefetch(PREFETCH).start().await?;
@@ -105,15 +123,15 @@ async fn measure_atoll(binary: Option<&Path>, folder: &Path, plan: &PlanArgs) ->
         }
     };
     rows.warmup = Duration::ZERO;
-    rows.measure("worker of the library with acks", [consume]).await?;
-    atoll.stop().await
+    all.push(rows.measure("worker of the library with acks", [consume]).await?);
+    atoll.stop().await.map(|()| all)
 }
 
 fn count_ack(backlog: &mut std::ops::Range<u64>) -> Did {
     backlog.next().map_or(Did::Finish, |_| Did::Many(1))
 }
 
-async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<()> {
+async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<Vec<Row>> {
     let all = process::free_ports(6)?;
     let (ports, routes) = all.split_at(3);
     let mut commands = Vec::new();
@@ -133,8 +151,8 @@ async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<()>
     let servers = target::start_all(commands, folder, async || create_stream(ports[0]).await)
         .await
         .context("nats-server must be 2.10 or later")?;
-    measure_clients(ports, Rows::new("nats-server", &servers, plan)).await?;
-    process::stop_all(servers).await
+    let (all, _) = measure_clients(ports, Rows::new("nats-server", &servers, plan)).await?;
+    process::stop_all(servers).await.map(|()| all)
 }
 
 /// Creates a durable consumer, and returns a connection that is subscribed to its name.

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::nats::Nats;
 use super::{PACE, PAYLOAD};
-use crate::rows::{Did, Rows};
+use crate::rows::{Did, Row, Rows};
 
 /// Messages in one write.
 const BATCH: usize = 200;
@@ -18,11 +18,12 @@ const WINDOW: usize = 5_000;
 /// nats-server does not confirm that other servers know a subscription.
 const INTEREST_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) async fn measure(ports: &[u16], mut rows: Rows<'_>) -> Result<()> {
-    for (publishers, subscribers) in [(1, 1), (4, 4), (1, 10), (1, 100)] {
-        deliveries(&ports[..1], publishers, subscribers, rows).await?;
+/// Returns the rows of deliveries.
+pub(super) async fn measure(ports: &[u16], mut rows: Rows<'_>) -> Result<Vec<Row>> {
+    let mut all = Vec::new();
+    for (nodes, publishers, subscribers) in [(1, 1, 1), (1, 4, 4), (1, 1, 100), (3, 1, 10)] {
+        all.push(deliveries(&ports[..nodes], publishers, subscribers, rows).await?);
     }
-    deliveries(ports, 1, 10, rows).await?;
     let mut responders = JoinSet::new();
     responders.spawn_local(respond(Nats::subscribed(ports[0], "echo").await?));
     for clients in [1, 64] {
@@ -30,7 +31,8 @@ pub(super) async fn measure(ports: &[u16], mut rows: Rows<'_>) -> Result<()> {
             .await?;
     }
     rows.pace = Some(PACE);
-    requests(&ports[1..], "echo", 1, "requests between nodes at 500/s", rows).await.map(drop)
+    requests(&ports[1..], "echo", 1, "requests between nodes at 500/s", rows).await?;
+    Ok(all)
 }
 
 /// Each client has a connection of its own and one request at a time.
@@ -40,7 +42,7 @@ pub(super) async fn requests(
     clients: usize,
     load: &str,
     rows: Rows<'_>,
-) -> Result<u64> {
+) -> Result<Row> {
     let mut all = Vec::new();
     for port in ports.iter().cycle().take(clients) {
         let mut nats = Nats::connect(*port).await?;
@@ -63,7 +65,7 @@ async fn deliveries(
     publishers: usize,
     subscribers: usize,
     rows: Rows<'_>,
-) -> Result<()> {
+) -> Result<Row> {
     let (nodes, size) = (ports.len(), PAYLOAD.len());
     let subject = format!("fan.{nodes}.{subscribers}");
     let delivered_bytes = format!("MSG {subject} 1 {size}\r\n{PAYLOAD}\r\n").len();
@@ -90,9 +92,7 @@ async fn deliveries(
             Ok(Did::Many(if due > 0 { (BATCH * subscribers) as u64 } else { 0 }))
         });
     }
-    rows.measure(&format!("deliveries {publishers}:{subscribers}, {nodes} of 3 nodes"), all)
-        .await
-        .map(drop)
+    rows.measure(&format!("deliveries {publishers}:{subscribers}, {nodes} of 3 nodes"), all).await
 }
 
 /// All messages have the same length, so they need not be parsed.

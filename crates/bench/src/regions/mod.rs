@@ -37,6 +37,9 @@ const STEP_MAX: Duration = Duration::from_secs(180);
 /// Writes in flight, beyond which the cluster counts as overloaded.
 const WRITES_MAX: usize = 50_000;
 
+const RTT: &str = "100ms";
+const MEGABYTES: u64 = 128;
+
 /// The flags of `regions`.
 #[derive(clap::Args)]
 pub(crate) struct RegionsArgs {
@@ -44,14 +47,18 @@ pub(crate) struct RegionsArgs {
     #[arg(long, env = "ATOLL_BIN")]
     binary: Option<PathBuf>,
     /// Round trips between the regions eu, us and ap, as for `atoll dev`.
-    #[arg(long, default_value = "100ms")]
+    #[arg(long, default_value = RTT)]
     rtt: String,
     /// Megabytes of the shard that is moved. `--rate` sets its puts, by default 2,000 per second.
-    #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(long, default_value_t = MEGABYTES, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     megabytes: u64,
 }
 
 impl RegionsArgs {
+    pub(crate) fn with_defaults(binary: Option<PathBuf>) -> Self {
+        Self { binary, rtt: RTT.to_owned(), megabytes: MEGABYTES }
+    }
+
     pub(crate) async fn run(&self, plan: &PlanArgs) -> Result<()> {
         let binary = crate::atoll::binary(self.binary.as_deref())?;
         let dev = Dev::start(binary, &plan.folder, &self.rtt).await?;

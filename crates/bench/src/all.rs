@@ -1,0 +1,129 @@
+//! Runs the measurements of `docs/performance.md`, one after the other.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::arguments::PlanArgs;
+use crate::atoll::{Atoll, AtollEtcd};
+use crate::comparison::{self, Comparison};
+use crate::etcd::Etcd;
+use crate::load::Operation::{self, *};
+use crate::regions::RegionsArgs;
+use crate::report::Report;
+use crate::target::Route;
+use crate::{
+    background, import, jobs, kubernetes, layouts, messages, plan, recovery, rows, transactions,
+};
+
+/// Operations with their numbers of clients.
+type Cells = [(Operation, usize)];
+
+const ON_ALL_NODES: &Cells = &[
+    (Put, 1),
+    (Put, 64),
+    (Put, 1000),
+    (Get, 1),
+    (Get, 64),
+    (Get, 1000),
+    (Range, 64),
+    (Cas, 64),
+    (Watch, 1000),
+    (Lock, 64),
+];
+const PUTS_AND_GETS: &Cells = &[(Put, 64), (Put, 1000), (Get, 64), (Get, 1000)];
+/// In the order that YCSB recommends: the workloads that insert come last.
+const YCSB: &Cells =
+    &[(YcsbA, 64), (YcsbB, 64), (YcsbC, 64), (YcsbF, 64), (YcsbD, 64), (YcsbE, 64)];
+
+#[derive(clap::Args)]
+pub(crate) struct AllArgs {
+    /// The atoll binary; defaults to the one next to this program.
+    #[arg(long, env = "ATOLL_BIN")]
+    binary: Option<PathBuf>,
+    /// The etcd program.
+    #[arg(long, env = "ETCD_BIN", default_value = "etcd")]
+    etcd: PathBuf,
+    /// The nats-server program, 2.10 or later.
+    #[arg(long, env = "NATS_BIN", default_value = "nats-server")]
+    nats: PathBuf,
+    /// DuckDB's command line.
+    #[arg(long, default_value = "duckdb")]
+    duckdb: PathBuf,
+    /// The kube-apiserver program; without it Kubernetes is left out.
+    #[arg(long)]
+    apiserver: Option<PathBuf>,
+    /// How often the comparisons are repeated, except for YCSB.
+    #[arg(long, default_value_t = 3)]
+    runs: u32,
+    /// Keys of YCSB, import, backup and recovery. YCSB and import also run with ten times as many.
+    #[arg(long, default_value_t = 1_000_000)]
+    many_keys: u64,
+    /// A file for the plot of the comparisons, as SVG.
+    #[arg(long)]
+    plot: Option<PathBuf>,
+}
+
+impl AllArgs {
+    pub(crate) async fn run(&self, plan: &PlanArgs) -> Result<()> {
+        let binary = self.binary.as_deref();
+        let text = jobs::Text::generate(&plan.folder)?;
+        let (many, most) = (plan.with_keys(self.many_keys), plan.with_keys(10 * self.many_keys));
+        let mut all = Vec::new();
+        for _ in 0..self.runs {
+            all.extend(self.beside_etcd(plan).await?);
+            all.extend(rows::run(messages::measure(binary, &self.nats, plan)).await?);
+            all.extend(jobs::measure(binary, &self.duckdb, &text)?);
+        }
+        let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, YCSB, &many).await?;
+        let ours = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &many).await?;
+        all.extend(compare(&ours, &theirs, ""));
+        println!("{}\n{}\n{}", theirs.table(), ours.table(), comparison::table(&all)?);
+        if let Some(path) = &self.plot {
+            std::fs::write(path, comparison::svg(&all)?)?;
+        }
+        let alone = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &most).await?;
+        println!("{}", alone.table());
+        import::measure(binary, &many).await?;
+        import::measure(binary, &most).await?;
+        rows::run(background::measure(binary, &text, &many)).await?;
+        rows::run(layouts::measure(binary, plan)).await?;
+        rows::run(transactions::measure(binary, &self.etcd, plan)).await?;
+        println!("{}", recovery::measure(&mut Etcd::new(&self.etcd)?, &many).await?);
+        println!("{}", recovery::measure(&mut Atoll::new(binary)?, &many).await?);
+        if let Some(apiserver) = &self.apiserver {
+            rows::run(kubernetes::measure(apiserver, binary, &self.etcd, plan)).await?;
+        }
+        RegionsArgs::with_defaults(binary.map(Path::to_owned)).run(plan).await
+    }
+
+    async fn beside_etcd(&self, plan: &PlanArgs) -> Result<Vec<Comparison>> {
+        let atoll = || Atoll::new(self.binary.as_deref());
+        let (mut all, mut plan) = (Vec::new(), plan.clone());
+        for (route, cells, remark) in
+            [(Route::All, ON_ALL_NODES, ""), (Route::Leader, PUTS_AND_GETS, ", on the leader")]
+        {
+            plan.route = route;
+            let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, cells, &plan).await?;
+            let ours = plan::measure(&mut AtollEtcd(atoll()?), cells, &plan).await?;
+            all.extend(compare(&ours, &theirs, remark));
+            if route == Route::Leader {
+                let ours = plan::measure(&mut atoll()?, cells, &plan).await?;
+                all.extend(compare(&ours, &theirs, ", Rust library"));
+            }
+        }
+        Ok(all)
+    }
+}
+
+fn compare(ours: &Report, theirs: &Report, remark: &str) -> Vec<Comparison> {
+    print!("{}{}", ours.warnings(), theirs.warnings());
+    let pairs = ours.cells.iter().zip(&theirs.cells);
+    let all = pairs.map(|(ours, theirs)| Comparison {
+        load: format!("{} x{}{remark}", ours.operation, ours.clients),
+        peer: "etcd",
+        ours: ours.figures(),
+        theirs: theirs.figures(),
+    });
+    all.collect()
+}
