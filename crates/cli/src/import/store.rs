@@ -1,17 +1,11 @@
-//! Writes records so that repeating them changes nothing.
+//! Writes one record so that repeating it changes nothing.
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll_client::{
-    Bytes, Code, Copies, Failure, Happened, Keyspace, PutOp, ReadOptions, Revision, Write, when,
+    Bytes, Code, Copies, Failure, Keyspace, PutOp, ReadOptions, Revision, Write, when,
 };
 use atoll_text::record::{Kind, Pair};
-use futures_util::future::join_all;
-use tokio::sync::Semaphore;
-
-/// Fewer records are written one by one.
-const BATCH_RECORDS_MIN: usize = 32;
 
 /// Whether an earlier run may have written a record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,77 +18,13 @@ pub(super) enum Sent {
 pub(super) enum Stored {
     /// A value that stays, at this revision.
     Permanent(Revision),
-    /// A value that expires or was in a batch, a counter or an element.
+    /// A value that expires, a counter or an element.
     Other,
     /// Its time had passed, and nothing was written.
     Expired,
 }
 
-/// The result of each record.
-pub(super) type Results = Vec<Result<Stored, Failure>>;
-
-/// Writes records to a keyspace, with a limit on concurrent writes.
-#[derive(Clone)]
-pub(super) struct Writer {
-    pub(super) keyspace: Keyspace,
-    /// A permit per single write. Closed when the import stops.
-    pub(super) writes: Arc<Semaphore>,
-}
-
-impl Writer {
-    /// Writes records with different keys.
-    ///
-    /// A batch has one revision, and history is kept for a number of revisions. Batches of
-    /// overwrites would thus keep many times more old values than puts do. So only records that
-    /// seem new are batched; the first one is the sample.
-    pub(super) async fn store_all(&self, pairs: &[Pair], sent: Sent) -> Results {
-        let is_batch = pairs.len() >= BATCH_RECORDS_MIN
-            && pairs.iter().all(|pair| pair.kind == Kind::Value)
-            && matches!(self.keyspace.get(pairs[0].key.clone()).await, Ok(None))
-            && !self.writes.is_closed();
-        if !is_batch {
-            return self.store_each(pairs, sent).await;
-        }
-        // A batch reports no revision, which the progress file needs of one record.
-        let (first, rest) = pairs.split_at(1);
-        let (mut results, rest) =
-            tokio::join!(self.store_each(first, sent), self.store_batch(rest, sent));
-        results.extend(rest);
-        results
-    }
-
-    async fn store_batch(&self, pairs: &[Pair], sent: Sent) -> Results {
-        let batch = match sent {
-            Sent::Never => self.keyspace.batch(),
-            Sent::Maybe => self.keyspace.batch().skip_unchanged(),
-        };
-        let batch = pairs.iter().fold(batch, |all, it| all.put(it.key.clone(), it.value.clone()));
-        match batch.commit().await {
-            // Single writes find the record that is refused, or stay within the limits.
-            Err(failure) if is_refusal(&failure) => {
-                let sent = if failure.happened == Happened::No { sent } else { Sent::Maybe };
-                self.store_each(pairs, sent).await
-            }
-            done => pairs.iter().map(|_| done.clone().map(|_| Stored::Other)).collect(),
-        }
-    }
-
-    async fn store_each(&self, pairs: &[Pair], sent: Sent) -> Results {
-        let one = |pair: Pair| async move {
-            let stopped = |_| Failure::new(Code::ShuttingDown, "the import has stopped");
-            let _permit = self.writes.acquire().await.map_err(stopped)?;
-            store(self.keyspace.clone(), pair, sent).await
-        };
-        join_all(pairs.iter().cloned().map(one)).await
-    }
-}
-
-fn is_refusal(failure: &Failure) -> bool {
-    use Code::{InvalidArgument, PermissionDenied, PreconditionFailed, TooLarge};
-    matches!(failure.code, InvalidArgument | PermissionDenied | PreconditionFailed | TooLarge)
-}
-
-async fn store(keyspace: Keyspace, pair: Pair, sent: Sent) -> Result<Stored, Failure> {
+pub(super) async fn store(keyspace: Keyspace, pair: Pair, sent: Sent) -> Result<Stored, Failure> {
     let Pair { key, value, kind, .. } = pair;
     match kind {
         Kind::Value => return put(&keyspace, key, value, sent).await.map(Stored::Permanent),
