@@ -1,6 +1,7 @@
 """Gets and puts beside the package etcd3 on etcd, and a scan into Arrow beside the Rust client's.
 
 Needs `atoll` (or ATOLL_BIN), `etcd` and `cargo`, and: pip install pyarrow etcd3 'protobuf<3.21'
+Run it with `python -P`, so that the installed package is imported and not the sources next to this file.
 """
 
 import asyncio

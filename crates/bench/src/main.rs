@@ -66,7 +66,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Measures everything for docs/performance.md; takes about half an hour.
+    /// Measures everything for docs/performance.md; takes about 40 minutes.
     All(all::AllArgs),
     /// Measures `atoll import` of `--keys` random keys.
     Import {

@@ -1,4 +1,4 @@
-//! `import`: loads records from a file in parallel batches, and resumes after an interruption.
+//! `import`: loads records from a file with parallel puts, and resumes after an interruption.
 //!
 //! A running import keeps a progress file, `<input>.atoll-import`. It records the destination and
 //! two input offsets, which are synced before the import relies on them:
