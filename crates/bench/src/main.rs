@@ -66,7 +66,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Measures everything for docs/performance.md; takes about 40 minutes.
+    /// Measures everything for docs/performance.md; takes over half an hour.
     All(all::AllArgs),
     /// Measures `atoll import` of `--keys` random keys.
     Import {

@@ -1,7 +1,7 @@
 //! Sorts the records of a large file by key before they are sent.
 //!
-//! Keys in order make tables that don't overlap. The nodes then need neither lookups nor
-//! compactions, which take most of the time of an import and grow with its size.
+//! Keys in order make tables that don't overlap. The nodes then look into fewer tables for each key,
+//! and compact less.
 //!
 //! The offsets of a sorted import count the bytes of its records in that order.
 
