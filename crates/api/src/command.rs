@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
-use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
+use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
@@ -88,8 +88,8 @@ pub enum Op {
     /// Adds a revision without changes and compacts to it, so that not even the values of the last
     /// delete remain. Proposed by the leader on a full disk. Since format 3.
     DropHistory,
-    /// Switches the shard to the stream rules of format 3. Proposed by the leader.
-    UpgradeStreams,
+    /// Switches the shard to the rules of format 3. Proposed by the leader.
+    UpgradeRules,
 }
 
 impl Op {
@@ -115,23 +115,8 @@ impl Op {
             | Self::ExpiringPut(..)
             | Self::ExpireKeys
             | Self::DropHistory
-            | Self::UpgradeStreams
+            | Self::UpgradeRules
             | Self::Lock(_) => None,
-        }
-    }
-
-    /// Whether it changes a stream.
-    #[must_use]
-    pub fn has_streams(&self) -> bool {
-        match self {
-            Self::Guarded(guarded) => guarded.op.has_streams(),
-            Self::CommitOnce(commit) => commit.part.has_stream_steps(),
-            Self::Load(load) => !matches!(load.data, LoadData::Pairs(_)),
-            Self::Txn(part)
-            | Self::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
-                part.has_stream_steps()
-            }
-            op => matches!(op, Self::Stream(_)),
         }
     }
 

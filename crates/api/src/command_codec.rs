@@ -35,7 +35,7 @@ const OP_EXPIRE_SESSIONS: u8 = 5;
 const OP_GUARDED: u8 = 18;
 // 32 to 41 are stream commands.
 const OP_LOAD: u8 = 42;
-const OP_UPGRADE_STREAMS: u8 = 43;
+const OP_UPGRADE_RULES: u8 = 43;
 // 44 to 46 are stream commands.
 // 48 to 52 are steps of transactions over several shards.
 const OP_COMMIT_ONCE: u8 = 53;
@@ -98,7 +98,7 @@ fn number(op: &Op) -> u8 {
         Op::ExpiringPut(..) => OP_EXPIRING_PUT,
         Op::ExpireKeys => OP_EXPIRE_KEYS,
         Op::DropHistory => OP_DROP_HISTORY,
-        Op::UpgradeStreams => OP_UPGRADE_STREAMS,
+        Op::UpgradeRules => OP_UPGRADE_RULES,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
         Op::Compact { .. } => OP_COMPACT,
@@ -124,7 +124,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             encode_put(put, w);
             expiry.encode(w);
         }
-        Op::ExpireKeys | Op::DropHistory | Op::UpgradeStreams => {}
+        Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules => {}
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
@@ -150,7 +150,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
         OP_EXPIRE_KEYS => Op::ExpireKeys,
         OP_DROP_HISTORY => Op::DropHistory,
-        OP_UPGRADE_STREAMS => Op::UpgradeStreams,
+        OP_UPGRADE_RULES => Op::UpgradeRules,
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },

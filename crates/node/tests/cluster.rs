@@ -285,6 +285,9 @@ fn cluster_with_many_shards() -> (Cluster, Vec<ShardId>) {
         cluster.change(|catalog| plan::members::prefer(catalog, *shard, NodeId(1)));
     }
     cluster.run(2 * lanes::SECOND);
+    // The first command of a shard follows an entry that upgrades its rules.
+    put_to_each(&mut cluster, &shards);
+    cluster.run(lanes::SECOND);
     (cluster, shards)
 }
 

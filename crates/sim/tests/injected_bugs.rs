@@ -104,7 +104,10 @@ fn reading_before_applying_is_caught() {
 
 #[test]
 fn follower_read_without_a_read_index_is_caught() {
-    is_caught(InjectedBug::ReadIndexSkipped, &["linearizability", "revision order", "reads"]);
+    // Followers that lag.
+    let faults = [FaultKind::Isolate, FaultKind::Pause];
+    let checkers = ["linearizability", "revision order", "reads"];
+    is_caught_among(&faults, InjectedBug::ReadIndexSkipped, &checkers);
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn leaderless_checker_catches_injected_bugs() {
     ];
     let is_missed = |(bug, checkers): &(Bug, &[&str])| {
         let mut failed =
-            (0..200).filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
+            (0..1000).filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
         let caught = failed.find(|(_, violation)| checkers.contains(&violation.checker));
         println!("{bug:?}: {:?}", caught.as_ref().map(|(seed, it)| (seed, it.checker)));
         caught.is_none()

@@ -10,7 +10,7 @@ use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::intent::IntentTable;
 use crate::keys;
-use crate::kv::{KvBatch, Stop};
+use crate::kv::{ChangeWriter, KvBatch, Stop};
 use crate::lock::LockTable;
 use crate::overlay::Overlay;
 use crate::session::{Admission, SessionTable};
@@ -66,6 +66,7 @@ impl StateMachine {
             leases: take(&mut self.leases),
             expiry: take(&mut self.expiry),
             overlay: Overlay::new(engine),
+            change_writer: ChangeWriter::default(),
             events: Vec::new(),
         };
         ApplyBatch {
@@ -104,6 +105,7 @@ impl ApplyBatch<'_> {
         self.term = entry.term;
         self.skip_lost_numbers();
         self.streams.begin_entry();
+        let events_before = self.kv.events.len();
         match entry.kind {
             EntryKind::Commands => {
                 let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
@@ -132,9 +134,10 @@ impl ApplyBatch<'_> {
                 return Err(MachineError::Inconsistent { shard, what: text });
             }
         }
+        self.kv.flush_changes();
         // Replicas of a closed shard stop at different entries, and must be equal.
         if !self.kv.shape.is_closed {
-            self.kv.collect()?;
+            self.kv.collect(self.kv.events.len() - events_before)?;
             self.clean_streams(entry.kind)?;
         }
         self.kv.state.applied = entry.index;
@@ -238,7 +241,7 @@ impl ApplyBatch<'_> {
             Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),
             Op::Stream(op) => self.stream(op),
-            Op::UpgradeStreams => Ok(self.upgrade_streams()),
+            Op::UpgradeRules => Ok(self.upgrade_rules()),
             Op::Guarded(guarded) => return self.guarded(guarded),
             Op::Intent(op) => return self.intent(op, None),
             Op::CommitOnce(op) => return self.commit_once(*op, None),

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::{ExpiryIndex, is_index_entry};
-use crate::keys::{self, Scope, Span, borrowed, parse_change_key, parse_history_key};
-use crate::kv::{ChangeKind, ChangeRecord, decode_current};
+use crate::keys::{self, Scope, Span, borrowed, parse_history_key};
+use crate::kv::{ChangeKind, decode_current};
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
@@ -151,10 +151,15 @@ impl StateMachine {
         let scope = &self.scope;
         let span = scope.meta_span(keys::CHANGE..keys::CHANGE + 1);
         let mut accounted = 0;
-        for (place, value) in self.scan(view, Tree::Meta, &span)? {
-            let place = parse_change_key(&place)
-                .ok_or_else(|| scope.inconsistent("change record has a malformed key"))?;
-            let change = ChangeRecord::decode(value).map_err(|e| scope.record("change", e))?;
+        let mut changes = Vec::new();
+        for record in self.scan(view, Tree::Meta, &span)? {
+            changes.append(&mut scope.changes_of(&record)?);
+        }
+        if !changes.is_sorted_by(|a, b| a.position() < b.position()) {
+            return Err(scope.inconsistent("change records overlap"));
+        }
+        for change in changes {
+            let place = change.position();
             let is_kept = |revision| match current.get(&change.key) {
                 Some(record) if record.mod_revision == revision => true,
                 _ => matches!(history.get(revision, &change.key), Some(Some(_))),
@@ -171,7 +176,7 @@ impl StateMachine {
             accounted += usize::from(previous.is_some());
             let is_live = place >= self.state.collected && place.0 <= self.state.revision;
             if !(is_there && is_before && is_live) {
-                let what = format!("change {change:?} at {place:?} does not fit the versions kept");
+                let what = format!("{change:?} does not fit the versions kept");
                 return Err(scope.inconsistent(what));
             }
         }
@@ -263,7 +268,7 @@ impl StateMachine {
     /// Checks the stream records against memory, and the messages against their streams.
     fn check_streams(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let wanted = self.streams.inspect(scope, self.counters.stream_rules);
+        let wanted = self.streams.inspect(scope, self.counters.rules);
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
         self.check_records(view, "records of streams", keys::STREAM..keys::MESSAGE_ID + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;

@@ -1,16 +1,17 @@
-//! The counters of leases and locks. Their record exists only in shards that use them.
+//! The counters of leases and locks, and the shard's rules. Their record is absent while all have
+//! their defaults.
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
-/// The same fields, in a shard with [`StreamRules::Format3`].
+/// The same fields, in a shard with [`FormatRules::Format3`].
 const VERSION_UPGRADED: u8 = 2;
 
-/// The cluster format by whose rules a shard applies stream commands. Only a log entry changes it,
-/// so replicas of different builds agree.
+/// The cluster format by whose rules a shard applies stream commands and stores its changes. Only a
+/// log entry changes it, so replicas of different builds agree.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) enum StreamRules {
+pub(crate) enum FormatRules {
     #[default]
     Format2,
     Format3,
@@ -25,7 +26,7 @@ pub(crate) struct Counters {
     pub(crate) fence: u64,
     /// The number of tokens stored for guards on other shards' locks.
     pub(crate) marks: u64,
-    pub(crate) stream_rules: StreamRules,
+    pub(crate) rules: FormatRules,
 }
 
 impl Counters {
@@ -36,9 +37,9 @@ impl Counters {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
-        w.u8(match self.stream_rules {
-            StreamRules::Format2 => VERSION,
-            StreamRules::Format3 => VERSION_UPGRADED,
+        w.u8(match self.rules {
+            FormatRules::Format2 => VERSION,
+            FormatRules::Format3 => VERSION_UPGRADED,
         });
         w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
@@ -46,16 +47,16 @@ impl Counters {
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let stream_rules = match r.u8("counters version")? {
-            VERSION => StreamRules::Format2,
-            VERSION_UPGRADED => StreamRules::Format3,
+        let rules = match r.u8("counters version")? {
+            VERSION => FormatRules::Format2,
+            VERSION_UPGRADED => FormatRules::Format3,
             other => return Err(unknown("counters version", other)),
         };
         let counters = Self {
             serial: r.varint("serial")?,
             fence: r.varint("fence")?,
             marks: r.varint("marks")?,
-            stream_rules,
+            rules,
         };
         r.finish("counters")?;
         Ok(counters)

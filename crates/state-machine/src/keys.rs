@@ -21,7 +21,7 @@ pub(crate) const LIMITS: u8 = 2;
 pub(crate) const SESSION: u8 = 3;
 /// `(shard, FORGOTTEN, number)`: a client whose session was dropped.
 pub(crate) const FORGOTTEN: u8 = 4;
-/// `(shard, CHANGE, revision, sub)`: a change record.
+/// `(shard, CHANGE, revision, sub)`: a change record that ends with this change.
 pub(crate) const CHANGE: u8 = 5;
 /// `(shard, INSTALLING)`: a snapshot is being installed.
 pub(crate) const INSTALLING: u8 = 6;
@@ -100,23 +100,16 @@ impl Scope {
         self.meta(FORGOTTEN).u64(number).finish()
     }
 
-    pub(crate) fn change_key(&self, revision: Revision, sub: u32) -> Vec<u8> {
-        self.write_change_key(revision, sub, Vec::with_capacity(24))
-    }
-
-    /// Appends the key that [`Scope::change_key`] returns.
+    /// Appends the key of a change record.
     pub(crate) fn write_change_key(&self, revision: Revision, sub: u32, out: Vec<u8>) -> Vec<u8> {
         let key = KeyWriter::onto(out).u64(self.shard.0).u8(CHANGE);
         key.u64(revision.0).u32(sub).finish()
     }
 
-    /// The changes from `(revision, sub)` to revision `end`, exclusive.
-    pub(crate) fn change_span(&self, from: (Revision, u32), end: Option<Revision>) -> Span {
-        let to = match end {
-            Some(end) => self.change_key(end, 0),
-            None => self.meta(CHANGE + 1).finish(),
-        };
-        let from = self.change_key(from.0, from.1);
+    /// The records of the changes from `(revision, sub)` on. The first may have earlier ones too.
+    pub(crate) fn change_span(&self, from: (Revision, u32)) -> Span {
+        let (from, to) =
+            (self.write_change_key(from.0, from.1, Vec::new()), self.meta(CHANGE + 1).finish());
         (Bound::Included(Bytes::from(from)), Bound::Excluded(Bytes::from(to)))
     }
 

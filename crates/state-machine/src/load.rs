@@ -85,11 +85,12 @@ impl ApplyBatch<'_> {
     }
 
     /// LOAD-1.
-    fn check_loadable(&self, revision: Revision) -> Result<(), Stop> {
+    fn check_loadable(&mut self, revision: Revision) -> Result<(), Stop> {
         if !(2..=NUMBER_MAX).contains(&revision.0) {
             let text = format!("load refused: revision {revision} is not in 2 to {NUMBER_MAX}");
             return refuse(Code::InvalidArgument, text);
         }
+        self.kv.flush_changes();
         let (scope, current) = (&self.kv.scope, self.kv.state.revision);
         let change = scope.records(&self.kv.overlay, keys::CHANGE..keys::CHANGE + 1).next();
         let is_used = change.transpose()?.is_some()

@@ -9,7 +9,7 @@ use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
@@ -23,9 +23,9 @@ impl<'a> ApplyBatch<'a> {
     /// Borrows the lock table, the stream table and the context for commands on them.
     pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
         let kv = &mut self.kv;
-        let clock = match kv.counters.stream_rules {
-            StreamRules::Format2 => kv.state.clock,
-            StreamRules::Format3 => self.stamp,
+        let clock = match kv.counters.rules {
+            FormatRules::Format2 => kv.state.clock,
+            FormatRules::Format3 => self.stamp,
         };
         let step = Step {
             scope: &kv.scope,
@@ -42,22 +42,22 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
-        if op.needs_format_3().is_some() && self.kv.counters.stream_rules == StreamRules::Format2 {
-            self.upgrade_streams();
+        if op.needs_format_3().is_some() && self.kv.counters.rules == FormatRules::Format2 {
+            self.upgrade_rules();
         }
         let (_, streams, mut step) = self.tables();
         streams.apply(op, &mut step)
     }
 
-    pub(crate) fn upgrade_streams(&mut self) -> Reply {
-        self.kv.counters.stream_rules = StreamRules::Format3;
+    pub(crate) fn upgrade_rules(&mut self) -> Reply {
+        self.kv.counters.rules = FormatRules::Format3;
         self.streams.check_all();
         Reply::Stream(StreamReply::Done)
     }
 
     /// Runs the stream cleanup that follows every entry.
     pub(crate) fn clean_streams(&mut self, entry: EntryKind) -> Result<(), MachineError> {
-        if self.kv.counters.stream_rules == StreamRules::Format3 && entry != EntryKind::Commands {
+        if self.kv.counters.rules == FormatRules::Format3 && entry != EntryKind::Commands {
             // The entry has no stamp.
             return Ok(());
         }
@@ -313,10 +313,10 @@ impl StateMachine {
         self.streams.clock()
     }
 
-    /// Whether [`Op::UpgradeStreams`] was applied.
+    /// Whether [`Op::UpgradeRules`] was applied.
     #[must_use]
-    pub fn has_upgraded_streams(&self) -> bool {
-        self.counters.stream_rules == StreamRules::Format3
+    pub fn has_upgraded_rules(&self) -> bool {
+        self.counters.rules == FormatRules::Format3
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,

@@ -104,7 +104,7 @@ fn loaded_stream_keeps_offsets_and_unacknowledged_messages() {
 #[test]
 fn loaded_work_stream_keeps_its_gaps() {
     let mut replica = Replica::new(MachineLimits::default());
-    replica.run(50, Command::anonymous(Op::UpgradeStreams));
+    replica.run(50, Command::anonymous(Op::UpgradeRules));
     let LoadData::Stream { stream: name, options, .. } = stream() else { panic!("a stream") };
     let end = LoadData::Stream { stream: name.clone(), options, first: 20 };
     for data in [stream(), messages(5..7), messages(9..12), end, stream()] {

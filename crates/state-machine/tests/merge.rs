@@ -88,7 +88,7 @@ fn split_and_merge_keep_history_and_locks() {
     for seed in 0..40 {
         // Replicas of the closed shard stop at different entries.
         let hashes = [0, 5].map(|idle_entries| {
-            let (mut rng, mut left) = (Rng::new(seed), new());
+            let (mut rng, mut left) = (Rng::new(seed), new().upgraded_if_odd(seed));
             churn(&mut left, &mut rng);
             let before = contents(&left, &(KEYS, left.state_machine.revision()));
             let mut right = split(&mut left);
@@ -112,14 +112,14 @@ fn split_and_merge_keep_history_and_locks() {
 }
 
 #[test]
-fn stream_rules_of_format_3_survive_merge_and_split() {
+fn rules_of_format_3_survive_merge_and_split() {
     let mut left = new();
     let mut right = split(&mut left);
-    run(&mut right, Op::UpgradeStreams);
-    assert!(!left.state_machine.has_upgraded_streams());
+    run(&mut right, Op::UpgradeRules);
+    assert!(!left.state_machine.has_upgraded_rules());
     merge(&mut left, &mut right, 0);
-    assert!(left.state_machine.has_upgraded_streams());
-    assert!(split_at(&mut left, Epoch(6)).state_machine.has_upgraded_streams());
+    assert!(left.state_machine.has_upgraded_rules());
+    assert!(split_at(&mut left, Epoch(6)).state_machine.has_upgraded_rules());
 }
 
 #[test]

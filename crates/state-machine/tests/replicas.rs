@@ -5,7 +5,7 @@ mod support;
 
 use atoll_base::{Entry, EntryKind, KeyspaceId, LogIndex, Rng, Term};
 use atoll_state_machine::{
-    Chunk, Command, KeyRange, MachineError, MachineLimits, Reply, SnapshotWriter, StateMachine,
+    Chunk, Command, KeyRange, MachineError, MachineLimits, Op, Reply, SnapshotWriter, StateMachine,
 };
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -34,7 +34,10 @@ fn random_log(rng: &mut Rng, entries: u64) -> Vec<Entry> {
         } else {
             let mut command = |rng: &mut Rng| {
                 let state_machine = &replica.state_machine;
-                let op = random::op_on(rng, state_machine.revision(), state_machine);
+                let op = match rng.chance(1, 150) {
+                    true => Op::UpgradeRules,
+                    false => random::op_on(rng, state_machine.revision(), state_machine),
+                };
                 if rng.chance(1, 3) {
                     return Command::anonymous(op);
                 }

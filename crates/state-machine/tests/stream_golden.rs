@@ -170,7 +170,7 @@ fn commands_of_format_3() -> Vec<(&'static str, StreamOp)> {
 fn stream_formats_of_format_3_have_not_changed() {
     let (mut out, mut replica) = (String::new(), world());
     let ops = commands_of_format_3().into_iter().map(|(name, op)| (name, Op::Stream(op)));
-    for (name, op) in ops.chain([("upgrade", Op::UpgradeStreams)]) {
+    for (name, op) in ops.chain([("upgrade", Op::UpgradeRules)]) {
         let command = Command::anonymous(op);
         writeln!(out, "command, {name}: {}", hex(&bytes_of(|w| command.encode(w)))).unwrap();
         replica.run(1000, command);

@@ -38,7 +38,7 @@ impl Shard {
 
     fn new(retention: Retention) -> Self {
         let mut shard = Self::of_format_2(retention);
-        shard.entry(&[Op::UpgradeStreams]);
+        shard.entry(&[Op::UpgradeRules]);
         shard
     }
 
@@ -136,7 +136,7 @@ fn waiting_message_keeps_no_acknowledged_ones() {
     shard.publish("", 0, 99).unwrap();
     shard.settle_all("a", StreamOp::Ack);
     assert_eq!(shard.status().messages, 100);
-    shard.entry(&[Op::UpgradeStreams]);
+    shard.entry(&[Op::UpgradeRules]);
     assert_eq!(shard.status().messages, 1, "the upgrade sweeps");
 
     shard.update(|update| update.max_messages = Some(100)).unwrap();
@@ -169,7 +169,7 @@ fn busy_key_blocks_no_other_key() {
     shard.publish("other", 0, 1).unwrap();
     shard.join("by key", 4);
     assert_eq!(shard.status().info.consumers[0].cursor, OPEN_MAX as u64 + 1);
-    shard.entry(&[Op::UpgradeStreams]);
+    shard.entry(&[Op::UpgradeRules]);
     assert_eq!(shard.held("by key"), [1, 4001]);
     shard.settle_all("by key", StreamOp::Ack);
     assert_eq!((shard.held("by key"), shard.status().messages), (vec![2], 3999));

@@ -123,7 +123,7 @@ impl World {
     }
 
     fn is_upgraded(&self) -> bool {
-        self.replica.state_machine.has_upgraded_streams()
+        self.replica.state_machine.has_upgraded_rules()
     }
 
     fn redrive(&mut self) {
@@ -333,7 +333,7 @@ impl World {
         match choice {
             0..=4 => self.publish(),
             20 if self.is_upgraded() => self.redrive(),
-            20 if self.rng.chance(1, 4) => drop(self.run(Op::UpgradeStreams)),
+            20 if self.rng.chance(1, 4) => drop(self.run(Op::UpgradeRules)),
             5 | 6 => self.join(),
             7 | 8 => self.lease(),
             9..=11 => self.end_pause(),

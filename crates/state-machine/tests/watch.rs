@@ -85,7 +85,8 @@ fn watch_events_match_the_model() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
         let mut replica =
-            Replica::new(MachineLimits { collect_per_entry: 3, ..MachineLimits::default() });
+            Replica::new(MachineLimits { collect_per_entry: 3, ..MachineLimits::default() })
+                .upgraded_if_odd(seed);
         let mut model = Model::new();
         let ring_bytes_max = *rng.pick(&[0, 500, 2000, 1 << 20]).unwrap();
         let visits_max = rng.range(1, 20) as usize;

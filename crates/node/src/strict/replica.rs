@@ -99,6 +99,8 @@ pub(crate) struct Replica {
     pub(crate) pinned_through: LogIndex,
     /// Limits how often history compaction is proposed: the next target must exceed this.
     pub(crate) trimmed_to: Revision,
+    /// The entry with `Op::UpgradeRules` that it proposed last.
+    pub(crate) upgrade_proposed: Option<(Term, LogIndex)>,
     /// The revision before a command that may delete keys while the shard lacks space.
     pub(crate) deleting_since: Option<Revision>,
 }
@@ -153,6 +155,7 @@ impl Replica {
             touched: false,
             pinned_through: LogIndex::ZERO,
             trimmed_to: Revision::ZERO,
+            upgrade_proposed: None,
             deleting_since: None,
         }
     }
@@ -278,6 +281,11 @@ impl Replica {
         let mut batch = BatchWriter::new(turn.wall);
         batch.push(&Command::anonymous(op));
         self.propose(vec![batch.finish()], turn)
+    }
+
+    /// Whether this leader has proposed the entry and not yet applied it.
+    pub(crate) fn is_pending(&self, entry: Option<(Term, LogIndex)>) -> bool {
+        entry.is_some_and(|(term, index)| Some(term) == self.led && index > self.applied)
     }
 
     /// Proposes one entry per payload. Returns the term and index of the first.

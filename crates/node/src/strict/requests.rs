@@ -73,7 +73,7 @@ impl Replica {
                     *id = Some(new_lease_id(&caller, turn));
                 }
                 self.note_delete(&command.op, turn);
-                self.upgrade_streams(&command.op, turn);
+                self.upgrade_rules(turn);
                 match self.shard() {
                     ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
                     _ => self.writes.push(caller, command),
@@ -127,13 +127,15 @@ impl Replica {
         }
     }
 
-    /// Proposes the stream rules of format 3, ahead of a command that is about to be queued.
-    fn upgrade_streams(&mut self, next: &Op, turn: &mut TurnContext) {
+    /// Proposes the rules of format 3, ahead of a command that is about to be queued.
+    fn upgrade_rules(&mut self, turn: &mut TurnContext) {
         if turn.format >= ClusterFormat::V3
-            && next.has_streams()
-            && self.state_machine().is_some_and(|state| !state.has_upgraded_streams())
+            && self.state_machine().is_some_and(|state| !state.has_upgraded_rules())
+            && self.shard() != ShardId::SYSTEM
+            && !self.is_pending(self.upgrade_proposed)
         {
-            self.propose_cleanup(Op::UpgradeStreams, turn);
+            // A rejected proposal is repeated with the next command.
+            self.upgrade_proposed = self.propose_op(Op::UpgradeRules, turn).ok();
         }
     }
 
@@ -263,7 +265,7 @@ impl Replica {
             Op::Lease(LeaseOp::Expire { .. })
             | Op::ExpireKeys
             | Op::DropHistory
-            | Op::UpgradeStreams
+            | Op::UpgradeRules
             | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 // Only the leader has the timers; a client could end a live lease (known failure

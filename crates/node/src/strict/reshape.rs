@@ -37,8 +37,7 @@ impl Replica {
             }
         }
         self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
-        let is_pending = |(term, index)| Some(term) == self.led() && index > self.applied;
-        if !self.reshaping.proposed.is_some_and(is_pending) {
+        if !self.is_pending(self.reshaping.proposed) {
             // A rejected proposal is retried in the next turn.
             self.reshaping.proposed = self.propose_op(op, turn).ok();
             self.reshaping.apply_at = None;

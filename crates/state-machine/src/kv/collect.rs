@@ -4,9 +4,10 @@ use atoll_api::Reply;
 use atoll_base::{Code, Revision};
 use atoll_storage::Tree;
 
-use super::{ChangeKind, ChangeRecord, KvBatch, Stop, refuse};
+use super::{ChangeKind, KvBatch, Stop, refuse};
+use crate::counters::FormatRules;
 use crate::error::MachineError;
-use crate::keys::{history_key, parse_change_key};
+use crate::keys::history_key;
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {
@@ -28,43 +29,68 @@ impl KvBatch<'_> {
     pub(crate) fn drop_history(&mut self) -> Result<Reply, Stop> {
         self.state.revision = self.state.revision.next();
         let reply = self.compact(self.state.revision)?;
+        self.flush_changes();
         self.collect_up_to(self.limits.scan_keys_max)?;
         Ok(reply)
     }
 
-    /// Deletes a bounded number of changes below the compact revision, oldest first, so that a
-    /// key's older versions are always deleted before its newer ones.
-    pub(crate) fn collect(&mut self) -> Result<(), MachineError> {
-        self.collect_up_to(self.limits.collect_per_entry)
+    /// Ends an entry that made `changes` changes. Under the rules of format 3 it collects more than
+    /// that, so garbage can't accumulate under any load.
+    pub(crate) fn collect(&mut self, changes: usize) -> Result<(), MachineError> {
+        let more = match self.counters.rules {
+            FormatRules::Format2 => 0,
+            FormatRules::Format3 => 2 * changes as u64,
+        };
+        self.collect_up_to(self.limits.collect_per_entry.saturating_add(more))
     }
 
-    fn collect_up_to(&mut self, changes: u64) -> Result<(), MachineError> {
+    /// Deletes up to `changes_max` changes below the compact revision, oldest first, so that a
+    /// key's older versions are always deleted before its newer ones.
+    fn collect_up_to(&mut self, changes_max: u64) -> Result<(), MachineError> {
         if !self.state.must_collect() {
             return Ok(());
         }
         atoll_base::cov_mark!("history was collected");
-        let quantum = usize::try_from(changes).unwrap_or(usize::MAX).max(1);
-        let span = self.scope.change_span(self.state.collected, Some(self.state.compacted));
-        let records = self.scope.scan(&self.overlay, Tree::Meta, &span).take(quantum);
-        let cleared: Vec<_> = records.collect::<Result<_, _>>()?;
-        let is_last = cleared.len() < quantum;
-        for (change_key, value) in cleared {
-            let (revision, sub) = parse_change_key(&change_key)
-                .ok_or_else(|| self.scope.inconsistent("change record has a malformed key"))?;
-            let change = ChangeRecord::decode(value).map_err(|e| self.scope.record("change", e))?;
-            let history = self.scope.history();
+        let mut left = usize::try_from(changes_max).unwrap_or(usize::MAX).max(1);
+        let (compacted, span) =
+            (self.state.compacted, self.scope.change_span(self.state.collected));
+        let (mut records, mut garbage, mut kept) = (Vec::new(), Vec::new(), Vec::new());
+        for record in self.scope.scan(&self.overlay, Tree::Meta, &span) {
+            let record = record?;
+            let mut changes = self.scope.changes_of(&record)?;
+            let count = changes.partition_point(|change| change.revision < compacted).min(left);
+            if count == 0 {
+                break;
+            }
+            kept = changes.split_off(count);
+            garbage.append(&mut changes);
+            left -= count;
+            if !kept.is_empty() {
+                break;
+            }
+            records.push(record.0);
+            if left == 0 {
+                break;
+            }
+        }
+        let history = self.scope.history();
+        for change in &garbage {
             if let Some(previous) = change.previous {
                 self.overlay.delete(history, history_key(&change.key, previous));
             }
             if change.kind == ChangeKind::Delete {
-                self.overlay.delete(history, history_key(&change.key, revision));
+                self.overlay.delete(history, history_key(&change.key, change.revision));
             }
-            self.overlay.delete(Tree::Meta, change_key);
-            self.state.collected = (revision, sub + 1);
         }
-        if is_last {
-            self.state.collected = (self.state.compacted, 0);
+        for key in records {
+            self.overlay.delete(Tree::Meta, key);
         }
+        // The rest of the last record keeps its engine key.
+        self.scope.put_changes(&kept, &mut self.overlay);
+        self.state.collected = match garbage.last() {
+            Some(last) if left == 0 => (last.revision, last.sub + 1),
+            _ => (compacted, 0),
+        };
         Ok(())
     }
 }

@@ -13,8 +13,8 @@
 //!   at 4: none   at 6: 5   at 8: 7   at 10: none   at 12: 12
 //! ```
 //!
-//! Every change also writes a change record under `(revision, sub)` with its key and the revision
-//! of the previous version. Watches resume from these records in order (APPLY-4). They are also the
+//! Every change also goes into a change record (`change`) with its key and the revision of the
+//! previous version. Watches resume from these records in order (APPLY-4). They are also the
 //! worklist of garbage collection: reads below the compact revision C are refused, so a change
 //! below C needs neither its previous version nor its tombstone. Changes at C keep their previous
 //! values, so that a watch may start at C. Collection does a bounded amount of work per entry,
@@ -34,7 +34,7 @@ use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
-pub(crate) use change::{ChangeKind, ChangeRecord};
+pub(crate) use change::{Change, ChangeKind, ChangeWriter};
 pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
 pub(crate) use txn::holds_in_range;
 pub(crate) use write::KvBatch;

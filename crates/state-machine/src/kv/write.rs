@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 use super::read::{Found, scan_current};
 use super::{
-    ChangeKind, ChangeRecord, Stop, check_covers, check_holds, check_size, decode_current, refuse,
+    Change, ChangeKind, ChangeWriter, Stop, check_covers, check_holds, check_size, decode_current,
+    refuse,
 };
 use crate::counters::Counters;
 use crate::error::MachineError;
@@ -33,6 +34,7 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) leases: LeaseTable,
     pub(crate) expiry: ExpiryIndex,
     pub(crate) overlay: Overlay<'a>,
+    pub(crate) change_writer: ChangeWriter,
     pub(crate) events: Vec<Event>,
 }
 
@@ -278,15 +280,20 @@ impl<'a> KvBatch<'a> {
         Some(record)
     }
 
-    /// Writes the change record.
+    /// Adds the change to the change records.
     fn note(&mut self, kind: ChangeKind, key: &Bytes, old: Option<&Record>, changes: &mut Changes) {
-        let previous = old.map(|old| old.mod_revision);
-        let change = ChangeRecord { kind, previous, key: key.clone() };
         let (revision, sub) = (changes.revision, changes.count);
-        let place = self.overlay.made(24, |out| self.scope.write_change_key(revision, sub, out));
-        let change = self.overlay.made(key.len() + 12, |out| change.encode(out));
-        self.overlay.put(Tree::Meta, place, change);
+        let previous = old.map(|old| old.mod_revision);
+        self.push_change(Change { revision, sub, kind, previous, key: key.clone() });
         changes.count += 1;
+    }
+
+    pub(crate) fn push_change(&mut self, change: Change) {
+        self.change_writer.push(change, self.counters.rules, &self.scope, &mut self.overlay);
+    }
+
+    pub(crate) fn flush_changes(&mut self) {
+        self.change_writer.flush(&self.scope, &mut self.overlay);
     }
 
     /// Finds the keys that a delete matches, within the limits of one command.

@@ -2,17 +2,16 @@
 //! changes, so it is equal on all nodes. Each replica of the *left* shard then absorbs that state
 //! from its node's engine.
 
-use std::collections::BTreeMap;
-
 use atoll_api::{AbsorbOp, MergeOp, Reply};
 use atoll_base::{Code, Revision, injected_bug};
+use atoll_storage::engine::Pair;
 use atoll_storage::{Engine, Tree};
 
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
-use crate::keys::{self, Scope, parse_change_key};
-use crate::kv::{Stop, refuse};
+use crate::keys::{self, Scope};
+use crate::kv::{Change, Stop, refuse};
 use crate::lock::TokenMinimums;
 use crate::state_machine::StateMachine;
 
@@ -78,6 +77,7 @@ impl ApplyBatch<'_> {
         let others = TokenMinimums::load(&right.scope, &kv.overlay)?;
         minimums.united(&others).store(&kv.scope, &mut kv.overlay)?;
         self.flush_tables();
+        self.absorb_changes(&right.scope, right.state.collected)?;
         self.absorb_records(&right.scope)?;
         self.reload_tables()
     }
@@ -94,31 +94,62 @@ impl ApplyBatch<'_> {
         kv.state.revision = kv.state.revision.max(right.state.revision);
         kv.state.clock = kv.state.clock.max(right.state.clock);
         kv.counters.serial = kv.counters.serial.max(right.counters.serial);
-        kv.counters.stream_rules = kv.counters.stream_rules.max(right.counters.stream_rules);
+        kv.counters.rules = kv.counters.rules.max(right.counters.rules);
         if !injected_bug!(TokensNotMerged) {
             kv.counters.fence = kv.counters.fence.max(right.counters.fence);
         }
     }
 
+    /// Makes the change records of both shards one sequence. Both may have used a revision: the
+    /// right one's changes go last.
+    fn absorb_changes(
+        &mut self,
+        right: &Scope,
+        collected: (Revision, u32),
+    ) -> Result<(), MachineError> {
+        let records = self.take_change_records(right, collected)?;
+        let mut rights = changes_in(right, records).peekable();
+        let Some(Ok(first)) = rights.peek() else { return rights.next().transpose().map(drop) };
+        let left = self.kv.scope.clone();
+        let records = self.take_change_records(&left, (first.revision, 0))?;
+        let mut lefts = changes_in(&left, records).peekable();
+        let mut last = None;
+        loop {
+            let is_left = match (lefts.peek(), rights.peek()) {
+                (Some(Ok(left)), Some(Ok(right))) => left.revision <= right.revision,
+                (left, _) => left.is_some(),
+            };
+            let next = if is_left { lefts.next() } else { rights.next() };
+            let Some(mut change) = next.transpose()? else { break };
+            if !is_left {
+                let before = last.filter(|(revision, _)| *revision == change.revision);
+                change.sub = before.map_or(0, |(_, sub)| sub + 1);
+            }
+            last = Some(change.position());
+            self.kv.push_change(change);
+        }
+        self.kv.flush_changes();
+        Ok(())
+    }
+
+    fn take_change_records(
+        &mut self,
+        scope: &Scope,
+        from: (Revision, u32),
+    ) -> Result<Vec<Pair>, MachineError> {
+        let records = self.change_records(scope, from)?;
+        for (key, _) in &records {
+            self.kv.overlay.delete(Tree::Meta, key.clone());
+        }
+        Ok(records)
+    }
+
     fn absorb_records(&mut self, right: &Scope) -> Result<(), MachineError> {
         let left = self.kv.scope.clone();
-        let place = |key: &[u8]| {
-            parse_change_key(key).ok_or_else(|| left.inconsistent("malformed key of a change"))
-        };
-        // Both shards may have used a revision: the right one's changes go last.
-        let mut next_sub: BTreeMap<Revision, u32> = BTreeMap::new();
-        for (key, _) in self.records(&left, keys::CHANGE..keys::CHANGE + 1)? {
-            let (revision, sub) = place(&key)?;
-            next_sub.insert(revision, sub + 1);
-        }
-        for (key, value) in self.records(right, keys::STATE..keys::FOREIGN)? {
+        let before = self.records(right, keys::STATE..keys::CHANGE)?;
+        let after = self.records(right, keys::CHANGE + 1..keys::FOREIGN)?;
+        for (key, value) in before.into_iter().chain(after) {
             match key[8] {
-                keys::CHANGE => {
-                    let (revision, _) = place(&key)?;
-                    let sub = next_sub.entry(revision).or_default();
-                    self.kv.overlay.put(Tree::Meta, left.change_key(revision, *sub), value);
-                    *sub += 1;
-                }
                 keys::FLOOR => self.kv.marks().absorb_floor(key_in(&left, &key), value)?,
                 keys::DECISION if injected_bug!(DecisionsNotMerged) => {}
                 keys::ATTACHED..=keys::MARK
@@ -133,6 +164,17 @@ impl ApplyBatch<'_> {
         }
         Ok(())
     }
+}
+
+/// Decodes one record at a time.
+fn changes_in(
+    scope: &Scope,
+    records: Vec<Pair>,
+) -> impl Iterator<Item = Result<Change, MachineError>> {
+    records.into_iter().flat_map(|record| match scope.changes_of(&record) {
+        Ok(changes) => changes.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(error)],
+    })
 }
 
 fn fits(op: &AbsorbOp, left: &Scope, shape: &Shape) -> bool {

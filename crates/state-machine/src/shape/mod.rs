@@ -25,7 +25,7 @@ mod split;
 use std::ops::Range;
 
 use atoll_api::{CommandId, KeyEnd, KeyRange, Reply};
-use atoll_base::{Code, Epoch, Failure, LogIndex};
+use atoll_base::{Code, Epoch, Failure, LogIndex, Revision};
 use atoll_storage::Tree;
 use atoll_storage::engine::Pair;
 
@@ -120,9 +120,10 @@ impl ApplyBatch<'_> {
         Reply::Reshaped { revision: kv.state.revision }
     }
 
-    /// Writes the tables to the overlay, where their records can be moved.
+    /// Writes the tables and pending changes to the overlay, where their records can be moved.
     fn flush_tables(&mut self) {
         let kv = &mut self.kv;
+        kv.flush_changes();
         kv.leases.flush(&kv.scope, &mut kv.overlay);
         self.streams.flush(&kv.scope, &mut kv.overlay);
     }
@@ -138,6 +139,16 @@ impl ApplyBatch<'_> {
 
     fn count_marks(&self, scope: &Scope) -> Result<u64, MachineError> {
         Ok(self.records(scope, keys::MARK..keys::FLOOR + 1)?.len() as u64)
+    }
+
+    /// The change records from a position on. Before the collected one, a scan would only visit the
+    /// engine's tombstones.
+    fn change_records(
+        &self,
+        scope: &Scope,
+        from: (Revision, u32),
+    ) -> Result<Vec<Pair>, MachineError> {
+        scope.scan(&self.kv.overlay, Tree::Meta, &scope.change_span(from)).collect()
     }
 
     fn records(&self, scope: &Scope, tags: Range<u8>) -> Result<Vec<Pair>, MachineError> {

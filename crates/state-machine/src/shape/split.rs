@@ -13,7 +13,7 @@ use crate::apply::ApplyBatch;
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
-use crate::kv::{ChangeRecord, Stop, refuse};
+use crate::kv::{Stop, refuse};
 use crate::lock::TokenMinimums;
 use crate::state::State;
 
@@ -39,6 +39,7 @@ impl ApplyBatch<'_> {
         }
         self.kv.expiry.divide(&op.key, &self.kv.scope, &mut self.kv.overlay)?;
         self.flush_tables();
+        self.divide_changes(&child)?;
         self.divide_records(&child)?;
         self.reload_tables()?;
         self.write_child(&child)?;
@@ -61,11 +62,26 @@ impl ApplyBatch<'_> {
         Ok(())
     }
 
+    fn divide_changes(&mut self, child: &Scope) -> Result<(), MachineError> {
+        for record in self.change_records(&self.kv.scope, self.kv.state.collected)? {
+            let kv = &mut self.kv;
+            let changes = kv.scope.changes_of(&record)?.into_iter();
+            let (moved, kept): (Vec<_>, Vec<_>) =
+                changes.partition(|change| child.range.contains(&change.key));
+            if !moved.is_empty() {
+                kv.overlay.delete(Tree::Meta, record.0);
+                kv.scope.put_changes(&kept, &mut kv.overlay);
+                child.put_changes(&moved, &mut kv.overlay);
+            }
+        }
+        Ok(())
+    }
+
     fn divide_records(&mut self, child: &Scope) -> Result<(), MachineError> {
-        for (key, value) in self.records(&self.kv.scope, keys::CHANGE..keys::SHAPE)? {
+        for (key, value) in self.records(&self.kv.scope, keys::CHANGE + 1..keys::SHAPE)? {
             if key[8] == keys::FLOOR {
                 self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
-            } else if self.home_of(&key, &value)?.is_some_and(|home| child.range.contains(&home)) {
+            } else if self.home_of(&key)?.is_some_and(|home| child.range.contains(&home)) {
                 if !(injected_bug!(DecisionsNotSplit) && key[8] == keys::DECISION) {
                     self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
                 }
@@ -76,13 +92,9 @@ impl ApplyBatch<'_> {
     }
 
     /// Returns the key or name that decides a record's shard; `None` for shard-wide records.
-    fn home_of(&self, key: &Bytes, value: &Bytes) -> Result<Option<Bytes>, MachineError> {
+    fn home_of(&self, key: &Bytes) -> Result<Option<Bytes>, MachineError> {
         let (scope, tag) = (&self.kv.scope, key[8]);
         let home = match tag {
-            keys::CHANGE => {
-                let change = ChangeRecord::decode(value.clone());
-                Some(change.map_err(|e| scope.record("change", e))?.key)
-            }
             keys::ATTACHED => parse_attached_key(key),
             keys::LOCK | keys::EXPIRY => Some(key.slice(9..)),
             keys::CLAIM | keys::MARK | keys::STREAM..=keys::MESSAGE_ID => {

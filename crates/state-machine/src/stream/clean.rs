@@ -14,7 +14,7 @@ use super::record;
 use super::state::{Restore, StreamState};
 use super::stored::{decode, read_message};
 use super::table::StreamTable;
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
@@ -108,7 +108,7 @@ impl StreamTable {
         if self.streams.is_empty() {
             return Ok(());
         }
-        if step.counters.stream_rules == StreamRules::Format3
+        if step.counters.rules == FormatRules::Format3
             && std::mem::replace(&mut self.clock, step.clock) > step.clock
         {
             // The clock went back, so delays may have to restart.
@@ -180,8 +180,8 @@ impl StreamTable {
 
     /// Whether a consumer has more messages to open, or has just skipped the first one.
     fn has_more_to_do(&self, name: &Bytes, step: &Step<'_, '_>) -> bool {
-        let rules = step.counters.stream_rules;
-        let stream = self.streams.get(name).filter(|_| rules == StreamRules::Format3);
+        let rules = step.counters.rules;
+        let stream = self.streams.get(name).filter(|_| rules == FormatRules::Format3);
         stream.is_some_and(|stream| {
             stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
                 || stream.removes_settled(step) && stream.floor() > Some(stream.first)
@@ -196,9 +196,9 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
-        let (now, rules) = (step.clock, step.counters.stream_rules);
+        let (now, rules) = (step.clock, step.counters.rules);
         let end = |offset| {
-            if rules == StreamRules::Format2 {
+            if rules == FormatRules::Format2 {
                 return Ok(State::Ready);
             }
             let stored = read_message(step.scope, &*step.overlay, name, offset)?;
@@ -210,7 +210,7 @@ impl StreamTable {
             while *budget > 0 && found.advance_delay(now, end)? {
                 *budget -= 1;
             }
-            if rules == StreamRules::Format3 && found.wants_more(stream.next, rules) {
+            if rules == FormatRules::Format3 && found.wants_more(stream.next, rules) {
                 *budget = budget.saturating_sub(TAKING_COST);
             }
             if *budget < before {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::pull_state::PullState;
 use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 
 /// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;
@@ -318,7 +318,7 @@ impl Consumer {
         matches!(state, Some(State::Paused { token: now, .. }) if now == token)
     }
 
-    pub(super) fn end_pause(&mut self, offset: u64, rules: StreamRules) {
+    pub(super) fn end_pause(&mut self, offset: u64, rules: FormatRules) {
         let failures = self.open.get(&offset).map_or(0, |open| open.failures);
         let is_spent = self.pauses_after_last_try(rules) && self.is_last_try(failures);
         self.set(offset, if is_spent { State::Spent } else { State::Ready });
@@ -351,8 +351,8 @@ impl Consumer {
     }
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
-    fn can_take(&self, end: u64, rules: StreamRules) -> bool {
-        let blocked = match self.by_key && rules == StreamRules::Format3 {
+    fn can_take(&self, end: u64, rules: FormatRules) -> bool {
+        let blocked = match self.by_key && rules == FormatRules::Format3 {
             true => self.open.len() - self.keys.len(),
             false => 0,
         };
@@ -365,7 +365,7 @@ impl Consumer {
 
     /// Whether a worker is free and the cursor can advance, so that [`Consumer::deliver`] has more
     /// to do.
-    pub(super) fn wants_more(&self, end: u64, rules: StreamRules) -> bool {
+    pub(super) fn wants_more(&self, end: u64, rules: FormatRules) -> bool {
         !self.free.is_empty() && self.can_take(end, rules)
     }
 
@@ -387,7 +387,7 @@ impl Consumer {
     }
 
     /// Counts the failure of a delivery that was taken from its worker by a timeout.
-    pub(super) fn time_out(&mut self, offset: u64, token: Token, rules: StreamRules) -> Failed {
+    pub(super) fn time_out(&mut self, offset: u64, token: Token, rules: FormatRules) -> Failed {
         let failed = self.fail(offset, token, None);
         if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
             return failed;
@@ -401,8 +401,8 @@ impl Consumer {
     }
 
     /// The pause gives a worker time to stop before another one gets the next message of the key.
-    fn pauses_after_last_try(&self, rules: StreamRules) -> bool {
-        self.by_key && rules == StreamRules::Format3
+    fn pauses_after_last_try(&self, rules: FormatRules) -> bool {
+        self.by_key && rules == FormatRules::Format3
     }
 
     /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
@@ -410,7 +410,7 @@ impl Consumer {
     /// token, `passed` counts against [`PASSED_PER_ENTRY`].
     pub(super) fn deliver<E>(
         &mut self,
-        (end, rules): (u64, StreamRules),
+        (end, rules): (u64, FormatRules),
         (fence, passed): (&mut u64, &mut usize),
         mut take: impl FnMut(u64) -> Result<Taken, E>,
     ) -> Result<Vec<Given>, E> {
@@ -430,7 +430,7 @@ impl Consumer {
                         self.insert(offset, open);
                     }
                 }
-                if rules == StreamRules::Format3 && self.deliverable.is_empty() {
+                if rules == FormatRules::Format3 && self.deliverable.is_empty() {
                     *passed += 1;
                     if *passed >= PASSED_PER_ENTRY {
                         break;

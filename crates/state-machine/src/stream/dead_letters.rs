@@ -14,7 +14,7 @@ use super::stored::{decode, next_message, read_message};
 use super::subjects::Lookup;
 use super::table::{StreamTable, full, late, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
@@ -41,9 +41,7 @@ pub(super) fn for_all_consumers<'m>(
     step: &Step<'_, '_>,
 ) -> Cow<'m, NewMessage> {
     let mut message = Cow::Borrowed(message);
-    if step.counters.stream_rules == StreamRules::Format3
-        && redriven_for(&message.headers).is_some()
-    {
+    if step.counters.rules == FormatRules::Format3 && redriven_for(&message.headers).is_some() {
         message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
     }
     message

@@ -8,7 +8,7 @@
 use atoll_base::Timestamp;
 
 use super::consumer::State;
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 
 /// The delay of one message.
 #[derive(Clone, Copy, Debug)]
@@ -19,17 +19,17 @@ pub(super) struct Delay {
 
 impl Delay {
     /// The state of the message if it begins to wait now.
-    pub(super) fn start(self, now: Timestamp, rules: StreamRules) -> State {
+    pub(super) fn start(self, now: Timestamp, rules: FormatRules) -> State {
         let since = self.sent.min(now);
         let due = Timestamp(since.0.saturating_add(self.length_ms));
         match due > now {
-            true => State::Delayed { due, since: (rules == StreamRules::Format3).then_some(since) },
+            true => State::Delayed { due, since: (rules == FormatRules::Format3).then_some(since) },
             false => State::Ready,
         }
     }
 
     /// The state of the message after it has waited until its due time.
-    pub(super) fn end(self, now: Timestamp, rules: StreamRules) -> State {
+    pub(super) fn end(self, now: Timestamp, rules: FormatRules) -> State {
         if self.sent > now { State::Ready } else { self.start(now, rules) }
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::record;
 use super::state::StreamState;
 use super::stored::{next_message, read_message};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
 
@@ -19,8 +19,7 @@ impl StreamState {
     }
 
     pub(super) fn removes_settled(&self, step: &Step<'_, '_>) -> bool {
-        step.counters.stream_rules == StreamRules::Format3
-            && self.options.retention == Retention::Work
+        step.counters.rules == FormatRules::Format3 && self.options.retention == Retention::Work
     }
 
     /// Removes a stored message if all consumers have settled it. Those below the floor are left to

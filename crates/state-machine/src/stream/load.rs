@@ -21,7 +21,7 @@ use super::state::{Restore, StreamState};
 use super::stored::{decode, next_message};
 use super::table::{StreamTable, check_length, text};
 use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX, PULL_CONSUMERS_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Step;
 
@@ -60,7 +60,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         let stream = self.live(name)?;
-        let (next, is_upgraded) = (stream.next, step.counters.stream_rules == StreamRules::Format3);
+        let (next, is_upgraded) = (stream.next, step.counters.rules == FormatRules::Format3);
         match PullLoad::of(&messages).filter(|_| is_upgraded) {
             Some(Ok(load)) => return self.load_addition(name, load, step),
             Some(Err(error)) => return invalid(name, &error.to_string()),
@@ -139,7 +139,7 @@ impl StreamTable {
         if !stream.consumers.is_empty() {
             return Ok(());
         }
-        let is_upgraded = step.counters.stream_rules == StreamRules::Format3;
+        let is_upgraded = step.counters.rules == FormatRules::Format3;
         let limit = CONSUMERS_MAX + if is_upgraded { PULL_CONSUMERS_MAX } else { 0 };
         if positions.len() > limit {
             let count = positions.len();
@@ -228,8 +228,8 @@ fn consumer_at(
     let ConsumerPosition { cursor, unacknowledged: open, .. } = position;
     check_length("consumer name", &position.name)?;
     let is_ordered = open.iter().chain([cursor]).is_sorted_by(|a, b| a < b);
-    let rules = step.counters.stream_rules;
-    let blocked_max = if rules == StreamRules::Format3 { BLOCKED_MAX } else { 0 };
+    let rules = step.counters.rules;
+    let blocked_max = if rules == FormatRules::Format3 { BLOCKED_MAX } else { 0 };
     if *cursor > next || !is_ordered || open.len() > OPEN_MAX + DELAYED_MAX + blocked_max {
         let consumer = text(&position.name);
         return invalid(name, &format!("consumer {consumer} does not fit offsets below {next}"));

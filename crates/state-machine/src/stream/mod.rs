@@ -30,8 +30,8 @@
 //! *extras*: further options, an index by subject, and removal of any message.
 //!
 //! A shard follows the rules of cluster format 2 until it applies
-//! [`Op::UpgradeStreams`](crate::Op::UpgradeStreams), which its leader proposes ahead of the first
-//! stream command in format 3. Those rules must not change, since released builds apply them too:
+//! [`Op::UpgradeRules`](crate::Op::UpgradeRules), which its leader proposes ahead of the first
+//! command in format 3. Those rules must not change, since released builds apply them too:
 //!
 //! | | format 2 | format 3 |
 //! |---|---|---|

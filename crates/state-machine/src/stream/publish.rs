@@ -13,7 +13,7 @@ use super::state::StreamState;
 use super::subjects::{Found, Lookup};
 use super::table::{StreamTable, full, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, record};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
 
@@ -109,7 +109,7 @@ impl StreamTable {
             stream.delayed_until = stream.delayed_until.max(due);
         }
         stream.oldest.get_or_insert(stamp);
-        if step.counters.stream_rules == StreamRules::Format3 {
+        if step.counters.rules == FormatRules::Format3 {
             stream.added.newest = Some(stamp);
         }
         let indexed = stream.extended.as_ref().map(|_| record.clone());

@@ -30,7 +30,7 @@ use super::stored::{decode, offset_since};
 use super::subjects::Lookup;
 use super::table::{StreamTable, check_length, full, no_consumer, text};
 use super::{PULL_CONSUMERS_MAX, PULL_OPEN_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
@@ -336,14 +336,14 @@ impl StreamState {
         &self,
         name: &Bytes,
         offset: u64,
-        check: fn(Delay, Timestamp, StreamRules) -> State,
+        check: fn(Delay, Timestamp, FormatRules) -> State,
         step: &Step<'_, '_>,
     ) -> Result<Option<Timestamp>, Stop> {
         if self.delayed_until <= step.clock {
             return Ok(None);
         }
         let stored = Lookup::of(name, step).message(offset)?.stored;
-        let state = check(decode(step.scope, offset, stored)?.1, step.clock, StreamRules::Format3);
+        let state = check(decode(step.scope, offset, stored)?.1, step.clock, FormatRules::Format3);
         Ok(if let State::Delayed { due, .. } = state { Some(due) } else { None })
     }
 

@@ -13,7 +13,7 @@ use super::record::{self, Place};
 use super::state::StreamState;
 use super::subjects;
 use super::table::{StreamTable, text};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
@@ -113,7 +113,7 @@ impl StreamTable {
     pub(crate) fn inspect(
         &self,
         scope: &Scope,
-        rules: StreamRules,
+        rules: FormatRules,
     ) -> Result<BTreeMap<Bytes, Bytes>, String> {
         let mut all = BTreeMap::new();
         let mut put = |key: Vec<u8>, value: Vec<u8>| {
@@ -126,7 +126,7 @@ impl StreamTable {
             }
             for (consumer, found) in &stream.consumers {
                 let mut valid = found.validate(stream.first, stream.next);
-                let continues = rules == StreamRules::Format3 && self.removable.contains(name);
+                let continues = rules == FormatRules::Format3 && self.removable.contains(name);
                 if found.wants_more(stream.next, rules) && !continues {
                     let cursor = found.cursor;
                     valid =

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::consumer::Consumer;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::Scope;
@@ -121,7 +121,7 @@ impl StreamTable {
     /// Applies one command.
     pub(crate) fn apply(&mut self, op: StreamOp, step: &mut Step<'_, '_>) -> Result<Reply, Stop> {
         let published = |all| Reply::Stream(StreamReply::Published(all));
-        let (name, rules) = (op.stream().clone(), step.counters.stream_rules);
+        let (name, rules) = (op.stream().clone(), step.counters.rules);
         check_length("stream name", &name)?;
         crate::kv::check_holds(step.scope, &stream_home(&name))?;
         match op {
@@ -242,7 +242,7 @@ impl StreamTable {
         let birth = step.counters.next_serial();
         self.changed.insert(name.clone());
         let mut stream = StreamState::new(options, birth);
-        if step.counters.stream_rules == StreamRules::Format3 {
+        if step.counters.rules == FormatRules::Format3 {
             stream.added.sweep_from = None;
         }
         self.streams.insert(name, stream);

@@ -15,7 +15,7 @@ use super::dead_letters::redriven_for;
 use super::stored::{decode, next_message, read_message};
 use super::table::{StreamTable, check_length, full, text};
 use super::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
-use crate::counters::StreamRules;
+use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -242,7 +242,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let all = self.by_lease.remove(&lease).unwrap_or_default();
-        let rules = step.counters.stream_rules;
+        let rules = step.counters.rules;
         for (stream, consumer, worker) in &all {
             let Ok(found) = self.consumer_mut(stream, consumer) else { continue };
             let Some((_, held)) = found.leave(*worker) else { continue };
@@ -317,7 +317,7 @@ impl StreamTable {
             others.extend(stream.consumers.keys().filter(|other| *other != consumer).cloned());
         }
         let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
-        let (scope, overlay, rules) = (step.scope, &*step.overlay, step.counters.stream_rules);
+        let (scope, overlay, rules) = (step.scope, &*step.overlay, step.counters.rules);
         let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.clock);
         let has_delays = stream.delayed_until > now;
         let (mut skipped, cursor) = (Vec::new(), found.cursor);
@@ -347,7 +347,7 @@ impl StreamTable {
         let given =
             found.deliver((end, rules), (&mut step.counters.fence, &mut self.passed), take)?;
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
-        if rules == StreamRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
+        if rules == FormatRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
             self.removable.insert(name.clone());
         }
         skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use atoll_api::{Event, EventKind, KeyEnd};
 use atoll_base::{Code, Failure, Revision, injected_bug};
-use atoll_storage::{Direction, Engine, Tree};
+use atoll_storage::{Engine, ReadView, Tree};
 use bytes::Bytes;
 
 use super::index::WatchIndex;
 use super::ring::{EventRing, Previous};
 use crate::error::MachineError;
-use crate::keys::{borrowed, parse_change_key};
-use crate::kv::{ChangeKind, ChangeRecord, check_covers, read_version};
+use crate::keys::Scope;
+use crate::kv::{Change, ChangeKind, check_covers, read_version};
 use crate::state_machine::StateMachine;
 
 /// Identifies a watcher within a hub; chosen by its owner.
@@ -366,32 +366,16 @@ impl WatchHub {
         let scope = &state_machine.scope;
         let view = engine.view();
         let view = &*view;
-        let span = scope.change_span(next, Some(self.through.next()));
-        for pair in view.scan(Tree::Meta, borrowed(&span), Direction::Forward) {
-            let (place, value) = pair.map_err(|e| scope.engine(e))?;
-            let place = parse_change_key(&place)
-                .ok_or_else(|| scope.inconsistent("change record has a malformed key"))?;
-            if !delivery.has_space(place) {
-                return Ok(());
+        for record in scope.scan(&view, Tree::Meta, &scope.change_span(next)) {
+            let changes = scope.changes_of(&record?)?;
+            for change in changes.into_iter().filter(|change| change.position() >= next) {
+                if change.revision > self.through || !delivery.has_space(change.position()) {
+                    return Ok(());
+                }
+                if let Some(event) = event_of(change, delivery.request, scope, view)? {
+                    delivery.push(event);
+                }
             }
-            let change = ChangeRecord::decode(value).map_err(|e| scope.record("change", e))?;
-            if !delivery.request.end.contains(&delivery.request.start, &change.key) {
-                continue;
-            }
-            let version = |revision| {
-                read_version(&view, scope, &change.key, revision)?.ok_or_else(|| {
-                    scope.inconsistent(format!("version {revision} of a changed key is missing"))
-                })
-            };
-            let kind = match change.kind {
-                ChangeKind::Put if delivery.request.no_put => continue,
-                ChangeKind::Put => EventKind::Put(version(place.0)?),
-                ChangeKind::Delete if delivery.request.no_delete => continue,
-                ChangeKind::Delete => EventKind::Delete,
-            };
-            let previous = change.previous.filter(|_| delivery.request.prev_kv);
-            let previous = previous.map(version).transpose()?;
-            delivery.push(Event { revision: place.0, key: change.key, kind, previous });
         }
         Ok(())
     }
@@ -401,6 +385,32 @@ impl Watcher {
     fn wants(&self, revision: Revision, kind: &EventKind) -> bool {
         revision >= self.from && is_wanted(&self.request, kind)
     }
+}
+
+/// The event of a stored change, if the request wants it.
+fn event_of(
+    change: Change,
+    request: &WatchRequest,
+    scope: &Scope,
+    view: &dyn ReadView,
+) -> Result<Option<Event>, MachineError> {
+    let Change { revision, kind, previous, key, .. } = change;
+    if !request.end.contains(&request.start, &key) {
+        return Ok(None);
+    }
+    let version = |revision| {
+        read_version(&view, scope, &key, revision)?.ok_or_else(|| {
+            scope.inconsistent(format!("version {revision} of a changed key is missing"))
+        })
+    };
+    let kind = match kind {
+        ChangeKind::Put if request.no_put => return Ok(None),
+        ChangeKind::Put => EventKind::Put(version(revision)?),
+        ChangeKind::Delete if request.no_delete => return Ok(None),
+        ChangeKind::Delete => EventKind::Delete,
+    };
+    let previous = previous.filter(|_| request.prev_kv).map(version).transpose()?;
+    Ok(Some(Event { revision, key, kind, previous }))
 }
 
 /// The oldest revision from which all keys of the request can be watched.

@@ -33,7 +33,7 @@ pub(crate) fn offsets(messages: &[Message]) -> Vec<u64> {
 impl Shard {
     pub(crate) fn empty() -> Self {
         let mut shard = Self { replica: Replica::new(MachineLimits::default()), now: 1000 };
-        shard.run(Op::UpgradeStreams);
+        shard.run(Op::UpgradeRules);
         shard
     }
 

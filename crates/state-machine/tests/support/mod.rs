@@ -36,6 +36,14 @@ impl Replica {
         Self { engine, state_machine, limits, effects: Vec::new() }
     }
 
+    /// With an odd `seed`, the shard follows the rules of format 3.
+    pub(crate) fn upgraded_if_odd(mut self, seed: u64) -> Self {
+        if seed % 2 == 1 {
+            self.run(0, Command::anonymous(Op::UpgradeRules));
+        }
+        self
+    }
+
     /// Builds the entry that follows the last applied one.
     pub(crate) fn entry(&self, stamp: u64, commands: &[Command]) -> Entry {
         entry(self.state_machine.applied().next(), stamp, commands)

@@ -282,7 +282,7 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
             let (ttl_ms, expires_at_ms) = encode_expiry(expiry);
             Body::Put(pb::PutRequest { id: name, guards, ttl_ms, expires_at_ms, ..encode_put(put) })
         }
-        Op::ExpireKeys | Op::DropHistory | Op::UpgradeStreams => return Err(leaders_own()),
+        Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules => return Err(leaders_own()),
         Op::Delete(delete) => {
             Body::Delete(pb::DeleteRequest { id: name, guards, ..encode_delete(delete) })
         }
