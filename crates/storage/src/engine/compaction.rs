@@ -26,6 +26,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_LIFE: Duration = Duration::from_secs(5);
 /// An abandoned compaction is tried again after this long, or with a quarter more space.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// With fewer runs in level 0, the strategy compacts only the other levels.
+const STRATEGY_RUNS: usize = 4;
+/// A `Meta` tree above this size is compacted less often.
+const LARGE_META_BYTES: u64 = 8 << 20;
 /// The share of a table that a rewrite may copy while the disk is full, and afterwards.
 const LIVE_PERCENT_WHEN_FULL: u64 = 90;
 const LIVE_PERCENT_AFTERWARDS: u64 = 25;
@@ -133,7 +137,7 @@ impl Compactor<'_> {
             for (tree, handle) in &*trees {
                 // Even a step that writes no table writes a manifest.
                 if self.tables.space.has(0)
-                    && self.step(handle, progress.entry(*tree).or_default())?
+                    && self.step(*tree, handle, progress.entry(*tree).or_default())?
                 {
                     self.tables.compactions.wake();
                 }
@@ -145,10 +149,16 @@ impl Compactor<'_> {
     }
 
     /// Runs at most one rewrite and one compaction. Returns whether there may be more to do.
-    fn step(&self, handle: &Keyspace, progress: &mut TreeProgress) -> Result<bool> {
+    fn step(&self, tree: Tree, handle: &Keyspace, progress: &mut TreeProgress) -> Result<bool> {
         let has_more = self.reclaim(handle, progress)?;
         let (version, free) = (handle.tree.current_version().id(), self.tables.space.bytes());
-        if progress.settled == Some(version) && progress.retry_from.is_none() {
+        // Each flush of `Meta` spans the keys of all active shards, so a compaction rewrites their
+        // whole history for a few changes.
+        let can_wait = tree == Tree::Meta
+            && handle.tree.disk_space() > LARGE_META_BYTES
+            && (STRATEGY_RUNS..RUNS_MAX / 2).contains(&handle.tree.l0_run_count())
+            && !self.tables.compactions.is_space_requested();
+        if (progress.settled == Some(version) || can_wait) && progress.retry_from.is_none() {
             return Ok(has_more);
         }
         let first_new = handle.tree.next_table_id();
@@ -239,6 +249,26 @@ mod tests {
     use crate::engine::{FjallOptions, WriteBatch};
 
     #[test]
+    fn large_meta_tree_gathers_more_runs_before_a_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let tables = Tables::open(dir.path(), &FjallOptions::default()).unwrap();
+        let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
+        let mut progress = TreeProgress::default();
+        let mut runs_after_flush = |bytes| {
+            let (memtable, mut batch) = (Memtable::default(), WriteBatch::new());
+            batch.put(Tree::Meta, "a", "1").put(Tree::Meta, format!("b{bytes}"), vec![0; bytes]);
+            memtable.write(batch);
+            tables.flush(&memtable).unwrap();
+            let handle = tables.trees()[&Tree::Meta].clone();
+            while compactor.step(Tree::Meta, &handle, &mut progress).unwrap() {}
+            handle.tree.l0_run_count()
+        };
+        assert_eq!((0..12).map(|_| runs_after_flush(1)).max(), Some(3));
+        runs_after_flush(2 * LARGE_META_BYTES as usize);
+        assert_eq!((0..24).map(|_| runs_after_flush(1)).max(), Some(RUNS_MAX / 2 - 1));
+    }
+
+    #[test]
     fn space_is_freed_without_a_compaction_once_no_view_needs_it() {
         let dir = tempfile::tempdir().unwrap();
         let options = FjallOptions { compaction_free_bytes_min: 1 << 60, ..Default::default() };
@@ -257,7 +287,7 @@ mod tests {
             || handle.path().join(lsm_tree::file::TABLES_FOLDER).read_dir().unwrap().count();
         let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
         let mut progress = TreeProgress::default();
-        while compactor.step(&handle, &mut progress).unwrap() {}
+        while compactor.step(Tree::Meta, &handle, &mut progress).unwrap() {}
         assert!(progress.retry_from.is_some(), "the compaction was abandoned");
         assert_eq!(files(), 5);
 
