@@ -1,4 +1,4 @@
-//! `import`: loads records from a file with parallel puts, and resumes after an interruption.
+//! `import`: loads records from a file in parallel batches, and resumes after an interruption.
 //!
 //! A running import keeps a progress file, `<input>.atoll-import`. It records the destination and
 //! two input offsets, which are synced before the import relies on them:
@@ -19,33 +19,33 @@
 //! written conditionally, so the same input can be replayed after an interruption.
 //!
 //! Records with the same key are written one at a time, in input order. A large file is first sorted
-//! by key (`sorted`).
-//!
-//! Each record is a put of its own. History is kept for a number of revisions, so batches would leave
-//! millions of change records in it, and the next split of the shard has to move them all.
+//! by key (`sorted`), and new keys go in batches (`store`).
 
 mod progress;
 mod read_ahead;
 mod sorted;
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
+use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use atoll_client::{Bytes, Failure, Keyspace};
+use atoll_client::{Bytes, Keyspace};
 use atoll_text::Charset;
 use atoll_text::record::{Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use clap::Args;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 
 use self::progress::{Destination, Progress, ProgressFile, Witness};
 use self::read_ahead::{Record, Source, read_ahead};
 use self::sorted::{Sorted, Unsorted};
-use self::store::{Sent, Stored, store};
+use self::store::{Results, Sent, Stored, Writer};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
@@ -55,6 +55,10 @@ use super::text::TextArgs;
 
 /// Input bytes per claim. Bounds the conditional writes after an interruption.
 const CLAIM_BYTES: u64 = 8 << 20;
+/// The most records that are written together.
+const GROUP_RECORDS_MAX: usize = 512;
+/// Unacknowledged records, as a multiple of that.
+const GROUPS_OPEN: usize = 8;
 /// How often the progress file is written while records are acknowledged.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -94,7 +98,7 @@ pub struct ImportArgs {
     /// Prefix to add to all keys
     #[arg(long, default_value = "")]
     key_prefix: String,
-    /// Number of concurrent writes; 1 keeps the order of the input
+    /// Number of concurrent writes or batches; 1 keeps the order of the input
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=4096))]
     parallel: u32,
     /// Start over, even if an earlier import of this file was interrupted
@@ -102,12 +106,12 @@ pub struct ImportArgs {
     restart: bool,
 }
 
-/// The result of writing one record.
+/// The result of writing a group of consecutive records.
 struct WriteResult {
-    key: Bytes,
-    line: u64,
-    end: u64,
-    result: Result<Stored, Failure>,
+    pairs: Vec<Pair>,
+    /// The input offset of the group.
+    start: u64,
+    results: Results,
 }
 
 /// An input position and the number of records before it.
@@ -118,16 +122,21 @@ struct Checkpoint {
 }
 
 struct Import {
-    keyspace: Keyspace,
+    writer: Writer,
     records: mpsc::Receiver<Result<Record, Problem>>,
     file: ProgressFile,
-    parallel: usize,
+    group_records_max: usize,
+    /// No group is begun while more records are unacknowledged.
+    open_records_max: usize,
     key_prefix: Bytes,
     bar: ProgressBar,
-    running: JoinSet<WriteResult>,
-    /// Start position of each unacknowledged record, keyed by its end offset.
+    /// Not tasks, which would send out of order: the tables of consecutive flushes would overlap at
+    /// their ends, and be compacted.
+    running: FuturesUnordered<BoxFuture<'static, WriteResult>>,
+    /// The start of each unacknowledged group, keyed by its offset.
     open: BTreeMap<u64, Checkpoint>,
-    keys: BTreeSet<Bytes>,
+    /// The keys of those groups and of the next one.
+    keys: HashSet<Bytes>,
     /// End of the last record sent.
     sent: Checkpoint,
     /// Offset up to which an earlier run may have sent records.
@@ -167,16 +176,19 @@ impl ImportArgs {
             Ok(opened) => opened,
             Err(problem) => return Err(abort(file, problem)),
         };
+        let parallel = self.parallel as usize;
+        let group_records_max = if parallel == 1 { 1 } else { GROUP_RECORDS_MAX.min(2 * parallel) };
         let mut import = Import {
-            keyspace,
+            writer: Writer::new(keyspace.clone(), parallel),
             records: read_ahead(source),
             file,
-            parallel: self.parallel as usize,
+            group_records_max,
+            open_records_max: if parallel == 1 { 0 } else { GROUPS_OPEN * group_records_max },
             key_prefix: Bytes::from(self.key_prefix.clone()),
             bar,
-            running: JoinSet::new(),
+            running: FuturesUnordered::new(),
             open: BTreeMap::new(),
-            keys: BTreeSet::new(),
+            keys: HashSet::new(),
             sent: Checkpoint { position: position_of(from), records: from.records },
             maybe_sent: from.claimed,
             stored: from.records,
@@ -191,7 +203,7 @@ impl ImportArgs {
             return Err(abort(import.file, problem));
         }
         import.file.remove()?;
-        if let Err(failure) = import.keyspace.client().spread(import.keyspace.name()).await {
+        if let Err(failure) = keyspace.client().spread(keyspace.name()).await {
             tracing::debug!(%failure, "the balancer spreads the keyspace later");
         }
         let text = format!("{records} records imported in {seconds:.1} s");
@@ -358,7 +370,9 @@ impl Import {
             stored = self.store_all() => stored,
             () = interrupted() => Err(Problem::Local(self.file.interrupted().to_owned())),
         };
-        while let Some(done) = self.running.join_next().await {
+        // Writes that have not begun fail at once.
+        self.writer.writes.close();
+        while let Some(done) = self.running.next().await {
             // Only the first error is reported; later results just advance the progress.
             let _ = self.finished(done);
         }
@@ -369,90 +383,113 @@ impl Import {
     }
 
     async fn store_all(&mut self) -> Result<(), Problem> {
-        while let Some(record) = self.next_record().await {
-            let (mut pair, _queued) = record?;
+        let mut group = Vec::new();
+        let input = loop {
+            if self.writer.writes.is_closed() {
+                // A running group has the failure.
+                group.clear();
+                break Ok(());
+            }
+            let next = match self.records.try_recv() {
+                Ok(next) => Some(next),
+                // No record waits for more input.
+                Err(_) => {
+                    self.start(take(&mut group))?;
+                    self.next_record().await?
+                }
+            };
+            let (mut pair, permit) = match next {
+                Some(Ok(record)) => record,
+                Some(Err(problem)) => break Err(problem),
+                None => break Ok(()),
+            };
             if !self.key_prefix.is_empty() {
                 pair.key = [&self.key_prefix[..], &pair.key[..]].concat().into();
             }
-            while self.running.len() >= self.parallel || self.keys.contains(&pair.key) {
+            while !self.keys.insert(pair.key.clone()) {
+                self.start(take(&mut group))?;
                 self.one_finished().await?;
             }
-            let claimed = self.file.progress().claimed;
-            if pair.end.offset > claimed {
-                self.save_claim(pair.end.offset.saturating_add(CLAIM_BYTES))?;
+            group.push((pair, permit));
+            if group.len() == self.group_records_max {
+                self.start(take(&mut group))?;
             }
-            self.start(pair);
-            if self.saved.elapsed() >= SAVE_INTERVAL {
-                self.save()?;
+            while group.len() <= 1 && self.keys.len() > self.open_records_max {
+                self.one_finished().await?;
             }
-        }
+        };
+        // The records before a malformed one are stored.
+        self.start(group)?;
         while !self.running.is_empty() {
             self.one_finished().await?;
         }
-        Ok(())
+        input
     }
 
-    /// Waits for the next record and handles completed writes meanwhile.
-    async fn next_record(&mut self) -> Option<Result<Record, Problem>> {
+    /// Waits for the next record and handles completed writes meanwhile. Fails if one of them does.
+    async fn next_record(&mut self) -> Result<Option<Result<Record, Problem>>, Problem> {
         loop {
             tokio::select! {
                 biased;
-                record = self.records.recv() => return record,
-                Some(done) = self.running.join_next() => {
-                    if let Err(problem) = self.finished(done) {
-                        return Some(Err(problem));
-                    }
-                }
+                record = self.records.recv() => return Ok(record),
+                Some(done) = self.running.next() => self.finished(done)?,
             }
         }
     }
 
-    fn start(&mut self, pair: Pair) {
-        let sent =
-            if self.sent.position.offset < self.maybe_sent { Sent::Maybe } else { Sent::Never };
-        let (keyspace, key, Pair { line, end, .. }) =
-            (self.keyspace.clone(), pair.key.clone(), pair.clone());
-        self.open.insert(end.offset, self.sent);
-        self.sent = Checkpoint { position: end, records: self.sent.records + 1 };
-        self.keys.insert(key.clone());
-        self.running.spawn(async move {
-            let result = store(keyspace, pair, sent).await;
-            WriteResult { key, line, end: end.offset, result }
-        });
+    /// Claims a group of records and starts to write it.
+    fn start(&mut self, group: Vec<Record>) -> Result<(), Problem> {
+        let Some(end) = group.last().map(|(pair, _)| pair.end) else { return Ok(()) };
+        if end.offset > self.file.progress().claimed {
+            self.save_claim(end.offset.saturating_add(CLAIM_BYTES))?;
+        } else if self.saved.elapsed() >= SAVE_INTERVAL {
+            self.save()?;
+        }
+        let (writer, start) = (self.writer.clone(), self.sent.position.offset);
+        let sent = if start < self.maybe_sent { Sent::Maybe } else { Sent::Never };
+        self.open.insert(start, self.sent);
+        self.sent = Checkpoint { position: end, records: self.sent.records + group.len() as u64 };
+        self.running.push(Box::pin(async move {
+            let (pairs, _permits): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+            let results = writer.store_all(&pairs, sent).await;
+            WriteResult { pairs, start, results }
+        }));
+        Ok(())
     }
 
     async fn one_finished(&mut self) -> Result<(), Problem> {
-        match self.running.join_next().await {
+        match self.running.next().await {
             Some(done) => self.finished(done),
             None => Ok(()),
         }
     }
 
-    fn finished(
-        &mut self,
-        done: Result<WriteResult, tokio::task::JoinError>,
-    ) -> Result<(), Problem> {
-        let done = done.map_err(|e| Problem::local("a record's task", &e))?;
-        let WriteResult { key, line, end, result } = done;
-        self.keys.remove(&key);
-        // A failed record stays in `open`, so that `done` never passes it (IMPORT-1).
-        let stored = result.map_err(|mut failure| {
-            failure.message = format!("line {line}: {}", failure.message);
-            failure
-        })?;
-        self.open.remove(&end);
-        match stored {
-            Stored::Permanent(revision) => {
-                self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+    fn finished(&mut self, done: WriteResult) -> Result<(), Problem> {
+        let WriteResult { pairs, start, results } = done;
+        let (mut first_failure, mut is_complete) = (None, true);
+        for (Pair { key, line, .. }, result) in pairs.into_iter().zip(results) {
+            self.keys.remove(&key);
+            is_complete &= !matches!(result, Ok(Stored::NotSent));
+            self.stored += u64::from(!matches!(result, Ok(Stored::NotSent) | Err(_)));
+            match result {
+                Ok(Stored::Permanent(revision)) => {
+                    self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+                }
+                Ok(Stored::Expired) => self.expired += 1,
+                Ok(Stored::Other | Stored::NotSent) => {}
+                Err(failure) => first_failure = first_failure.or(Some((line, failure))),
             }
-            Stored::Expired => self.expired += 1,
-            Stored::Other => {}
         }
-        self.stored += 1;
+        // An incomplete group stays in `open`, so that `done` never passes it (IMPORT-1).
+        if let Some((line, mut failure)) = first_failure {
+            failure.message = format!("line {line}: {}", failure.message);
+            return Err(failure.into());
+        }
+        if is_complete {
+            self.open.remove(&start);
+        }
         self.bar.set_position(self.done().position.offset);
-        if self.stored.is_multiple_of(1000) {
-            self.bar.set_message(format!("{} records", self.stored));
-        }
+        self.bar.set_message(format!("{} records", self.stored));
         Ok(())
     }
 

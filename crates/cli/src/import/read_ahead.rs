@@ -11,8 +11,8 @@ use crate::exit::Problem;
 
 /// Records that were read and not yet sent.
 const RECORDS_AHEAD: usize = 1024;
-/// Their bytes.
-const BYTES_MAX: usize = 16 << 20;
+/// Bytes of the records that were read and are not yet acknowledged.
+const BYTES_MAX: usize = 32 << 20;
 
 /// A record, and its share of [`BYTES_MAX`].
 pub(super) type Record = (Pair, OwnedSemaphorePermit);

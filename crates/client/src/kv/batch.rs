@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::{KeyEnd, Op, TxnOp, TxnStep, Write};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Op, Relation, TxnOp, TxnStep, Write};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::Protocol;
@@ -36,6 +36,7 @@ pub(crate) const BYTES_MAX: usize = 1 << 20;
 pub struct Batch {
     keyspace: Keyspace,
     steps: BTreeMap<Bytes, Option<Bytes>>,
+    skips_unchanged: bool,
 }
 
 /// The result of a batch.
@@ -51,7 +52,7 @@ impl Keyspace {
     /// Starts a [`Batch`] of writes to any keys. It is not atomic as a whole.
     #[must_use]
     pub fn batch(&self) -> Batch {
-        Batch { keyspace: self.clone(), steps: BTreeMap::new() }
+        Batch { keyspace: self.clone(), steps: BTreeMap::new(), skips_unchanged: false }
     }
 }
 
@@ -67,6 +68,14 @@ impl Batch {
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.steps.insert(key.into(), None);
+        self
+    }
+
+    /// Leaves a key untouched if it already has the value of its put, so that repeating the batch
+    /// adds no versions. Needs the right to read. Has no effect in a leaderless keyspace.
+    #[must_use]
+    pub fn skip_unchanged(mut self) -> Self {
+        self.skips_unchanged = true;
         self
     }
 
@@ -118,13 +127,14 @@ impl Batch {
     /// The transactions, in key order.
     async fn parts(&self, deadline: Instant) -> Result<Vec<(ShardId, Vec<TxnStep>)>, Failure> {
         let mut parts: Vec<(ShardId, Vec<TxnStep>)> = Vec::new();
-        let mut bytes = 0;
+        // A conditional put has its key and value twice, and takes three of a transaction's parts.
+        let (mut bytes, weight) = (0, 1 + usize::from(self.skips_unchanged));
         for (key, value) in &self.steps {
             let dest = Where::Key { keyspace: &self.keyspace.name, key };
             let shard = self.keyspace.inner().locate(dest, deadline).await?.shard;
-            let cost = key.len() + value.as_ref().map_or(0, Bytes::len);
+            let cost = weight * (key.len() + value.as_ref().map_or(0, Bytes::len));
             let fits = parts.last().is_some_and(|(last, steps)| {
-                *last == shard && steps.len() < STEPS_MAX && bytes + cost <= BYTES_MAX
+                *last == shard && steps.len() < STEPS_MAX / weight && bytes + cost <= BYTES_MAX
             });
             if !fits {
                 parts.push((shard, Vec::new()));
@@ -133,12 +143,22 @@ impl Batch {
             bytes += cost;
             let (_, steps) = parts.last_mut().expect("one was pushed if there was none");
             steps.push(match value {
+                Some(value) if self.skips_unchanged => put_if_changed(key, value),
                 Some(value) => TxnStep::put(key.clone(), value.clone()),
                 None => TxnStep::delete(key.clone(), KeyEnd::Single),
             });
         }
         Ok(parts)
     }
+}
+
+fn put_if_changed(key: &Bytes, value: &Bytes) -> TxnStep {
+    let (relation, target) = (Relation::Equal, CompareTarget::Value(value.clone()));
+    TxnStep::Txn(TxnOp {
+        compares: vec![Compare { key: key.clone(), end: KeyEnd::Single, relation, target }],
+        then: Vec::new(),
+        otherwise: vec![TxnStep::put(key.clone(), value.clone())],
+    })
 }
 
 /// Commits one part, and divides it if its shard was split in the meantime.
@@ -151,7 +171,8 @@ fn commit_part(
         let key = |step: &TxnStep| match step {
             TxnStep::Put(put) => put.key.clone(),
             TxnStep::Delete(delete) => delete.key.clone(),
-            TxnStep::Range(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => Bytes::new(),
+            TxnStep::Txn(txn) => txn.first_key().cloned().unwrap_or_default(),
+            TxnStep::Range(_) | TxnStep::Stream(_) => Bytes::new(),
         };
         let (Some(first), Some(last)) = (then.first().map(key), then.last().map(key)) else {
             return Err(Failure::new(Code::InvalidArgument, "a part of a batch is empty"));

@@ -173,8 +173,8 @@ async fn import_survives_leader_and_client_kills() {
         args.extend(more);
         args.into_iter().map(str::to_owned).collect::<Vec<String>>()
     };
-    let parallel = format!("--parallel={}", sized(8, 64));
-    let import_args = args("import", &[input.to_str().expect("plain"), &parallel]);
+    // Too few for batches, which would end the import before the last kill.
+    let import_args = args("import", &[input.to_str().expect("plain"), "--parallel=8"]);
     let folder = cluster.folder().to_owned();
     let mut import = Process::start(&folder, "import", &import_args);
 

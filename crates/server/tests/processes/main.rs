@@ -37,7 +37,7 @@ mod grpc_snapshots;
 mod guide;
 mod hostile;
 mod import;
-mod import_sorted;
+mod import_batches;
 mod interrupted;
 mod jetstream;
 mod jobs;
