@@ -11,9 +11,10 @@ use atoll_cluster::{
 };
 use atoll_node::Maintenance;
 use atoll_state_machine::{
-    AcquireOp, Command, CommandId, Decision, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd, LeaseOp,
-    LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op, PartKey, PutOp,
-    RangeQuery, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait, Worker,
+    AcquireOp, Command, CommandId, Decision, DeliveryId, Guard, GuardedOp, IntentOp, JoinOp,
+    KeyEnd, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op,
+    PartKey, PutOp, RangeQuery, Reply, StreamOp, StreamOptions, StreamStep, Token, TxnId, TxnOp,
+    TxnStep, Wait, Worker,
 };
 use bytes::Bytes;
 use lanes::{Cluster, DATA, SECOND};
@@ -422,4 +423,40 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
             other => panic!("info answered {other:?}"),
         }
     }
+}
+
+#[test]
+fn transaction_of_acks_does_not_wait_for_a_locked_message() {
+    let mut shard = Shard::new();
+    shard.grant(A, 600_000, 0);
+    let (stream, consumer, worker) = (key("jobs"), key("c"), Worker { lease: A, number: 1 });
+    let (from, by_key, tries, hold_ms) = (None, false, None, None);
+    let join = JoinOp { stream, consumer, worker, prefetch: 2, from, by_key, tries, hold_ms };
+    for op in [
+        StreamOp::Create { stream: key("jobs"), options: StreamOptions::default() },
+        StreamOp::Join(join),
+        StreamOp::Publish { stream: key("jobs"), messages: vec![NewMessage::default(); 2] },
+    ] {
+        shard.op(Op::Stream(op)).unwrap();
+    }
+    let (stream, consumer) = (key("jobs"), key("c"));
+    let query = StreamQuery::Deliveries { stream, consumer, worker, after: Token(0) };
+    let Ok(ResponseBody::Stream(StreamQueryResponse::Deliveries(given))) =
+        shard.ask(&RequestBody::Stream(query))
+    else {
+        panic!("no deliveries");
+    };
+    let acks = |count| {
+        let ack = |(offset, token)| {
+            let (stream, consumer) = (key("jobs"), key("c"));
+            TxnStep::Stream(StreamStep::Ack(DeliveryId { stream, consumer, offset, token }))
+        };
+        let then = given[..count].iter().map(|it| ack((it.message.offset, it.token))).collect();
+        TxnOp { then, ..TxnOp::default() }
+    };
+    let txn = TxnId { client: ClientId(1), sequence: Sequence(1) };
+    let anchor = PartKey { keyspace: KeyspaceId(9), key: key("a") };
+    let (key, part, guards) = (key("jobs"), acks(1), Vec::new());
+    shard.op(Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards })).unwrap();
+    assert_eq!(shard.op(Op::Txn(acks(2))).unwrap_err().code, Code::Conflict);
 }

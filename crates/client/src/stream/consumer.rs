@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Stream;
+use super::acks::{AckQueue, AckTask};
 use super::position::StreamPosition;
 use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
 use crate::rpc::call::unexpected;
@@ -160,7 +161,15 @@ impl ConsumerBuilder {
             let (sender, bytes) = (sender.clone(), Arc::clone(bytes));
             let poller = Poller { builder, at, current: Arc::clone(&current), sender, bytes };
             let task = tokio::spawn(poller.run(membership));
-            Ok::<_, Failure>(Member { stream, consumer, current, task, has_left: false })
+            let (ack_task, acks) = AckTask::spawn(stream.clone());
+            Ok::<_, Failure>(Member {
+                stream,
+                consumer,
+                current,
+                task,
+                acks,
+                ack_task: Some(ack_task),
+            })
         };
         let members = join_all((0..).zip(builders).map(join)).await;
         // After a failure, those that have joined leave when they are dropped.
@@ -390,7 +399,9 @@ struct Member {
     consumer: Bytes,
     current: Current,
     task: JoinHandle<()>,
-    has_left: bool,
+    acks: AckQueue,
+    /// `None` once it is leaving.
+    ack_task: Option<AckTask>,
 }
 
 impl Consumer {
@@ -422,6 +433,7 @@ impl Consumer {
             let (offset, token) = (given.message.offset, token_with_partition(given.token, at));
             return Some(Ok(Delivery {
                 stream: member.stream.clone(),
+                acks: member.acks.clone(),
                 partition: self.has_partitions.then_some(at),
                 given,
                 id: DeliveryId { stream, consumer, offset, token },
@@ -457,17 +469,28 @@ impl Drop for Consumer {
 }
 
 impl Member {
-    fn leave_op(&self) -> StreamOp {
-        let current = self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
-        StreamOp::Leave { stream, consumer, worker: current.worker }
+    /// Stops polling. The future leaves after the queued acknowledgements; `None` the second time.
+    fn leave(&mut self) -> Option<impl Future<Output = Result<StreamReply, Failure>> + use<>> {
+        self.task.abort();
+        let (acks, stream) = (self.ack_task.take()?, self.stream.clone());
+        let worker = self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner).worker;
+        let op = StreamOp::Leave {
+            stream: stream.name.clone(),
+            consumer: self.consumer.clone(),
+            worker,
+        };
+        Some(async move {
+            acks.finish().await;
+            stream.command(op).await
+        })
     }
 
     async fn close(mut self) -> Result<(), Failure> {
-        self.task.abort();
-        self.has_left = true;
-        match self.stream.command(self.leave_op()).await {
-            Err(failure) if failure.code != Code::NotFound => Err(failure),
+        let Some(leave) = self.leave() else { return Ok(()) };
+        // A task, so that the worker also leaves if this call is cancelled.
+        match tokio::spawn(leave).await {
+            Ok(Err(failure)) if failure.code != Code::NotFound => Err(failure),
+            Err(error) => Err(Failure::new(Code::ShuttingDown, error.to_string())),
             _ => Ok(()),
         }
     }
@@ -475,11 +498,8 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.task.abort();
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if !self.has_left {
-            let (stream, leave) = (self.stream.clone(), self.leave_op());
-            runtime.spawn(async move { drop(stream.command(leave).await) });
+        if let (Some(leave), Ok(runtime)) = (self.leave(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(leave);
         }
     }
 }
@@ -490,6 +510,7 @@ impl Drop for Member {
 pub struct Delivery {
     /// The ordinary stream or the partition that has the message.
     stream: Stream,
+    acks: AckQueue,
     partition: Option<u32>,
     given: Given,
     id: DeliveryId,
@@ -576,14 +597,15 @@ impl Delivery {
         Arc::clone(&self.settled)
     }
 
-    /// Acknowledges the message, so that it is not delivered to this consumer again.
+    /// Acknowledges the message, so that it is not delivered to this consumer again. Concurrent
+    /// calls of one worker share a request.
     ///
     /// # Errors
     /// `PreconditionFailed` if the worker lost the message through session expiry or the
     /// acknowledgement timeout; otherwise as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn ack(self) -> Result<(), Failure> {
         self.settled.store(true, Ordering::Relaxed);
-        self.stream.command(StreamOp::Ack(self.own_id())).await.map(drop)
+        self.acks.ack(&self.stream, self.own_id()).await
     }
 
     /// Reports a failure. The message is redelivered after `pause`, which defaults to one second

@@ -1,5 +1,6 @@
 //! Durable streams: publishing, reading, and consumers that share work.
 
+mod acks;
 mod consumer;
 mod creation;
 mod partition_reader;

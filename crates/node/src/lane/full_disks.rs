@@ -15,6 +15,7 @@ use atoll_state_machine::{BatchWriter, IntentOp, LeaseOp, LockOp, Op, StreamOp, 
 
 use crate::lane::Lane;
 use crate::strict::replica::Replica;
+use crate::strict::writes::ack_count;
 use crate::turn::TurnContext;
 
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,6 +156,7 @@ fn is_delete(op: &Op) -> bool {
 
 fn frees_space(op: &Op) -> bool {
     is_delete(op)
+        || ack_count(op) > 0
         || matches!(
             op,
             Op::Compact { .. }
@@ -179,4 +181,21 @@ fn frees_space(op: &Op) -> bool {
                         }
                 )
         )
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_state_machine::{DeliveryId, StreamStep, Token};
+
+    use super::*;
+
+    #[test]
+    fn transaction_of_acks_alone_passes_a_full_disk() {
+        let (stream, consumer) = ("s".into(), "c".into());
+        let delivery = DeliveryId { stream, consumer, offset: 1, token: Token(1) };
+        let ack = TxnStep::Stream(StreamStep::Ack(delivery));
+        let txn = |then| Op::Txn(TxnOp { compares: Vec::new(), then, otherwise: Vec::new() });
+        assert!(frees_space(&txn(vec![ack.clone(), ack.clone()])));
+        assert!(!frees_space(&txn(vec![ack, TxnStep::put("k", "v")])));
+    }
 }

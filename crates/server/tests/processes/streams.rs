@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use atoll_client::{Code, Delivery, NewMessage, Retention, StreamOptions};
+use futures_util::future::{join_all, try_join_all};
+
 use crate::harness::{Cluster, Process, Signal, Turn, done, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -249,4 +252,30 @@ async fn command_past_its_hold_costs_the_next_message_no_try() {
     let consume: Vec<&str> = consume.split(' ').chain([&*script]).collect();
     assert!(shell.run(0, &consume).await.contains("quick"));
     assert_eq!(shell.run(0, &["stream", "read", "jobs.dead"]).await, "slow\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_acks_each_get_their_own_result() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let jobs = client.stream("jobs");
+    let options = StreamOptions { retention: Retention::Work, ..StreamOptions::default() };
+    jobs.create(options).await.unwrap();
+    try_join_all((0..400).map(|_| jobs.publish(NewMessage::default()))).await.unwrap();
+    let mut worker = jobs.consumer("all").prefetch(400).start().await.unwrap();
+    let mut deliveries = Vec::new();
+    while deliveries.len() < 400 {
+        deliveries.push(worker.next().await.unwrap().unwrap());
+    }
+    client.keyspace("default").txn().ack(&deliveries[200]).commit().await.unwrap();
+
+    // The close does not overtake them.
+    let acks = join_all(deliveries.into_iter().map(Delivery::ack));
+    let (results, closed) = tokio::join!(biased; acks, worker.close());
+    closed.unwrap();
+    let failed =
+        results.iter().enumerate().filter_map(|(at, it)| Some((at, it.clone().err()?.code)));
+    assert_eq!(failed.collect::<Vec<_>>(), [(200, Code::PreconditionFailed)]);
+    assert_eq!(jobs.info().await.unwrap().bytes, 0);
 }
