@@ -310,3 +310,25 @@ async fn manage(call: &Call<'_>, tokens: &[&str]) -> (&'static str, ApiResult) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_pull_overtakes_and_only_plain_acks() {
+        let overtakes = |call: &str, body: &str, verdict: &'static str| {
+            let subject = "$JS.ACK.S.c.1.7.2.3.0";
+            let envelope = Envelope { subject, reply: "", arrived_at: Instant::now() };
+            let ack = Ack::parse(subject, verdict.as_bytes()).unwrap();
+            may_overtake(call, body.as_bytes(), &Acks::from([(("S", "c"), vec![(envelope, ack)])]))
+        };
+        let pull = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+        assert!(overtakes(pull, r#"{"batch":5,"expires":5000000000}"#, "+ACK"));
+        assert!(!overtakes(pull, r#"{"batch":5,"expires":1000000}"#, "+ACK"));
+        assert!(!overtakes(pull, r#"{"batch":5,"no_wait":true}"#, "+ACK"));
+        assert!(!overtakes(pull, "5", "-NAK"));
+        assert!(!overtakes(pull, "5", "+NXT"));
+        assert!(!overtakes("$JS.API.CONSUMER.INFO.S.c", "", "+ACK"));
+    }
+}
