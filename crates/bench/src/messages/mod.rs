@@ -19,7 +19,7 @@ use self::nats::Nats;
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
 use crate::comparison::Comparison;
-use crate::process;
+use crate::process::{self, Server};
 use crate::rows::{Did, Row, Rows};
 use crate::target::{self, Target};
 
@@ -132,6 +132,17 @@ fn count_ack(backlog: &mut std::ops::Range<u64>) -> Did {
 }
 
 async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<Vec<Row>> {
+    // Now and then a new cluster finds no peers for a stream, however long it runs.
+    let (servers, ports) = match start_nats(peer, folder).await {
+        Ok(started) => started,
+        Err(_) => start_nats(peer, folder).await.context("nats-server must be 2.10 or later")?,
+    };
+    let (all, _) = measure_clients(&ports, Rows::new("nats-server", &servers, plan)).await?;
+    process::stop_all(servers).await.map(|()| all)
+}
+
+/// Starts a cluster with the stream, and returns its client ports.
+async fn start_nats(peer: &Path, folder: &Path) -> Result<(Vec<Server>, Vec<u16>)> {
     let all = process::free_ports(6)?;
     let (ports, routes) = all.split_at(3);
     let mut commands = Vec::new();
@@ -148,11 +159,9 @@ async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<Vec
         command.arg("-c").arg(file);
         commands.push(command);
     }
-    let servers = target::start_all(commands, folder, async || create_stream(ports[0]).await)
-        .await
-        .context("nats-server must be 2.10 or later")?;
-    let (all, _) = measure_clients(ports, Rows::new("nats-server", &servers, plan)).await?;
-    process::stop_all(servers).await.map(|()| all)
+    let servers =
+        target::start_all(commands, folder, async || create_stream(ports[0]).await).await?;
+    Ok((servers, ports.to_vec()))
 }
 
 /// Creates a durable consumer, and returns a connection that is subscribed to its name.
