@@ -55,6 +55,10 @@ impl Etcd {
 
 /// The member that leads, once every member knows one.
 pub(crate) async fn leader(ports: &[u16]) -> Result<usize> {
+    target::wait_until_ready(&mut [], async || ask_leader(ports).await).await
+}
+
+async fn ask_leader(ports: &[u16]) -> Result<usize> {
     let mut leader = None;
     for (member, port) in ports.iter().enumerate() {
         let call = Call::new(*port, "/etcdserverpb.Maintenance/Status")?;

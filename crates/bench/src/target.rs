@@ -177,16 +177,19 @@ pub(crate) fn log_file(folder: &Path, server: usize) -> PathBuf {
 }
 
 /// Polls until the probe succeeds; fails when a server exits or on timeout.
-pub(crate) async fn wait_until_ready(
+pub(crate) async fn wait_until_ready<T>(
     servers: &mut [Server],
-    ask: impl AsyncFn() -> Result<()>,
-) -> Result<()> {
+    ask: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
     let deadline = Instant::now() + START_MAX;
     loop {
         for server in &mut *servers {
             server.check()?;
         }
-        let Err(error) = ask().await else { return Ok(()) };
+        let error = match ask().await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
         if Instant::now() > deadline {
             bail!("the servers did not answer within {} s: {error:#}", START_MAX.as_secs());
         }
