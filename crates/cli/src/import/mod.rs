@@ -130,8 +130,8 @@ struct Import {
     open_records_max: usize,
     key_prefix: Bytes,
     bar: ProgressBar,
-    /// Not tasks, which would send out of order: the tables of consecutive flushes would overlap at
-    /// their ends, and be compacted.
+    /// Polled in one task, so that groups are mostly sent in order. Tables that don't overlap need
+    /// no compaction.
     running: FuturesUnordered<BoxFuture<'static, WriteResult>>,
     /// The start of each unacknowledged group, keyed by its offset.
     open: BTreeMap<u64, Checkpoint>,
