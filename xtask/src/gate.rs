@@ -88,9 +88,9 @@ const CLIPPY_FEATURES: &str = "clippy --locked --all-targets --all-features \
 /// Names every test file that uses the feature.
 const INJECTED_BUGS: &str = "test --locked --no-fail-fast --profile sim --features injected-bugs \
     -p atoll-raft -p atoll-state-machine -p atoll-sim \
-    --test injected_bugs --test streams --test subjects --test leaderless";
+    --test raft --test state_machine --test sim";
 /// Of the whole workspace, so that the dependencies keep their features and are not built again.
-const WASM: &str = "test --locked --workspace --features atoll-job/wasm --test compare";
+const WASM: &str = "test --locked --workspace --features atoll-job/wasm --test job";
 /// The tests that first build or install another program.
 const IGNORED_PROCESS_TESTS: &str =
     "test --locked --workspace --test processes -- --ignored --nocapture --test-threads=1";

@@ -10,7 +10,7 @@
 #![allow(missing_docs, reason = "a benchmark")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it needs a clock")]
 
-#[path = "../tests/world/mod.rs"]
+#[path = "../tests/raft/world/mod.rs"]
 mod world;
 
 use std::collections::VecDeque;

@@ -7,7 +7,7 @@
 #![allow(missing_docs, reason = "an example")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program of its own")]
 
-#[path = "../tests/world/mod.rs"]
+#[path = "../tests/raft/world/mod.rs"]
 mod world;
 
 use std::process::ExitCode;

@@ -2,7 +2,7 @@
 //!
 //! [`RaftCore::validate`] and [`RaftCore::validate_output`] check a single core; this module
 //! compares pairs. Violations that show only over time, such as a lost committed entry or a double
-//! vote, need a stateful checker like that of the random walk (`tests/world/checks.rs`).
+//! vote, need a stateful checker like that of the random walk (`tests/raft/world/checks.rs`).
 
 use atoll_base::LogIndex;
 

@@ -1,0 +1,10 @@
+//! The client library against a fake cluster, and its released API.
+
+mod fake;
+
+mod cluster;
+mod locks;
+mod old_names;
+mod regions;
+mod released_api;
+mod transactions;

@@ -1,0 +1,4 @@
+//! Jobs on real files.
+
+mod compare;
+mod files;

@@ -1,0 +1,131 @@
+//! Nodes that lose their engine keep their votes, and gain none.
+
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
+
+use crate::lanes::{Cluster, DATA, SECOND};
+use atoll_base::{NodeId, ShardId};
+use atoll_cluster::{RequestBody, plan};
+use atoll_node::Maintenance;
+use atoll_node::records::RecordsCopy;
+use atoll_storage::{Engine, MemEngine};
+
+const ONE: NodeId = NodeId(1);
+const TWO: NodeId = NodeId(2);
+const THREE: NodeId = NodeId(3);
+
+fn cluster(log_keep_entries: u64) -> Cluster {
+    let persist_interval = SECOND;
+    Cluster::new(3, Maintenance { log_keep_entries, persist_interval, ..Maintenance::default() })
+}
+
+/// Restarts a node with an engine that has only the copy of its replica records.
+fn lose_engine(cluster: &mut Cluster, id: NodeId) {
+    cluster.crash(id);
+    let engine = &mut cluster.nodes.get_mut(&id).unwrap().engine;
+    let copy = RecordsCopy::of(engine.view().as_ref()).unwrap();
+    *engine = MemEngine::default();
+    engine.write(copy.restore()).unwrap();
+    cluster.start(id);
+}
+
+fn assert_rebuilt(cluster: &mut Cluster, shard: ShardId) {
+    cluster.run(10 * SECOND);
+    let hashes = [ONE, TWO, THREE].map(|id| cluster.nodes[&id].lane.check(shard).unwrap().unwrap());
+    assert_eq!(hashes, [hashes[0]; 3]);
+}
+
+#[test]
+fn two_empty_engines_are_rebuilt_from_the_third() {
+    let mut cluster = cluster(0);
+    cluster.put(DATA, "a", "1");
+    cluster.run(3 * SECOND);
+    for id in [ONE, TWO, THREE] {
+        cluster.crash(id);
+        if id != ONE {
+            cluster.nodes.get_mut(&id).unwrap().engine = MemEngine::default();
+        }
+        cluster.start(id);
+    }
+    assert_rebuilt(&mut cluster, DATA);
+    assert_rebuilt(&mut cluster, ShardId::SYSTEM);
+    assert_eq!(cluster.get(DATA, "a").unwrap(), "1");
+}
+
+#[test]
+fn intact_node_first_gets_the_entries_that_it_missed() {
+    let mut cluster = cluster(5);
+    for _ in 0..40 {
+        cluster.put(DATA, "a", "old");
+    }
+    cluster.run(3 * SECOND);
+    cluster.crash(ONE);
+    cluster.put(DATA, "a", "new");
+    lose_engine(&mut cluster, TWO);
+    lose_engine(&mut cluster, THREE);
+    cluster.start(ONE);
+    assert_rebuilt(&mut cluster, DATA);
+    assert_eq!(cluster.get(DATA, "a").unwrap(), "new");
+}
+
+#[test]
+fn replayed_split_meets_the_compacted_log_of_its_child() {
+    let (mut cluster, child) = (cluster(20), ShardId(3));
+    let first = cluster.descriptor(DATA);
+    cluster.settle(DATA);
+    cluster.change(|catalog| Ok(plan::split(catalog, "default", &"m".into())?.map(|it| it.txn)));
+    for _ in 0..100 {
+        cluster.put(child, "z", "1");
+    }
+    cluster.change(|catalog| plan::finish_split(catalog, child));
+    cluster.run(3 * SECOND);
+    cluster.crash(ONE);
+    cluster.start(ONE);
+    for id in [TWO, THREE] {
+        lose_engine(&mut cluster, id);
+        cluster.describe(id, vec![first.clone()]);
+    }
+    assert_rebuilt(&mut cluster, child);
+    assert_rebuilt(&mut cluster, DATA);
+    assert_eq!(cluster.get(child, "z").unwrap(), "1");
+}
+
+#[test]
+fn removed_initial_member_does_not_return_with_an_empty_log() {
+    let mut cluster = cluster(1000);
+    let first = cluster.descriptor(DATA);
+    for shard in [DATA, ShardId::SYSTEM] {
+        cluster.settle(shard);
+        cluster.change(|catalog| plan::members::remove(catalog, shard, THREE));
+        let (epoch, index) = cluster.settle(shard);
+        cluster.ask(THREE, shard, RequestBody::Retire { epoch, index }).unwrap();
+    }
+    cluster.cut.insert(THREE);
+    lose_engine(&mut cluster, THREE);
+    cluster.describe(THREE, vec![first]);
+    cluster.run(SECOND);
+    assert!(!cluster.has_replica(THREE, DATA));
+    assert!(!cluster.has_replica(THREE, ShardId::SYSTEM));
+}
+
+#[test]
+fn replica_whose_log_was_lost_with_the_engine_does_not_vote() {
+    let mut cluster = cluster(1000);
+    let first = cluster.descriptor(DATA);
+    cluster.crash(ONE);
+    cluster.put(DATA, "a", "1");
+    cluster.crash(TWO);
+    let node = cluster.nodes.get_mut(&THREE).unwrap();
+    node.disk = atoll_storage::MemDisk::new(3);
+    let mut lost_section = atoll_storage::WriteBatch::new();
+    lost_section.put(atoll_storage::Tree::Meta, &b"\xfe\0\0\0\0\0\0\0\0l"[..], vec![1]);
+    node.engine.write(lost_section).unwrap();
+    cluster.persist(THREE);
+    lose_engine(&mut cluster, THREE);
+    cluster.describe(THREE, vec![first]);
+    cluster.start(ONE);
+    cluster.run(5 * SECOND);
+    assert_eq!(cluster.status(ONE, DATA).leader, None);
+    cluster.start(TWO);
+    assert_rebuilt(&mut cluster, DATA);
+    assert_eq!(cluster.get(DATA, "a").unwrap(), "1");
+}

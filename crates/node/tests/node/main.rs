@@ -1,0 +1,15 @@
+//! Nodes whose lanes run in one thread, on simulated disks.
+
+mod lanes;
+
+mod bootstrap;
+mod cluster;
+mod installing;
+mod leases;
+mod lost_engine;
+mod members;
+mod primary_backup;
+mod split;
+mod stale;
+mod storm;
+mod witness;

@@ -1,0 +1,13 @@
+//! The consensus core in simulated groups.
+
+mod world;
+
+mod checkers;
+mod counters;
+mod group;
+mod injected_bugs;
+mod paper;
+mod properties;
+mod quiesce;
+mod scripts;
+mod walk;

@@ -1,0 +1,9 @@
+//! Simulations of whole clusters: scripts, fixed seeds and injected bugs.
+
+mod injected_bugs;
+mod leaderless;
+mod scripts;
+mod seeds;
+mod shell_bugs;
+mod slow_move;
+mod subjects;

@@ -1,9 +1,0 @@
-//! Streams with extras and pull consumers: examples, a model, and their bytes.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod examples;
-mod golden;
-mod model;
-mod shard;
-#[path = "../support/mod.rs"]
-mod support;

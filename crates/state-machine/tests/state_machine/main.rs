@@ -1,0 +1,22 @@
+//! The state machine of a shard, driven by commands.
+
+mod support;
+
+mod change_records;
+mod expiry;
+mod golden;
+mod intents;
+mod kv;
+mod leases;
+mod load;
+mod merge;
+mod pull;
+mod replicas;
+mod sessions;
+mod split;
+mod stream_delays;
+mod stream_format_2;
+mod stream_golden;
+mod stream_stalls;
+mod streams;
+mod watch;

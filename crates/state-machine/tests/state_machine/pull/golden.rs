@@ -1,0 +1,162 @@
+//! The bytes that `docs/formats/pull.md` describes. A change here is a new version of the format.
+
+use std::fmt::{Debug, Write};
+use std::ops::Bound;
+
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{KeyspaceId, Rng};
+use atoll_state_machine::pull_load::PullLoad;
+use atoll_state_machine::pull_op::{
+    Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
+    Verdict,
+};
+use atoll_state_machine::pull_query::{PullQuery, PullResponse, Select};
+use atoll_state_machine::{Appended, Command, LoadData, Op, Reply, StreamOp, StreamOptions};
+use atoll_storage::{Direction, Engine, Tree};
+use bytes::Bytes;
+
+use super::shard::{STREAM, Shard, message};
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut out, byte| {
+        write!(out, "{byte:02x}").unwrap();
+        out
+    })
+}
+
+/// Returns the bytes of a value, after checking that they decode to it and that damage to them
+/// causes no panic.
+fn checked<T: PartialEq + Debug>(
+    value: &T,
+    encode: fn(&T, &mut Writer),
+    decode: fn(&mut Reader) -> Result<T, DecodeError>,
+) -> String {
+    let (mut w, mut rng) = (Writer::default(), Rng::new(1));
+    encode(value, &mut w);
+    let bytes = w.finish();
+    let mut r = Reader::new(bytes.clone().into());
+    assert_eq!((&decode(&mut r).unwrap(), r.remaining()), (value, 0));
+    for _ in 0..300 {
+        let mut broken = bytes.clone();
+        broken[rng.below(bytes.len() as u64) as usize] = rng.next_u64() as u8;
+        drop(decode(&mut Reader::new(broken.into())));
+    }
+    hex(&bytes)
+}
+
+fn extras() -> Extras {
+    Extras {
+        keep: Keep::WhileWanted,
+        discard_new: true,
+        per_subject_max: 3,
+        discard_new_per_subject: false,
+        dedup_ms: 4,
+        message_bytes_max: 5,
+        consumers_max: 6,
+        allows_rollup: true,
+        metadata: "m".into(),
+    }
+}
+
+fn options() -> PullOptions {
+    PullOptions {
+        filters: vec!["a.*".into()],
+        acks: Acks::All,
+        wait_ms: vec![7, 8],
+        deliveries_max: 9,
+        pending_max: 10,
+        idle_ms: 300,
+        target: "t".into(),
+        metadata: "n".into(),
+    }
+}
+
+fn commands() -> Vec<PullOp> {
+    let (last, last_of_subject, last_id) = (Some(1), Some(2), Some("i".into()));
+    let one = Conditional { last, last_of_subject, last_id, rollup: Rollup::All, ..message("a") };
+    let nak = Verdict::Nak { delay_ms: 9 };
+    let verdicts = (1..).zip([Verdict::Ack, nak, Verdict::Progress, Verdict::Term]).collect();
+    let mut all = vec![
+        PullOp::Configure { options: StreamOptions::default(), extras: extras(), creates: true },
+        PullOp::Publish(vec![one, message("b")]),
+        PullOp::Remove { from: 1, before: 2, filter: Some("f".into()) },
+        PullOp::Take { consumer: "c".into(), version: 1, offsets: vec![2, 3], cursor: 4 },
+        PullOp::Settle { consumer: "c".into(), verdicts },
+    ];
+    for start in [Start::Offset(2), Start::Time(3), Start::Last, Start::New, Start::LastPerSubject]
+    {
+        let (name, options) = ("c".into(), options());
+        all.push(PullOp::PutConsumer { name, options, start, replaces: Some(1) });
+    }
+    all
+}
+
+fn replies() -> [PullReply; 4] {
+    use Rejected::{Last, LastId, Messages, PerSubject, TooLarge, Unsupported};
+    let appended = (1..=900).map(|offset| Ok(Appended { offset, duplicate: offset == 900 }));
+    let space = [Messages, Rejected::Bytes, PerSubject, TooLarge, Rejected::Rollup, Unsupported];
+    let rejected = [Last(1), Last(1), LastId("i".into())].into_iter().chain(space).map(Err);
+    let sent = (5..205).map(|sequence| Some(Sent { sequence, deliveries: 2 }));
+    [
+        PullReply::Done,
+        PullReply::Published(appended.chain(rejected).collect()),
+        PullReply::Removed { count: 1, resume: 2 },
+        PullReply::Taken(sent.chain([None]).collect()),
+    ]
+}
+
+#[test]
+fn pull_formats_have_not_changed() {
+    let mut out = String::new();
+    let mut line = |what: &str, bytes: String| writeln!(out, "{what}: {bytes}").unwrap();
+    for op in commands() {
+        let command = Command::anonymous(Op::Stream(StreamOp::Pull { stream: STREAM, op }));
+        line("command", checked(&command, Command::encode, Command::decode));
+    }
+    for reply in replies() {
+        line("reply", checked(&Reply::Pull(reply), Reply::encode, Reply::decode));
+    }
+    let mut shard = Shard::new(StreamOptions::default(), extras());
+    shard.put("c", options(), Start::New).unwrap();
+    shard.publish(vec![message("a.x"); 2]);
+    shard.fetch("c", 1);
+    shard.advance(7);
+    let unless = Some(shard.scan("c", 0).seen);
+    for query in [
+        PullQuery::Describe,
+        PullQuery::Consumers { from: "b".into(), limit: 2 },
+        PullQuery::Last { subject: "a.x".into() },
+        PullQuery::Subjects { filter: ">".into(), after: "a".into() },
+        PullQuery::Scan { select: Select::Consumer("c".into()), from: 1, limit: 2, unless },
+        PullQuery::Scan {
+            select: Select::Filters(vec![">".into()]),
+            from: 1,
+            limit: 0,
+            unless: None,
+        },
+    ] {
+        line("query", checked(&query, PullQuery::encode, PullQuery::decode));
+        let response = shard.query(query).unwrap();
+        line("response", checked(&response, PullResponse::encode, PullResponse::decode));
+    }
+    let state = &shard.replica.state_machine;
+    let targets = PullResponse::Targets(state.push_targets(&[Bytes::from("t")]).unwrap());
+    line("response", checked(&targets, PullResponse::encode, PullResponse::decode));
+    let consumer = PullLoad::Consumer(state.describe(&STREAM).unwrap().1.remove(0));
+    for load in [PullLoad::Extras(extras()), consumer, PullLoad::End] {
+        let data = load.to_data(&STREAM);
+        line("load", hex(&data.to_bytes()));
+        let LoadData::Messages { messages, .. } = data else { panic!("{data:?}") };
+        assert_eq!(PullLoad::of(&messages).unwrap().unwrap(), load);
+    }
+    let view = shard.replica.engine.view();
+    for (name, tree) in [("meta", Tree::Meta), ("messages", Tree::Messages(KeyspaceId::DEFAULT))] {
+        for pair in view.scan(tree, (Bound::Unbounded, Bound::Unbounded), Direction::Forward) {
+            let (key, value) = pair.unwrap();
+            if tree != Tree::Meta || key[8] >= 14 {
+                line(name, format!("{} = {}", hex(&key), hex(&value)).trim_end().to_owned());
+            }
+        }
+    }
+    assert!(out == include_str!("golden.txt"), "the bytes are now:\n{out}");
+}
