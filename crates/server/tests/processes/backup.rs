@@ -13,7 +13,7 @@ use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
 use atoll_wire::etcd::etcdserverpb::PutRequest;
 use tokio::sync::Semaphore;
 
-use crate::harness::{Cluster, Process, Turn, done, eventually, leader};
+use crate::harness::{Cluster, Process, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -108,7 +108,6 @@ async fn write_in_order(client: Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_has_keys_and_streams_of_one_moment() {
-    let _turn = Turn::among_others();
     let (source, mut target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     let (client, path) = (source.client(LONG).await, path_in(&source, "monday"));
     source.keyspace(&client, "orders", &["m"]).await;
@@ -154,7 +153,6 @@ async fn backup_under_load_has_keys_and_streams_of_one_moment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_backup_and_restore_continue() {
-    let _turn = Turn::among_others();
     let mut source = Cluster::start(3, &[]).await;
     let (client, path) = (source.client(LONG).await, path_in(&source, "monday"));
     let shard = fill_orders(&source, &client).await;
@@ -191,7 +189,6 @@ async fn killed_backup_and_restore_continue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_whose_history_is_gone_needs_restart() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let path = path_in(&cluster, "monday");
     let shard = fill_orders(&cluster, &cluster.client(LONG).await).await;
@@ -210,7 +207,6 @@ async fn backup_whose_history_is_gone_needs_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_over_existing_data_needs_replace_and_intact_files() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let (client, path) = (cluster.client(LONG).await, path_in(&cluster, "monday"));
     let shard = fill_orders(&cluster, &client).await;
@@ -251,7 +247,6 @@ async fn restore_over_existing_data_needs_replace_and_intact_files() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_backup_keyspace_is_restored_on_any_number_of_nodes() {
-    let _turn = Turn::among_others();
     let (three, one) = (Cluster::start(3, &[]).await, Cluster::start(1, &[]).await);
     let (client, path) = (three.client(LONG).await, path_in(&one, "monday"));
     let (protocol, replicas) = (Protocol::PrimaryBackup, Some(3));
@@ -271,7 +266,6 @@ async fn primary_backup_keyspace_is_restored_on_any_number_of_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaderless_values_counters_and_sets_are_restored_once() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (client, path) = (cluster.client(LONG).await, path_in(&cluster, "monday"));
     let (protocol, shards) = (Protocol::Leaderless, Some(2));
@@ -297,7 +291,6 @@ async fn leaderless_values_counters_and_sets_are_restored_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_continues_among_expiring_keys_but_not_after_another_write() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (client, path) = (cluster.client(LONG).await, path_in(&cluster, "monday"));
     let hour = Duration::from_hours(1);
@@ -325,7 +318,6 @@ fn flip_a_bit(path: &Path) {
 
 #[tokio::test]
 async fn library_restore_that_is_dropped_at_any_step_is_completed_by_the_next_call() {
-    let _turn = Turn::among_others();
     let (source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     let (old, new, path) =
         (source.client(LONG).await, target.client(LONG).await, path_in(&source, "all"));

@@ -7,7 +7,7 @@ use atoll_client::{Client, Copies, Descriptor, Keys, Keyspace, NodeId, Previous,
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 
-use crate::harness::{Cluster, Load, Process, Turn, done, eventually, leader, within};
+use crate::harness::{Cluster, Load, Process, done, eventually, leader, within};
 use crate::quiet::sum;
 
 const HISTORY: &str = "--history-revisions=100000000";
@@ -68,7 +68,6 @@ async fn check_values(keyspaces: &[Keyspace]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_protocols_move_to_new_nodes() {
-    let _turn = Turn::alone();
     let (mut cluster, client) = start(3, &["off", "--move-rate=1MiB"]).await;
     let keyspaces = other_protocols(&cluster, &client).await;
     for old in 1..=3 {
@@ -85,7 +84,6 @@ async fn all_protocols_move_to_new_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_rate_delays_snapshots_and_metrics_show_the_move() {
-    let _turn = Turn::among_others();
     let mut cluster =
         Cluster::start(1, &["--log-keep-entries=1", "--persist-interval=100ms"]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
@@ -118,7 +116,6 @@ async fn move_rate_delays_snapshots_and_metrics_show_the_move() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joined_node_is_filled_and_planner_is_drained() {
-    let _turn = Turn::alone();
     let (mut cluster, client) = start(3, &[]).await;
     let load = Load::start(&cluster, 4).await;
     let follow = ["cluster", "moves", "--follow", "--endpoints", &cluster.endpoints()];
@@ -151,7 +148,6 @@ async fn joined_node_is_filled_and_planner_is_drained() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_disk_is_replaced_by_drain_and_join() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(3, &["off"]).await;
     fill(&client, "default", 100, 100).await;
     let keyspaces = other_protocols(&cluster, &client).await;
@@ -175,7 +171,6 @@ async fn node_without_disk_is_replaced_by_drain_and_join() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planner_killed_during_a_move_is_replaced() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(3, &["off", "--replace-after=2s"]).await;
     fill(&client, "default", 100, 100).await;
     cluster.join_node(&client).await;
@@ -194,7 +189,6 @@ async fn planner_killed_during_a_move_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filled_node_can_still_become_a_witness() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(2, &[]).await;
     cluster.join_node(&client).await;
     settled(&client, "three replicas", |all| all.iter().all(|d| voters(d).len() == 3)).await;
@@ -206,7 +200,6 @@ async fn filled_node_can_still_become_a_witness() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_spread_over_zones() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &[]);
     for (node, zone) in [(1, "a"), (2, "a"), (3, "b")] {
         cluster.set_variables(node, vec![("ATOLL_ZONE".to_owned(), zone.to_owned())]);
@@ -223,7 +216,6 @@ async fn replicas_spread_over_zones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_follow_the_size_of_the_data() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(4, &["off", "--split-size=256KiB", "--merge-after=0s"]).await;
     fill(&client, "default", 800, 1000).await;
     done(&cluster, &["cluster", "balance", "on"]).await;
@@ -242,7 +234,6 @@ async fn shards_follow_the_size_of_the_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_shard_splits() {
-    let _turn = Turn::among_others();
     let (_cluster, client) = start(1, &["--split-load=10", "--split-after=0s"]).await;
     let keyspace = client.keyspace("default");
     eventually("default is split", LONG, async || {
@@ -256,7 +247,6 @@ async fn busy_shard_splits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_include_history_messages_and_leaderless_rows() {
-    let _turn = Turn::among_others();
     let (cluster, client) = start(1, &[]).await;
     let has = async |name: &str, expected: std::ops::Range<u64>| {
         let shard = client.describe_keyspace(name).await.expect("it exists").shards[0].shard;
@@ -285,7 +275,6 @@ async fn bytes_include_history_messages_and_leaderless_rows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_shards_of_one_node_get_other_leaders() {
-    let _turn = Turn::among_others();
     let (cluster, client) = start(3, &["off", "--rebalance-load=1", "--rebalance-after=1s"]).await;
     done(&cluster, &["keyspace", "create", "t", "--split=b,c,d,e,f,g,h,i"]).await;
     let mut shards = client.describe_keyspace("t").await.expect("it exists").shards;
@@ -320,7 +309,6 @@ async fn hot_shards_of_one_node_get_other_leaders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn text_keys_spread_over_requested_shards() {
-    let _turn = Turn::among_others();
     let (cluster, client) = start(1, &["off", "--split-after=0s"]).await;
     let said = done(&cluster, &["keyspace", "create", "t", "--shards=4"]).await;
     assert!(said.contains("into 4 shards"), "{said}");
@@ -334,7 +322,6 @@ async fn text_keys_spread_over_requested_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_and_cli_share_settings_and_refusals() {
-    let _turn = Turn::among_others();
     let (cluster, _client) = start(1, &["--replace-after=1h"]).await;
     let address = format!("http://{}", cluster.client_address(1));
     let endpoint = tonic::transport::Endpoint::from_shared(address).unwrap();

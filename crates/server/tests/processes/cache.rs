@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_client::{CacheStats, Cached, Code, Failure, KeyValue};
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Turn, done, eventually, leader};
+use crate::harness::{Cluster, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -28,7 +28,6 @@ async fn confirmed(cached: &Cached, key: &str) {
 
 #[tokio::test]
 async fn hits_invalidations_and_refusals() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (users, _) = cluster.keyspace(&client, "users", &[]).await;
@@ -79,7 +78,6 @@ async fn hits_invalidations_and_refusals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gets_stay_current_through_split_merge_and_failover() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let (users, _) = cluster.keyspace(&client, "users", &[]).await;

@@ -10,14 +10,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::transport::Channel;
 
 use crate::auth::expect;
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 const SHARD: &str = "shard/0000000000000002";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn own_keyspaces_refuse_writes_of_users() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     client.create_keyspace(&KeyspaceSpec::new("atoll.jobs")).await.unwrap();
@@ -60,7 +59,6 @@ async fn own_keyspaces_refuse_writes_of_users() {
 /// Each of the two is valid alone, and the leader receives them together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_are_validated_in_turn() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (system, catalog) = (client.keyspace("system"), client.newest_catalog().await.unwrap());
@@ -94,7 +92,6 @@ impl Connector for FirstCallProxied {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_is_applied_once_when_its_request_or_response_is_lost() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (direct, address) = (cluster.client(LONG).await, cluster.client_address(1));
     for (lost, calls) in [("request", 2), ("response", 1)] {

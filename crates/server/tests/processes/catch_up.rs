@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_client::{Keys, Keyspace};
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Turn, eventually, leader, sized};
+use crate::harness::{Cluster, eventually, leader, sized};
 
 /// A short log, so that it is compacted past a follower that is down.
 const SETTINGS: &[&str] = &[
@@ -47,7 +47,6 @@ fn value(n: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_away_for_long_catches_up_by_snapshot() {
-    let _turn = Turn::alone();
     let writes = sized(20_000, 200_000);
     let mut cluster = Cluster::start(3, SETTINGS).await;
     let client = cluster.client(Duration::from_secs(30)).await;

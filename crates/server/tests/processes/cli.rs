@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Turn, command};
+use crate::harness::{Cluster, command};
 
 /// The result of a finished command.
 pub(crate) struct Ran {
@@ -87,7 +87,6 @@ pub(crate) fn shell(cluster: &Cluster) -> Shell<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_round_trip_in_every_encoding() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     let put = sh.run(&["put", "hello", "world"]);
@@ -127,7 +126,6 @@ async fn values_round_trip_in_every_encoding() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_print_as_tables_or_lines() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     for (key, value) in [("a/1", "one"), ("a/2", "two"), ("b/1", "three")] {
@@ -180,7 +178,6 @@ else
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_are_written_as_text_or_json() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     for (key, value) in [("order/17", "paid"), ("stock", "3"), ("hold/17", "x")] {
@@ -221,7 +218,6 @@ async fn transactions_are_written_as_text_or_json() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_and_the_cluster_are_described() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     let made = sh.json(&["keyspace", "create", "orders", "--split", "m", "--replicas", "1"]);
@@ -261,7 +257,6 @@ async fn keyspaces_and_the_cluster_are_described() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn imports_and_exports_go_through_pipes_and_can_be_given_twice() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     let csv = b"id,state,n\n7,paid,1\n8,\"open, really\",2\n";
@@ -301,7 +296,6 @@ async fn imports_and_exports_go_through_pipes_and_can_be_given_twice() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_errors_name_limits_and_exit_codes() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     let mistakes: [(&[&str], &[&str]); 14] = [

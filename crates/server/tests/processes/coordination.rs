@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{Cluster, Turn, eventually, within};
+use crate::harness::{Cluster, eventually, within};
 
 const SOON: Duration = Duration::from_secs(60);
 const KEYSPACE: &str = "default";
@@ -45,7 +45,6 @@ fn release(lock: &'static str, session: u64, token: u64) -> pb::ReleaseRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_granted_kept_shown_listed_and_revoked() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &[]).await;
     let mut client = coordination(&cluster, 1).await;
     let lease = grant(&mut client).await;
@@ -94,7 +93,6 @@ async fn leases_are_granted_kept_shown_listed_and_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_are_idempotent_fair_and_their_holders_alone() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let mut client = coordination(&cluster, 1).await;
     let (one, two) = (grant(&mut client).await, grant(&mut client).await);
@@ -139,7 +137,6 @@ async fn locks_are_idempotent_fair_and_their_holders_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn semaphores_and_elections_are_served() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let mut client = coordination(&cluster, 1).await;
     let mut other = coordination(&cluster, 2).await;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use atoll_client::{Bytes, Client, Keys, Keyspace, LeaseOp, LeaseReply, PutOp};
 
-use crate::harness::{Cluster, Turn, done};
+use crate::harness::{Cluster, done};
 
 const LONG: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_hours(1);
@@ -48,7 +48,6 @@ async fn check_lease_became_ttl(keyspace: &Keyspace) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_keeps_expiry_times() {
-    let _turn = Turn::among_others();
     let ((source, original), target) = (filled().await, Cluster::start(1, &[]).await);
     let path = source.folder().join("saved").display().to_string();
     done(&source, &["backup", "create", &path]).await;
@@ -64,7 +63,6 @@ async fn backup_keeps_expiry_times() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_keeps_expiry_times_counters_and_sets() {
-    let _turn = Turn::among_others();
     let (cluster, client) = filled().await;
     for format in ["jsonl", "csv"] {
         done(&cluster, &["export", "-k", "raft,leaderless", &format!("{{keyspace}}.{format}")])

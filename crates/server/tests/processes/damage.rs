@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Keys, Keyspace, NodeId, ShardId};
 
-use crate::harness::{Cluster, Turn, eventually, leader};
+use crate::harness::{Cluster, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(90);
 const KEYS: u64 = 6_000;
@@ -125,7 +125,6 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_bit_flip_rebuilds_the_replica() {
-    let _turn = Turn::among_others();
     // The engine is never persisted, so recovery depends on the log.
     let mut scene = Scene::new(&["--persist-interval=1h", "--persist-bytes=1GiB"]).await;
     scene.cluster.kill_node(scene.victim);
@@ -149,7 +148,6 @@ async fn log_bit_flip_rebuilds_the_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn engine_bit_flip_rebuilds_the_replica() {
-    let _turn = Turn::among_others();
     // Small write buffers, so that there are table files; a log too short to repair from.
     let settings = [
         "--persist-interval=100ms",

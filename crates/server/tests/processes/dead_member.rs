@@ -7,7 +7,7 @@ use atoll_cluster::RequestBody;
 use atoll_cluster::plan::{self, merge};
 use atoll_state_machine::{Command, Op, TxnOp};
 
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -19,7 +19,6 @@ async fn commit(client: &Client, txn: TxnOp) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_lost_during_a_split_or_merge_is_replaced() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
@@ -60,7 +59,6 @@ async fn backup_lost_during_a_split_or_merge_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_never_caught_up_is_drained() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["cluster", "balance", "off"]).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, KeyspaceSpec, Options};
 
-use crate::harness::{Ports, Process, Signal, Turn, eventually};
+use crate::harness::{Ports, Process, Signal, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -45,7 +45,6 @@ async fn connect(address: &str) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_keeps_its_data_on_the_same_and_on_other_ports() {
-    let _turn = Turn::among_others();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut ports = Ports::new();
     let (first, other) = (ports.reserve_row(PORTS), ports.reserve_row(PORTS));
@@ -81,7 +80,6 @@ async fn cluster_keeps_its_data_on_the_same_and_on_other_ports() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_cluster_on_the_same_folder_is_refused() {
-    let _turn = Turn::among_others();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut ports = Ports::new();
     let (first, addresses) = start(folder.path(), "first", ports.reserve_row(PORTS)).await;
@@ -97,7 +95,6 @@ async fn a_second_cluster_on_the_same_folder_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn signal_during_startup_stops_cleanly() {
-    let _turn = Turn::among_others();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut ports = Ports::new();
     let args = args(folder.path(), ports.reserve_row(PORTS));

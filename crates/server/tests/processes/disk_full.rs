@@ -13,7 +13,7 @@ use atoll_storage::{
 };
 
 use crate::damage::{flip, places};
-use crate::harness::{Cluster, Signal, Turn, done, eventually, leader, not_checked, within};
+use crate::harness::{Cluster, Signal, done, eventually, leader, not_checked, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -110,7 +110,6 @@ async fn check_all(keyspace: &Keyspace, acknowledged: &[u64]) {
 
 /// Runs one node on a small disk that is filled up to `room` free bytes.
 async fn fill(room: u64) {
-    let _turn = Turn::alone();
     let settings = [
         "--disk-reserve-bytes=32MiB",
         "--persist-interval=300ms",
@@ -179,7 +178,6 @@ async fn disk_filled_by_another_program_recovers() {
 /// Keys arrive in no order, so each table has some that stay. History has its default length.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleting_frees_a_full_disk() {
-    let _turn = Turn::alone();
     for protocol in ["raft", "leaderless"] {
         let mut cluster = Cluster::prepare(1, &["--disk-reserve-bytes=64MiB"]);
         let Ok(_disk) = SmallDisk::mount(&cluster.data(1), "450m") else {
@@ -222,7 +220,6 @@ async fn deleting_frees_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_until_a_majority_is_full() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::prepare(3, &["--disk-reserve-bytes=16MiB"]);
     let [Ok(one), Ok(two)] = [1, 2].map(|node| SmallDisk::mount(&cluster.data(node), "200m"))
     else {
@@ -267,7 +264,6 @@ async fn writes_continue_until_a_majority_is_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_drops_history_only_when_keys_end() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(1, &["--disk-reserve-bytes=64MiB"]);
     let Ok(disk) = SmallDisk::mount(&cluster.data(1), "400m") else {
         return not_checked("a small disk can't be mounted");
@@ -295,7 +291,6 @@ async fn full_disk_drops_history_only_when_keys_end() {
 /// Node 1 has less free space than data. Only node 3 keeps an intact replica of the first shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
-    let _turn = Turn::alone();
     let settings = [
         "--disk-reserve-bytes=0",
         "--persist-interval=300ms",
@@ -402,7 +397,6 @@ async fn engine_recovers_from_a_compaction_larger_than_free_space() {
 /// The few entries of the catalog lie in the first segment, and segments are recycled in order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_shard_does_not_keep_the_log_growing() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(1, &[]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
     let first_segment = cluster.data(1).join("log/0000000000000001.seg");

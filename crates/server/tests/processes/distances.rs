@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Keys, KeyspaceSpec, NewMessage, PutOp};
 
-use crate::harness::{DevCluster, Turn, command, within};
+use crate::harness::{DevCluster, command, within};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -53,7 +53,6 @@ async fn save_during_writes(dev: &DevCluster, client: &Client, keyspace: &str, f
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_scans_and_backups_span_shards_of_distant_nodes() {
-    let _turn = Turn::among_others();
     let mut dev = DevCluster::with(&["--regions=eu,us,ap", "--nodes=3", "--rtt=100ms"]).await;
     let client = dev.client().await;
     dev.run("cluster balance off");
@@ -92,7 +91,6 @@ async fn leases_scans_and_backups_span_shards_of_distant_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn distant_client_saves_a_local_keyspace_during_writes() {
-    let _turn = Turn::among_others();
     let mut dev = DevCluster::with(&["--regions=eu,us", "--nodes=2", "--rtt=150ms"]).await;
     dev.run("keyspace create local --home eu --replicas 1 --split k16");
     save_during_writes(&dev, &dev.client().await, "local", " --region us").await;
@@ -101,7 +99,6 @@ async fn distant_client_saves_a_local_keyspace_during_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_are_isolated_and_rejoined() {
-    let _turn = Turn::among_others();
     let mut dev = DevCluster::with(&["--regions=eu,us,ap", "--nodes=3", "--rtt=20ms"]).await;
     for (args, code, text) in [
         ("dev isolate --region mars", 1, "there is no region mars, only eu, us, ap"),

@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 /// Waits for a report with all these texts, and checks that its exit code matches its levels.
 async fn expect(cluster: &Cluster, flags: &[&str], texts: &[&str]) {
@@ -19,7 +19,6 @@ async fn expect(cluster: &Cluster, flags: &[&str], texts: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_reports_lost_nodes_and_quorum() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     expect(&cluster, &[], &["ok    nodes", "ok    shards", "ok    clocks", "ok    versions"]).await;
     cluster.kill_node(3);
@@ -32,7 +31,6 @@ async fn doctor_reports_lost_nodes_and_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_checks_settings_and_disk_offline() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::prepare(1, &[]);
     let cases: [(&str, &[&str]); 4] = [
         ("data = 'new'", &["ok    settings", "fsync: p99", "disk:", "open files:"]),
@@ -50,7 +48,6 @@ async fn doctor_checks_settings_and_disk_offline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_data_folder_is_private_and_an_open_one_is_a_warning() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let data = cluster.data(1);
     assert_eq!(data.metadata().unwrap().permissions().mode() & 0o777, 0o700);

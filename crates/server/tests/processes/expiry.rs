@@ -8,14 +8,13 @@ use atoll_client::{
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1;
 
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn key_expires_unless_overwritten() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
     keyspace.put_with_ttl("kept", "old", Duration::from_secs(2)).await.expect("a put");
@@ -34,7 +33,6 @@ async fn key_expires_unless_overwritten() {
 
 #[tokio::test]
 async fn expiry_time_survives_a_restart_with_each_protocol() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let protocols = [Protocol::Raft, Protocol::PrimaryBackup, Protocol::Leaderless];
@@ -78,7 +76,6 @@ fn consistent(client: &Client, protocol: Protocol) -> Keyspace {
 
 #[tokio::test]
 async fn grpc_sets_and_reads_expiry_or_refuses_it() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["keyspace", "create", "cache", "--protocol=leaderless", "--shards=1"]).await;
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.client_address(1)));
@@ -120,7 +117,6 @@ async fn grpc_sets_and_reads_expiry_or_refuses_it() {
 
 #[tokio::test]
 async fn in_format_2_equal_ttls_share_a_lease_until_it_is_revoked() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-2-killed", cluster.folder());
     cluster.start_all();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Code, Happened};
 
-use crate::harness::{Cluster, Load, Signal, Turn, eventually, leader, sized, within};
+use crate::harness::{Cluster, Load, Signal, eventually, leader, sized, within};
 
 const CLIENTS: u32 = 64;
 const HISTORY: &str = "--history-revisions=100000000";
@@ -13,16 +13,14 @@ struct Scene {
     cluster: Cluster,
     client: Client,
     load: Load,
-    _turn: Turn,
 }
 
 async fn scene() -> Scene {
-    let turn = Turn::alone();
     let cluster = Cluster::start(3, &[HISTORY]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     cluster.keyspace(&client, "probe", &["k2", "k4", "k6"]).await;
     let load = Load::start(&cluster, CLIENTS).await;
-    Scene { cluster, client, load, _turn: turn }
+    Scene { cluster, client, load }
 }
 
 impl Scene {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::Keys;
 
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -31,7 +31,6 @@ async fn keys(cluster: &Cluster) -> Vec<atoll_client::Bytes> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_stays_out_of_a_new_cluster() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["put", "old", "1"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
@@ -60,7 +59,6 @@ async fn survivor_stays_out_of_a_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn folder_without_its_log_or_identity_is_refused() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "upgrade"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
@@ -74,7 +72,6 @@ async fn folder_without_its_log_or_identity_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_format_2_stays_out_of_a_new_cluster() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-2-killed", cluster.folder());
     for node in [2, 3] {
@@ -93,7 +90,6 @@ async fn survivor_of_format_2_stays_out_of_a_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_gives_every_node_the_founding_id() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-2-killed", cluster.folder());
     cluster.start_all();

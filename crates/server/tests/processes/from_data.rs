@@ -10,7 +10,7 @@ use atoll_client::{Client, Code, Copies, KeyspaceSpec, NewMessage, Secret, Strea
 
 use crate::auth::{PASSWORD, enable, expect, expect_local};
 use crate::copies::contents;
-use crate::harness::{Cluster, Turn, command, done, eventually, replicas};
+use crate::harness::{Cluster, command, done, eventually, replicas};
 
 const LONG: Duration = Duration::from_secs(60);
 const SETTINGS: &[&str] = &["--persist-interval=1h", "--wal-segment-bytes=32MiB"];
@@ -40,7 +40,6 @@ async fn replicated(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runbook_makes_a_new_cluster_from_one_of_three_folders() {
-    let _turn = Turn::among_others();
     let mut old = Cluster::start(3, SETTINGS).await;
     for name in PROTOCOLS {
         expect(
@@ -99,7 +98,6 @@ async fn runbook_makes_a_new_cluster_from_one_of_three_folders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaderless_replicas_are_merged_and_absent_shards_are_named() {
-    let _turn = Turn::among_others();
     let mut old = Cluster::start(3, SETTINGS).await;
     expect(&old, "keyspace create carts --protocol=leaderless --shards=1", 0, "").await;
     let client = old.client(LONG).await;

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::harness::{Cluster, Signal, Turn, done, within};
+use crate::harness::{Cluster, Signal, done, within};
 
 const LONG: Duration = Duration::from_secs(60);
 const ALL: Option<pb::RangeEnd> =
@@ -42,7 +42,6 @@ fn assert_refused<T>(result: Result<T, Status>, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fields_that_cannot_take_effect_are_refused() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let mut kv = KvClient::new(channel(&cluster));
@@ -96,7 +95,6 @@ async fn fields_that_cannot_take_effect_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revisions_are_given_per_shard() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (keys, mut kv) = (client.keyspace("default"), KvClient::new(channel(&cluster)));
@@ -136,7 +134,6 @@ async fn revisions_are_given_per_shard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_that_times_out_has_a_ticket() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--election-timeout=2s"]).await;
     let client = cluster.client(LONG).await;
     cluster.lead(&client, 1, ShardId(2)).await;
@@ -155,7 +152,6 @@ async fn transaction_that_times_out_has_a_ticket() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_are_updated_and_redriven() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let jobs = cluster.client(LONG).await.stream("jobs");
     jobs.create(StreamOptions::default()).await.unwrap();
@@ -187,7 +183,6 @@ async fn streams_are_updated_and_redriven() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_forgets_deliveries_that_transactions_acknowledged() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let jobs = cluster.client(LONG).await.stream("jobs");
     jobs.create(StreamOptions::default()).await.unwrap();
@@ -235,7 +230,6 @@ async fn node_forgets_deliveries_that_transactions_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmation_tells_whether_an_ack_was_applied() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let jobs = cluster.client(LONG).await.stream("jobs");
     jobs.create(StreamOptions::default()).await.unwrap();
@@ -269,7 +263,6 @@ async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
     use atoll_transport::stub::etcdserverpb::{cluster_client, kv_client};
     use atoll_transport::stub::v3electionpb::election_client::ElectionClient;
     use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election};
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(2, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let mut kv = kv_client::KvClient::new(channel(&cluster));

@@ -5,7 +5,7 @@ use atoll_wire::v1 as pb;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::harness::{Cluster, Turn, done};
+use crate::harness::{Cluster, done};
 
 /// All keys and values of `bank` from `start` on, as `KEY=VALUE`.
 async fn read(
@@ -26,7 +26,6 @@ async fn read(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_is_read_through_any_node_after_writes_and_splits() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(2, &[]).await;
     let run = async |line: &str| done(&cluster, &line.split(' ').collect::<Vec<_>>()).await;
     let connect = |node| {

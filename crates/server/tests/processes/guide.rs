@@ -4,7 +4,7 @@
 #[allow(dead_code, reason = "its main is not called")]
 mod example;
 
-use crate::harness::{Cluster, Turn};
+use crate::harness::Cluster;
 
 #[tokio::test]
 async fn example_of_the_guide_runs_twice() {
@@ -14,7 +14,6 @@ async fn example_of_the_guide_runs_twice() {
         let code = block.split("```").next().expect("a block");
         assert!(source.contains(&words(code)), "not in the example: {code}");
     }
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     for _ in 0..2 {
         example::run(&cluster.client_address(1)).await.expect("the example");

@@ -8,7 +8,7 @@ use atoll_client::{Client, Code, Keyspace};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::harness::{Cluster, Turn, eventually, http_get, sized, within};
+use crate::harness::{Cluster, eventually, http_get, sized, within};
 
 const LONG: Duration = Duration::from_secs(60);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -121,7 +121,6 @@ fn usage(cluster: &mut Cluster) -> (Vec<usize>, Vec<u64>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_every_port_is_harmless() {
-    let _turn = Turn::alone();
     let (mut cluster, _client, keyspace) = small_cluster().await;
     let (files, _) = usage(&mut cluster);
     let mut rng = Rng::new(4);
@@ -157,7 +156,6 @@ async fn garbage_on_every_port_is_harmless() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_is_refused_with_its_limit() {
-    let _turn = Turn::among_others();
     let (mut cluster, _client, keyspace) = small_cluster().await;
     // Sizes around the message limit and the value limit; either error must name its limit.
     for size in [(1 << 20) - 64, 1 << 20, 3 << 20, 12 << 20] {
@@ -182,7 +180,6 @@ async fn oversized_message_is_refused_with_its_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_at_the_size_limit_are_safe() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(15)).await;
     let (keyspace, _) = cluster.keyspace(&client, "data", &[]).await;
@@ -215,7 +212,6 @@ fn allow_files(wanted: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_are_cheap() {
-    let _turn = Turn::alone();
     let count = sized(1_000, 5_000);
     allow_files(2 * count + 1_000);
     let (mut cluster, _client, keyspace) = small_cluster().await;
@@ -258,7 +254,6 @@ async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_port_limits_connections_and_slow_clients() {
-    let _turn = Turn::among_others();
     let limit = 16;
     let flag = format!("--http-connections-max={limit}");
     let mut cluster = Cluster::start(1, &[&flag]).await;

@@ -13,7 +13,7 @@ use atoll_base::Rng;
 use atoll_client::{Keys, ShardId};
 use serde_json::{Map, Value, json};
 
-use crate::harness::{Cluster, Process, Turn, eventually, leader, sized};
+use crate::harness::{Cluster, Process, eventually, leader, sized};
 
 const LONG: Duration = Duration::from_secs(300);
 /// The approximate number of records in the package.
@@ -159,7 +159,6 @@ fn read_lines(path: &Path) -> Vec<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_survives_leader_and_client_kills() {
-    let _turn = Turn::alone();
     let records = records();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(60)).await;

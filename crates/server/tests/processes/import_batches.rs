@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_client::{KeyValue, Keys, Keyspace};
 use serde_json::Value;
 
-use crate::harness::{Cluster, Process, Turn, command, eventually, leader};
+use crate::harness::{Cluster, Process, command, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -34,7 +34,6 @@ fn revisions(all: &[KeyValue]) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_keys_go_in_batches_and_overwrites_one_by_one() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let keyspace = client.keyspace("default");
@@ -53,7 +52,6 @@ async fn new_keys_go_in_batches_and_overwrites_one_by_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replayed_pipe_writes_only_missing_keys() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (keyspace, _) = cluster.keyspace(&client, "parts", &["4", "c"]).await;
@@ -74,7 +72,6 @@ async fn replayed_pipe_writes_only_missing_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_batches_name_the_line_or_go_one_by_one() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &["--txn-ops-max=16"]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
     let input = cluster.folder().join("in.csv");
@@ -90,7 +87,6 @@ async fn refused_batches_name_the_line_or_go_one_by_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sorted_import_resumes_unless_the_file_has_changed() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
     let (input, value) = (cluster.folder().join("in.csv"), "v".repeat(1000));
@@ -125,7 +121,6 @@ async fn sorted_import_resumes_unless_the_file_has_changed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_survive_a_split_and_a_killed_leader() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let keyspace = client.keyspace("default");

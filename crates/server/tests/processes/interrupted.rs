@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Role, ShardId};
 
-use crate::harness::{Cluster, Load, Process, Turn, eventually, leader, sized};
+use crate::harness::{Cluster, Load, Process, eventually, leader, sized};
 
 const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(120);
@@ -37,12 +37,10 @@ struct Scene {
     commands: usize,
     /// Kills that interrupted a running command.
     cut_off: usize,
-    _turn: Turn,
 }
 
 impl Scene {
     async fn new(nodes: usize) -> Self {
-        let turn = Turn::alone();
         let mut cluster = Cluster::start(nodes, &[HISTORY]).await;
         let client = cluster.client(Duration::from_secs(20)).await;
         let load = Load::start(&cluster, CLIENTS).await;
@@ -50,17 +48,7 @@ impl Scene {
         let shard = load.shards()[0];
         let initial_members = members(&client, shard).await.into_keys().collect();
         let (commands, cut_off) = (0, 0);
-        Self {
-            cluster,
-            client,
-            load,
-            shard,
-            initial_members,
-            new_member,
-            commands,
-            cut_off,
-            _turn: turn,
-        }
+        Self { cluster, client, load, shard, initial_members, new_member, commands, cut_off }
     }
 
     /// Starts `cluster ARGS` for the shard.

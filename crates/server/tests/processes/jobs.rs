@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Job, JobId, JobState, Phase, Task};
 
-use crate::harness::{Cluster, Turn, command, eventually, within};
+use crate::harness::{Cluster, command, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 const FILES: usize = 8;
@@ -105,7 +105,6 @@ fn assert_output_is_sorted_input(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lab1_word_count_indexer_and_early_exit() {
-    let _turn = Turn::among_others();
     let (mut cluster, _) = start().await;
     assert_same(&cluster, "wc", &["wordcount", "--whole", "--input", "*.txt"]);
     assert_same(&cluster, "indexer", &["index", "--whole", "--input", "*.txt"]);
@@ -115,7 +114,6 @@ async fn lab1_word_count_indexer_and_early_exit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lab1_map_and_reduce_parallelism() {
-    let _turn = Turn::among_others();
     let (cluster, _) = start().await;
     // Each task waits until another one has started: alone it would not end.
     let here = cluster.folder().display();
@@ -133,7 +131,6 @@ async fn lab1_map_and_reduce_parallelism() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lab1_job_count() {
-    let _turn = Turn::among_others();
     let (cluster, client) = start().await;
     let runs = cluster.folder().join("runs");
     let map = format!("echo >> {}; echo reporter:counter:lab,maps,1 >&2; cat", runs.display());
@@ -144,7 +141,6 @@ async fn lab1_job_count() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stuck_task_is_finished_by_a_second_attempt() {
-    let _turn = Turn::among_others();
     let (cluster, client) = start().await;
     let (here, stuck) = (cluster.folder().display(), after_gate(&cluster, "closed"));
     let map = format!("if mkdir {here}/first; then {stuck}; else cat; fi");
@@ -155,7 +151,6 @@ async fn stuck_task_is_finished_by_a_second_attempt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_of_all_nodes_repeats_only_the_damaged_map() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start().await;
     let job = over_files(&cluster, "lines", &after_gate(&cluster, "reduce"));
     let job = client.jobs().run(job).await.expect("it is accepted");
@@ -177,7 +172,6 @@ async fn restart_of_all_nodes_repeats_only_the_damaged_map() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_report_failures_skipped_records_and_output() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start().await;
     fs::write(cluster.folder().join("numbers"), "a\t1\na\tx\na\t2").expect("a file");
     let said =
@@ -216,7 +210,6 @@ async fn commands_report_failures_skipped_records_and_output() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lab1_crash_of_nodes_in_each_phase() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start().await;
     // Tasks wait at a gate, so that nodes die in the middle of them.
     let (map, reduce) = (after_gate(&cluster, "map"), after_gate(&cluster, "reduce"));
@@ -264,7 +257,6 @@ async fn lab1_crash_of_nodes_in_each_phase() {
 
 #[tokio::test]
 async fn nodes_keep_the_newest_hundred_finished_jobs() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (client, mut newest) = (cluster.client(LONG).await, JobId(0));
     for _ in 0..103 {

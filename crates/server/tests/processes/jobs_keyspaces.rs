@@ -8,7 +8,7 @@ use atoll_client::{Bytes, Client, Job, JobId, Keys, KeyspaceSpec, Phase, Task};
 use atoll_transport::stub::v1::jobs_client::JobsClient;
 use atoll_wire::v1 as pb;
 
-use crate::harness::{Cluster, Turn, done, eventually, within};
+use crate::harness::{Cluster, done, eventually, within};
 use crate::jobs::{after_gate, open_gate, reaches};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -46,7 +46,6 @@ async fn nothing_is_left(cluster: &Cluster, client: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn maps_run_at_their_shards_and_read_a_snapshot() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(1).await;
     let expected = pairs(&client, "in").await;
     let job = Job::programs(&after_gate(&cluster, "map"), Some("cat")).parts(3);
@@ -86,7 +85,6 @@ async fn maps_run_at_their_shards_and_read_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_of_a_dead_node_are_computed_again() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(3).await;
     let (map, reduce) = (after_gate(&cluster, "map"), after_gate(&cluster, "reduce"));
     // Only the first reduce task gets past the gate.
@@ -112,7 +110,6 @@ async fn results_of_a_dead_node_are_computed_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn output_keyspace_is_complete_or_absent() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--job-programs"]).await;
     let client = cluster.client(LONG).await;
     let run = async |map: &str, output: &str| {
@@ -144,7 +141,6 @@ async fn output_keyspace_is_complete_or_absent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_jobs_run_within_the_settings_of_the_node() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     client.keyspace("default").put("a", "b a").await.expect("a put");

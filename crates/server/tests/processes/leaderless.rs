@@ -13,7 +13,7 @@ use atoll_wire::v1 as pb;
 use tokio::task::JoinHandle;
 
 use crate::damage::{flip, places};
-use crate::harness::{Cluster, Turn, done, eventually, replicas, sized};
+use crate::harness::{Cluster, done, eventually, replicas, sized};
 use crate::torture::links::Links;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -127,7 +127,6 @@ async fn scene(settings: &[&str]) -> (Cluster, Links) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_accept_writes_while_cut_off_and_become_equal() {
-    let _turn = Turn::alone();
     let (mut cluster, links) = scene(&[]).await;
     let mut writers = Vec::new();
     for node in cluster.all() {
@@ -186,7 +185,6 @@ async fn all_nodes_accept_writes_while_cut_off_and_become_equal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_work_or_are_refused_with_the_reason() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let create = ["keyspace", "create", "carts", "--protocol=leaderless", "--shards=2"];
     assert!(done(&cluster, &create).await.contains("leaderless"));
@@ -252,7 +250,6 @@ async fn commands_work_or_are_refused_with_the_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_sets_limits_and_grpc() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=2"]).await;
     let carts = cluster.client(LONG).await.keyspace("carts");
@@ -292,7 +289,6 @@ async fn large_sets_limits_and_grpc() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partition_with_truncated_logs_merges_both_sides() {
-    let _turn = Turn::alone();
     let (mut cluster, links) = scene(&SHORT_LOGS).await;
     let clients = [client_of(&cluster, 1).await, client_of(&cluster, 3).await];
     let all = cluster.client(LONG).await.keyspace("carts").copies(Copies::All);
@@ -354,7 +350,6 @@ async fn partition_with_truncated_logs_merges_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_node_is_replaced_and_others_leave_under_load() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &SHORT_LOGS).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=2"]).await;
@@ -402,7 +397,6 @@ async fn lost_node_is_replaced_and_others_leave_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_with_damaged_log_is_rebuilt() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--persist-interval=1h"]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let client = client_of(&cluster, 3).await;
@@ -426,7 +420,6 @@ async fn replica_with_damaged_log_is_rebuilt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_moves_the_only_replica() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &SHORT_LOGS).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=2"]).await;
     let client = cluster.client(LONG).await;
@@ -458,7 +451,6 @@ async fn drain_moves_the_only_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_replica_with_damaged_log_is_quarantined() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--persist-interval=1h"]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let carts = cluster.client(LONG).await.keyspace("carts");
@@ -480,7 +472,6 @@ async fn only_replica_with_damaged_log_is_quarantined() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_writes_replace_what_their_replica_missed() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(NODES, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let quorum = |client: Client| client.keyspace("carts").copies(Copies::Quorum);

@@ -9,7 +9,7 @@ use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_wire::v1 as pb;
 use tonic::transport::Endpoint;
 
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -23,7 +23,6 @@ async fn attach(keyspace: &Keyspace, id: LeaseId) -> Result<(), Code> {
 
 #[tokio::test]
 async fn lease_without_a_key_holds_keys_of_all_shards() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -97,7 +96,6 @@ async fn lease_without_a_key_holds_keys_of_all_shards() {
 
 #[tokio::test]
 async fn grants_continue_while_shards_split_and_merge() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;

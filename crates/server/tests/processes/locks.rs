@@ -12,7 +12,7 @@ use atoll_client::{
 };
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Process, Signal, Turn, eventually, leader, sized, within};
+use crate::harness::{Cluster, Process, Signal, eventually, leader, sized, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -68,7 +68,6 @@ async fn is_free(client: &Client, name: &'static str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_runs_under_a_lock_and_ends_with_it() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     let mut shell = Shell::new(&cluster);
@@ -201,7 +200,6 @@ fn text(bytes: &[u8]) -> &str {
 /// and waiters keep their order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_survive_their_leaders() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     let shard = client.describe_keyspace("default").await.unwrap().shards[0].shard;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, NodeId, Role, ShardId};
 
-use crate::harness::{Cluster, Load, Process, Turn, done, eventually, leader, sized};
+use crate::harness::{Cluster, Load, Process, done, eventually, leader, sized};
 
 const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(60);
@@ -32,7 +32,6 @@ async fn removed(cluster: &mut Cluster, node: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_become_five_and_three_others_under_load() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[HISTORY]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     let load = Load::start(&cluster, 32).await;
@@ -76,7 +75,6 @@ async fn three_nodes_become_five_and_three_others_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn membership_commands_are_idempotent() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");
@@ -120,7 +118,6 @@ async fn membership_commands_are_idempotent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_to_down_node_completes_on_return() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");
@@ -143,7 +140,6 @@ async fn transfer_to_down_node_completes_on_return() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_deletes_its_replica_on_return() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");
@@ -174,7 +170,6 @@ async fn removed_node_deletes_its_replica_on_return() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_wrongly_is_refused_with_what_to_do() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let join = format!("--join={}", cluster.client_address(1));
     let cases = [
@@ -195,7 +190,6 @@ async fn joining_wrongly_is_refused_with_what_to_do() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_initial_member_does_not_vote() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     let keyspace = client.keyspace("default");
@@ -235,7 +229,6 @@ async fn wiped_initial_member_does_not_vote() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_initial_member_joins() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(1);
     cluster.start_node(2);
@@ -260,7 +253,6 @@ async fn late_initial_member_joins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_connects_through_node_without_catalog() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(Duration::from_secs(20)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");

@@ -13,7 +13,7 @@ use atoll_cluster::plan;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 use crate::split::{shards, write_all_the_time};
 
 const LONG: Duration = Duration::from_secs(120);
@@ -49,7 +49,6 @@ async fn await_merges(client: &Client) {
 
 #[tokio::test]
 async fn writes_watches_and_scans_continue() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -105,7 +104,6 @@ async fn writes_watches_and_scans_continue() {
 
 #[tokio::test]
 async fn locks_elections_and_consumers_continue() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &[]).await;
@@ -160,7 +158,6 @@ async fn locks_elections_and_consumers_continue() {
 
 #[tokio::test]
 async fn lease_is_renewed_and_revoked_in_all_shards() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &[]).await;
@@ -198,7 +195,6 @@ async fn lease_is_renewed_and_revoked_in_all_shards() {
 
 #[tokio::test]
 async fn shards_on_different_nodes_are_brought_together() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -215,7 +211,6 @@ async fn shards_on_different_nodes_are_brought_together() {
 
 #[tokio::test]
 async fn interrupted_merge_is_finished_or_cancelled() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -236,7 +231,6 @@ async fn interrupted_merge_is_finished_or_cancelled() {
 
 #[tokio::test]
 async fn transactions_over_shards_take_effect_once() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -274,7 +268,6 @@ async fn transactions_over_shards_take_effect_once() {
 
 #[tokio::test]
 async fn grpc_splits_and_merges() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let endpoint =
         tonic::transport::Endpoint::from_shared(format!("http://{}", cluster.client_address(1)));
@@ -287,7 +280,6 @@ async fn grpc_splits_and_merges() {
 
 #[tokio::test]
 async fn member_changes_wait_for_splits_and_merges() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["cluster", "balance", "off"]).await;
     let client = cluster.client(LONG).await;
@@ -310,7 +302,6 @@ async fn member_changes_wait_for_splits_and_merges() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn balancer_leaves_the_left_shard_of_a_merge_in_place() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["cluster", "balance", "on", "--join-delay=1ms"]).await;

@@ -7,7 +7,7 @@ use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_wire::v1 as pb;
 
 use crate::auth::{PASSWORD, enable};
-use crate::harness::{Cluster, DevCluster, Signal, Turn, eventually, http_get};
+use crate::harness::{Cluster, DevCluster, Signal, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -58,7 +58,6 @@ fn counter(client: &Client, node: u64, name: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_stay_in_the_region_and_the_home_coordinates() {
     const READS: u64 = 200;
-    let _turn = Turn::among_others();
     let (cluster, root) = two_regions().await;
     create(&root, "prices", "eu", Some("us")).await;
     let client = client_in("us", &cluster.endpoints()).await;
@@ -92,7 +91,6 @@ async fn reads_stay_in_the_region_and_the_home_coordinates() {
 /// REGION-4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn region_serves_old_and_new_clients_without_the_catalog() {
-    let _turn = Turn::among_others();
     let (mut cluster, root) = two_regions().await;
     create(&root, "users", "us", None).await;
     let carts = KeyspaceSpec {
@@ -122,7 +120,6 @@ async fn region_serves_old_and_new_clients_without_the_catalog() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_reads_near_and_transactions_outlast_their_coordinator() {
     const READS: u64 = 100;
-    let _turn = Turn::among_others();
     let dev = DevCluster::with(&["--regions=eu,us,ap", "--nodes=3", "--rtt=20ms"]).await;
     let client = client_in("us", &dev.endpoints.join(",")).await;
     let mut policy = RegionPolicy::default();

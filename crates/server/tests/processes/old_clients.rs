@@ -12,7 +12,7 @@ use pb::response::Body as Response;
 use prost::Message as _;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(120);
 const ID: Option<pb::CommandId> =
@@ -46,7 +46,6 @@ fn txn(keyspace: &str, keys: [&'static str; 2]) -> pb::TxnRequest {
 
 #[tokio::test]
 async fn leases_continue_after_a_split() {
-    let _turn = Turn::among_others();
     let (mut cluster, client, channel) = start().await;
     let keyspace = client.keyspace("default");
     for (lease, keys) in [(1, ["a", "z"]), (2, ["b", "y"])] {
@@ -81,7 +80,6 @@ async fn leases_continue_after_a_split() {
 
 #[tokio::test]
 async fn grpc_watch_and_transactions_continue_after_a_split() {
-    let _turn = Turn::among_others();
     let (mut cluster, client, channel) = start().await;
     let mut kv = KvClient::new(channel);
     let watch = kv.watch(pb::WatchRequest { start: "z".into(), ..Default::default() });
@@ -106,7 +104,6 @@ async fn grpc_watch_and_transactions_continue_after_a_split() {
 
 #[tokio::test]
 async fn requests_that_depend_on_boundaries_stop_automatic_splits() {
-    let _turn = Turn::among_others();
     let (mut cluster, client, channel) = start().await;
     for name in ["watch", "lease", "txn", "grpc-txn"] {
         cluster.keyspace(&client, name, &[]).await;

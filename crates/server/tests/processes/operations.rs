@@ -6,7 +6,7 @@ use atoll_client::{Client, KeyspaceSpec, NodeId, NodeMode, Pin, ShardId};
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 
-use crate::harness::{Cluster, Process, Turn, done, eventually, leader, within};
+use crate::harness::{Cluster, Process, done, eventually, leader, within};
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -51,7 +51,6 @@ async fn check(client: &Client, members: &[usize]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operations_of_killed_commands_end_by_themselves() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["cluster", "balance", "off"]).await;

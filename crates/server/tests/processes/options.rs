@@ -1,11 +1,10 @@
 //! Each flag and header takes effect or is refused.
 
 use crate::auth::{expect, expect_local};
-use crate::harness::{Cluster, Turn};
+use crate::harness::Cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jetstream_headers_are_checked_or_refused() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     expect(&cluster, "stream create orders --subjects new", 0, "created").await;
     for (header, response) in [
@@ -23,7 +22,6 @@ async fn jetstream_headers_are_checked_or_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flags_take_effect_or_are_refused() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     for (line, code, text) in [
         ("put a 1 --guard=", 2, "--guard is empty"),
@@ -49,7 +47,6 @@ async fn flags_take_effect_or_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flags_of_jobs_take_effect_or_warn() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     for name in ["a.txt", "b.txt"] {
         std::fs::write(cluster.folder().join(name), "x").unwrap();
@@ -64,7 +61,6 @@ async fn flags_of_jobs_take_effect_or_warn() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flags_of_file_commands_take_effect_or_warn() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     expect(&cluster, "put a 1", 0, "ok").await;
     expect(&cluster, "export {keyspace}.jsonl -o json", 0, "--output has no effect").await;

@@ -10,13 +10,12 @@ use bytes::Bytes;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_puts_are_refused_before_memory_runs_out() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(1, &[]).await;
     let limit = Rlimit { current: Some(1 << 30), maximum: None };
     prlimit(Pid::from_raw(cluster.node(1).id() as i32), Resource::Data, limit).expect("a limit");
@@ -51,7 +50,6 @@ async fn large_puts_are_refused_before_memory_runs_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn library_retries_until_its_puts_fit() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(1, &["--request-memory-bytes=4MiB"]).await;
     let mut puts = JoinSet::new();
     for client in 0..8 {
@@ -76,7 +74,6 @@ async fn etcd_puts_that_wait_for_a_starting_node_count_against_the_budget() {
     use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
     use atoll_wire::etcd::etcdserverpb::PutRequest;
 
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--request-memory-bytes=4MiB"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
     cluster.start_node(1);

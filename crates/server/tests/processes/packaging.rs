@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::etcd::program;
-use crate::harness::{Cluster, ProcessGroup, Turn, command, done, eventually, http_get};
+use crate::harness::{Cluster, ProcessGroup, command, done, eventually, http_get};
 
 fn packaging(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging").join(name)
@@ -27,7 +27,6 @@ fn run(command: &mut Command) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deb_installs_serves_upgrades_and_purges() {
-    let _turn = Turn::among_others();
     let Some(_) = program("dpkg-deb", "DPKG_DEB_BIN") else { return };
     let Some(fakeroot) = program("fakeroot", "FAKEROOT_BIN") else { return };
     let Some(analyze) = program("systemd-analyze", "SYSTEMD_ANALYZE_BIN") else { return };
@@ -104,7 +103,6 @@ fn manifests_have_valid_settings_and_schema() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dashboard_alerts_and_probes_match_a_node() {
-    let _turn = Turn::among_others();
     let certs = tempfile::tempdir().unwrap();
     run(command(certs.path()).args(["certs", "create", ".", "--node=localhost"]));
     let tls = format!("--tls-dir={}/localhost", certs.path().display());

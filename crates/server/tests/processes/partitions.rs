@@ -16,7 +16,7 @@ use pb::stream_consume_request::Request as Consume;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::auth::{expect, expect_local};
-use crate::harness::{Cluster, Turn, eventually, within};
+use crate::harness::{Cluster, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -54,7 +54,6 @@ async fn hidden(client: &Client) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_keep_their_order_through_a_crash_and_transactions() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let (clicks, counted) = (client.stream("clicks"), client.stream("counted"));
@@ -120,7 +119,6 @@ async fn keys_keep_their_order_through_a_crash_and_transactions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_and_backups_use_the_visible_name() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     for (line, code, text) in [
@@ -186,7 +184,6 @@ async fn commands_and_backups_use_the_visible_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_creation_is_completed_and_nothing_outlives_its_keyspace() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     client.create_keyspace(&KeyspaceSpec::new("shop")).await.unwrap();
@@ -222,7 +219,6 @@ async fn interrupted_creation_is_completed_and_nothing_outlives_its_keyspace() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_gets_more_bytes_than_it_reads_ahead() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let large = cluster.client(LONG).await.stream("large");
     large.create_with_partitions(StreamOptions::default(), 20).await.unwrap();
@@ -247,7 +243,6 @@ async fn worker_gets_more_bytes_than_it_reads_ahead() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_names_partitions_and_acknowledges_by_token() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let url = format!("http://{}", cluster.client_address(1));
     let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use atoll_client::{KeyspaceSpec, Retry};
 
-use crate::harness::{Cluster, Process, Turn, eventually};
+use crate::harness::{Cluster, Process, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_and_admin_calls_wait_for_a_leader_of_the_catalog() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     client.split("default", "m").await.unwrap();

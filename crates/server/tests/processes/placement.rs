@@ -7,7 +7,7 @@ use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Turn, done, eventually, within};
+use crate::harness::{Cluster, done, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -41,7 +41,6 @@ async fn refused(cluster: &Cluster, line: &str, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_are_set_shown_and_cleared() {
-    let _turn = Turn::among_others();
     let mut cluster = start(&["eu", "us", "ap"]).await;
     refused(&cluster, "keyspace create users --only eu", "users needs 3 nodes in eu, which has 1")
         .await;
@@ -102,7 +101,6 @@ async fn policies_are_set_shown_and_cleared() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_and_restores_keep_to_the_allowed_regions() {
-    let _turn = Turn::among_others();
     let cluster = start(&["us", "eu", "us"]).await;
     let client = cluster.client(LONG).await;
     atoll(&cluster, "keyspace create users --replicas 1 --only eu --split b,c,d").await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Code, Keys, Revision, ShardId, StreamOptions, TryAcquireResult};
 
-use crate::harness::{Cluster, Load, Signal, Turn, done, eventually, within};
+use crate::harness::{Cluster, Load, Signal, done, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -34,7 +34,6 @@ async fn start_with_orders() -> (Cluster, Client, ShardId) {
 
 #[tokio::test]
 async fn killed_and_paused_replicas_lose_nothing() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &["--history-revisions=100000000"]).await;
     let client = cluster.client(LONG).await;
     let load = Load::start_primary_backup(&cluster, 8).await;
@@ -62,7 +61,6 @@ async fn killed_and_paused_replicas_lose_nothing() {
 
 #[tokio::test]
 async fn watch_and_lock_survive_split_and_failover() {
-    let _turn = Turn::alone();
     let (mut cluster, client, shard) = start_with_orders().await;
     let orders = client.keyspace("orders");
     done(&cluster, &["keyspace", "split", "orders", "--at", "m"]).await;
@@ -88,7 +86,6 @@ async fn watch_and_lock_survive_split_and_failover() {
 
 #[tokio::test]
 async fn recover_continues_from_an_outdated_replica() {
-    let _turn = Turn::alone();
     let (mut cluster, client, shard) = start_with_orders().await;
     let orders = client.keyspace("orders");
     let [primary, backup] = in_sync(&client, shard).await;
@@ -127,7 +124,6 @@ async fn recover_continues_from_an_outdated_replica() {
 
 #[tokio::test]
 async fn lost_primary_is_replaced_below_min_in_sync() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let create = ["keyspace", "create", "orders", "--protocol=primary-backup", "--min-in-sync=2"];

@@ -10,7 +10,7 @@ use atoll_client::pull::{
 use atoll_client::{Bytes, Code, Message, NewMessage, Stream, StreamOptions};
 use tokio::time::Instant;
 
-use crate::harness::{Cluster, Turn, done};
+use crate::harness::{Cluster, done};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,6 @@ fn offsets(messages: &[Message]) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_consumers_survive_a_split_and_both_kinds_of_backup() {
-    let _turn = Turn::among_others();
     let (mut source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     let client = source.client(LONG).await;
     let (stream, options) = (client.stream("orders"), StreamOptions::default());

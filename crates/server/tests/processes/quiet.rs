@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use atoll_base::Term;
 use atoll_client::{Client, KeyspaceSpec, ShardId};
 
-use crate::harness::{Cluster, Signal, Turn, eventually, http_get, leader, sized};
+use crate::harness::{Cluster, Signal, eventually, http_get, leader, sized};
 
 const LONG: Duration = Duration::from_secs(90);
 const DEFAULT: ShardId = ShardId(2);
@@ -87,7 +87,6 @@ async fn with_a_key() -> (Cluster, Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_shards_quiesce_and_wake_on_write() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     let shards = sized(60, 200);
@@ -112,7 +111,6 @@ async fn idle_shards_quiesce_and_wake_on_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_leader_of_quiesced_shards_is_replaced() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = with_a_key().await;
     let data = client.keyspace("default");
     for round in 0..sized(1, 10) {
@@ -139,7 +137,6 @@ async fn killed_leader_of_quiesced_shards_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_leader_of_quiesced_shards_is_replaced() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = with_a_key().await;
     let data = client.keyspace("default");
     let gone = leader(&client, DEFAULT).await;

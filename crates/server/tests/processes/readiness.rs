@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::net::UnixDatagram;
 
-use crate::harness::{Cluster, Signal, Turn, done, eventually, http_get, within};
+use crate::harness::{Cluster, Signal, done, eventually, http_get, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -18,7 +18,6 @@ async fn expect_caught_up(cluster: &Cluster, node: usize, status: u16) -> String
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caught_up_waits_for_missed_shards() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
@@ -45,7 +44,6 @@ async fn caught_up_waits_for_missed_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn systemd_is_notified_before_a_majority_runs() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &[]);
     let path = cluster.folder().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -68,7 +66,6 @@ async fn systemd_is_notified_before_a_majority_runs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caught_up_waits_until_a_backup_is_in_sync() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     done(
         &cluster,

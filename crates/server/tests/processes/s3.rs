@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_client::{Keys, NewMessage, StreamOptions};
 
-use crate::harness::{Cluster, Process, Seaweed, Signal, Turn, done, eventually};
+use crate::harness::{Cluster, Process, Seaweed, Signal, done, eventually};
 
 const LONG: Duration = Duration::from_secs(180);
 const WRONG_KEY: (&str, &str) = ("AWS_SECRET_ACCESS_KEY", "wrong");
@@ -63,7 +63,6 @@ impl Setup {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_read_and_write_objects_without_a_shared_folder() {
-    let _turn = Turn::among_others();
     let Some(setup) = Setup::start(2, "lake/jobs").await else { return };
     // More than one page of a listing.
     setup.upload("jobs/in/day/[1-1100].txt", "tea\n");
@@ -110,7 +109,6 @@ async fn jobs_read_and_write_objects_without_a_shared_folder() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_fails_if_its_input_is_replaced_or_its_output_is_taken() {
-    let _turn = Turn::among_others();
     let Some(mut setup) = Setup::start(1, "").await else { return };
     setup.upload("jobs/{a,b}", "old\n");
     for name in ["a", "b"] {
@@ -138,7 +136,6 @@ async fn job_fails_if_its_input_is_replaced_or_its_output_is_taken() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_in_a_bucket_survives_an_interrupted_upload() {
-    let _turn = Turn::among_others();
     let Some(setup) = Setup::start(1, "").await else { return };
     let client = setup.cluster.client(LONG).await;
     for n in 0..40_u8 {

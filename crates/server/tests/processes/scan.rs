@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_client::Keys;
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Turn, resident_bytes, sized};
+use crate::harness::{Cluster, resident_bytes, sized};
 
 /// Keys of one batch.
 const BATCH: u64 = 500;
@@ -17,7 +17,6 @@ fn key(n: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_scan_uses_bounded_memory() {
-    let _turn = Turn::alone();
     let keys: u64 = sized(20_000, 1_000_000);
     let mut cluster = Cluster::start(3, &["--persist-interval=500ms"]).await;
     let client = cluster.client(Duration::from_secs(60)).await;
@@ -80,7 +79,6 @@ async fn large_scan_uses_bounded_memory() {
 
 #[tokio::test]
 async fn scan_of_several_shards_and_many_rows_prints_one_table() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(Duration::from_secs(60)).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &["m"]).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_client::{Client, Keys, Keyspace};
 
-use crate::harness::{Cluster, Load, Process, Turn, done, eventually, leader};
+use crate::harness::{Cluster, Load, Process, done, eventually, leader};
 
 const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(120);
@@ -42,7 +42,6 @@ pub(crate) async fn shards(client: &Client, keyspace: &str) -> usize {
 
 #[tokio::test]
 async fn no_client_sees_an_error_while_a_shard_splits() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &[]).await;
@@ -87,7 +86,6 @@ async fn no_client_sees_an_error_while_a_shard_splits() {
 
 #[tokio::test]
 async fn split_whose_leader_is_killed_loses_nothing() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[HISTORY]).await;
     let client = cluster.client(LONG).await;
     let load = Load::start(&cluster, CLIENTS).await;
@@ -119,7 +117,6 @@ async fn split_whose_leader_is_killed_loses_nothing() {
 
 #[tokio::test]
 async fn catalog_transactions_may_exceed_txn_ops_max() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let names = ["a", "b", "c"].map(|name| (format!("new-{name}"), name.to_owned()));

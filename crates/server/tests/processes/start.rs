@@ -7,7 +7,7 @@ use atoll_client::Keys;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::harness::{Cluster, Process, Signal, Turn, eventually};
+use crate::harness::{Cluster, Process, Signal, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -87,7 +87,6 @@ const INVALID_CONFIGS: &[InvalidConfig] = &[
 
 #[tokio::test]
 async fn invalid_settings_name_source_and_range() {
-    let _turn = Turn::among_others();
     for case in INVALID_CONFIGS {
         let folder = tempfile::tempdir().expect("a temporary folder");
         if !case.file.is_empty() {
@@ -121,7 +120,6 @@ async fn invalid_settings_name_source_and_range() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_belongs_to_one_process_one_node_and_one_format() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     client.keyspace("default").put("key", "value").await.expect("a put");
@@ -171,7 +169,6 @@ async fn a_folder_belongs_to_one_process_one_node_and_one_format() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sigterm_and_sigint_end_a_node_cleanly_and_its_data_stays() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     for (round, signal) in [Signal::Terminate, Signal::Interrupt].into_iter().enumerate() {
         let client = cluster.client(LONG).await;
@@ -201,7 +198,6 @@ async fn idler(address: &str, says: &[u8]) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_do_not_delay_shutdown() {
     const PROMPT: Duration = Duration::from_secs(3);
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--shutdown-timeout=5m"]).await;
     let client = cluster.client(LONG).await;
     let keyspace = client.keyspace("default");
@@ -241,7 +237,6 @@ async fn idle_connections_do_not_delay_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_of_another_cluster_is_refused() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(1);
     cluster.start_node(2);

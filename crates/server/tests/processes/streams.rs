@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_client::{Code, Delivery, NewMessage, Retention, StreamOptions};
 use futures_util::future::{join_all, try_join_all};
 
-use crate::harness::{Cluster, Process, Signal, Turn, done, eventually, http_get};
+use crate::harness::{Cluster, Process, Signal, done, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -40,7 +40,6 @@ impl Shell<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_worker_loses_its_message_to_another_one() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &[]).await;
     let mut shell = Shell { cluster: &cluster, number: 0 };
     let file =
@@ -95,7 +94,6 @@ async fn killed_worker_loses_its_message_to_another_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subjects_and_delays_survive_a_restart() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let run = async |cluster: &Cluster, code: i32, line: &str| {
         let (ended, said) = cluster.run(&line.split(' ').collect::<Vec<_>>()).await;
@@ -136,7 +134,6 @@ const STUBBORN: &str = "trap 'echo TERM >> log' TERM; echo $ATOLL_OFFSET >> log
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_of_one_key_never_overlap() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let mut shell = Shell { cluster: &cluster, number: 0 };
     let file =
@@ -167,7 +164,6 @@ async fn commands_of_one_key_never_overlap() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopped_worker_ends_its_command_before_it_gives_the_message_back() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let mut shell = Shell { cluster: &cluster, number: 0 };
     let file =
@@ -201,7 +197,6 @@ async fn stopped_worker_ends_its_command_before_it_gives_the_message_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
-    let _turn = Turn::among_others();
     let (source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     let mut shell = Shell { cluster: &source, number: 0 };
     let path = source.folder().join("backup").display().to_string();
@@ -240,7 +235,6 @@ async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_past_its_hold_costs_the_next_message_no_try() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let mut shell = Shell { cluster: &cluster, number: 0 };
     shell.run(0, &["stream", "create", "jobs", "--work"]).await;
@@ -256,7 +250,6 @@ async fn command_past_its_hold_costs_the_next_message_no_try() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_acks_each_get_their_own_result() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(LONG).await;
     let jobs = client.stream("jobs");

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::harness::{Process, Signal, Turn, eventually, within};
+use crate::harness::{Process, Signal, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 /// Enables all protocol features.
@@ -167,7 +167,6 @@ fn message(name: &str, body: &str) -> NatsMessage {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_clients_of_different_nodes_talk_with_each_other() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start().await;
     let [mut a, mut b, mut c] = nodes.clients().await;
 
@@ -237,7 +236,7 @@ async fn nats_clients_of_different_nodes_talk_with_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_client_learns_the_nodes_and_that_its_own_stops() {
-    let (_turn, mut ports) = (Turn::among_others(), crate::harness::Ports::new());
+    let mut ports = crate::harness::Ports::new();
     let addresses = [(); 2].map(|()| format!("127.0.0.1:{}", ports.reserve()));
     let mut cluster = crate::harness::Cluster::prepare(2, &[]);
     cluster.set_variables(1, vec![("ATOLL_NATS_LISTEN".into(), addresses[0].clone())]);
@@ -260,7 +259,6 @@ async fn nats_client_learns_the_nodes_and_that_its_own_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broken_or_slow_nats_client_is_isolated() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start().await;
     let [mut a, mut b, _] = nodes.clients().await;
     let long = format!("SUB {} 1", "a".repeat(5000));
@@ -305,7 +303,6 @@ async fn broken_or_slow_nats_client_is_isolated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_atoll_publish_subscribe_and_request() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start().await;
     let [mut nats, _, _] = nodes.clients().await;
     let connect = async |node: usize| {
@@ -367,7 +364,6 @@ async fn clients_of_atoll_publish_subscribe_and_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subjects_feed_a_stream_once_and_in_order() -> Result<(), atoll_client::Failure> {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start().await;
     let stream = Client::connect(&nodes.client_addresses).await?.stream("events");
     let (retention, max_messages) = (Retention::Work, Some(101));

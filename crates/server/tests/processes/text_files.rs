@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_client::{Job, Keys, Task};
 
-use crate::harness::{Cluster, Turn, command, done, not_checked};
+use crate::harness::{Cluster, command, done, not_checked};
 use crate::jobs::{after_gate, open_gate, reaches};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,7 +31,6 @@ fn wide(text: &str) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_and_lines_are_read_as_windows_writes_them() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     piped(&cluster, &["txn"], br#"{"then": [{"put": {"key": "a", "value": 1.50}}]}"#);
     let text = wide("If:\n  value a == 1.50\nTHEN\n  Get a\n");
@@ -58,7 +57,6 @@ async fn transactions_and_lines_are_read_as_windows_writes_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exports_are_imported_without_flags_and_formulas_are_reported() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let keyspace = cluster.client(TIMEOUT).await.keyspace("default");
     let pairs: [(&str, &[u8]); 3] = [("a", b"=1+1"), ("b", b"-1.5"), ("c", b"\0\xff\r")];
@@ -86,7 +84,6 @@ async fn exports_are_imported_without_flags_and_formulas_are_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_on_nodes_read_tables_and_logs_that_grow() {
-    let _turn = Turn::among_others();
     let settings = ["--job-slots=1", "--job-programs", "--job-folders=/", "--job-variables=PATH"];
     let cluster = Cluster::start(1, &settings).await;
     let client = cluster.client(TIMEOUT).await;

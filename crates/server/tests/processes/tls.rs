@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 
 use crate::auth::{expect, expect_local, nats};
 use crate::etcd::program;
-use crate::harness::{Cluster, Ports, Process, Signal, Turn, eventually, http_get};
+use crate::harness::{Cluster, Ports, Process, Signal, eventually, http_get};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const LONG: Duration = Duration::from_secs(60);
@@ -29,7 +29,6 @@ async fn create_certificates(folder: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_certificates_serves_their_owners_and_refuses_others() {
-    let _turn = Turn::among_others();
     let certificates = tempfile::tempdir().expect("a temporary folder");
     let strangers = tempfile::tempdir().expect("a temporary folder");
     create_certificates(certificates.path()).await;
@@ -145,7 +144,6 @@ async fn logged(cluster: &mut Cluster, node: usize, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_may_use_tls_1_2_and_nodes_may_not() {
-    let _turn = Turn::among_others();
     let Some(curl) = program("curl", "CURL_BIN") else { return };
     let mut cluster = Cluster::prepare(1, &["--tls-dir=certs/127.0.0.1"]);
     create_authority(&cluster, "certs");
@@ -185,7 +183,6 @@ async fn clients_may_use_tls_1_2_and_nodes_may_not() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_change_from_plain_fails_no_call() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     create_authority(&cluster, "certs");
     let restart_all = async |cluster: &mut Cluster, insecure: &str| {
@@ -213,7 +210,6 @@ async fn rolling_change_from_plain_fails_no_call() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_files_apply_without_restart_and_invalid_ones_do_not() {
-    let _turn = Turn::among_others();
     let [mut renewed, mut broken] = [(); 2].map(|()| {
         let mut cluster = Cluster::prepare(1, &["--tls-dir=old/127.0.0.1"]);
         create_authority(&cluster, "old");
@@ -241,7 +237,6 @@ async fn new_files_apply_without_restart_and_invalid_ones_do_not() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_identify_users_and_nodes() {
-    let _turn = Turn::among_others();
     let mut ports = Ports::new();
     let address = format!("127.0.0.1:{}", ports.reserve());
     let mut cluster = Cluster::prepare(2, &["--tls-dir=c/127.0.0.1", "--peer-tls-dir=p/127.0.0.1"]);

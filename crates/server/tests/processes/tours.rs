@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::harness::{DevCluster, ProcessGroup, Turn, eventually};
+use crate::harness::{DevCluster, ProcessGroup, eventually};
 
 const REPEAT: &str = "# may need a second try";
 const END: &str = "end of command: ";
@@ -66,7 +66,6 @@ fn file_name(page: &str) -> String {
 }
 
 async fn run_page(page: &str) {
-    let _turn = Turn::among_others();
     let mut text = fs::read_to_string(folder().join(file_name(page))).expect("the page exists");
     let mut dev = DevCluster::with(&flags_of_dev(&text)).await;
     for (port, address) in [7400, 7403, 7406, 7410].iter().zip(&dev.endpoints) {

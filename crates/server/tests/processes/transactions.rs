@@ -12,7 +12,7 @@ use atoll_cluster::RequestBody;
 use atoll_state_machine::{Command, IntentOp, Op};
 use tokio::sync::Notify;
 
-use super::harness::{Cluster, Turn, done, within};
+use super::harness::{Cluster, done, within};
 
 /// The step before which the coordinator dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +107,6 @@ async fn abandon(cluster: &Cluster, step: Step, value: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_is_atomic_when_coordinator_dies() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     cluster.keyspace(&client, "accounts", &["m"]).await;
@@ -141,7 +140,6 @@ async fn transaction_is_atomic_when_coordinator_dies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_messages_and_a_guard_commit_over_shards() -> Result<(), Failure> {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     cluster.keyspace(&client, "shop", &["f", "m", "t"]).await;
@@ -196,7 +194,6 @@ async fn keys_messages_and_a_guard_commit_over_shards() -> Result<(), Failure> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_the_anchor_keeps_commits_and_releases_locks() -> Result<(), Failure> {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     cluster.keyspace(&client, "audit", &[]).await;

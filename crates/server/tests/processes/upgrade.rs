@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_client::ClusterFormat;
 use sha2::{Digest as _, Sha256};
 
-use crate::harness::{Cluster, Load, Turn, command, done, eventually};
+use crate::harness::{Cluster, Load, command, done, eventually};
 
 /// The commits of the releases, and their formats.
 const RELEASES: [(&str, u64); 2] = [("616c115", 1), ("dd5c1b4", 2)];
@@ -50,7 +50,6 @@ async fn check_contents(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_1_data_opens_and_upgrades() {
-    let _turn = Turn::among_others();
     for name in ["killed", "stopped"] {
         let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
         unpack(&format!("format-1-{name}"), cluster.folder());
@@ -114,7 +113,6 @@ fn check_format_2_consumer(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_2_data_opens_and_upgrades() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-2-killed", cluster.folder());
     cluster.start_all();
@@ -143,7 +141,6 @@ async fn format_2_data_opens_and_upgrades() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_2_backup_is_restored() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     unpack("format-2-backup", &cluster.folder().join("backup"));
     done(&cluster, &["backup", "restore", "backup"]).await;
@@ -154,7 +151,6 @@ async fn format_2_backup_is_restored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_is_made_from_the_data_of_each_release() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     unpack("format-2-killed", &cluster.folder().join("2"));
     stdout(&cluster, "backup create second --from-data 2/node-1 2/node-3");
@@ -203,7 +199,6 @@ async fn rolling_upgrade_under_load_loses_nothing() {
 }
 
 async fn rolling_upgrade(old: PathBuf, format: u64) {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::prepare(3, &["--history-revisions=100000000"]);
     cluster.all().for_each(|node| cluster.start_old_node(node, &old));
     cluster.ready().await;

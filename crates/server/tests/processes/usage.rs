@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::cli::{Ran, Shell, cluster, shell};
-use crate::harness::{Process, Signal, Turn, command, eventually};
+use crate::harness::{Process, Signal, command, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ordinary_use_works_and_loses_nothing() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     sh.text(&["keyspace", "create", "t", "--split", "m"]);
@@ -249,7 +248,6 @@ async fn imports(sh: &Shell<'_>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lines_are_published_while_the_input_stays_open() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     sh.text(&["stream", "create", "s"]);
@@ -271,7 +269,6 @@ async fn lines_are_published_while_the_input_stays_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closed_output_pipe_is_no_error() {
-    let _turn = Turn::among_others();
     let cluster = cluster().await;
     let sh = shell(&cluster);
     for line in ["job list", "certs create tls --user ann"] {
@@ -285,7 +282,6 @@ async fn closed_output_pipe_is_no_error() {
 
 #[test]
 fn simulator_runs_the_largest_seed() {
-    let _turn = Turn::among_others();
     let folder = tempfile::tempdir().unwrap();
     let sh = Shell { folder: folder.path(), endpoint: String::new() };
     let text = sh.text(&["sim", "--seed", &u64::MAX.to_string(), "--nodes=1", "--faults=none"]);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Role, ShardId};
 
-use crate::harness::{Cluster, Turn, done, eventually, leader};
+use crate::harness::{Cluster, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 const DEFAULT: ShardId = ShardId(2);
@@ -47,7 +47,6 @@ async fn two_and_a_witness() -> (Cluster, Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_copies_and_a_witness_survive_the_loss_of_either_copy() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = two_and_a_witness().await;
     let data = client.keyspace("default");
     is_witness(&cluster, &client, 3).await;
@@ -87,7 +86,6 @@ async fn two_copies_and_a_witness_survive_the_loss_of_either_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_witness_changes_are_refused() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = two_and_a_witness().await;
     let cases: [(&[&str], &str); 4] = [
         (

@@ -3,7 +3,7 @@
 use atoll_client::{AuthMode, Code, Job, Keys, Revision};
 
 use super::{LONG, PASSWORD, enable, expect, log_in};
-use crate::harness::{Cluster, Turn, within};
+use crate::harness::{Cluster, within};
 use crate::jobs::{after_gate, open_gate, reaches};
 
 const ROOT: &str = "--user=root --password-file=pw --timeout=60";
@@ -11,7 +11,6 @@ const APP: &str = "--user=app --password-file=pw --timeout=60";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_needs_root_and_restores_users() {
-    let _turn = Turn::among_others();
     let (source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     enable(&source).await.keyspace("default").put("app/k", "v").await.expect("a put");
     std::fs::write(source.folder().join("pw"), PASSWORD).expect("a file");
@@ -30,7 +29,6 @@ async fn backup_needs_root_and_restores_users() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_of_root_fetches_results_between_nodes() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &["--job-slots=1", "--job-programs"]).await;
     let root = enable(&cluster).await;
     let (input, _) = cluster.keyspace(&root, "in", &["b"]).await;
@@ -49,7 +47,6 @@ async fn job_of_root_fetches_results_between_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_brings_a_deleted_user_back_only_on_request() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     std::fs::write(cluster.folder().join("pw"), PASSWORD).expect("a file");
@@ -68,7 +65,6 @@ async fn restore_brings_a_deleted_user_back_only_on_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_needs_root_and_the_scrub_no_user() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &["--scrub-interval=1s"]).await;
     let root = enable(&cluster).await;
     std::fs::write(cluster.folder().join("pw"), PASSWORD).expect("a file");

@@ -1,7 +1,6 @@
 //! `atoll auth`, `user`, `role` and `context`.
 
 use super::*;
-use crate::harness::Turn;
 
 const ROOT: &str = "--user=root --password-file=pw --timeout=60";
 const APP: &str = "--user=app --password-file=pw --timeout=60";
@@ -16,7 +15,6 @@ async fn start() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_are_observed_then_enforced_then_recovered() {
-    let _turn = Turn::among_others();
     let mut cluster = start().await;
     let denied = "user app has no write permission for \"x\" in keyspace default";
     for (line, code, text) in [
@@ -83,7 +81,6 @@ async fn users_are_observed_then_enforced_then_recovered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn context_supplies_endpoints_and_login() {
-    let _turn = Turn::among_others();
     let cluster = start().await;
     enable(&cluster).await;
     for (line, code, text) in [

@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::*;
-use crate::harness::{Turn, http_get, within};
+use crate::harness::{http_get, within};
 
 /// The methods whose empty request is not refused to a user without a role.
 const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKeyspaces \
@@ -85,7 +85,6 @@ impl Caller {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_method_refuses_callers_without_rights() {
     use atoll_client::Code::{PermissionDenied, Unauthenticated};
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     let names = |list: &str| list.split(' ').map(str::to_owned).collect::<BTreeSet<_>>();
@@ -103,7 +102,6 @@ async fn every_method_refuses_callers_without_rights() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_permission_ends_grpc_watches() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -138,7 +136,6 @@ async fn revoked_permission_ends_grpc_watches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_wrong_passwords_are_bounded_and_never_logged() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--log-level=debug"]).await;
     enable(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -162,7 +159,6 @@ async fn many_wrong_passwords_are_bounded_and_never_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alive_in_an_internal_keyspace_needs_root() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -180,7 +176,6 @@ async fn keep_alive_in_an_internal_keyspace_needs_root() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn txn_outcome_needs_a_permission_for_the_key_of_the_ticket() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -198,7 +193,6 @@ async fn txn_outcome_needs_a_permission_for_the_key_of_the_ticket() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_missed_enabling_users_forwards_no_anonymous_write() {
     use crate::harness::Signal;
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     Caller::anonymous(&cluster.client_address(3)).put("before").await.unwrap();
     cluster.send(3, Signal::Terminate);
@@ -228,7 +222,6 @@ async fn node_that_missed_enabling_users_forwards_no_anonymous_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_serves_other_nodes_while_the_catalog_has_no_leader() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(2, &[]).await;
     // Node 2 has the only replica of the keyspace.
     expect(&cluster, "put a 1", 0, "ok").await;
@@ -242,7 +235,6 @@ async fn restarted_node_serves_other_nodes_while_the_catalog_has_no_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deep_transaction_is_invalid_and_the_scheme_has_any_case() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     let nest = |txn| etcd::RequestOp { request: Some(etcd::request_op::Request::RequestTxn(txn)) };

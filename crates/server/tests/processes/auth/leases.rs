@@ -9,7 +9,6 @@ use atoll_wire::v1 as pb;
 
 use super::grpc::Caller;
 use super::*;
-use crate::harness::Turn;
 
 /// Returns a client of `root`, after giving `guest` the prefix `z/`.
 async fn two_teams(cluster: &Cluster) -> Client {
@@ -27,7 +26,6 @@ fn put(key: impl Into<Bytes>, lease: LeaseId) -> PutOp {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_with_keys_locks_or_workers_of_another_team_are_refused() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = two_teams(&cluster).await;
     let [app, guest] = [log_in(&cluster, "app").await, log_in(&cluster, "guest").await];
@@ -68,7 +66,6 @@ async fn leases_with_keys_locks_or_workers_of_another_team_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_of_another_team_are_refused_over_grpc_and_etcd() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = two_teams(&cluster).await;
     let app = Caller::log_in(&cluster.client_address(1), "app").await;
@@ -133,7 +130,6 @@ async fn use_lease_7(caller: &Caller, prefix: String) -> Vec<Option<tonic::Code>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_that_its_user_may_no_longer_renew_ends_alone() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = two_teams(&cluster).await;
     root.change_auth(&AuthChange::GrantRole { user: "app".into(), role: "guest".into() })

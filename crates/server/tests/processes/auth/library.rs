@@ -3,11 +3,10 @@
 use atoll_client::{Include, Keys, KeyspaceSpec, PutOp, ShardId};
 
 use super::*;
-use crate::harness::{Load, Turn, http_get, within};
+use crate::harness::{Load, http_get, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_is_held_to_its_permissions() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (root, app) = (enable(&cluster).await, log_in(&cluster, "app").await);
     let (all, own) = (root.keyspace("default"), app.keyspace("default"));
@@ -43,7 +42,6 @@ async fn user_is_held_to_its_permissions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refresh_reads_the_whole_catalog_only_after_a_change_of_rights() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (root, app) = (enable(&cluster).await, log_in(&cluster, "app").await);
     for round in ["idle", "hidden change"] {
@@ -70,7 +68,6 @@ async fn refresh_reads_the_whole_catalog_only_after_a_change_of_rights() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_rights_apply_to_open_watches() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (root, app) = (enable(&cluster).await, log_in(&cluster, "app").await);
     let watch = |prefix| app.keyspace("default").watch(Keys::prefix(prefix)).start();
@@ -94,7 +91,6 @@ async fn changed_rights_apply_to_open_watches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switching_observe_under_load_keeps_histories_linearizable() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(3, &[]).await;
     let root = enable(&cluster).await;
     root.set_auth_mode(AuthMode::Off).await.unwrap();
@@ -108,7 +104,6 @@ async fn switching_observe_under_load_keeps_histories_linearizable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joined_and_restarted_nodes_enforce_users() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     let joined = cluster.join_node(&root).await;
@@ -144,7 +139,6 @@ async fn joined_and_restarted_nodes_enforce_users() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_over_shards_needs_all_its_permissions() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (root, app) = (enable(&cluster).await, log_in(&cluster, "app").await);
     root.split("default", "app/m").await.unwrap();
@@ -167,7 +161,6 @@ async fn transaction_over_shards_needs_all_its_permissions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subject_feeds_a_stream_only_for_its_writers() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let stream = enable(&cluster).await.stream("app/orders");
     stream.create_with_subjects(atoll_client::StreamOptions::default(), &["orders"]).await.unwrap();

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use super::*;
-use crate::harness::{Ports, Turn};
+use crate::harness::Ports;
 
 pub(crate) const VIOLATION: &str = "-ERR 'Authorization Violation'";
 
@@ -26,7 +26,6 @@ pub(crate) fn exchange(stream: &mut (impl Read + Write), text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_port_requires_a_password_or_token() {
-    let _turn = Turn::among_others();
     let mut ports = Ports::new();
     let address = format!("127.0.0.1:{}", ports.reserve());
     let cluster = Cluster::start(1, &[&format!("--nats-listen={address}")]).await;
@@ -70,7 +69,7 @@ pub(super) fn login_line(user: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_clients_log_in_together_after_a_restart() {
-    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let mut ports = Ports::new();
     let (mut cluster, address, _) = start(&mut ports).await;
     cluster.kill_node(1);
     cluster.start_node(1);
@@ -89,7 +88,7 @@ async fn nats_clients_log_in_together_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_message_is_delivered_or_reported_and_counted() {
-    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let mut ports = Ports::new();
     let (cluster, address, _) = start(&mut ports).await;
     let (mut client, _) = connect(&address);
     let spaced = login_line("guest") + "SUB a\u{3000}b.* 1\r\nPUB a\u{3000}b.c\u{a0}d 0\r\n\r\n";
@@ -110,7 +109,7 @@ async fn nats_message_is_delivered_or_reported_and_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_client_that_reads_no_responses_is_disconnected() {
-    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let mut ports = Ports::new();
     let (_cluster, address, _) = start(&mut ports).await;
     let (mut client, _) = connect(&address);
     client.write_all(login_line("guest").as_bytes()).unwrap();

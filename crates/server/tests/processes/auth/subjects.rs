@@ -6,7 +6,7 @@ use atoll_wire::v1 as pb;
 
 use super::nats::{connect, exchange, login_line};
 use super::*;
-use crate::harness::{Ports, Turn, within};
+use crate::harness::{Ports, within};
 
 /// A client whose subscriptions are on one node.
 async fn log_in_at(cluster: &Cluster, node: usize, user: &str) -> Client {
@@ -26,7 +26,6 @@ async fn next(subscription: &mut Subscription) -> Result<String, Failure> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protected_subjects_reach_only_their_readers_on_any_node() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(2, &[]).await;
     let root = enable(&cluster).await;
     root.stream("app/pay")
@@ -78,7 +77,7 @@ async fn protected_subjects_reach_only_their_readers_on_any_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_clients_get_permissions_violations_and_stay_connected() {
-    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let mut ports = Ports::new();
     let (cluster, address, root) = nats::start(&mut ports).await;
     std::fs::write(cluster.folder().join("pw"), PASSWORD).unwrap();
     let run = async |line: &str, user: &str, code, text: &str| {

@@ -6,7 +6,6 @@ use atoll_wire::v1 as pb;
 
 use super::grpc::Caller;
 use super::*;
-use crate::harness::Turn;
 
 /// Runs a command line as a user whose password is in the file `pw`.
 async fn run(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) {
@@ -17,7 +16,6 @@ async fn run(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn team_exports_its_prefix_and_lists_its_streams() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     root.split("default", "app/m").await.unwrap();
@@ -38,7 +36,6 @@ async fn team_exports_its_prefix_and_lists_its_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     let (keyspace, start) = ("default".into(), "app/plain".into());
@@ -61,7 +58,6 @@ async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permissions_of_a_dropped_keyspace_are_named_or_revoked() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     for (user, line, code, text) in [
@@ -82,7 +78,6 @@ async fn permissions_of_a_dropped_keyspace_are_named_or_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_changes_only_its_own_password_given_the_old_one() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     enable(&cluster).await;
     let (guest, new) = (log_in(&cluster, "guest").await, Secret::new("battery"));
@@ -97,7 +92,6 @@ async fn user_changes_only_its_own_password_given_the_old_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_can_require_a_role_on_both_ports() {
     use base64::Engine as _;
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &["--metrics-role=app"]).await;
     let status = |address: &str, path: &str, login: &str| {
         let login = base64::engine::general_purpose::STANDARD.encode(login);
@@ -125,7 +119,6 @@ async fn metrics_can_require_a_role_on_both_ports() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--log-level=error"]).await;
     enable(&cluster).await;
     let app = log_in(&cluster, "app").await;
@@ -147,7 +140,6 @@ async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_have_the_permissions_of_their_stream() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let (root, options) = (enable(&cluster).await, StreamOptions::default());
     let (app, message) = (log_in(&cluster, "app").await, atoll_client::NewMessage::default);

@@ -7,7 +7,7 @@ use pb::txn_step::Step;
 
 use super::grpc::Caller;
 use super::*;
-use crate::harness::{Turn, done, within};
+use crate::harness::{done, within};
 
 fn part(keyspace: &str, steps: impl IntoIterator<Item = Step>) -> pb::TxnRequest {
     let then = steps.into_iter().map(|step| pb::TxnStep { step: Some(step) }).collect();
@@ -36,7 +36,6 @@ async fn send(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transaction_over_keyspaces_applies_once_within_the_users_rights() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(2, &[]).await;
     done(&cluster, &["stream", "create", "app/sent", "--partitions=2"]).await;
     let root = enable(&cluster).await;

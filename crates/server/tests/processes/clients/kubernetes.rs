@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::etcd::{Peer, program};
-use crate::harness::{Cluster, Ports, ProcessGroup, Turn, done, eventually, leader};
+use crate::harness::{Cluster, Ports, ProcessGroup, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(120);
 const MAPS: &str = "/api/v1/namespaces/moved/configmaps";
@@ -97,7 +97,6 @@ impl ApiServer {
 async fn kubernetes_moves_from_etcd_and_survives_the_leader() {
     let Some(etcd) = program("etcd", "ETCD_BIN") else { return };
     let Some(etcdctl) = program("etcdctl", "ETCDCTL_BIN") else { return };
-    let _turn = Turn::alone();
     let (etcd, mut cluster) = tokio::join!(Peer::start(&etcd), Cluster::start(3, &[]));
     let folder = cluster.folder().to_owned();
     let maps = (0..60).map(|n| {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::installed;
 use crate::etcd::program;
-use crate::harness::Turn;
 use crate::jetstream::{Nodes, Peer, stream_leader};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -14,7 +13,6 @@ const LONG: Duration = Duration::from_secs(60);
 /// Runs a script, which gets one address in `NATS_URL` and limits its own time. It prints `kill`
 /// halfway, and continues when that node, which leads its streams, has been killed.
 async fn run_through_a_kill(mut command: Command) {
-    let _turn = Turn::alone();
     let mut nodes = Nodes::start(3).await;
     let client = nodes.cluster.client(LONG).await;
     let leader = stream_leader(&client).await;
@@ -71,7 +69,6 @@ fn must(command: &mut Command) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the packages that `cargo x clients` installs"]
 async fn streams_move_from_nats_server_and_back() {
-    let _turn = Turn::alone();
     let Some(binary) = program("nats-server", "NATS_SERVER_BIN") else { return };
     let (peer, mut nodes) = (Peer::start(&binary).await, Nodes::start(3).await);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/copy_jetstream.py");
@@ -86,7 +83,7 @@ const WITH_TESTS: &str = "2.12.0";
 #[test]
 #[ignore = "needs the packages that `cargo x clients` installs"]
 fn the_jetstream_tests_of_nats_py_pass() {
-    let (_turn, folder) = (Turn::alone(), tempfile::tempdir().expect("a temporary folder"));
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let module = |args: &str| {
         let mut command = Command::new(installed("ATOLL_CLIENTS_PYTHON"));
         command.arg("-m").args(args.split(' ')).current_dir(folder.path());

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::installed;
-use crate::harness::{Cluster, Ports, ProcessGroup, Turn, eventually, http_get, http_json};
+use crate::harness::{Cluster, Ports, ProcessGroup, eventually, http_get, http_json};
 
 const LONG: Duration = Duration::from_secs(180);
 /// The shortest TTL that Patroni accepts for its leader key.
@@ -122,7 +122,7 @@ fn leader(cluster: &Cluster) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Patroni and PostgreSQL, which `cargo x clients` installs"]
 async fn patroni_keeps_its_leader_without_atolls_and_then_fails_over() {
-    let (_turn, mut ports) = (Turn::alone(), Ports::new());
+    let mut ports = Ports::new();
     let mut cluster = Cluster::start(3, &[]).await;
     let first = Member::start("first", &cluster, &mut ports);
     eventually("the first is primary", LONG, async || first.check_role("primary")).await;
@@ -177,7 +177,6 @@ print([value for value, _ in client.get_prefix('run/')])
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd3gw, which `cargo x clients` installs"]
 async fn etcd3gw_works_before_and_after_the_leader_is_killed() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[]).await;
     let killed = leader(&cluster);
     let address = cluster.client_address(killed % 3 + 1);

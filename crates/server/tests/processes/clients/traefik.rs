@@ -4,14 +4,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::installed;
-use crate::harness::{Cluster, Ports, ProcessGroup, Turn, eventually, http_get, leader};
+use crate::harness::{Cluster, Ports, ProcessGroup, eventually, http_get, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Traefik, which `cargo x clients` installs"]
 async fn traefik_learns_routes_before_and_after_the_leader_is_killed() {
-    let (_turn, mut ports) = (Turn::alone(), Ports::new());
+    let mut ports = Ports::new();
     let mut cluster = Cluster::start(3, &[]).await;
     let address = format!("127.0.0.1:{}", ports.reserve());
     let mut command = Command::new(installed("ATOLL_CLIENTS_BIN").join("traefik"));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use atoll_client::{NodeId, Protocol};
 
 use self::interfaces::{Interface, Interfaces, Kind};
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -135,7 +135,6 @@ async fn on_keyspace(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_cell_works_or_is_refused_with_its_reason() {
     use Operation::{Backup, Export, Merge, Move, Restart, Split};
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
     let (mut interfaces, mut written) = (Interfaces::new(&cluster).await, Vec::new());
     for &protocol in Protocol::ALL {

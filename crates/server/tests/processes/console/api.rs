@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::harness::{DevCluster, Signal, Turn, eventually, http_json, within};
+use crate::harness::{DevCluster, Signal, eventually, http_json, within};
 
 const LONG: Duration = Duration::from_secs(60);
 const OWN: &str = "atoll-console: 1\r\n";
@@ -68,7 +68,6 @@ pub(super) fn leader(sample: &Value) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn console_of_a_dev_cluster_stops_and_starts_nodes_and_refuses_other_pages() {
-    let _turn = Turn::among_others();
     let mut dev = DevCluster::start(3).await;
     let console = &dev.console;
 
@@ -117,7 +116,6 @@ fn post(console: &str, route: &str, mut body: Value) -> (u16, Value) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edit_keeps_lease_and_refuses_bad_input() {
-    let _turn = Turn::among_others();
     let dev = DevCluster::start(1).await;
     let data = dev.client().await.keyspace("default");
     let lease = data.leases().grant(LONG).await.unwrap();
@@ -160,7 +158,6 @@ async fn edit_keeps_lease_and_refuses_bad_input() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_continue_across_pages_and_shards() {
-    let _turn = Turn::among_others();
     let dev = DevCluster::start(1).await;
     let client = dev.client().await;
     let mut spec = atoll_client::KeyspaceSpec::new("two");
@@ -190,7 +187,6 @@ async fn lists_continue_across_pages_and_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_views_are_limited_and_released() {
-    let _turn = Turn::among_others();
     let dev = DevCluster::start(1).await;
     let console = &dev.console;
     let mut views = Vec::new();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::browser::{Browser, ENTER, TAB};
 use crate::auth::{PASSWORD, enable, revoke_shared};
-use crate::harness::{Cluster, DevCluster, Turn, command, eventually, http_get, http_json};
+use crate::harness::{Cluster, DevCluster, command, eventually, http_get, http_json};
 
 fn send(console: &str, token: &str, request: &str, body: &Value) -> (u16, Value) {
     let headers = format!("atoll-console: 1\r\nauthorization: {token}\r\n");
@@ -20,7 +20,6 @@ fn about(keyspace: &str, key: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_route_checks_permissions() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let client = enable(&cluster).await;
     let console = &cluster.http_address(1);
@@ -57,7 +56,6 @@ async fn every_route_checks_permissions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn page_logs_in_and_loses_a_revoked_watch() {
-    let _turn = Turn::among_others();
     let Some(page) = Browser::start().await else { return };
     let certs = tempfile::tempdir().unwrap();
     let created = command(certs.path()).args(["certs", "create", ".", "--node=localhost"]).output();
@@ -83,7 +81,6 @@ async fn page_logs_in_and_loses_a_revoked_watch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_console_with_users_serves_no_data() {
-    let _turn = Turn::among_others();
     let dev = DevCluster::start(1).await;
     std::fs::write(dev.folder.path().join("password"), PASSWORD).unwrap();
     dev.run("auth enable --new-password-file password");

@@ -5,13 +5,12 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::browser::{Browser, ENTER, ESCAPE, TAB};
-use crate::harness::{Cluster, DevCluster, Turn, leader};
+use crate::harness::{Cluster, DevCluster, leader};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopped_leader_is_replaced_on_the_map() {
-    let _turn = Turn::among_others();
     let Some(page) = Browser::start().await else { return };
     let dev = DevCluster::start(3).await;
     dev.run("keyspace create carts --protocol leaderless --shards 2");
@@ -33,7 +32,6 @@ async fn stopped_leader_is_replaced_on_the_map() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_stay_text_and_edits_detect_conflicts() {
-    let _turn = Turn::among_others();
     let Some(page) = Browser::start().await else { return };
     let dev = DevCluster::start(1).await;
     let data = dev.client().await.keyspace("default");
@@ -78,7 +76,6 @@ async fn keys_stay_text_and_edits_detect_conflicts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_streams_and_jobs_update_live() {
-    let _turn = Turn::among_others();
     let Some(page) = Browser::start().await else { return };
     let dev = DevCluster::start(1).await;
     let held = dev.client().await.lock(MARKUP).acquire().await.unwrap();
@@ -113,7 +110,6 @@ async fn locks_streams_and_jobs_update_live() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_and_other_origins_are_refused() {
-    let _turn = Turn::among_others();
     let Some(page) = Browser::start().await else { return };
     let mut cluster = Cluster::start(3, &[]).await;
     let data = cluster.client(Duration::from_secs(60)).await.keyspace("default");

@@ -12,7 +12,7 @@ use atoll_wire::v1::CheckClusterRequest;
 use tokio::task::JoinSet;
 
 use crate::damage::{flip, places};
-use crate::harness::{Cluster, Signal, Turn, done, eventually, http_get};
+use crate::harness::{Cluster, Signal, done, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(90);
 const PROTOCOLS: [&str; 3] = ["raft", "primary-backup", "leaderless"];
@@ -111,7 +111,6 @@ async fn write(cluster: &Cluster, stop: &Arc<AtomicBool>) -> JoinSet<[i128; 2]> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_splits_and_merges_cause_no_findings() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(&[]).await;
     let (stop, reshaping) = (Arc::default(), client.clone());
     let _writers = write(&cluster, &stop).await;
@@ -131,7 +130,6 @@ async fn writes_splits_and_merges_cause_no_findings() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_that_differ_are_found_and_rebuilt_under_load() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(&[]).await;
     assert_intact(&client, &PROTOCOLS).await;
     let victim = shard_of(&client, "primary-backup").await.members[0].node;
@@ -157,7 +155,6 @@ async fn replicas_that_differ_are_found_and_rebuilt_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_the_operator_decides() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(&[]).await;
     create(&cluster, "pair", "primary-backup", "2").await;
     assert_intact(&client, &["pair"]).await;
@@ -180,7 +177,6 @@ async fn without_a_majority_the_operator_decides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_files_of_all_nodes_are_repaired_and_single_copies_kept() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(&[]).await;
     create(&cluster, "single", "raft", "1").await;
     client.split("raft", "m").await.unwrap();
@@ -200,7 +196,6 @@ async fn damaged_files_of_all_nodes_are_repaired_and_single_copies_kept() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrub_repairs_its_own_node_and_reports_that() {
-    let _turn = Turn::among_others();
     let (mut cluster, client) = start(&["--scrub-interval=2s"]).await;
     flip_value(&cluster, 1, "raft").await;
     eventually("the repair is reported", LONG, async || {

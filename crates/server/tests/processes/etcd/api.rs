@@ -8,7 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
 
 use super::store::{SOON, Store, prefix, put, text};
-use crate::harness::{Cluster, Turn, eventually, http_get, within};
+use crate::harness::{Cluster, eventually, http_get, within};
 
 async fn stores(nodes: usize) -> (Cluster, Vec<Store>) {
     let cluster = Cluster::start(nodes, &[]).await;
@@ -31,7 +31,6 @@ async fn grant(store: &Store, ttl: i64) -> i64 {
 /// All nodes serve one history, each with its own member id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_serve_the_same_store() {
-    let _turn = Turn::among_others();
     let (mut cluster, stores) = stores(3).await;
     let mut clusters = Vec::new();
     for (n, store) in stores.iter().enumerate() {
@@ -72,7 +71,6 @@ async fn all_nodes_serve_the_same_store() {
 /// Keyspaces are isolated from each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_keyspaces_are_named_by_metadata() {
-    let _turn = Turn::among_others();
     let (cluster, stores) = stores(1).await;
     let client = cluster.client(SOON).await;
     cluster.keyspace(&client, "other", &[]).await;
@@ -97,7 +95,6 @@ async fn other_keyspaces_are_named_by_metadata() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_have_the_codes_and_texts_that_clients_match() {
-    let _turn = Turn::among_others();
     let (_cluster, stores) = stores(1).await;
     let mut kv = stores[0].kv();
     let large = put("k", &"x".repeat(1536 << 10));
@@ -136,7 +133,6 @@ async fn refusals_have_the_codes_and_texts_that_clients_match() {
 /// Events are ordered, complete and atomic per revision; progress never overtakes them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_share_a_stream() {
-    let _turn = Turn::among_others();
     let (_cluster, stores) = stores(3).await;
     let store = &stores[0];
     let mut watches = stores[1].watches();
@@ -201,7 +197,6 @@ async fn watches_share_a_stream() {
 /// Keepalives extend a lease. On expiry its keys are deleted in one revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_live_by_keep_alives() {
-    let _turn = Turn::among_others();
     let (_cluster, stores) = stores(3).await;
     let store = &stores[0];
     let id = grant(store, 1).await;
@@ -238,7 +233,6 @@ async fn leases_live_by_keep_alives() {
 /// Locks are granted in order, and a waiter whose lease ends gets an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_are_granted_in_order() {
-    let _turn = Turn::among_others();
     let (_cluster, stores) = stores(3).await;
     let mut leases = Vec::new();
     for _ in 0..4 {
@@ -292,7 +286,6 @@ async fn locks_are_granted_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn elections_are_won_observed_and_resigned() {
-    let _turn = Turn::among_others();
     let (_cluster, stores) = stores(3).await;
     let leases = [grant(&stores[0], 60).await, grant(&stores[0], 60).await];
     let name = v3electionpb::LeaderRequest { name: "chair".into() };
@@ -337,7 +330,6 @@ async fn elections_are_won_observed_and_resigned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_waiter_does_not_delay_shutdown() {
-    let _turn = Turn::among_others();
     let (mut cluster, stores) = stores(1).await;
     let leases = [grant(&stores[0], 60).await, grant(&stores[0], 60).await];
     let request = |lease| v3lockpb::LockRequest { name: "door".into(), lease };
@@ -358,7 +350,6 @@ async fn lock_waiter_does_not_delay_shutdown() {
 /// The fast path and the general path return the same responses and errors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_and_large_requests_are_answered_alike() {
-    let _turn = Turn::among_others();
     let (cluster, stores) = stores(1).await;
     let store = &stores[0];
     let mut revision = 1;

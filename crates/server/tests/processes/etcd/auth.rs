@@ -6,7 +6,7 @@ use std::process::Command;
 use atoll_base::Rng;
 
 use super::peer::{Peer, program};
-use crate::harness::{Cluster, Turn, sized};
+use crate::harness::{Cluster, sized};
 
 const SCRIPT: &str = "auth enable; user add root:pw; user add root:pw; user add app:pw; \
     user add cert --no-password; role add app; user grant-role app app; \
@@ -56,7 +56,6 @@ fn random_line(rng: &mut Rng) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_auth_commands_match_etcd() {
-    let _turn = Turn::among_others();
     let programs = program("etcd", "ETCD_BIN").zip(program("etcdctl", "ETCDCTL_BIN"));
     let Some((etcd, etcdctl)) = programs else { return };
     let (peer, cluster) = (Peer::start(&etcd).await, Cluster::start(1, &[]).await);

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::json::{agreed_leader, call};
 use super::store::SOON;
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 /// Writes a key and returns the revision.
 fn put(at: &str) -> u64 {
@@ -33,7 +33,6 @@ async fn leader_and_other(cluster: &Cluster) -> (usize, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_by_age_continues_with_a_new_leader() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--etcd-auto-compaction-retention=1s"]).await;
     let (leader, at) = leader_and_other(&cluster).await;
     let began = Instant::now();
@@ -46,7 +45,6 @@ async fn compaction_by_age_continues_with_a_new_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_by_count_continues_with_a_new_leader() {
-    let _turn = Turn::among_others();
     let settings = ["--etcd-auto-compaction-mode=revision", "--etcd-auto-compaction-retention=3"];
     let mut cluster = Cluster::start(3, &settings).await;
     let (leader, at) = leader_and_other(&cluster).await;

@@ -6,7 +6,7 @@ use prost::Message as _;
 use tonic::codegen::http;
 
 use super::store::{SOON, put};
-use crate::harness::{Cluster, Turn, within};
+use crate::harness::{Cluster, within};
 
 const WATCH: &str = "etcdserverpb.Watch/Watch";
 
@@ -35,7 +35,6 @@ async fn put_succeeds(sender: &SendRequest<Bytes>) {
 
 #[tokio::test]
 async fn waiting_calls_leave_streams_for_other_calls() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let sender = connect(&cluster).await;
     let _waiting: Vec<_> = (0..12_288).map(|_| call(&sender, WATCH)).collect();
@@ -48,7 +47,6 @@ async fn waiting_calls_leave_streams_for_other_calls() {
 
 #[tokio::test]
 async fn cancelled_calls_do_not_close_the_connection() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let sender = connect(&cluster).await;
     for _ in 0..500 {

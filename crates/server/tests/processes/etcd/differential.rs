@@ -10,7 +10,7 @@ use super::peer::{Peer, program};
 use super::random::{AnyRequest, RequestGenerator};
 use super::store::{Store, Watches, prefix, text};
 use super::ties::{untie, untie_all};
-use crate::harness::{Cluster, Turn, sized};
+use crate::harness::{Cluster, sized};
 
 const SEED: u64 = 20_261_122;
 /// The suffix of the error for a transaction that writes a key twice.
@@ -207,7 +207,6 @@ async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_and_atoll_answer_alike() {
-    let _turn = Turn::among_others();
     let Some(binary) = program("etcd", "ETCD_BIN") else { return };
     let peer = Peer::start(&binary).await;
     let mut cluster = Cluster::start(1, &[]).await;

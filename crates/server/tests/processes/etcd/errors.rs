@@ -5,7 +5,7 @@ use pb::watch_request::RequestUnion;
 use tonic::Code;
 
 use super::store::{SOON, Store, put, text};
-use crate::harness::{Cluster, Turn, eventually, http_get, within};
+use crate::harness::{Cluster, eventually, http_get, within};
 
 /// A request stream that creates one watch and ends.
 fn watch_once() -> tonic::Request<tokio_stream::Once<pb::WatchRequest>> {
@@ -18,7 +18,6 @@ fn watch_once() -> tonic::Request<tokio_stream::Once<pb::WatchRequest>> {
 
 #[tokio::test]
 async fn watch_continues_after_half_close() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;
     let mut stream = store.watch().watch(watch_once()).await.expect("a stream").into_inner();
@@ -32,7 +31,6 @@ async fn watch_continues_after_half_close() {
 
 #[tokio::test]
 async fn size_limits_have_etcds_codes() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let mut kv = Store::connect(&cluster.client_address(1)).await.kv();
     kv.put(put(&"k".repeat(16 << 10), "value")).await.expect("the longest key");
@@ -44,7 +42,6 @@ async fn size_limits_have_etcds_codes() {
 
 #[tokio::test]
 async fn without_a_majority_grants_fail_and_watches_of_a_restarted_node_retry() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;
     store.kv().put(put("key", "value")).await.expect("a put");

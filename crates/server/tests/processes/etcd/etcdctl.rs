@@ -8,7 +8,7 @@ use atoll_wire::etcd::etcdserverpb as pb;
 
 use super::peer::{Peer, program};
 use super::store::{Store, prefix, put};
-use crate::harness::{Cluster, Turn, eventually, sized};
+use crate::harness::{Cluster, eventually, sized};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -108,7 +108,6 @@ async fn cluster() -> Option<(Cluster, Ctl)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_are_put_read_deleted_and_compacted() {
-    let _turn = Turn::among_others();
     let Some((mut cluster, ctl)) = cluster().await else { return };
     assert_eq!(ctl.run(&["put", "foo", "bar"]), "OK\n");
     assert_eq!(ctl.run(&["put", "foo", "baz", "--prev-kv"]), "OK\nfoo\nbar\n");
@@ -147,7 +146,6 @@ async fn keys_are_put_read_deleted_and_compacted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_watches_and_leases_work() {
-    let _turn = Turn::among_others();
     let Some((mut cluster, ctl)) = cluster().await else { return };
     ctl.run(&["put", "k1", "v1"]);
     let watch = ctl.start(cluster.folder(), &["watch", "k", "--prefix", "--prev-kv"]);
@@ -180,7 +178,6 @@ async fn transactions_watches_and_leases_work() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_elections_exclude() {
-    let _turn = Turn::among_others();
     let Some((mut cluster, ctl)) = cluster().await else { return };
     let ran = ctl.run(&["lock", "door", "echo", "inside"]);
     assert_eq!(ran, "inside\n");
@@ -207,7 +204,6 @@ async fn locks_and_elections_exclude() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_endpoints_are_listed() {
-    let _turn = Turn::among_others();
     let Some((mut cluster, ctl)) = cluster().await else { return };
     ctl.run(&["put", "k", "v"]);
     let members = ctl.run(&["member", "list"]);
@@ -247,7 +243,6 @@ async fn members_and_endpoints_are_listed() {
 /// `etcdctl check perf` completes. Its result depends on the host and is ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_perf_completes() {
-    let _turn = Turn::alone();
     if !sized(false, true) {
         // It takes a minute, so the quick form only checks that it writes.
         let Some((cluster, ctl)) = cluster().await else { return };
@@ -272,7 +267,6 @@ async fn check_perf_completes() {
 async fn snapshot_is_restored_by_etcd() {
     let Some(etcd) = program("etcd", "ETCD_BIN") else { return };
     let Some(program) = program("etcdctl", "ETCDCTL_BIN") else { return };
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let ctl = Ctl { program, endpoints: cluster.client_address(1) };
     let atoll = Store::connect(&ctl.endpoints).await;

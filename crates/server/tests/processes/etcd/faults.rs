@@ -7,7 +7,7 @@ use atoll_wire::etcd::{etcdserverpb as pb, mvccpb, v3lockpb};
 use tokio::task::JoinSet;
 
 use super::store::{SOON, Store, prefix, put, text};
-use crate::harness::{Cluster, Signal, Turn, eventually, sized, within};
+use crate::harness::{Cluster, Signal, eventually, sized, within};
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -70,7 +70,6 @@ fn fenced(key: &bytes::Bytes, created: i64, op: pb::PutRequest) -> pb::TxnReques
 /// the lock, and a paused leader grants it to no other client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_holder_and_leader_are_fenced() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
     let leads = leader(&stores).await;
@@ -137,7 +136,6 @@ async fn value_at(store: &Store, key: &str) -> Result<Option<String>, tonic::Sta
 /// neither a lagging follower nor a paused leader that was replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_write_is_visible_on_every_node() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
     let leads = leader(&stores).await;
@@ -164,7 +162,6 @@ async fn acknowledged_write_is_visible_on_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_shortens_no_lease() {
     const TTL: Duration = Duration::from_secs(4);
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
     let leads = leader(&stores).await;
@@ -212,7 +209,6 @@ async fn lock_with_retries(store: Store, lease: i64) -> bytes::Bytes {
 /// A waiter whose node dies reconnects to another one and keeps its position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_keep_their_place_when_they_come_back() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
     let leads = leader(&stores).await;
@@ -320,7 +316,6 @@ async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option
 /// Watches stay ordered, unique, complete, atomic, resumable and bookmarkable across failovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_guarantees_hold_across_failovers() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
     leader(&stores).await;

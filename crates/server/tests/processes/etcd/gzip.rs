@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::json;
 use super::store::{SOON, prefix, put};
-use crate::harness::{Cluster, Turn, within};
+use crate::harness::{Cluster, within};
 
 fn framed(flag: u8, content: &[u8]) -> Vec<u8> {
     [&[flag], &(content.len() as u32).to_be_bytes()[..], content].concat()
@@ -80,7 +80,6 @@ async fn check_calls(at: &str, token: &str, too_large: Code) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gzip_requests_are_served_within_the_limits_of_their_content() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let at = cluster.client_address(1);
     check_calls(&at, "", Code::ResourceExhausted).await;
@@ -107,7 +106,6 @@ async fn gzip_requests_are_served_within_the_limits_of_their_content() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gzip_and_json_requests_share_a_small_budget_and_return_it() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(1, &["--request-memory-bytes=4MiB"]).await;
     let (at, value) = (cluster.client_address(1), "v".repeat(1 << 19));
     let (gzip, body) = (compressed(&put("key", &value)), json!({ "key": "YQ==", "value": value }));

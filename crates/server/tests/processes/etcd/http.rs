@@ -2,11 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 
-use crate::harness::{Cluster, Turn};
+use crate::harness::Cluster;
 
 #[tokio::test]
 async fn client_port_serves_etcds_routes() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     for (request, accept, status, part) in [
         ("GET /health?serializable=true&exclude=NOSPACE", "*/*", 200, r#""health":"true""#),

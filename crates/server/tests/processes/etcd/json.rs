@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::peer::{Peer, program};
 use super::store::SOON;
-use crate::harness::{Cluster, Turn, eventually, http_json, within};
+use crate::harness::{Cluster, eventually, http_json, within};
 
 /// A route and its body in each line. `ROOT` and `APP` stand for the token of that user.
 const SCRIPT: &str = r#"kv/put {"key":"YQ==","value":"MQ==","unknown":{"a":[1]}}
@@ -123,7 +123,6 @@ fn run(address: &str, line: &str) -> (u16, Vec<Value>) {
 
 #[tokio::test]
 async fn json_responses_match_etcd() {
-    let _turn = Turn::among_others();
     let Some(etcd) = program("etcd", "ETCD_BIN") else { return };
     let (peer, cluster) = (Peer::start(&etcd).await, Cluster::start(1, &[]).await);
     let mut differences = Vec::new();
@@ -138,7 +137,6 @@ async fn json_responses_match_etcd() {
 
 #[tokio::test]
 async fn json_refuses_web_pages_and_invalid_or_large_requests() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let at = cluster.client_address(1);
     let put = |bytes: usize| json!({ "key": "YQ==", "value": "AAAA".repeat(bytes / 3) });
@@ -169,7 +167,6 @@ async fn json_refuses_web_pages_and_invalid_or_large_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_watch_takes_requests_while_it_responds() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     let at = cluster.client_address(1);
     let stream = tokio::net::TcpStream::connect(&at).await.expect("a node");

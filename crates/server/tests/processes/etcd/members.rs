@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::peer::program;
 use super::store::{SOON, Store, prefix, put, text};
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 async fn cluster_client(cluster: &Cluster, node: usize) -> ClusterClient<Channel> {
     let address = format!("http://{}", cluster.client_address(node));
@@ -29,7 +29,6 @@ fn ids(members: &[pb::Member]) -> Vec<(u64, bool)> {
 /// A fourth node is added as a learner, promoted and removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_promoted_updated_and_removed() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;
     for n in 0..20 {
@@ -100,7 +99,6 @@ async fn members_are_added_promoted_updated_and_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_changes_members() {
-    let _turn = Turn::among_others();
     let Some(program) = program("etcdctl", "ETCDCTL_BIN") else { return };
     let mut cluster = Cluster::start(3, &[]).await;
     let endpoints = cluster.endpoints();
@@ -141,7 +139,6 @@ async fn etcdctl_changes_members() {
 /// All nodes report the same, correct state of the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_serves_maintenance_calls() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let mut stores = Vec::new();
     for node in cluster.all() {

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::json::{agreed_leader, call, post};
 use super::store::{SOON, Store, prefix, put};
-use crate::harness::{Cluster, Turn, eventually, http_get};
+use crate::harness::{Cluster, eventually, http_get};
 
 /// Waits until a node reports a value in `range`, and returns it.
 async fn metric(at: &str, name: &str, range: impl RangeBounds<u64>) -> u64 {
@@ -28,7 +28,6 @@ fn handled(code: &str, service: &str, method: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcds_metrics_follow_calls_and_the_loss_of_nodes() {
-    let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &["--persist-interval=100ms"]).await;
     let leader = agreed_leader(&cluster).await;
     let (other, last) = (leader % 3 + 1, (leader + 1) % 3 + 1);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, Turn};
+use crate::harness::Cluster;
 
 /// The client and the dependency versions that its tests work with.
 const CLIENT: &str = "etcd3==0.12.0";
@@ -53,7 +53,6 @@ pub(super) fn must(folder: &Path, program: &Path, args: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "installs packages from the index, which takes minutes"]
 async fn the_tests_of_the_python_client_pass() {
-    let _turn = Turn::alone();
     let mut cluster = Cluster::start(3, &[]).await;
     let folder = cluster.folder().join("python");
     std::fs::create_dir(&folder).expect("a folder");

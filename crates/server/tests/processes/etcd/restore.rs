@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::etcdctl::Ctl;
 use super::peer::{Peer, program};
 use super::store::{Store, prefix, put};
-use crate::harness::{Cluster, Turn, done, eventually, leader};
+use crate::harness::{Cluster, done, eventually, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -43,7 +43,6 @@ async fn fill(etcd: &Store, ctl: &Ctl) {
 async fn snapshot_of_etcd_keeps_keys_leases_and_roles() {
     let Some(etcd) = program("etcd", "ETCD_BIN") else { return };
     let Some(program) = program("etcdctl", "ETCDCTL_BIN") else { return };
-    let _turn = Turn::among_others();
     let (peer, mut cluster) = tokio::join!(Peer::start(&etcd), Cluster::start(3, &[]));
     let (etcd, ctl) =
         (Store::connect(&peer.address).await, Ctl { program, endpoints: peer.address.clone() });

@@ -6,7 +6,7 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 use super::store::{Store, Watches, put};
-use crate::harness::{Cluster, Turn, sized, within};
+use crate::harness::{Cluster, sized, within};
 
 const LONG: Duration = Duration::from_secs(300);
 /// Watches of one stream.
@@ -59,7 +59,6 @@ async fn put_all(store: &Store, count: usize, op: impl Fn(usize) -> pb::RequestO
 /// events once it reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
-    let _turn = Turn::alone();
     let watchers = sized(600, 10_000);
     // More than the stream's queue and the socket buffers hold.
     let writes = sized(120, 120) as i64;
@@ -102,7 +101,6 @@ async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_prefix_of_very_many_keys_is_watched() {
-    let _turn = Turn::alone();
     let keys = sized(2_560, 1_000_000);
     let mut cluster = Cluster::start(1, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;
@@ -142,7 +140,6 @@ async fn counts(mut watches: Watches, keys: usize) {
 /// All keys of a lease are deleted in one revision, and the shard stays available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_with_very_many_keys_is_revoked_at_once() {
-    let _turn = Turn::alone();
     let keys = sized(2_560, 100_000);
     let mut cluster = Cluster::start(3, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;

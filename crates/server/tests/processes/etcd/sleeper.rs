@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal as Number, kill_process_group};
 use super::faults::{leader, stores};
 use super::peer::program;
 use super::store::{Store, prefix, text};
-use crate::harness::{Cluster, Turn, eventually};
+use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -101,7 +101,6 @@ async fn queue(store: &Store, count: usize) -> Vec<i64> {
 /// order across a failover, and fencing revisions never decrease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_holder_wakes_without_its_lock() {
-    let _turn = Turn::among_others();
     let Some(ctl) = program("etcdctl", "ETCDCTL_BIN") else { return };
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;

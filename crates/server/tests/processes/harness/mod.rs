@@ -8,7 +8,6 @@ mod ports;
 mod process;
 mod process_group;
 mod seaweed;
-mod turn;
 mod wait;
 
 pub(crate) use cluster::{Cluster, done, leader, replicas};
@@ -19,7 +18,6 @@ pub(crate) use ports::Ports;
 pub(crate) use process::{Process, Signal, command, http_get, resident_bytes};
 pub(crate) use process_group::ProcessGroup;
 pub(crate) use seaweed::Seaweed;
-pub(crate) use turn::Turn;
 pub(crate) use wait::{eventually, within};
 
 /// The size of a test: `quick` by default, `full` when `ATOLL_TEST_FULL` is 1.

@@ -4,13 +4,11 @@ use serde_json::{Value, json};
 
 use super::Nodes;
 use super::client::{assert_error, bodies};
-use crate::harness::Turn;
 
 const MS: u64 = 1_000_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_requests_wait_expire_and_get_redeliveries() {
-    let _turn = Turn::among_others();
     let mut nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     nats.add_stream("S", json!({})).await;
@@ -65,7 +63,6 @@ async fn pull_requests_wait_expire_and_get_redeliveries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_consumer_stops_until_flow_control_is_answered() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     nats.add_stream("S", json!({})).await;
@@ -97,7 +94,6 @@ async fn push_consumer_stops_until_flow_control_is_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_match_has_no_pending_messages_in_a_long_stream() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     nats.add_stream("S", json!({})).await;
@@ -117,7 +113,6 @@ async fn last_match_has_no_pending_messages_in_a_long_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn info_follows_deliveries_acknowledgements_and_updates() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     nats.add_stream("S", json!({})).await;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::client::{Nats, Received};
 use super::{Nodes, Peer};
 use crate::etcd::program;
-use crate::harness::{Turn, sized};
+use crate::harness::sized;
 
 const SEED: u64 = 20_261_226;
 /// Requests of one sequence.
@@ -311,7 +311,6 @@ async fn sequence([peer, atoll]: &mut [Side; 2], seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nats_server_and_atoll_answer_alike() {
-    let _turn = Turn::among_others();
     let Some(binary) = program("nats-server", "NATS_SERVER_BIN") else { return };
     let (peer, mut nodes) = (Peer::start(&binary).await, Nodes::start(1).await);
     let sides = [Nats::connect(&peer.address, "").await, nodes.connect(1).await];

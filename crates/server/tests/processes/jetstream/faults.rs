@@ -6,11 +6,10 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, bodies};
 use super::{LONG, Nodes, stream_leader};
-use crate::harness::{Turn, done};
+use crate::harness::done;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deliveries_outlive_their_node_a_split_and_a_restore() {
-    let _turn = Turn::among_others();
     let mut nodes = Nodes::start(3).await;
     let root = crate::auth::enable(&nodes.cluster).await;
     let killed = stream_leader(&root).await;
@@ -77,7 +76,6 @@ async fn deliveries_outlive_their_node_a_split_and_a_restore() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_a_group_on_two_nodes_get_each_message_once() {
-    let _turn = Turn::among_others();
     let mut nodes = Nodes::start(3).await;
     let mut members = [nodes.connect(1).await, nodes.connect(2).await];
     let mut publisher = nodes.connect(3).await;

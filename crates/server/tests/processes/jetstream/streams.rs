@@ -5,11 +5,10 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, assert_error, bodies};
 use super::{LONG, Nodes};
-use crate::harness::{Cluster, Turn, done, eventually};
+use crate::harness::{Cluster, done, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_options_are_refused_by_name() {
-    let _turn = Turn::among_others();
     let mut nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     assert!(nats.info.contains(r#""jetstream":true"#), "{}", nats.info);
@@ -53,7 +52,6 @@ async fn unsupported_options_are_refused_by_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_keeps_history_and_lists_the_last_value_of_each_key() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     let config =
@@ -95,7 +93,6 @@ async fn bucket_keeps_history_and_lists_the_last_value_of_each_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_need_the_rights_on_their_stream() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let root = crate::auth::enable(&nodes.cluster).await;
     // Only Atoll's own API makes names with a slash, and subjects and headers that NATS can't carry.
@@ -181,7 +178,6 @@ async fn calls_need_the_rights_on_their_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn updates_and_limits_take_effect() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     let mut nats = nodes.connect(1).await;
     let mut config = nats.add_stream("S", json!({ "deny_purge": true })).await["config"].take();
@@ -208,7 +204,6 @@ async fn updates_and_limits_take_effect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
-    let _turn = Turn::among_others();
     let cluster = Cluster::prepare(3, &["--lanes=1"]);
     crate::upgrade::unpack("format-2-killed", cluster.folder());
     let nodes = Nodes::start_prepared(cluster).await;
@@ -229,7 +224,6 @@ async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_with_partitions_is_refused_and_not_listed() {
-    let _turn = Turn::among_others();
     let nodes = Nodes::start(1).await;
     done(&nodes.cluster, &["stream", "create", "P", "--partitions=2", "--timeout=60"]).await;
     let mut nats = nodes.connect(1).await;

@@ -23,7 +23,7 @@ use atoll_client::{Client, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::harness::{Cluster, Load, Signal, Turn, eventually, http_get, not_checked, sized};
+use crate::harness::{Cluster, Load, Signal, eventually, http_get, not_checked, sized};
 use links::Links;
 use schedule::{Fault, Step};
 use unsynced::{Lost, Preload, Writes};
@@ -59,7 +59,6 @@ fn given(name: &str) -> Option<u64> {
 }
 
 async fn torture(nodes: usize) {
-    let _turn = Turn::alone();
     let seed = given("ATOLL_TORTURE_SEED").unwrap_or(1);
     let seconds = given("ATOLL_TORTURE_SECONDS").unwrap_or_else(|| sized(6, 60));
     println!("again: cargo x torture --seed {seed} --seconds {seconds} --nodes {nodes}");
