@@ -1,4 +1,5 @@
 //! The state machine of a shard, driven by commands.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
 
