@@ -148,7 +148,8 @@ async fn keys_are_put_read_deleted_and_compacted() {
 async fn transactions_watches_and_leases_work() {
     let Some((mut cluster, ctl)) = cluster().await else { return };
     ctl.run(&["put", "k1", "v1"]);
-    let watch = ctl.start(cluster.folder(), &["watch", "k", "--prefix", "--prev-kv"]);
+    // etcdctl does not say when its watch is open, so the watch begins at the next revision.
+    let watch = ctl.start(cluster.folder(), &["watch", "k", "--prefix", "--prev-kv", "--rev=3"]);
     let past = ctl.start(cluster.folder(), &["watch", "k1", "--rev=2"]);
     past.says("PUT\nk1\nv1").await;
     let yes = ctl.txn(["value(\"k1\") = \"v1\"", "put k2 x\nget k --prefix", "put k3 y"]);
