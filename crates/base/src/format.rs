@@ -33,8 +33,10 @@ impl ClusterFormat {
     pub const V2: Self = Self(2);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V3: Self = Self(3);
+    /// Adds what `docs/formats/README.md` lists for it.
+    pub const V4: Self = Self(4);
     /// The newest that this build reads and writes. New clusters begin with it.
-    pub const NEWEST: Self = Self::V3;
+    pub const NEWEST: Self = Self::V4;
 
     /// Checks that a cluster of this format may write what is new in `needed`. `what` names that in
     /// the plural, for the message.

@@ -272,7 +272,7 @@ mod tests {
         assert_eq!(folder.identity_of(NodeId(2)).unwrap_err().to_string(), removed);
         std::fs::write(dir.path().join("IDENTITY"), "format 9\n").unwrap();
         let error = folder.identity().unwrap_err().to_string();
-        assert!(error.contains("has format 9, this build knows up to 3"), "{error}");
+        assert!(error.contains("has format 9, this build knows up to 4"), "{error}");
         std::fs::write(dir.path().join("IDENTITY"), "what").unwrap();
         assert!(matches!(folder.identity(), Err(FolderError::Unreadable { .. })));
     }

@@ -256,7 +256,7 @@ async fn refused_peer_gets_the_reason() {
         (hello(0, 1), "peer link refused: node 2 uses cluster format 0"),
         (
             hello(9, 1),
-            "peer link refused: node 2 uses cluster format 9, the build of node 1 supports up to 3",
+            "peer link refused: node 2 uses cluster format 9, the build of node 1 supports up to 4",
         ),
         (hello(1, 3), "peer link refused: node 2 looked for node 3 at the address of node 1"),
         (hello(2, 1), "peer link refused: node 2 is not a member that node 1 knows"),
