@@ -1,5 +1,7 @@
 //! Data and nodes of the releases.
 
+mod format_3;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -10,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use crate::harness::{Cluster, Load, command, done, eventually};
 
 /// The commits of the releases, and their formats.
-const RELEASES: [(&str, u64); 2] = [("616c115", 1), ("dd5c1b4", 2)];
+const RELEASES: [(&str, u64); 3] = [("616c115", 1), ("dd5c1b4", 2), ("905dea4", 3)];
 const LONG: Duration = Duration::from_secs(60);
 
 /// The SHA-256 of what the first release exports from the data folders in `tests/data`.
@@ -190,9 +192,11 @@ fn release(commit: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the releases; `cargo x upgrade`, a step of the gate, runs it"]
+#[ignore = "needs the releases; `cargo x upgrade` and `cargo x upgrade-older` run it"]
 async fn rolling_upgrade_under_load_loses_nothing() {
-    for (commit, format) in RELEASES {
+    let commits = std::env::var("ATOLL_TEST_UPGRADE_FROM").expect("commits, separated by commas");
+    for commit in commits.split(',') {
+        let (_, format) = RELEASES.into_iter().find(|it| it.0 == commit).expect("a release");
         println!("from {commit}");
         rolling_upgrade(release(commit), format).await;
     }

@@ -12,7 +12,7 @@ use crate::harness::within;
 
 /// A message as it arrives.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Received {
+pub(crate) struct Received {
     pub(super) subject: String,
     sid: String,
     pub(super) reply: String,
@@ -22,7 +22,7 @@ pub(super) struct Received {
 }
 
 /// Each subscription has its subject as its id, except `reply`.
-pub(super) struct Nats {
+pub(crate) struct Nats {
     stream: BufReader<TcpStream>,
     /// Messages that were read while others were awaited.
     received: VecDeque<Received>,
@@ -149,7 +149,7 @@ impl Nats {
     }
 
     /// As [`Self::call`], for one that must succeed.
-    pub(super) async fn must(&mut self, call: &str, body: Value) -> Value {
+    pub(crate) async fn must(&mut self, call: &str, body: Value) -> Value {
         succeeded(call, self.call(call, body).await)
     }
 
@@ -187,7 +187,7 @@ impl Nats {
     }
 
     /// Returns the messages of a pull request, up to and with a status.
-    pub(super) async fn pull(&mut self, names: &str, request: Value) -> Vec<Received> {
+    pub(crate) async fn pull(&mut self, names: &str, request: Value) -> Vec<Received> {
         self.ask(names, &request).await;
         let mut all: Vec<Received> = Vec::new();
         while (all.len() as u64) < request["batch"].as_u64().unwrap_or(1)
@@ -210,7 +210,7 @@ fn succeeded(what: &str, response: Value) -> Value {
 }
 
 /// Returns the body of each message, or its status.
-pub(super) fn bodies(all: &[Received]) -> Vec<&str> {
+pub(crate) fn bodies(all: &[Received]) -> Vec<&str> {
     all.iter().map(|it| it.status().unwrap_or(&it.body)).collect()
 }
 

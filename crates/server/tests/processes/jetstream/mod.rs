@@ -12,6 +12,7 @@ use std::time::Duration;
 use atoll_client::Client;
 
 use self::client::Nats;
+pub(crate) use self::client::bodies;
 pub(crate) use self::peer::Peer;
 use crate::harness::{Cluster, Ports, leader};
 
@@ -30,7 +31,7 @@ impl Nodes {
         Self::start_prepared(Cluster::prepare(nodes, &[])).await
     }
 
-    async fn start_prepared(mut cluster: Cluster) -> Self {
+    pub(crate) async fn start_prepared(mut cluster: Cluster) -> Self {
         let mut ports = Ports::new();
         let addresses: Vec<_> =
             cluster.all().map(|_| format!("127.0.0.1:{}", ports.reserve())).collect();
@@ -42,7 +43,7 @@ impl Nodes {
         Self { cluster, addresses, _ports: ports }
     }
 
-    async fn connect(&self, node: usize) -> Nats {
+    pub(crate) async fn connect(&self, node: usize) -> Nats {
         Nats::connect(&self.addresses[node - 1], "").await
     }
 }

@@ -1,0 +1,37 @@
+#!/usr/bin/env bash
+# Writes format-3-coordination.tar.zst into the current folder: the data of three nodes in three
+# regions, with region policies, leases and held locks, after kill -9. $1 is the binary of 905dea4.
+set -euo pipefail
+atoll=$1 started=()
+trap 'kill -9 "${started[@]}" 2>/dev/null || true; rm -rf data ./*.out' EXIT
+# Starts a command that keeps running, and waits until it has printed a text.
+hold() {
+  local out=${#started[@]}.out
+  "$atoll" "${@:2}" >"$out" 2>&1 &
+  started+=($!)
+  until grep -qs "$1" "$out"; do kill -0 $! && sleep 0.2; done
+}
+hold 'Ctrl-C stops it' dev --data data --port 0 --nodes 3 --regions eu,us,ap --rtt 1ms
+ATOLL_ENDPOINTS=$(sed -n 's/.*node 1.*clients \([0-9.:]*\),.*/\1/p' 0.out)
+export ATOLL_ENDPOINTS
+
+"$atoll" keyspace create users --replicas 1 --home eu --only eu
+"$atoll" keyspace create prices --replicas 1 --home us --read-in ap
+"$atoll" keyspace create orders --home us --survive region
+for keyspace in users prices orders; do "$atoll" put -k $keyspace key "in $keyspace"; done
+
+lease=$("$atoll" lease grant 1000000 -o json | jq -r .lease)
+"$atoll" put leased value --lease "$lease"
+"$atoll" lock report -- true
+hold holding lock report --ttl 1000000
+"$atoll" put guarded value --guard report=2
+"$atoll" lock report --ttl 1000000 &
+started+=($!)
+until "$atoll" lock report --show -o json | jq -e '.waiting == 1'; do sleep 0.2; done
+"$atoll" semaphore pool --limit 3
+hold holding semaphore pool --permits 2 --ttl 1000000
+hold holding elect chair first --ttl 1000000
+
+kill -9 "${started[@]}"
+wait || true
+tar --sparse --owner=0 --group=0 -c data | zstd -19 >format-3-coordination.tar.zst
