@@ -73,6 +73,23 @@ mod raft {
     };
 }
 
+/// The names that `905dea4` added.
+#[allow(unused_imports, reason = "the names must exist")]
+mod third_release {
+    use atoll_client::backup::{
+        Backup, BackupError, Contents, Existing, Interrupted, KeyspaceContents, Progress, Users,
+        verify,
+    };
+    use atoll_client::json::{add_regions, add_usage, job_json, placement_json, status_json};
+    use atoll_client::{
+        Attempt, CheckFinding, CheckOutcome, CheckReport, ClusterCheck, ClusterUsage, HotShard,
+        Joining, MESSAGE_KEY_BYTES_MAX, NodeUsage, OperationInfo, Place, Placement,
+        PlacementProblem, Region, RegionPolicy, RoundTrips, ShardUsage, Standing, StreamPosition,
+        StreamStatus, StreamUpdate, Told, Traffic,
+    };
+    use atoll_job::{ExternalSort, ObjectOutput, SortedPairs, escape, run_in_background, unescape};
+}
+
 structs! {
     atoll_base::Entry { term, index, kind, payload }
     atoll_base::ReplicaId { node, incarnation }
@@ -253,6 +270,9 @@ enums! {
     atoll_client::Previous { Return, Drop }
     atoll_client::Protocol { Raft, PrimaryBackup, Leaderless }
     atoll_client::Received { Message(_), Lost(_) }
+    atoll_client::Joining { Voter, Learner, Witness }
+    atoll_client::Standing { Held, Suspended, Lost }
+    atoll_client::Told { Yes, No }
     atoll_client::Relation { Equal, NotEqual, Less, Greater }
     atoll_client::Retention { Limits, Work }
     atoll_client::Retry { Now, After(_), Never }
