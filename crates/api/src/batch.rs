@@ -122,3 +122,17 @@ impl AbsorbOp {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_commands() {
+        // A batch with one command of each number, whose fields are all empty or all one.
+        let samples = (0..=u8::MAX).flat_map(|number| {
+            [0, 1].map(|field| [&[VERSION, 0, number, 0][..], &[field; 24]].concat())
+        });
+        atoll_fuzz::check_from(samples, |bytes| BatchReader::new(bytes)?.next().transpose());
+    }
+}

@@ -229,3 +229,13 @@ fn decode_consumer(r: &mut Reader) -> Result<ConsumerPosition, DecodeError> {
         unacknowledged: r.list("offsets", |r| r.varint("offset"))?,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_load_data() {
+        atoll_fuzz::check(LoadData::from_bytes);
+    }
+}

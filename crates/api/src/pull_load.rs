@@ -62,3 +62,13 @@ impl PullLoad {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_pull_load() {
+        atoll_fuzz::check(|bytes| PullLoad::decode(&mut Reader::new(bytes)));
+    }
+}

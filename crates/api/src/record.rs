@@ -137,3 +137,13 @@ impl Record {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_record() {
+        atoll_fuzz::check(Record::decode);
+    }
+}

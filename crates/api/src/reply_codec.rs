@@ -230,3 +230,15 @@ fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
     let message = String::from_utf8_lossy(&message).into_owned();
     Ok(Failure { code, happened, retry, leader, message })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_reply() {
+        let samples =
+            (0..=u8::MAX).flat_map(|tag| [0, 1].map(|field| [&[tag][..], &[field; 24]].concat()));
+        atoll_fuzz::check_from(samples, |bytes| Reply::decode(&mut Reader::new(bytes)));
+    }
+}

@@ -300,4 +300,9 @@ mod tests {
         }
         assert!(read_writes(Bytes::from_static(&[1, 9, 0])).is_err());
     }
+
+    #[test]
+    fn fuzz_writes() {
+        atoll_fuzz::check(read_writes);
+    }
 }

@@ -176,4 +176,9 @@ mod tests {
             assert!(VersionVector::decode(Bytes::copy_from_slice(bad)).is_err(), "{bad:?}");
         }
     }
+
+    #[test]
+    fn fuzz_version_vector() {
+        atoll_fuzz::check(VersionVector::decode);
+    }
 }

@@ -437,4 +437,23 @@ mod tests {
         engine.write(batch).expect("in-memory write");
         assert_eq!(witness(&engine, shard).expect("it can be read"), None);
     }
+
+    #[test]
+    fn fuzz_replica_records() {
+        atoll_fuzz::check(Held::decode);
+        let (engine, shard) = (MemEngine::default(), ShardId(2));
+        let store = |letter, bytes| {
+            let mut batch = WriteBatch::new();
+            batch.put(Tree::Meta, key(shard, letter), bytes);
+            engine.write(batch).unwrap();
+        };
+        atoll_fuzz::check(|bytes| {
+            store(WITNESS, bytes);
+            witness(&engine, shard)
+        });
+        atoll_fuzz::check(|bytes| {
+            store(TOMBSTONE, bytes);
+            replica_tombstone(&engine, shard)
+        });
+    }
 }

@@ -312,4 +312,9 @@ mod tests {
         let none = Membership::default().with(NodeId(1), Role::Witness);
         assert_eq!(none.check(), Err(MembershipError::NoVoter));
     }
+
+    #[test]
+    fn fuzz_membership() {
+        atoll_fuzz::check(|bytes| Membership::decode(&bytes));
+    }
 }

@@ -62,3 +62,13 @@ impl Counters {
         Ok(counters)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_counters() {
+        atoll_fuzz::check(Counters::decode);
+    }
+}

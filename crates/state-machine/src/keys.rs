@@ -264,3 +264,19 @@ pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<TxnId> {
 pub(crate) fn parse_number_key(bytes: &[u8]) -> Option<u64> {
     KeyReader::new(bytes.get(9..)?).u64()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_keys() {
+        atoll_fuzz::check(|key| parse_history_key(&key));
+        atoll_fuzz::check(|key| parse_change_key(&key));
+        atoll_fuzz::check(|key| parse_attached_key(&key));
+        atoll_fuzz::check(|key| parse_claim_key(&key));
+        atoll_fuzz::check(|key| parse_mark_key(&key).map(drop));
+        atoll_fuzz::check(|key| parse_txn_key(&key));
+        atoll_fuzz::check(|key| parse_number_key(&key));
+    }
+}

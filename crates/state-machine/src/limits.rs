@@ -108,3 +108,13 @@ limits! {
         marks_max = 1_000_000;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_limits() {
+        atoll_fuzz::check(MachineLimits::decode);
+    }
+}

@@ -67,3 +67,13 @@ impl State {
         Ok(state)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_state() {
+        atoll_fuzz::check(State::decode);
+    }
+}

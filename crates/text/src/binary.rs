@@ -39,3 +39,14 @@ pub fn escaped(bytes: &[u8]) -> String {
         _ => bytes.escape_ascii().to_string(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_hex_and_base64() {
+        atoll_fuzz::check_text(&["00ff1A"], from_hex);
+        atoll_fuzz::check_text(&["aGVsbG8="], from_base64);
+    }
+}

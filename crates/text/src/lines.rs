@@ -67,3 +67,20 @@ impl<'a> Lines<'a> {
         !self.rest.is_empty() || self.source.buffer().contains(&b'\n')
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_lines() {
+        atoll_fuzz::check_from(
+            [&b"a\r\nb\rc\n"[..], b"\xef\xbb\xbfa\n", b"\xff\xfea\0\n\0"],
+            |bytes| {
+                let mut lines = Lines::new(&bytes[..], Charset::Detect)?;
+                while lines.next_line()?.is_some() {}
+                io::Result::Ok(())
+            },
+        );
+    }
+}

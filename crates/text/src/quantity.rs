@@ -98,4 +98,10 @@ mod tests {
             assert!(duration(text).is_err(), "{text}");
         }
     }
+
+    #[test]
+    fn fuzz_quantities() {
+        atoll_fuzz::check_text(&["1.5GiB", "10 kB"], bytes);
+        atoll_fuzz::check_text(&["1.5s", "20ms", "3d"], duration);
+    }
 }

@@ -103,4 +103,9 @@ mod tests {
             assert!(bad.parse::<WatchPosition>().is_err(), "{bad}");
         }
     }
+
+    #[test]
+    fn fuzz_watch_position() {
+        atoll_fuzz::check_text(&["2:17,5:4"], str::parse::<WatchPosition>);
+    }
 }

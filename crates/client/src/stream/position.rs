@@ -86,4 +86,9 @@ mod tests {
             assert!(bad.parse::<StreamPosition>().is_err(), "{bad}");
         }
     }
+
+    #[test]
+    fn fuzz_stream_position() {
+        atoll_fuzz::check_text(&["0:17,1:4"], str::parse::<StreamPosition>);
+    }
 }

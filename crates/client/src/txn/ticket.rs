@@ -214,3 +214,13 @@ impl Client {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_ticket() {
+        atoll_fuzz::check_text(&["1f-2-1-3-6b6579"], str::parse::<TxnTicket>);
+    }
+}

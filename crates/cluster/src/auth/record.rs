@@ -203,3 +203,16 @@ fn reader(value: &Bytes) -> Option<Reader> {
     let mut r = Reader::new(value.clone());
     (r.u8("record version").ok()? != 0).then_some(r)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_auth_records() {
+        atoll_fuzz::check(|bytes| Secret::decode(&bytes));
+        atoll_fuzz::check(|bytes| AuthMode::decode(&bytes));
+        atoll_fuzz::check(|bytes| UserRecord::decode(&bytes));
+        atoll_fuzz::check(|bytes| RoleRecord::decode(&bytes));
+    }
+}

@@ -540,4 +540,22 @@ mod tests {
             b"\x01\x07\x02\x04\x02\x03\x09\x02\x02\x01\x01\x01\x02\x01r\x02\x17\0\x14\x01e",
         );
     }
+
+    #[test]
+    fn fuzz_balance_records() {
+        fn check_kind<T: Kind>() {
+            atoll_fuzz::check(|bytes| Table::<T>::default().set(1, Some(&bytes), Revision(1)));
+        }
+        check_kind::<BalanceSettings>();
+        check_kind::<NodePolicy>();
+        check_kind::<KeyspacePolicy>();
+        check_kind::<ShardPolicy>();
+        check_kind::<MoveRecord>();
+        check_kind::<Operation>();
+        check_kind::<Limits>();
+        check_kind::<CopysetId>();
+        check_kind::<Step>();
+        check_kind::<Region>();
+        check_kind::<RegionPolicy>();
+    }
 }

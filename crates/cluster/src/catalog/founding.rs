@@ -168,4 +168,15 @@ mod tests {
         assert_eq!(admitted(Founding::PENDING), [true, false, false, false]);
         assert_eq!(admitted(Founding::NONE), [false, true, false, false]);
     }
+
+    #[test]
+    fn fuzz_later_fields_of_a_node() {
+        let key = crate::catalog::RecordKey::Node(NodeId(1)).to_bytes();
+        atoll_fuzz::check(|bytes| match crate::catalog::Record::decode(&key, &bytes) {
+            Ok(Some(crate::catalog::Record::Node(node))) => {
+                Some((node.founding(), node.after_founding()))
+            }
+            _ => None,
+        });
+    }
 }

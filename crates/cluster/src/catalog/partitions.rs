@@ -287,4 +287,11 @@ mod tests {
         }
         assert_eq!(partition_of(&NewMessage::default(), 100, 107), 7);
     }
+
+    #[test]
+    fn fuzz_partitions() {
+        atoll_fuzz::check(|bytes| {
+            Partitions::decode(b"partitions/0000000000000001/s", bytes, Revision(1))
+        });
+    }
 }

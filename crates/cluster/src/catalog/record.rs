@@ -458,3 +458,26 @@ pub(super) fn hex(text: &str) -> Option<u64> {
 fn show(key: &[u8]) -> String {
     key.escape_ascii().to_string()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_catalog_records() {
+        let shard = ShardId(2);
+        let keys = [
+            RecordKey::Cluster,
+            RecordKey::Next,
+            RecordKey::Node(NodeId(1)),
+            RecordKey::Keyspace("orders".into()),
+            RecordKey::InSync(shard),
+            RecordKey::Shard(shard),
+        ]
+        .map(|key| key.to_bytes());
+        for key in &keys {
+            atoll_fuzz::check(|bytes| Record::decode(key, &bytes));
+        }
+        atoll_fuzz::check_from(keys, |key| RecordKey::parse(&key));
+    }
+}

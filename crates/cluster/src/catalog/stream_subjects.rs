@@ -178,4 +178,9 @@ mod tests {
         all.delete(&put.key);
         assert_eq!(all, StreamSubjects::default());
     }
+
+    #[test]
+    fn fuzz_stream_subjects() {
+        atoll_fuzz::check(decode);
+    }
 }

@@ -471,3 +471,17 @@ fn start(bytes: Bytes) -> Result<Reader, DecodeError> {
     let mut input = Reader::new(bytes);
     input.version(VERSION, "version").map(|()| input)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_job_records() {
+        atoll_fuzz::check(JobRecord::decode);
+        atoll_fuzz::check(ClaimRecord::decode);
+        atoll_fuzz::check(DoneRecord::decode);
+        atoll_fuzz::check(FailRecord::decode);
+        atoll_fuzz::check(JobInput::decode);
+    }
+}

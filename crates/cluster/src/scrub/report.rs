@@ -141,4 +141,9 @@ mod tests {
         assert_eq!(report.encode()[..], [1, 9, 2, 0xac, 2, 1, 1, 0, 3, 1, b'x']);
         assert_eq!(CheckReport::decode(&report.encode()), Ok(report));
     }
+
+    #[test]
+    fn fuzz_check_report() {
+        atoll_fuzz::check(|bytes| CheckReport::decode(&bytes));
+    }
 }

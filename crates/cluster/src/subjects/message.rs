@@ -103,3 +103,15 @@ impl Headers {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_headers() {
+        atoll_fuzz::check_from(["NATS/1.0 404\r\nA: b\r\nC: d\r\n\r\n"], |bytes| {
+            Headers::decode(&bytes)
+        });
+    }
+}

@@ -120,4 +120,10 @@ mod tests {
         assert_eq!(Decimal::decode(&[0xff; 8]), Some(Decimal { units: -1, scale: 0 }));
         assert_eq!(Decimal::decode(&[0; 9]), None);
     }
+
+    #[test]
+    fn fuzz_decimal() {
+        atoll_fuzz::check_from(["-12.50", "1e3", "+.5E-2"], |bytes| Decimal::parse(&bytes));
+        atoll_fuzz::check(|bytes| Decimal::decode(&bytes));
+    }
 }

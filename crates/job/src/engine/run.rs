@@ -486,4 +486,10 @@ mod tests {
             file.write_at(at, &byte).unwrap();
         }
     }
+
+    #[test]
+    fn fuzz_run_file() {
+        atoll_fuzz::check(Trailer::decode);
+        atoll_fuzz::check(decode_footer);
+    }
 }

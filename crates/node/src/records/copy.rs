@@ -150,4 +150,11 @@ mod tests {
             assert!(RecordsCopy::decode(&Bytes::copy_from_slice(&bytes[..at])).is_err());
         }
     }
+
+    #[test]
+    fn fuzz_records_copy() {
+        atoll_fuzz::check(|body| {
+            RecordsCopy::decode(&[&crc32c(&body).to_le_bytes(), &body[..]].concat().into())
+        });
+    }
 }

@@ -68,4 +68,9 @@ mod tests {
         assert!(Update::decode(Bytes::from_static(&[2, 3, 9, 1, 0])).is_err());
         assert!(Update::decode(Bytes::new()).is_err());
     }
+
+    #[test]
+    fn fuzz_update() {
+        atoll_fuzz::check(Update::decode);
+    }
 }

@@ -98,3 +98,16 @@ impl fmt::Display for Bootstrap {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_bootstrap() {
+        atoll_fuzz::check_text(
+            &["1=10.0.0.1:7400/7401,2=[::1]:7400/7401/7402"],
+            str::parse::<Bootstrap>,
+        );
+    }
+}

@@ -276,4 +276,13 @@ mod tests {
         std::fs::write(dir.path().join("IDENTITY"), "what").unwrap();
         assert!(matches!(folder.identity(), Err(FolderError::Unreadable { .. })));
     }
+
+    #[test]
+    fn fuzz_identity_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = DataFolder::open(folder.path()).unwrap();
+        let sample =
+            "atoll data folder\nformat 3\nnode 1\ncluster 1f\norigin joined\nfounding 2a\n";
+        atoll_fuzz::check_text(&[sample], |text| folder.parse(text));
+    }
 }

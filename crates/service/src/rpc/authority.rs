@@ -300,4 +300,12 @@ mod tests {
         Authorities::new(near, Arc::default()).read_to_end(&mut read).await.unwrap();
         assert!(read == bytes);
     }
+
+    #[test]
+    fn fuzz_header_block() {
+        atoll_fuzz::check_from([b"\x83\x86\x41\x0ahttp://a:1\x00\x01a\x01b"], |bytes| {
+            let (flags, block) = (bytes.last()?, &mut bytes.to_vec());
+            correct_block(block, 0).or(correct_block(block, *flags))
+        });
+    }
 }

@@ -241,4 +241,9 @@ mod tests {
         assert!(!request("GET", &[grpc]));
         assert!(!request("POST", &[]));
     }
+
+    #[test]
+    fn fuzz_grpc_frame() {
+        atoll_fuzz::check_from([b"\0\0\0\0\x02ab"], |bytes| one_message(&bytes));
+    }
 }

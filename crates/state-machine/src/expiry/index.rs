@@ -258,3 +258,13 @@ fn entry_key(start: &[u8], time: Timestamp, key: &[u8]) -> Vec<u8> {
 fn cost(start: &[u8], key: &[u8]) -> u64 {
     (start.len() + key.len() + 32) as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_expiry_partition() {
+        atoll_fuzz::check(Partition::decode);
+    }
+}

@@ -266,3 +266,16 @@ impl Committed {
         w.finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_intents_and_decisions() {
+        let key = |tag| Bytes::from([&[0; 8][..], &[tag], &[1; 16]].concat());
+        for tag in [keys::INTENT, keys::DECISION] {
+            atoll_fuzz::check(|bytes| IntentTable::default().load(&key(tag), bytes));
+        }
+    }
+}

@@ -167,4 +167,9 @@ mod tests {
         assert_eq!(decode((revision, 0), bytes.clone().into()).unwrap(), changes);
         assert!(decode((revision, 0), bytes[..12].to_vec().into()).is_err());
     }
+
+    #[test]
+    fn fuzz_changes() {
+        atoll_fuzz::check(|bytes| decode((Revision(9), 0), bytes));
+    }
 }

@@ -264,3 +264,18 @@ fn decode(bytes: Bytes) -> Result<Lease, DecodeError> {
     r.finish("lease")?;
     Ok(lease)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_leases() {
+        let key = |tag| Bytes::from([&[0; 8][..], &[tag], &[1; 8]].concat());
+        atoll_fuzz::check(|bytes| {
+            let mut table = LeaseTable::default();
+            table.load(&key(keys::LEASE), bytes.clone())?;
+            table.load(&key(keys::ATTACHED), bytes.slice(1..))
+        });
+    }
+}

@@ -160,3 +160,13 @@ pub(crate) fn stale(guard: &Guard, known: &str) -> Failure {
     let text = format!("guard refused: lock {lock}, token {token} given, {known}");
     Failure::new(Code::PreconditionFailed, text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_fencing_mark() {
+        atoll_fuzz::check(decode);
+    }
+}

@@ -108,3 +108,15 @@ fn key(scope: &Scope, name: &[u8]) -> Vec<u8> {
 fn decode(scope: &Scope, value: Bytes) -> Result<Token, MachineError> {
     Reader::new(value).varint("token").map(Token).map_err(|e| scope.record("token minimum", e))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_token_minimum() {
+        let (shard, keyspace) = (atoll_base::ShardId(2), atoll_base::KeyspaceId(1));
+        let scope = Scope { shard, keyspace, range: Default::default() };
+        atoll_fuzz::check(|bytes| decode(&scope, bytes));
+    }
+}

@@ -303,3 +303,14 @@ impl Lock {
         self.ready().is_some().then_some("has a head that could be granted (LOCK-3)")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_lock_queue() {
+        atoll_fuzz::check(QueueEntry::decode);
+        atoll_fuzz::check(|bytes| Lock::default().load(bytes));
+    }
+}

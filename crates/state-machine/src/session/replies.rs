@@ -200,3 +200,13 @@ fn decode_kept(r: &mut Reader) -> Result<Kept, DecodeError> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_session() {
+        atoll_fuzz::check(Session::decode);
+    }
+}

@@ -242,3 +242,16 @@ impl SessionTable {
 fn refused(message: String) -> Admission {
     Admission::Known(Reply::Failed(Failure::new(Code::SessionExpired, message)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_session_table() {
+        let key = |tag| Bytes::from([&[0; 8][..], &[tag], &[1; 8]].concat());
+        for tag in [keys::SESSION, keys::FORGOTTEN] {
+            atoll_fuzz::check(|bytes| SessionTable::default().load(&key(tag), bytes));
+        }
+    }
+}

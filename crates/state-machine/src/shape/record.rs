@@ -117,4 +117,9 @@ mod tests {
         shape.prune(&mut state);
         assert_eq!((shape.compacted.len(), state.compacted), (RANGES_MAX, Revision(36)));
     }
+
+    #[test]
+    fn fuzz_shape() {
+        atoll_fuzz::check(Shape::decode);
+    }
 }

@@ -141,3 +141,15 @@ fn decode_pairs(r: &mut Reader) -> Result<Vec<(Part, Bytes, Bytes)>, DecodeError
     }
     Ok(pairs)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_chunk() {
+        atoll_fuzz::check(|body| {
+            Chunk::decode(&[&body[..], &crc32c(&body).to_le_bytes()].concat().into())
+        });
+    }
+}

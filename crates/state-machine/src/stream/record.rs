@@ -400,3 +400,22 @@ pub(super) fn decode_message(
 pub(super) fn offset_of(key: &[u8]) -> Option<u64> {
     key.last_chunk::<8>().map(|word| u64::from_be_bytes(*word))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_stream_records() {
+        atoll_fuzz::check(decode_stream);
+        atoll_fuzz::check(decode_member);
+        atoll_fuzz::check(decode_message_id);
+        atoll_fuzz::check(|bytes| message_stamp(&bytes));
+        atoll_fuzz::check(|bytes| message_subject(&bytes));
+        atoll_fuzz::check(|bytes| decode_message(1, bytes));
+        atoll_fuzz::check(|bytes| decode_open(&mut Consumer::default(), 1, bytes));
+        atoll_fuzz::check(|bytes| {
+            decode_open(&mut decode_consumer(bytes.clone())?, 1, bytes.slice(1..))
+        });
+    }
+}

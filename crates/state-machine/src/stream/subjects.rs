@@ -230,3 +230,13 @@ impl<'a> Lookup<'a> {
         Box::new(pairs.map(move |pair| pair.map_err(|e| self.scope.engine(e))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_subject_summary() {
+        atoll_fuzz::check(Summary::decode);
+    }
+}

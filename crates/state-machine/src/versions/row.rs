@@ -205,4 +205,9 @@ mod tests {
         assert!(one.remove(|_| true));
         assert_eq!(one.encode(), None);
     }
+
+    #[test]
+    fn fuzz_row() {
+        atoll_fuzz::check(|bytes| Row::decode(bytes)?.sum(|_| true));
+    }
 }

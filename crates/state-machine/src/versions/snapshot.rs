@@ -164,3 +164,13 @@ impl VersionStore {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_row_chunk() {
+        atoll_fuzz::check(RowChunk::decode);
+    }
+}

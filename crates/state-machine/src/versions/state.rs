@@ -113,4 +113,9 @@ mod tests {
         assert_eq!(state.encode()[13..], [0, 1, b'k']);
         assert_eq!(VersionState::decode(state.encode().into()), Ok(state));
     }
+
+    #[test]
+    fn fuzz_version_state() {
+        atoll_fuzz::check(VersionState::decode);
+    }
 }

@@ -29,6 +29,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 
 /// Why a redo file could not be read.
+#[derive(Debug)]
 pub(super) enum RedoError {
     Io(io::Error),
     Damaged(String),
@@ -228,5 +229,33 @@ impl BlockReader {
         }
         self.count += 1;
         Ok(payload)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_redo_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let redo = RedoFile { dir: folder.path().to_owned() };
+        let read = |file: &[u8]| {
+            fs::write(folder.path().join(FILE_NAME), file).unwrap();
+            redo.read()
+        };
+        let file = |content: &[u8]| {
+            let head = [&MAGIC[..], &[VERSION], &[0; 8]].concat();
+            let end = [&[END][..], &2_u64.to_le_bytes()].concat();
+            let block = |it: &[u8]| {
+                [[it.len() as u32, crc32c(it)].map(u32::to_le_bytes).as_flattened(), it].concat()
+            };
+            [block(&head), block(content), block(&end)].concat()
+        };
+        let mut content = start_of_block(Tree::Meta);
+        content.bytes(b"key").optional(Some(&b"value"[..]), Writer::bytes);
+        let content = content.finish();
+        atoll_fuzz::check_from([file(&content)], |bytes| read(&bytes));
+        atoll_fuzz::check_from([content], |content| read(&file(&content)));
     }
 }

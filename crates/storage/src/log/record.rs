@@ -330,3 +330,30 @@ pub(crate) fn long(bytes: &[u8], at: usize) -> u64 {
     w.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(w)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_log_record() {
+        let (place, shard) = (Place { segment: 1, offset: 64 }, ShardId(2));
+        let (term, index, kind) = (Term(1), LogIndex(1), EntryKind::Commands);
+        let state = LogHardState { vote: Some(NodeId(1)), log_generation: 1, ..Default::default() };
+        let records = [
+            LogRecord::Entry { shard, entry: Entry { term, index, kind, payload: "put".into() } },
+            LogRecord::HardState { shard, state },
+            LogRecord::ShardRemoved { shard },
+        ];
+        let samples = records.map(|record| {
+            let mut bytes = Vec::new();
+            encode(&record, place, 0, 0, &mut bytes);
+            bytes
+        });
+        atoll_fuzz::check_from(samples, |bytes| {
+            let _ = (intact_header(&bytes, place), valid_header(&bytes, place));
+            let header = unchecked_header(&bytes, place)?;
+            decode(&header, bytes.slice(HEADER_BYTES..header.len as usize))
+        });
+    }
+}

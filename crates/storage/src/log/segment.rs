@@ -138,3 +138,24 @@ impl SegmentFiles {
         self.open.lock().expect("no code panics while it holds this lock").remove(&number);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_segment_header() {
+        let mut sample = Vec::new();
+        SegmentHeader { number: 2, prev_number: 1, prev_end: 4096, capacity: 1 << 20 }
+            .encode(&mut sample);
+        atoll_fuzz::check_from([sample], |bytes| {
+            let mut bytes = bytes.to_vec();
+            if let Some(head) = bytes.get_mut(..SEGMENT_HEADER_BYTES as usize) {
+                head[12..16].fill(0);
+                let checksum = crc32c(head);
+                head[12..16].copy_from_slice(&checksum.to_le_bytes());
+            }
+            SegmentHeader::decode(&bytes, 2).ok().flatten()
+        });
+    }
+}

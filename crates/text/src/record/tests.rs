@@ -260,3 +260,27 @@ fn format_is_detected_from_the_content() {
     let reader = RecordReader::open(file, format, fields(None), Position::START);
     assert_eq!(read_all(reader.unwrap()), pairs(&[]));
 }
+
+#[test]
+fn fuzz_records() {
+    let samples = [
+        (CSV, "key,value\r\na,\"1,\"\"2\"\"\"\nb,2\n"),
+        (CSV, "sep=;\nkey;value\na;1\n"),
+        (TSV, "key\tvalue\na\t1\n"),
+        (JSONL, "{\"key\": \"a\", \"value\": {\"b\": [1, null]}}\n"),
+        (JSONL, "[{\"key\": 1, \"value\": \"\\u00e9\"},\n {\"key\": \"b\", \"value\": 2}]"),
+    ];
+    for ((format, sample), value) in
+        samples.into_iter().zip([Some("value"), None].into_iter().cycle())
+    {
+        atoll_fuzz::check_from([sample], |bytes| {
+            let mut reader = RecordReader::of_stream(
+                Cursor::new(bytes),
+                (format, Charset::Detect),
+                fields(value),
+            )?;
+            while reader.next_pair()?.is_some() {}
+            Ok::<_, TextError>(())
+        });
+    }
+}

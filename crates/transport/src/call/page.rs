@@ -237,4 +237,11 @@ mod tests {
         let refused = decode_page_bytes(Bytes::from_static(&[0x0a, 0x05, 0x00])).unwrap_err();
         assert!(refused.message.contains("field 1 has 5 bytes, 1 are left"), "{refused:?}");
     }
+
+    #[test]
+    fn fuzz_page() {
+        // One pair, the next key, a count and a revision.
+        let sample = b"\x0a\x08\x0a\x01k\x12\x01v\x18\x01\x12\x01l\x18\x01\x20\x02";
+        atoll_fuzz::check_from([sample], decode_page_bytes);
+    }
 }

@@ -59,3 +59,15 @@ pub(super) fn encode_response(response: &PullResponse) -> Bytes {
 pub(super) fn decode_response(encoded: Bytes) -> Result<PullResponse, Failure> {
     decode(encoded, PullResponse::decode, Code::Internal)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_pull_messages() {
+        atoll_fuzz::check(decode_reply);
+        atoll_fuzz::check(decode_response);
+        atoll_fuzz::check(|bytes| decode(bytes, PullQuery::decode, Code::InvalidArgument));
+    }
+}

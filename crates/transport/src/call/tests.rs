@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use atoll_api::*;
 use atoll_base::{
-    ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Rng,
-    Role, Sequence, ShardId, Term, Time,
+    ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
+    Sequence, ShardId, Term, Time,
 };
 use atoll_cluster::{
     CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, ReplicaStatus,
@@ -465,7 +465,7 @@ fn transactions_that_nest_too_deep_are_refused() {
 }
 
 #[test]
-fn malformed_messages_never_panic() {
+fn fuzz_calls_and_answers() {
     let request = |body| ShardRequest {
         origin: CallerId(1),
         id: 77,
@@ -480,20 +480,10 @@ fn malformed_messages_never_panic() {
     let answers = answers().into_iter().map(|body| {
         encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body) }).encode_to_vec()
     });
-    let good: Vec<Vec<u8>> = calls.chain(answers).collect();
-    let mut rng = Rng::new(3);
-    for _ in 0..20_000 {
-        let mut bytes = rng.pick(&good).unwrap().clone();
-        let at = rng.below(bytes.len() as u64) as usize;
-        bytes[at] = rng.next_u64() as u8;
-        let bytes = Bytes::from(bytes);
-        if let Ok(call) = pb::Call::decode(bytes.clone()) {
-            let _ = decode_call(call, CallerId(1), Time::ZERO);
-        }
-        if let Ok(answer) = pb::Response::decode(bytes) {
-            let _ = decode_answer(answer);
-        }
-    }
+    atoll_fuzz::check_from(calls, |bytes| {
+        decode_call(pb::Call::decode(bytes).ok()?, CallerId(1), Time::ZERO).ok()
+    });
+    atoll_fuzz::check_from(answers, |bytes| pb::Response::decode(bytes).map(decode_answer));
 }
 
 #[test]

@@ -136,3 +136,14 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     };
     io::Error::new(error.kind(), text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_certificate() {
+        let sample = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
+        atoll_fuzz::check_from([sample.cert.der()], |der| Certificate::parse_current(&der));
+    }
+}

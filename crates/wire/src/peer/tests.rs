@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
 
-use atoll_base::Rng;
 use atoll_raft::Role;
 use bytes::Bytes;
 use prost::Message as _;
@@ -172,26 +171,9 @@ fn unknown_kinds_are_refused_by_name() {
 }
 
 #[test]
-fn broken_bytes_never_panic() {
-    let good: Vec<Vec<u8>> =
-        every_kind().into_iter().map(|(m, _)| encode(m).encode_to_vec()).collect();
-    let mut rng = Rng::new(1);
-    let mut read = 0;
-    for _ in 0..20_000 {
-        let mut bytes = rng.pick(&good).unwrap().clone();
-        for _ in 0..=rng.below(3) {
-            let at = rng.below(bytes.len() as u64) as usize;
-            match rng.below(3) {
-                0 => bytes[at] = rng.next_u64() as u8,
-                1 => bytes.truncate(at.max(1)),
-                _ => bytes.insert(at, rng.next_u64() as u8),
-            }
-        }
-        if let Ok(wire) = pb::PeerMessage::decode(Bytes::from(bytes)) {
-            read += u32::from(decode(wire).is_ok());
-        }
-    }
-    assert!(read > 100, "only {read} mutated messages were readable");
+fn fuzz_peer_messages() {
+    let samples = every_kind().into_iter().map(|(m, _)| encode(m).encode_to_vec());
+    atoll_fuzz::check_from(samples, |bytes| decode(pb::PeerMessage::decode(bytes).ok()?).ok());
 }
 
 #[test]

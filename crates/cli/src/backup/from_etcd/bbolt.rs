@@ -137,3 +137,39 @@ fn malformed() -> io::Error {
 pub(super) fn invalid(cause: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, cause.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_etcd_snapshot() {
+        let page = |fields: &[(usize, &[u8])]| {
+            let mut page = vec![0; PAGE_BYTES_MIN as usize];
+            for (at, bytes) in fields {
+                page[*at..at + bytes.len()].copy_from_slice(bytes);
+            }
+            page
+        };
+        let meta = page(&[(16, &MAGIC.to_le_bytes()), (20, &[2]), (24, &[0, 2]), (32, &[2])]);
+        // A branch points to a leaf with the bucket `key`, which is stored inside its value.
+        let branch = page(&[(8, &[1, 0, 1]), (24, &[3])]);
+        let element = |key, value| [0, 16, key, value].map(u32::to_le_bytes).concat();
+        let leaf = page(&[
+            (8, &[2, 0, 1]),
+            (16, &element(3, 50)),
+            (32, b"key"),
+            (59, &[2, 0, 1]),
+            (67, &element(1, 1)),
+            (83, b"kv"),
+        ]);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // Only the first 96 bytes of each page have a meaning, so only those are mutated.
+        let sample = [&meta, &meta, &branch, &leaf].map(|page| &page[..96]).concat();
+        atoll_fuzz::check_from([sample], |bytes| {
+            let pages: Vec<u8> = bytes.chunks(96).flat_map(|start| page(&[(0, start)])).collect();
+            std::fs::write(&file, [&pages[..], &Sha256::digest(&pages)].concat())?;
+            Database::open(file.reopen()?)?.scan("key", &mut |_, _, _| Ok(()))
+        });
+    }
+}

@@ -298,3 +298,23 @@ impl BlockReader {
         damaged(&self.path, format!("block {} {cause}", self.block))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_blocks() {
+        let reader = |bytes: Vec<u8>| {
+            let size = bytes.len() as u64;
+            BlockReader::new(PathBuf::new(), Box::new(io::Cursor::new(bytes)), size)
+        };
+        let block = |content: &[u8]| {
+            let header = [content.len() as u32, crc32c(content)].map(u32::to_le_bytes);
+            [header.as_flattened(), content].concat()
+        };
+        atoll_fuzz::check(|content| reader(block(&content)).next_pairs());
+        atoll_fuzz::check(|rest| reader(block(&[&[WITH_TIMES], &rest[..]].concat())).next_pairs());
+        atoll_fuzz::check_from([block(&[])], |file| reader(file.to_vec()).next_pairs());
+    }
+}

@@ -101,3 +101,15 @@ fn expiry_times_keep_their_bytes_and_need_version_2() {
     manifest.save_complete(folder.path()).unwrap();
     assert_eq!(Manifest::verified(&Folder::new(folder.path())).unwrap().version, 2);
 }
+
+#[test]
+fn fuzz_manifest() {
+    let folder = tempfile::tempdir().unwrap();
+    let sample = serde_json::to_string(&write_backup(folder.path())).unwrap();
+    atoll_fuzz::check_text(&[&sample], |backup| {
+        let checksum = atoll_base::checksum::crc32c(backup.as_bytes());
+        let text = format!("{{\"crc32c\": {checksum}, \"backup\": {backup}}}\n");
+        fs::write(folder.path().join(COMPLETE), text).unwrap();
+        Manifest::verified(&Folder::new(folder.path()))
+    });
+}

@@ -79,3 +79,13 @@ impl LeaderlessOptions {
         self.copies.is_some() || self.session.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_session_token() {
+        atoll_fuzz::check(SessionToken::decode);
+    }
+}

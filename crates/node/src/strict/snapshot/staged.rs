@@ -154,4 +154,15 @@ mod tests {
         write(&engine, |b| remove(b, S, 2));
         assert_eq!(whole(&engine, S).expect("memory"), None);
     }
+
+    #[test]
+    fn fuzz_staged_snapshot() {
+        let (engine, shard) = (atoll_storage::MemEngine::default(), ShardId(2));
+        atoll_fuzz::check(|bytes| {
+            let mut batch = WriteBatch::new();
+            batch.put(Tree::Meta, whole_key(shard), bytes);
+            engine.write(batch).unwrap();
+            whole(&engine, shard)
+        });
+    }
 }

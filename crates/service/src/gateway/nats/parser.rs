@@ -162,4 +162,11 @@ mod tests {
             let _ = parse(&line.concat());
         }
     }
+
+    #[test]
+    fn fuzz_operations() {
+        let samples =
+            ["PUB a.b reply 5", "HPUB a 12 17", "SUB a.* queue 1", "UNSUB 1 5", "CONNECT {}"];
+        atoll_fuzz::check_from(samples, |bytes| line(&bytes).and_then(|_| parse(&bytes).map(drop)));
+    }
 }

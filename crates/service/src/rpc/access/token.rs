@@ -90,4 +90,11 @@ mod tests {
         };
         assert_eq!([-25, -23, 23, 25].map(is_fresh), [false, true, true, false]);
     }
+
+    #[test]
+    fn fuzz_token() {
+        let key = Secret::new("key");
+        let sample = Token::new("user", 1).sign(&key);
+        atoll_fuzz::check_from([sample.expose()], |bytes| Token::verify(&bytes, &key));
+    }
 }

@@ -87,4 +87,13 @@ mod tests {
         assert_eq!(read("hello"), None);
         assert_eq!(Ack::parse("$JS.ACK.S.c.1.7", b""), None);
     }
+
+    #[test]
+    fn fuzz_ack() {
+        let samples = ["$JS.ACK.s.c.1.2.3.4.5|-NAK {\"delay\": 5}", "$JS.ACK.s.c.1.2.3.4.5|+NXT 2"];
+        atoll_fuzz::check_text(&samples, |text| {
+            let (subject, body) = text.split_once('|')?;
+            Ack::parse(subject, body.as_bytes()).map(drop)
+        });
+    }
 }

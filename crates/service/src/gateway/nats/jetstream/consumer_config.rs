@@ -322,4 +322,15 @@ mod tests {
         assert_eq!(config.options(7).metadata, STORED);
         assert_eq!(Stored::<ConsumerConfig>::decode(STORED.as_bytes()).unwrap().config, config);
     }
+
+    #[test]
+    fn fuzz_consumer_config() {
+        let sample = r#"{"ack_policy": "explicit", "deliver_policy": "by_start_time", "ack_wait": 1,
+                "opt_start_time": "2030-01-02T03:04:05.6Z", "max_deliver": 3, "backoff": [1, 2],
+                "filter_subject": "a.*", "inactive_threshold": 1, "max_ack_pending": 1}"#;
+        atoll_fuzz::check_from([sample], |bytes| {
+            let mut config: ConsumerConfig = super::super::json::parse(&bytes)?;
+            config.normalize(3).and_then(|()| config.start()).map(|_| config.options(1))
+        });
+    }
 }

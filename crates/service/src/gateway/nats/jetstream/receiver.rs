@@ -309,3 +309,14 @@ impl Flow {
 pub(super) fn size(message: &Message<'_>) -> u64 {
     (message.subject.len() + message.reply.len() + message.size()) as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_pull_request() {
+        let sample = r#"{"batch": 5, "expires": 9000, "idle_heartbeat": 10, "max_bytes": 1}"#;
+        atoll_fuzz::check_from([sample, "3"], |bytes| PullRequest::parse(&bytes));
+    }
+}

@@ -244,4 +244,14 @@ mod tests {
         config.subjects.clear();
         assert_eq!(Stored::<StreamConfig>::decode(STORED.as_bytes()).unwrap().config, config);
     }
+
+    #[test]
+    fn fuzz_stream_config() {
+        let sample = r#"{"name": "S", "subjects": ["a.*", "b.>"], "retention": "workqueue",
+                "max_msgs": 1, "max_bytes": 1, "max_age": 1000000000, "duplicate_window": 1000000}"#;
+        atoll_fuzz::check_from([sample], |bytes| {
+            let mut config: StreamConfig = super::super::json::parse(&bytes)?;
+            config.normalize("S", 3).map(|_| config.create(1))
+        });
+    }
 }
