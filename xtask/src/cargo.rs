@@ -1,6 +1,6 @@
 //! Runs cargo and other programs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -20,8 +20,29 @@ pub(crate) fn command(root: &Path, args: &[&str]) -> Command {
     command
 }
 
+/// Cargo with the words of `line` as its arguments.
+pub(crate) fn cargo(root: &Path, line: &str) -> Command {
+    command(root, &line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Cargo's target folder, in which this program was built.
+pub(crate) fn target_folder() -> Result<PathBuf> {
+    let xtask = std::env::current_exe()?;
+    Ok(xtask.ancestors().nth(2).context("xtask is not in a target folder")?.to_owned())
+}
+
+/// Whether to run a check that needs `program`. A check that is left out is reported. In CI none is
+/// left out, so that a missing program fails its check.
+pub(crate) fn is_available(program: &str) -> bool {
+    let is_available = is_on_path(program) || std::env::var_os("CI").is_some();
+    if !is_available {
+        println!("NOT CHECKED with {program}, which is not on the path");
+    }
+    is_available
+}
+
 /// Whether a program is installed.
-pub(crate) fn is_on_path(program: &str) -> bool {
+fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }

@@ -1,15 +1,21 @@
 //! `cargo x`: the project's own tasks.
 //!
-//! [`gate`] runs the checks that a change must pass. [`tidy`] has the rules that the compiler and
-//! clippy cannot check, over the files that [`tree`] lists.
+//! [`gate`] runs the checks that a change must pass, and [`soak`] searches for failures with new
+//! seeds. [`tidy`] has the rules that the compiler and clippy cannot check, over the files that
+//! [`tree`] lists.
 
 mod cargo;
 mod clients;
 mod dist;
+mod flags;
 mod gate;
+mod lint;
+mod long_tests;
 mod modules;
 mod python;
+mod quick_tests;
 mod releases;
+mod soak;
 mod tidy;
 mod torture;
 mod tree;
@@ -17,37 +23,47 @@ mod tree;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 const HELP: &str = "\
 usage: cargo x <task>
 
-tasks:
-  check   the gate: everything up to `torture`; stops at the first failure
-  tidy    dependencies between crates and modules, the released API, lints, links in documents
-  lint    formatting, clippy, ruff and mypy; the dependencies of the minimal client
-  test    unit and integration tests (cargo nextest when it is installed), then doc tests
-  doc     rustdoc of the workspace, warnings denied
-  walk    one minute of the consensus core's random walk
-  sim     simulator smoke run: one seed twice, the two traces compared
-  bugs    bugs injected into the product, which the checkers must catch
-  wasm    jobs with WebAssembly functions
-  python  the Python package: lints, its wheel, and the tests of that; installs packages with pip
-  upgrade rolling upgrades from each release, built from the repository's history
-  torture real processes under load with kills, power loss, pauses and partitions:
-          [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
-  background
-          the steps that `check` runs beside the tests, at a low priority
-  dist    the distribution build, with profile-guided optimization; takes some minutes
-  spark   the Python package's data source in a local Spark cluster; needs Java 17
-  clients applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
-  help    this text";
+gates:
+  check    formatting, the rules of `tidy` and the quick tests; needs only cargo
+  ci       all other checks of a change; `.ci/run` installs their programs and runs both gates
+  soak     new seeds, generated input, applications and Spark: [--minutes 20] [--seed N]
+
+parts of `check` and `ci`:
+  tidy     dependencies between crates and modules, links in documents, the released Rust API
+  lint     formatting, clippy, ruff, mypy, actionlint, cargo-deny and the minimal client
+  doc      rustdoc of the workspace, warnings denied
+  long     all tests with real processes, simulations, injected bugs and WebAssembly: [NAME...]
+  sim      one simulator seed twice, the two traces compared
+  walk     one minute of the consensus core's random walk
+  torture  real processes under load with kills, power loss, pauses and partitions:
+           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
+  python   the Python package: lints, its released API, its wheel and the tests of the wheel
+  upgrade  a rolling upgrade from the last release, built from the repository's history
+
+parts of `soak`:
+  fuzz     generated input for all decoders: [--seed 1]
+  clients  applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
+  spark    the Python package's data source in a local Spark cluster; needs Java 17
+  upgrade-older
+           rolling upgrades from the releases before the last
+
+other tasks:
+  dist     the distribution build, with profile-guided optimization; takes some minutes
+  help     this text";
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    match run(args.first().map(String::as_str), args.get(1..).unwrap_or_default()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let Some((task, arguments)) = arguments.split_first() else {
+        eprintln!("{HELP}");
+        return ExitCode::FAILURE;
+    };
+    match root().and_then(|root| run(&root, task, arguments)) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("cargo x: {error:#}");
             ExitCode::FAILURE
@@ -55,56 +71,37 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs one task; `false` means that it ran and something failed.
-fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
-    let root = root()?;
-    if let Some(option) = options.first().filter(|_| task != Some("torture")) {
-        bail!("this task takes no options, but was given {option}");
-    }
-    match task {
-        Some("check") => gate::check(&root),
-        Some("background") => gate::run(&root, gate::BACKGROUND),
-        Some("tidy") => gate::run(&root, &[gate::Step::Tidy]),
-        Some("lint") => gate::run(
-            &root,
-            &[
-                gate::Step::Format,
-                gate::Step::Python,
-                gate::Step::Clippy,
-                gate::Step::ClippyFeatures,
-                gate::Step::MinimalClient,
-            ],
-        ),
-        Some("test") => gate::run(&root, &[gate::Step::Test, gate::Step::DocTest]),
-        Some("doc") => gate::run(&root, &[gate::Step::Doc]),
-        Some("walk") => gate::run(&root, &[gate::Step::Walk]),
-        Some("sim") => gate::run(&root, &[gate::Step::Simulate]),
-        Some("bugs") => gate::run(&root, &[gate::Step::InjectedBugs]),
-        Some("wasm") => gate::run(&root, &[gate::Step::Wasm]),
-        Some("upgrade") => gate::run(&root, &[gate::Step::BuildReleases, gate::Step::Upgrade]),
-        Some("python") => gate::run(
-            &root,
-            &[gate::Step::BuildTests, gate::Step::BuildWheel, gate::Step::TestWheel],
-        ),
-        Some("spark") => {
-            gate::run(&root, &[gate::Step::BuildTests, gate::Step::BuildWheel, gate::Step::Spark])
+fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
+    use gate::*;
+    let steps: &[Step] = match task {
+        "soak" => return soak::run(root, arguments),
+        "long" => return long_tests::run(root, arguments),
+        "torture" => return torture::run(root, torture::Options::parse(arguments)?),
+        "fuzz" => {
+            let [seed] = flags::numbers(arguments, ["--seed"])?;
+            return soak::fuzz(root, seed.unwrap_or(1));
         }
-        Some("clients") => clients::run(&root),
-        Some("torture") => torture::run(&root, torture::Options::parse(options)?),
-        Some("dist") => dist::run(&root),
-        Some("help" | "--help" | "-h") => {
+        "check" => CHECK,
+        "ci" => CI,
+        "tidy" => &[TIDY, RELEASED_API],
+        "lint" => &[FORMAT, PYTHON_LINTS, WORKFLOWS, DEPENDENCIES, CLIPPY, MINIMAL_CLIENT],
+        "doc" => &[DOC],
+        "sim" => &[BUILD_LONG_TESTS, SIMULATE],
+        "walk" => &[BUILD_LONG_TESTS, WALK],
+        "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL],
+        "upgrade" => &[BUILD_RELEASE, UPGRADE],
+        "clients" => &[INSTALL_CLIENTS, CLIENTS],
+        "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
+        "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
+        "dist" => &[DIST],
+        "help" | "--help" | "-h" => {
             println!("{HELP}");
-            Ok(true)
+            return Ok(());
         }
-        Some(other) => {
-            eprintln!("cargo x: there is no task `{other}`\n\n{HELP}");
-            Ok(false)
-        }
-        None => {
-            eprintln!("{HELP}");
-            Ok(false)
-        }
-    }
+        other => bail!("there is no task `{other}`\n\n{HELP}"),
+    };
+    ensure!(arguments.is_empty(), "`{task}` takes no options, but was given {}", arguments[0]);
+    gate::run(root, steps)
 }
 
 /// The workspace's root: the folder above this crate's.

@@ -3,24 +3,38 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::cargo::{command, require};
+use crate::cargo::{command, require, target_folder};
+use crate::{long_tests, releases};
 
 /// Whether the machine can run the steps. In CI they fail instead of skipping.
-pub(crate) fn is_possible() -> bool {
+fn is_possible() -> bool {
     let check = "import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))";
     let output = Command::new("python3").args(["-c", check]).output();
-    std::env::var_os("CI").is_some() || output.is_ok_and(|it| it.status.success())
+    let is_possible =
+        std::env::var_os("CI").is_some() || output.is_ok_and(|it| it.status.success());
+    if !is_possible {
+        println!("NOT CHECKED: it needs python3, 3.11 or later, with venv");
+    }
+    is_possible
 }
 
-/// Lints the package, and installs its wheel with the packages that its tests need.
+/// Lints the package, compares its API with that of the last release, and installs its wheel with
+/// the packages that its tests need.
 pub(crate) fn build(root: &Path) -> Result<()> {
+    if !is_possible() {
+        return Ok(());
+    }
     let (package, folder) = (root.join("python"), folder()?);
     let (wheels, target) = (folder.join("wheels"), folder.join("target"));
     require(Command::new("python3").args(["-m", "venv"]).arg(folder.join("venv")))?;
     let install = "-m pip install --quiet --no-compile --disable-pip-version-check";
     require(&mut python(root, &format!("{install} --requirement tests/requirements.txt"))?)?;
+    for name in ["atoll", "pyspark_atoll"] {
+        let check = format!("-m griffe check {name} --search python --against {}", releases::LAST);
+        require(python(root, &check)?.current_dir(root))?;
+    }
     require(&mut command(&package, &["fmt", "--check"]))?;
     let clippy = ["clippy", "--quiet", "--locked", "--all-targets", "--", "-D", "warnings"];
     require(command(&package, &clippy).env("CARGO_TARGET_DIR", &target))?;
@@ -34,18 +48,29 @@ pub(crate) fn build(root: &Path) -> Result<()> {
     require(python(root, "-m mypy.stubtest atoll._native")?.current_dir(&folder))
 }
 
-/// Runs some of the package's tests against the binary `atoll` of the Rust tests.
-pub(crate) fn test(root: &Path, selection: &str) -> Result<()> {
+pub(crate) fn test(root: &Path) -> Result<()> {
+    pytest(root, "--ignore=test_spark.py")
+}
+
+/// The wheel's data source in a Spark cluster; needs Java.
+pub(crate) fn test_spark(root: &Path) -> Result<()> {
+    pytest(root, "test_spark.py")
+}
+
+/// Runs some of the package's tests against the binary `atoll` of the long tests.
+fn pytest(root: &Path, selection: &str) -> Result<()> {
+    if !is_possible() {
+        return Ok(());
+    }
     let mut pytest = python(root, &format!("-m pytest -p no:cacheprovider {selection}"))?;
     // In the package's folder, Python would import the sources instead of the wheel.
     pytest.current_dir(root.join("python/tests"));
-    require(pytest.env("ATOLL_BIN", std::env::current_exe()?.with_file_name("atoll")))
+    require(pytest.env("ATOLL_BIN", long_tests::atoll()?))
 }
 
 /// `target/python`.
 fn folder() -> Result<PathBuf> {
-    let xtask = std::env::current_exe()?;
-    Ok(xtask.ancestors().nth(2).context("xtask is not in a target folder")?.join("python"))
+    Ok(target_folder()?.join("python"))
 }
 
 /// The environment's Python, in the package's folder.

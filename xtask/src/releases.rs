@@ -1,23 +1,47 @@
-//! Builds the binaries of the releases from the repository's history, for the upgrade tests.
+//! Rolling upgrades from the releases, whose binaries are built from the repository's history.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo::{command, require};
+use crate::cargo::{command, require, target_folder};
+use crate::long_tests::process_tests;
 
-const COMMITS: [&str; 2] = ["616c115", crate::tidy::RELEASE];
+/// The commit of the last release.
+pub(crate) const LAST: &str = "905dea4";
+const OLDER: [&str; 2] = ["616c115", "dd5c1b4"];
+
+pub(crate) fn build_last(root: &Path) -> Result<()> {
+    build(root, &[LAST])
+}
+
+pub(crate) fn build_older(root: &Path) -> Result<()> {
+    build(root, &OLDER)
+}
+
+pub(crate) fn upgrade_from_last(root: &Path) -> Result<()> {
+    upgrade(root, &[LAST])
+}
+
+pub(crate) fn upgrade_from_older(root: &Path) -> Result<()> {
+    upgrade(root, &OLDER)
+}
+
+fn upgrade(root: &Path, commits: &[&str]) -> Result<()> {
+    let mut test = process_tests(root, "--ignored upgrade::");
+    require(test.env("ATOLL_TEST_UPGRADE_FROM", commits.join(",")))
+}
 
 /// Builds the missing `atoll-COMMIT` files in the folder `ATOLL_TEST_RELEASES`, or else in the
 /// temporary folder of the tests.
-pub(crate) fn build(root: &Path) -> Result<()> {
+fn build(root: &Path, commits: &[&str]) -> Result<()> {
     let folder = match std::env::var_os("ATOLL_TEST_RELEASES") {
         Some(folder) => PathBuf::from(folder),
-        None => std::env::current_exe()?.with_file_name("../tmp"),
+        None => target_folder()?.join("tmp"),
     };
     let clone = folder.join("releases");
-    for commit in COMMITS {
+    for commit in commits {
         let binary = folder.join(format!("atoll-{commit}"));
         if binary.exists() {
             continue;

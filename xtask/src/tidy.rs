@@ -2,17 +2,18 @@
 //!
 //! Each is a function from the tree to findings, in a file of its own.
 
+mod decoders;
 mod imports;
 mod layers;
 mod links;
 mod lints;
 mod released_api;
+mod test_names;
 
 use std::fmt;
 
 use anyhow::Result;
 
-pub(crate) use self::released_api::RELEASE;
 use crate::modules::Modules;
 use crate::tree::Tree;
 
@@ -45,11 +46,19 @@ impl Finding {
     }
 }
 
-/// Every finding of every rule, sorted.
-pub(crate) fn check(tree: &Tree, released: &Tree) -> Result<Vec<Finding>> {
+/// The differences from the API of the last release that would break its users' programs.
+pub(crate) fn check_api(tree: &Tree, released: &Tree) -> Result<Vec<Finding>> {
+    let mut found = Vec::new();
+    released_api::check(&Modules::parse(released)?, &Modules::parse(tree)?, &mut found);
+    Ok(found)
+}
+
+/// Every finding of the rules that need no git history, sorted.
+pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let (mut found, modules) = (Vec::new(), Modules::parse(tree)?);
     imports::check(&modules, &mut found);
-    released_api::check(&Modules::parse(released)?, &modules, &mut found);
+    test_names::check(tree, &mut found);
+    decoders::check(tree, &mut found);
     layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);

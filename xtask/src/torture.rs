@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 
-use crate::cargo;
+use crate::cargo::require;
+use crate::{flags, long_tests};
 
 /// Cluster sizes and their tests.
 const SIZES: [(u64, &str); 2] =
@@ -14,11 +15,11 @@ const SIZES: [(u64, &str); 2] =
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Options {
     /// The duration of faults over all clusters, without recovery and final checks.
-    seconds: u64,
+    pub(crate) seconds: u64,
     /// The seed of the fault schedule.
-    seed: u64,
+    pub(crate) seed: u64,
     /// Only the cluster of this size.
-    nodes: Option<u64>,
+    pub(crate) nodes: Option<u64>,
 }
 
 impl Default for Options {
@@ -29,24 +30,14 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Options as they are written: `--name number` or `--name=number`.
     pub(crate) fn parse(args: &[String]) -> Result<Self> {
-        let mut options = Self::default();
-        let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
-        while let Some(name) = words.next() {
-            let text = words.next().with_context(|| format!("{name} needs a number"))?;
-            let number = text.parse().with_context(|| format!("{name} {text}: not a number"))?;
-            match name {
-                "--seconds" => options.seconds = number,
-                "--seed" => options.seed = number,
-                "--nodes" => options.nodes = Some(number),
-                _ => bail!("torture takes --seconds, --seed and --nodes, not {name}"),
-            }
-        }
-        if options.nodes.is_some_and(|nodes| SIZES.iter().all(|(size, _)| *size != nodes)) {
+        let [seconds, seed, nodes] = flags::numbers(args, ["--seconds", "--seed", "--nodes"])?;
+        if nodes.is_some_and(|nodes| SIZES.iter().all(|(size, _)| *size != nodes)) {
             bail!("--nodes is 3 or 5");
         }
-        Ok(options)
+        let default = Self::default();
+        let (seconds, seed) = (seconds.unwrap_or(default.seconds), seed.unwrap_or(default.seed));
+        Ok(Self { seconds, seed, nodes })
     }
 
     fn tests(&self) -> impl Iterator<Item = &'static str> + use<> {
@@ -55,20 +46,16 @@ impl Options {
     }
 }
 
-/// Runs the tests; `false` when a guarantee was violated or a cluster did not recover.
-pub(crate) fn run(root: &Path, options: Options) -> Result<bool> {
+/// Runs the tests. They fail if a guarantee is violated or a cluster does not recover.
+pub(crate) fn run(root: &Path, options: Options) -> Result<()> {
     let tests: Vec<&str> = options.tests().collect();
     let each = options.seconds.div_ceil(tests.len() as u64);
-    // Of the whole workspace, so that nothing is built again with other features after the tests.
-    let args = ["test", "--quiet", "--locked", "--workspace", "--test", "processes", "--"];
-    let mut command = cargo::command(root, &args);
-    command
-        .args(["--nocapture", "--test-threads=1", "--exact"])
-        .args(tests.iter().map(|test| format!("torture::{test}")))
-        .env("ATOLL_TORTURE_SECONDS", each.to_string())
-        .env("ATOLL_TORTURE_SEED", options.seed.to_string());
-    let status = command.status().with_context(|| format!("cannot start {command:?}"))?;
-    Ok(status.success())
+    require(
+        long_tests::process_tests(root, "--exact")
+            .args(tests.iter().map(|test| format!("torture::{test}")))
+            .env("ATOLL_TORTURE_SECONDS", each.to_string())
+            .env("ATOLL_TORTURE_SEED", options.seed.to_string()),
+    )
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use crate::tree::Tree;
 /// The layer of each crate, as in `docs/ARCHITECTURE.md`.
 const LAYERS: &[(&str, u8)] = &[
     ("base", 0),
+    ("fuzz", 0),
     ("api", 1),
     ("raft", 1),
     ("storage", 1),
@@ -32,6 +33,7 @@ const DEV: u8 = 8;
 
 /// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[
+    ("base", "fuzz", "tests give its decoders generated input"),
     ("cli", "sim", "`atoll sim` is in the shipped binary"),
     ("server", "sim", "tests check the histories of real clusters, too"),
     ("bench", "sim", "simulated runs are measured too"),

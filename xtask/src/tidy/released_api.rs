@@ -2,6 +2,8 @@
 //!
 //! An API is a set of lines, and each released line must still be there. An exhaustive type is one
 //! line, so it can't grow. Types are compared by their names; what a macro declares, by name alone.
+//!
+//! A new public type must be able to grow, so it has a private field or is `#[non_exhaustive]`.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +12,8 @@ use syn::{Attribute, FnArg, ImplItem, Item, Signature, Type, Visibility};
 
 use super::Finding;
 use crate::modules::{Modules, declared, names, words};
+use crate::releases::LAST;
 
-/// The commit of the last release.
-pub(crate) const RELEASE: &str = "dd5c1b4";
 const LIBRARIES: [&str; 3] = ["atoll_client", "atoll_job", "atoll_raft"];
 
 pub(super) fn check(released: &Modules, current: &Modules, found: &mut Vec<Finding>) {
@@ -23,8 +24,14 @@ pub(super) fn check(released: &Modules, current: &Modules, found: &mut Vec<Findi
         }
         lines
     };
-    for line in api(released).difference(&api(current)) {
-        let text = format!("{RELEASE} has `{line}`, which is changed or gone");
+    let (released, current) = (api(released), api(current));
+    for line in released.difference(&current) {
+        let text = format!("{LAST} has `{line}`, which is changed or gone");
+        found.push(Finding::new("released API", "crates", 0, text));
+    }
+    let exhaustive = current.iter().filter_map(|line| Some(line.split_once(": exactly ")?.0));
+    for name in exhaustive.filter(|name| !released.contains(*name)) {
+        let text = format!("the new type `{name}` could never grow: make it #[non_exhaustive]");
         found.push(Finding::new("released API", "crates", 0, text));
     }
 }
@@ -145,7 +152,7 @@ mod tests {
 
     fn breaks(from: &str, to: &str) -> bool {
         let parse = |base: &str| {
-            let client = ("crates/client/src/lib.rs", "pub use atoll_base::{Code, Options};");
+            let client = ("crates/client/src/lib.rs", "pub use atoll_base::*;");
             Modules::parse(&Tree::of(&[client, ("crates/base/src/lib.rs", base)])).unwrap()
         };
         let mut found = Vec::new();
@@ -159,5 +166,13 @@ mod tests {
         assert!(breaks("(a: u8)", "(a: u16)") && breaks("pub fn", "fn") && breaks("Clone", ""));
         assert!(!breaks("pub a: u8", "#[doc = \"]\"] pub a: u8, pub b: u8"));
         assert!(!breaks("(a: u8) {}", "(b: std::primitive::u8) {} pub fn more() {}"));
+    }
+
+    #[test]
+    fn new_exhaustive_type_is_found() {
+        let adding = |item: &str| breaks("impl Code", &format!("{item} impl Code"));
+        assert!(adding("pub enum New { A }") && adding("pub struct New { pub a: u8 }"));
+        assert!(!adding("#[non_exhaustive] pub enum New { A }") && !adding("enum New { A }"));
+        assert!(!adding("pub struct New { pub a: u8, b: u8 }"));
     }
 }

@@ -4,6 +4,8 @@
 //! Each test uses its own processes, folders and free loopback ports, waits for conditions with
 //! deadlines, and stops its processes.
 //!
+//! `cargo x long` runs them, and `.config/nextest.toml` names those that run alone.
+//!
 //! The quick form of every test runs by default. To run the heavy ones at full size:
 //! `ATOLL_TEST_FULL=1 cargo test --release -p atoll-server --test processes`.
 

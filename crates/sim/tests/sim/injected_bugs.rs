@@ -1,7 +1,7 @@
 //! Each bug injected in the product's crates is caught by the expected checker.
 //!
-//! Needs its own build: `cargo test --profile sim -p atoll-sim --features injected-bugs --test
-//! injected_bugs -- --nocapture`, which prints after how many seeds each was caught.
+//! `NEXTEST_SUCCESS_OUTPUT=final cargo x long injected_bugs` prints after how many seeds each was
+//! caught.
 #![cfg(feature = "injected-bugs")]
 
 use std::path::PathBuf;

@@ -1,0 +1,58 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # The binaries of the releases never change, so they are cached.
+  ATOLL_TEST_RELEASES: /tmp/atoll-releases
+  # The oldest Rust that Cargo.toml allows. A newer clippy would add lints without a change here.
+  RUSTUP_TOOLCHAIN: "1.95"
+
+jobs:
+  test:
+    # A push or a pull request runs both gates. The schedule, or a start by hand, runs the soak.
+    name: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 'gates' || 'soak' }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      IS_GATE: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The releases are built from the history, and their API is read from it.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-java@v5
+        if: env.IS_GATE == 'false'
+        with:
+          distribution: temurin
+          java-version: "17"
+      - uses: actions/cache@v4
+        with:
+          path: ${{ env.ATOLL_TEST_RELEASES }}/atoll-*
+          key: releases-${{ env.IS_GATE }}-${{ hashFiles('xtask/src/releases.rs') }}
+      - name: Both gates
+        if: env.IS_GATE == 'true'
+        run: .ci/run
+      - name: Soak
+        if: env.IS_GATE == 'false'
+        run: |
+          source .ci/install
+          cargo x soak --minutes 60
+      - name: Security advisories
+        if: ${{ !cancelled() && env.IS_GATE == 'false' }}
+        run: |
+          source .ci/install
+          cargo-deny check advisories
+          cargo-deny --manifest-path python/Cargo.toml check --config deny.toml advisories

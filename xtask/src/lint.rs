@@ -1,0 +1,96 @@
+//! The steps that check files without running the product.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, bail, ensure};
+
+use crate::cargo::{cargo, is_available, require};
+use crate::releases;
+use crate::tidy::{self, Finding};
+use crate::tree::Tree;
+
+pub(crate) fn format(root: &Path) -> Result<()> {
+    require(&mut cargo(root, "fmt --all --check"))
+}
+
+pub(crate) fn tidy(root: &Path) -> Result<()> {
+    report(&tidy::check(&Tree::load(root)?)?)
+}
+
+/// Compares the libraries with those of the last release, which it reads from the git history.
+pub(crate) fn released_api(root: &Path) -> Result<()> {
+    report(&tidy::check_api(&Tree::load(root)?, &Tree::sources_at(root, releases::LAST)?)?)
+}
+
+fn report(findings: &[Finding]) -> Result<()> {
+    for finding in findings {
+        println!("{finding}");
+    }
+    ensure!(findings.is_empty(), "findings: {}", findings.len());
+    Ok(())
+}
+
+/// Ruff on all Python files, and mypy on those that are not tests.
+pub(crate) fn python(root: &Path) -> Result<()> {
+    run_if_available(root, "ruff", "format --check --no-cache")?;
+    run_if_available(root, "ruff", "check --no-cache")?;
+    run_if_available(root, "mypy", "--strict --cache-dir=target/mypy examples python/atoll")
+}
+
+pub(crate) fn workflows(root: &Path) -> Result<()> {
+    run_if_available(root, "actionlint", "")
+}
+
+/// Applies `deny.toml` to both workspaces. Security advisories appear without a change here, so
+/// the scheduled workflow checks them and the gate does not.
+pub(crate) fn dependencies(root: &Path) -> Result<()> {
+    for manifest in ["Cargo.toml", "python/Cargo.toml"] {
+        let check = "check --config deny.toml bans licenses sources";
+        let line = format!("--locked --manifest-path {manifest} {check}");
+        run_if_available(root, "cargo-deny", &line)?;
+    }
+    Ok(())
+}
+
+fn run_if_available(root: &Path, program: &str, arguments: &str) -> Result<()> {
+    if !is_available(program) {
+        return Ok(());
+    }
+    require(Command::new(program).args(arguments.split_whitespace()).current_dir(root))
+}
+
+/// Clippy on every target, and again with all features on the crates that have code behind one.
+pub(crate) fn clippy(root: &Path) -> Result<()> {
+    const FEATURES: &str = "--all-features \
+        -p atoll-base -p atoll-raft -p atoll-state-machine -p atoll-job -p atoll-sim";
+    for packages in ["--workspace", FEATURES] {
+        let line = format!("clippy --quiet --locked --all-targets {packages} -- -D warnings");
+        require(&mut cargo(root, &line))?;
+    }
+    Ok(())
+}
+
+/// The client without its default features has few dependencies, and passes clippy.
+pub(crate) fn minimal_client(root: &Path) -> Result<()> {
+    const CLIENT: &str = "--quiet --locked -p atoll-client --no-default-features";
+    const PACKAGES_MAX: usize = 140;
+    const LEFT_OUT: [&str; 4] = ["fjall ", "atoll-raft ", "atoll-state-machine ", "ruzstd "];
+    let tree = cargo(root, &format!("tree {CLIENT} --edges no-dev --prefix none")).output()?;
+    let tree = String::from_utf8_lossy(&tree.stdout);
+    let packages: BTreeSet<_> = tree.lines().map(|it| it.trim_end_matches(" (*)")).collect();
+    let unwanted = packages.iter().find(|it| LEFT_OUT.iter().any(|name| it.starts_with(name)));
+    match (unwanted, packages.len()) {
+        (Some(package), _) => bail!("it depends on {package}"),
+        (None, 1..=PACKAGES_MAX) => {
+            require(&mut cargo(root, &format!("clippy {CLIENT} -- -D warnings")))
+        }
+        (None, count) => bail!("{count} packages, limit {PACKAGES_MAX}"),
+    }
+}
+
+pub(crate) fn doc(root: &Path) -> Result<()> {
+    let mut doc = cargo(root, "doc --quiet --workspace --locked --no-deps");
+    require(doc.env("RUSTDOCFLAGS", "-D warnings"))
+}

@@ -1,0 +1,109 @@
+//! The tests of `cargo x ci`. They share one optimized build with all features, the profile `ci`.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cargo::{cargo, is_available, require, target_folder};
+
+/// Naming packages instead would build the dependencies again, with other features.
+const BUILD: &str = "--locked --workspace --all-features";
+/// The binaries that `cargo x check` does not run whole, and those with tests behind a feature.
+const TARGETS: &str = "--test processes --test sim --test raft --test state_machine --test job";
+/// The step `torture` runs these tests for longer.
+const WITHOUT_TORTURE: &str = "not test(/^torture::.*_are_tortured$/)";
+const SLOWEST_SHOWN: usize = 20;
+
+/// External programs that tests use if they are installed.
+const PEERS: &str = "etcd etcdctl nats-server chromedriver dpkg-deb fakeroot systemd-analyze \
+    promtool curl grpcurl weed kubernetes-validate";
+
+pub(crate) fn build(root: &Path) -> Result<()> {
+    require(&mut cargo(
+        root,
+        &format!("build --quiet --profile ci {BUILD} {TARGETS} --example walk"),
+    ))
+}
+
+/// The binary `atoll` of this build.
+pub(crate) fn atoll() -> Result<PathBuf> {
+    Ok(target_folder()?.join("ci/atoll"))
+}
+
+/// Runs the tests whose names contain one of `filters`, or all tests without a filter.
+pub(crate) fn run(root: &Path, filters: &[String]) -> Result<()> {
+    let mut probe = cargo(root, "nextest --version");
+    let has_nextest = probe.output().is_ok_and(|it| it.status.success());
+    ensure!(has_nextest, "these tests need nextest: cargo install --locked cargo-nextest");
+    let line = format!("nextest run --cargo-quiet --cargo-profile ci {BUILD} {TARGETS}");
+    let mut nextest = cargo(root, &line);
+    require(nextest.args(["--no-fail-fast", "--filterset", WITHOUT_TORTURE]).args(filters))?;
+    let report = std::fs::read_to_string(root.join("target/nextest/default/junit.xml"));
+    println!("the slowest tests:");
+    for (seconds, name) in slowest(&report.context("cannot read nextest's report")?) {
+        println!("{seconds:7.1} s  {name}");
+    }
+    // Names each program that was missing.
+    PEERS.split_whitespace().for_each(|program| _ = is_available(program));
+    Ok(())
+}
+
+/// The seconds and names of the slowest tests in a JUnit report.
+fn slowest(report: &str) -> Vec<(f64, &str)> {
+    let mut tests: Vec<(f64, &str)> = (report.split("<testcase").skip(1))
+        .filter_map(|case| {
+            let attribute = |name| case.split_once(name)?.1.split('"').nth(1);
+            Some((attribute(" time=")?.parse().ok()?, attribute(" name=")?))
+        })
+        .collect();
+    tests.sort_by(|a, b| b.0.total_cmp(&a.0));
+    tests.truncate(SLOWEST_SHOWN);
+    tests
+}
+
+/// Runs tests with real processes one at a time, and shows their output. `selection` is given to
+/// the test binary.
+pub(crate) fn process_tests(root: &Path, selection: &str) -> Command {
+    let test = format!("test --quiet --profile ci {BUILD} --test processes");
+    cargo(root, &format!("{test} -- --format=pretty --nocapture --test-threads=1 {selection}"))
+}
+
+/// Runs one seed twice. What `atoll sim` prints on its standard output is a function of the seed
+/// and the build, so the two outputs are equal byte for byte.
+pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
+    let simulate = || -> Result<_> {
+        let mut run = Command::new(atoll()?);
+        run.args(["sim", "--seed", "1"]).stderr(Stdio::inherit());
+        run.output().context("cannot start atoll")
+    };
+    let (first, second) = (simulate()?, simulate()?);
+    print!("{}", String::from_utf8_lossy(&first.stdout));
+    ensure!(first.status.success(), "`atoll sim --seed 1` ended with {}", first.status);
+    ensure!(first.stdout == second.stdout, "two runs of seed 1 printed different traces");
+    Ok(())
+}
+
+/// Walks the same seeds each time, since a gate must not fail by chance. The soak walks new ones.
+pub(crate) fn walk_fixed_seeds(_root: &Path) -> Result<()> {
+    require(walk()?.args(["--seconds", "60", "--steps", "80000000"]))
+}
+
+/// The random walk of the consensus core. It prints a failure as a script, with the command that
+/// repeats it.
+pub(crate) fn walk() -> Result<Command> {
+    Ok(Command::new(target_folder()?.join("ci/examples/walk")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slowest_test_comes_first() {
+        let report = r#"<testsuite name="all" time="11.0">
+            <testcase name="a::quick" classname="x" timestamp="2000-01-01" time="1.5"/>
+            <testcase name="b::slow" classname="x" timestamp="2000-01-01" time="9.5"/>"#;
+        assert_eq!(slowest(report), [(9.5, "b::slow"), (1.5, "a::quick")]);
+    }
+}

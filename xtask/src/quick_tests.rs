@@ -1,0 +1,89 @@
+//! The tests of `cargo x check`. They share one build without optimization, and cargo runs them.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use crate::cargo::{cargo, require};
+use crate::tree::Tree;
+
+/// Tests with real processes that together use each API and each replication protocol. None of
+/// them needs another program. `cargo x ci` runs all the tests with real processes.
+pub(crate) const PROCESS_TESTS: &[&str] = &[
+    "auth::library::user_is_held_to_its_permissions",
+    "backup::restore_over_existing_data_needs_replace_and_intact_files",
+    "cache::hits_invalidations_and_refusals",
+    "cli::values_round_trip_in_every_encoding",
+    "console::api::edit_keeps_lease_and_refuses_bad_input",
+    "coordination::leases_are_granted_kept_shown_listed_and_revoked",
+    "coordination::locks_are_idempotent_fair_and_their_holders_alone",
+    "dev::cluster_keeps_its_data_on_the_same_and_on_other_ports",
+    "etcd::api::all_nodes_serve_the_same_store",
+    "etcd::api::watches_share_a_stream",
+    "etcd::json::json_watch_takes_requests_while_it_responds",
+    "expiry::expiry_time_survives_a_restart_with_each_protocol",
+    "faults::any_one_node_may_be_killed",
+    "grpc_fields::revisions_are_given_per_shard",
+    "guide::example_of_the_guide_runs_twice",
+    "jetstream::consumers::pull_requests_wait_expire_and_get_redeliveries",
+    "jetstream::streams::bucket_keeps_history_and_lists_the_last_value_of_each_key",
+    "jobs::lab1_word_count_indexer_and_early_exit",
+    "leaderless::commands_work_or_are_refused_with_the_reason",
+    "primary_backup::watch_and_lock_survive_split_and_failover",
+    "streams::killed_worker_loses_its_message_to_another_one",
+    "subjects::nats_clients_of_different_nodes_talk_with_each_other",
+    "tls::cluster_with_certificates_serves_their_owners_and_refuses_others",
+    "transactions::keys_messages_and_a_guard_commit_over_shards",
+    "upgrade::format_3::data_opens_and_upgrades",
+];
+
+/// Naming packages instead would build the dependencies again, with other features.
+pub(crate) const TEST: &str = "test --quiet --locked --workspace";
+
+pub(crate) fn build(root: &Path) -> Result<()> {
+    let line = format!("{TEST} --no-run --test processes {}", targets(&Tree::load(root)?));
+    require(&mut cargo(root, &line))
+}
+
+pub(crate) fn run(root: &Path) -> Result<()> {
+    require(&mut cargo(root, &format!("{TEST} --no-fail-fast {}", targets(&Tree::load(root)?))))
+}
+
+pub(crate) fn run_doc_tests(root: &Path) -> Result<()> {
+    require(&mut cargo(root, &format!("{TEST} --doc")))
+}
+
+/// Runs one test at a time, since nodes without optimization need the whole machine.
+pub(crate) fn run_process_tests(root: &Path) -> Result<()> {
+    let line = format!("{TEST} --test processes -- --format=pretty --test-threads=1 --exact");
+    require(cargo(root, &line).args(PROCESS_TESTS))
+}
+
+/// Cargo's flags for all test binaries except `processes` and `sim`, which take long.
+fn targets(tree: &Tree) -> String {
+    let names = tree.files().filter_map(|(path, _)| {
+        match path.strip_suffix(".rs")?.split('/').collect::<Vec<_>>()[..] {
+            ["crates", _, "tests", name] | ["crates", _, "tests", name, "main"] => Some(name),
+            _ => None,
+        }
+    });
+    let quick = names.filter(|name| !["processes", "sim"].contains(name));
+    quick.fold("--lib --bins".to_owned(), |flags, name| format!("{flags} --test {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_test_binary_is_run() {
+        let paths = [
+            "crates/api/tests/new.rs",
+            "crates/node/tests/node/main.rs",
+            "crates/node/tests/node/split.rs",
+            "crates/server/tests/processes/main.rs",
+        ];
+        let tree = Tree::of(&paths.map(|path| (path, "")));
+        assert_eq!(targets(&tree), "--lib --bins --test new --test node");
+    }
+}
