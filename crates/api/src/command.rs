@@ -195,7 +195,7 @@ impl TxnOp {
         })
     }
 
-    fn counts_keys(&self) -> bool {
+    pub(crate) fn counts_keys(&self) -> bool {
         let mut steps = self.then.iter().chain(&self.otherwise);
         self.compares.iter().any(|compare| matches!(compare.target, CompareTarget::Count(_)))
             || steps.any(|step| matches!(step, TxnStep::Txn(inner) if inner.counts_keys()))

@@ -4,6 +4,7 @@
 //! encodings are those of the log (`docs/formats/commands.md`).
 //!
 //! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
+//! - [`description`]: the properties of each command, which all rules about commands read.
 //! - [`batch`]: the commands of one log entry.
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`]: one kind of command each.
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
@@ -15,6 +16,7 @@ pub mod batch;
 pub mod command;
 pub mod command_codec;
 pub mod compare;
+pub mod description;
 pub mod event;
 mod expiry;
 pub mod lease_op;
@@ -44,6 +46,7 @@ pub use command::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
     DeleteOp, GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
 };
+pub use description::{Description, Proposer, Right, Space, Target, Waits};
 pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
 pub use lease_op::{LeaseOp, LeaseReply};

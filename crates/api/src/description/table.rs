@@ -1,0 +1,408 @@
+//! The description of every command. No match here has a wildcard, so a new command does not
+//! compile until it is described.
+
+#![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
+use atoll_base::ClusterFormat;
+use bytes::Bytes;
+
+use super::{Description, Feature, Proposer, Right, Space, Target, Waits};
+use crate::command::{CommitOnceOp, GuardedOp, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
+use crate::expiry::Expiry;
+use crate::lease_op::LeaseOp;
+use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
+use crate::lock_op::{AcquireOp, LockOp};
+use crate::pull_load::PullLoad;
+use crate::pull_op::{JETSTREAM_FEATURE, PullOp};
+use crate::resource::Resource;
+use crate::stream_op::{StreamOp, StreamStep};
+
+const LEADER_EXPIRES: Proposer = Proposer::Leader("proposes expiries");
+const LEADER_RESHAPES: Proposer = Proposer::Leader("proposes splits and merges");
+const CROSS_SHARD: Option<Feature> = since(ClusterFormat::V2, "transactions over several shards");
+
+impl Op {
+    /// Returns the properties of the command. The time is linear in the steps of a transaction.
+    #[must_use]
+    pub fn describe(&self) -> Description<'_> {
+        match self {
+            Self::Put(put) => Description { is_allowed_in_jobs: true, ..Description::put(put) },
+            Self::ExpiringPut(put, expiry) => Description {
+                feature: since(ClusterFormat::V3, Expiry::FEATURE),
+                expiry: Some(*expiry),
+                ..Description::put(put)
+            },
+            Self::Delete(delete) => Description {
+                right: if delete.prev_kv { Right::ReadWrite } else { Right::Write },
+                space: Space::DeletesKeys,
+                is_allowed_leaderless: true,
+                ..Description::internal_too("deletes", Target::Delete(delete))
+            },
+            Self::Txn(txn) => Description::txn(txn),
+            Self::Guarded(guarded) => Description::guarded(guarded),
+            Self::Intent(op) => Description::intent(op),
+            Self::CommitOnce(commit) => Description::commit_once(commit),
+            Self::Lease(op) => Description::lease(op),
+            Self::Lock(op) => Description::lock(op),
+            Self::Stream(op) => op.describe(),
+            Self::Load(load) => Description::load(load),
+            Self::LoadLease(_) => Description {
+                feature: since(ClusterFormat::V2, "bulk loads"),
+                extension: since(ClusterFormat::V3, LoadLeaseOp::FEATURE),
+                ..Description::new("bulk loads", Target::Shard)
+            },
+            Self::Compact { .. } => Description {
+                right: Right::Write,
+                space: Space::Frees,
+                ..Description::internal_too("history", Target::Shard)
+            },
+            Self::ExpireSessions { .. } => Description {
+                proposer: LEADER_EXPIRES,
+                ..Description::internal_too("history", Target::Shard)
+            },
+            Self::ExpireKeys => Description {
+                space: Space::DeletesKeys,
+                ..Description::by_leader("expiry by a leader", ClusterFormat::V3, LEADER_EXPIRES)
+            },
+            Self::DropHistory => {
+                Description::by_leader("expiry by a leader", ClusterFormat::V3, LEADER_EXPIRES)
+            }
+            Self::UpgradeRules => {
+                Description::by_leader("upgrades by a leader", ClusterFormat::V3, LEADER_EXPIRES)
+            }
+            Self::Split(_) => Description::by_leader("splits", ClusterFormat::V2, LEADER_RESHAPES),
+            Self::Merge(_) => Description::by_leader("merges", ClusterFormat::V2, LEADER_RESHAPES),
+        }
+    }
+}
+
+impl StreamOp {
+    /// Returns the properties of the command.
+    #[must_use]
+    pub fn describe(&self) -> Description<'_> {
+        let base = |right, partition_right, space| Description {
+            right,
+            partition_right,
+            space,
+            feature: since(ClusterFormat::V2, "streams"),
+            is_allowed_in_catalog: true,
+            ..Description::new("streams", Target::Stream(self.stream()))
+        };
+        let write = |space| base(Right::Write, Right::Write, space);
+        let read_write = |space| base(Right::ReadWrite, Right::ReadWrite, space);
+        let timer = || Description {
+            proposer: LEADER_EXPIRES,
+            ..base(Right::Write, Right::Root, Space::Grows)
+        };
+        match self {
+            Self::Create { .. } => Description {
+                creates_stream: true,
+                // Backups leave keyspace `system` out.
+                is_allowed_in_catalog: false,
+                ..base(Right::Write, Right::Root, Space::Grows)
+            },
+            Self::Delete { stream } => Description {
+                resource: Some(Resource::Stream(stream.clone())),
+                ..base(Right::DeleteStream(stream), Right::Root, Space::Frees)
+            },
+            Self::Publish { stream, messages } => Description {
+                messages,
+                resource: Some(Resource::Tail(stream.clone())),
+                ..write(Space::Grows)
+            },
+            Self::Join(join) => Description {
+                lease: Some(join.worker.lease),
+                attaches_to_lease: true,
+                ..read_write(Space::Grows)
+            },
+            Self::Leave { stream, consumer, worker } => Description {
+                lease: Some(worker.lease),
+                resource: Some(Resource::Workers(stream.clone(), consumer.clone())),
+                ..write(Space::Frees)
+            },
+            Self::Ack(delivery) | Self::Nak { delivery, .. } => Description {
+                resource: Some(Resource::Delivery(delivery.clone())),
+                ..write(Space::Frees)
+            },
+            Self::EndPause { .. } => timer(),
+            Self::EndHold { delivery, .. } => {
+                Description { resource: Some(Resource::Delivery(delivery.clone())), ..timer() }
+            }
+            Self::DeleteConsumer { .. } => read_write(Space::Frees),
+            Self::Update { .. } => Description {
+                extension: since(ClusterFormat::V3, "updates of streams"),
+                ..read_write(Space::Frees)
+            },
+            Self::Redrive { stream, .. } => Description {
+                extension: since(ClusterFormat::V3, "redrives of dead letters"),
+                resource: Some(Resource::Tail(stream.clone())),
+                ..read_write(Space::Grows)
+            },
+            Self::Pull { stream, op } => Description::pull(stream, op),
+        }
+    }
+}
+
+impl<'a> Description<'a> {
+    /// The strictest properties: the command needs `root`, is refused on a full disk, and is
+    /// admitted only by the keyspaces of users that have a leader.
+    fn new(family: &'static str, target: Target<'a>) -> Self {
+        Self {
+            family,
+            target,
+            right: Right::Root,
+            partition_right: Right::Root,
+            guards: &[],
+            feature: None,
+            extension: None,
+            proposer: Proposer::Client,
+            space: Space::Grows,
+            waits: Waits::ForDelayAndLocks,
+            resource: None,
+            lease: None,
+            attaches_to_lease: false,
+            expiry: None,
+            messages: &[],
+            conditional_messages: &[],
+            creates_stream: false,
+            needs_whole_range: false,
+            is_allowed_in_catalog: false,
+            is_allowed_in_jobs: false,
+            is_allowed_leaderless: false,
+        }
+    }
+
+    /// As [`Self::new`], but the keyspaces of the catalog and of jobs admit the command too.
+    fn internal_too(family: &'static str, target: Target<'a>) -> Self {
+        Self { is_allowed_in_catalog: true, is_allowed_in_jobs: true, ..Self::new(family, target) }
+    }
+
+    fn by_leader(family: &'static str, format: ClusterFormat, proposer: Proposer) -> Self {
+        Self { feature: since(format, family), proposer, ..Self::new(family, Target::Shard) }
+    }
+
+    fn put(put: &'a PutOp) -> Self {
+        Self {
+            right: if put.prev_kv { Right::ReadWrite } else { Right::Write },
+            lease: put.lease,
+            attaches_to_lease: true,
+            is_allowed_leaderless: true,
+            ..Self::new("puts", Target::Put(put))
+        }
+    }
+
+    fn txn(txn: &'a TxnOp) -> Self {
+        let feature = if txn.counts_keys() {
+            since(ClusterFormat::V2, "comparisons of the number of keys")
+        } else {
+            since(ClusterFormat::V2, "messages in transactions").filter(|_| txn.has_stream_steps())
+        };
+        let (space, waits) = match ack_count(txn) {
+            0 if only_deletes(txn) => (Space::DeletesKeys, Waits::ForDelayAndLocks),
+            0 => (Space::Grows, Waits::ForDelayAndLocks),
+            1 => (Space::Frees, Waits::ForDelayAndLocks),
+            // A lock refuses it with `Conflict`, so that a worker can send the other acks alone.
+            2.. => (Space::Frees, Waits::ForDelay),
+        };
+        Self {
+            right: Right::Write,
+            partition_right: Right::Write,
+            feature,
+            space,
+            waits,
+            ..Self::internal_too("transactions", Target::Txn(txn))
+        }
+    }
+
+    fn guarded(guarded: &'a GuardedOp) -> Self {
+        let write = guarded.op.describe();
+        Self {
+            family: "guards",
+            guards: &guarded.guards,
+            // The exceptions for acks do not hold under a guard.
+            space: if write.space == Space::Frees { Space::Grows } else { write.space },
+            waits: Waits::ForDelayAndLocks,
+            is_allowed_leaderless: false,
+            ..write
+        }
+    }
+
+    fn intent(op: &'a IntentOp) -> Self {
+        let step = |target, key| Self {
+            right: Right::Part(key),
+            partition_right: Right::Part(key),
+            feature: CROSS_SHARD,
+            waits: Waits::Never,
+            ..Self::internal_too("transactions", target)
+        };
+        match op {
+            IntentOp::Prepare { key, part, guards, .. }
+            | IntentOp::Commit { anchor: PartKey { key, .. }, part, guards, .. } => {
+                Self { partition_right: Right::Write, guards, ..step(Target::Part(part), key) }
+            }
+            IntentOp::Resolve { key, .. }
+            | IntentOp::Outcome { key, .. }
+            | IntentOp::Forget { key, .. } => {
+                Self { space: Space::Frees, ..step(Target::Shard, key) }
+            }
+        }
+    }
+
+    /// Only gateways send this command, as `root`, and they check their caller's guards.
+    fn commit_once(commit: &'a CommitOnceOp) -> Self {
+        let is_alone = commit.intents.is_empty();
+        let deletes = is_alone && only_deletes(&commit.part);
+        Self {
+            feature: CROSS_SHARD,
+            extension: since(ClusterFormat::V3, CommitOnceOp::FEATURE),
+            space: if deletes { Space::DeletesKeys } else { Space::Grows },
+            // Without prepared parts, it would outrun a snapshot if it did not wait.
+            waits: if is_alone { Waits::ForDelay } else { Waits::Never },
+            is_allowed_in_jobs: true,
+            ..Self::new("transactions", Target::Part(&commit.part))
+        }
+    }
+
+    fn lease(op: &'a LeaseOp) -> Self {
+        let base = |lease, right| Self {
+            lease,
+            right,
+            needs_whole_range: true,
+            ..Self::internal_too("leases", Target::Shard)
+        };
+        match op {
+            LeaseOp::Grant { id, .. } => {
+                Self { partition_right: Right::ReadWrite, ..base(*id, Right::Member) }
+            }
+            LeaseOp::GrantCopy { id, start, .. } => Self {
+                target: Target::Name(start),
+                feature: since(ClusterFormat::V2, "leases over several shards"),
+                ..base(*id, Right::Member)
+            },
+            LeaseOp::Revoke { id } => Self {
+                partition_right: Right::ReadWrite,
+                space: Space::DeletesKeys,
+                ..base(Some(*id), Right::RevokeLease(*id))
+            },
+            // Only the leader has the timers; a client could end a live lease (known failure T28).
+            LeaseOp::Expire { id, .. } => Self {
+                proposer: LEADER_EXPIRES,
+                space: Space::DeletesKeys,
+                ..base(Some(*id), Right::Root)
+            },
+        }
+    }
+
+    fn lock(op: &'a LockOp) -> Self {
+        let base = |lease| Self {
+            right: Right::Write,
+            lease,
+            is_allowed_in_catalog: true,
+            ..Self::new("locks", op.lock().map_or(Target::Shard, Target::Name))
+        };
+        match op {
+            LockOp::Acquire(AcquireOp { claim, .. }) => {
+                Self { attaches_to_lease: true, ..base(Some(claim.session)) }
+            }
+            // It must not overtake its request, which may still wait for the check of the lease.
+            LockOp::Cancel(claim) => {
+                Self { attaches_to_lease: true, space: Space::Frees, ..base(Some(claim.session)) }
+            }
+            LockOp::Release { lock, session, token } => Self {
+                space: Space::Frees,
+                resource: Some(Resource::Lock(lock.clone(), *token)),
+                ..base(Some(*session))
+            },
+            LockOp::Proclaim { session, .. } => base(Some(*session)),
+            LockOp::SetSemaphore { .. } => base(None),
+            LockOp::ExpireWait { .. } | LockOp::EndDelay { .. } => {
+                Self { proposer: LEADER_EXPIRES, ..base(None) }
+            }
+            LockOp::RaiseFence { .. } => Self {
+                right: Right::Root,
+                proposer: Proposer::Leader("raises the minimum fencing token"),
+                ..base(None)
+            },
+        }
+    }
+
+    fn pull(stream: &'a Bytes, op: &'a PullOp) -> Self {
+        let base = |right, space| Self {
+            right,
+            space,
+            feature: since(ClusterFormat::V2, "streams"),
+            extension: since(ClusterFormat::V3, JETSTREAM_FEATURE),
+            ..Self::new("streams", Target::Stream(stream))
+        };
+        match op {
+            PullOp::Configure { creates: true, .. } => {
+                Self { creates_stream: true, ..base(Right::Write, Space::Grows) }
+            }
+            PullOp::Publish(messages) => Self {
+                conditional_messages: messages,
+                resource: Some(Resource::Tail(stream.clone())),
+                ..base(Right::Write, Space::Grows)
+            },
+            PullOp::PutConsumer { .. } => base(Right::ReadWrite, Space::Grows),
+            PullOp::Configure { creates: false, .. }
+            | PullOp::Remove { .. }
+            | PullOp::Take { .. }
+            | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
+        }
+    }
+
+    fn load(load: &'a LoadOp) -> Self {
+        let is_for_jetstream = matches!(
+            &load.data,
+            LoadData::Messages { messages, .. } if PullLoad::of(messages).is_some()
+        );
+        Self {
+            feature: since(ClusterFormat::V2, "bulk loads"),
+            extension: since(ClusterFormat::V3, JETSTREAM_FEATURE).filter(|_| is_for_jetstream),
+            ..Self::new("bulk loads", Target::Shard)
+        }
+    }
+}
+
+const fn since(format: ClusterFormat, name: &'static str) -> Option<Feature> {
+    Some(Feature { format, name })
+}
+
+/// Whether the transaction deletes keys and writes none.
+fn only_deletes(txn: &TxnOp) -> bool {
+    let steps = txn.then.iter().chain(&txn.otherwise);
+    let mut writes = steps.filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
+    writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
+}
+
+/// The number of steps of a transaction that only acknowledges messages; 0 for any other.
+fn ack_count(txn: &TxnOp) -> usize {
+    let is_ack = |step: &TxnStep| matches!(step, TxnStep::Stream(StreamStep::Ack(_)));
+    if txn.otherwise.is_empty() && txn.then.iter().all(is_ack) { txn.then.len() } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DeliveryId, StreamUpdate, Token};
+
+    #[test]
+    fn transaction_of_acks_alone_passes_a_full_disk() {
+        let (stream, consumer) = ("s".into(), "c".into());
+        let delivery = DeliveryId { stream, consumer, offset: 1, token: Token(1) };
+        let ack = TxnStep::Stream(StreamStep::Ack(delivery));
+        let space = |then| Op::Txn(TxnOp { then, ..TxnOp::default() }).describe().space;
+        assert_eq!(space(vec![ack.clone(), ack.clone()]), Space::Frees);
+        assert_eq!(space(vec![ack, TxnStep::put("k", "v")]), Space::Grows);
+    }
+
+    #[test]
+    fn refusal_names_the_first_feature_that_the_format_lacks() {
+        let op = StreamOp::Update { stream: "s".into(), update: StreamUpdate::default() };
+        let check = |format| op.describe().check_format(format).map_err(|it| it.message);
+        assert!(check(ClusterFormat::V1).unwrap_err().starts_with("streams need cluster format 2"));
+        assert!(check(ClusterFormat::V2).unwrap_err().starts_with("updates of streams need"));
+        assert_eq!(check(ClusterFormat::V3), Ok(()));
+        assert_eq!(op.describe().format(), ClusterFormat::V3);
+    }
+}
