@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use atoll_api::{Command, DeleteOp, KeyValue, Op, PutOp, RangeQuery, Replaces, Reply, Write};
+use atoll_api::{
+    DeleteOp, Description, KeyValue, PutOp, RangeQuery, Replaces, Reply, Target, Write,
+};
 use atoll_base::Revision;
 use bytes::Bytes;
 
@@ -23,10 +25,14 @@ impl LeaderlessOp {
     pub fn of(body: &RequestBody) -> Result<Self, &'static str> {
         match body {
             RequestBody::Leaderless(request) => Ok(request.op.clone()),
-            RequestBody::Command(Command { op: Op::ExpiringPut(put, expiry), .. }) => {
-                Ok(Self::ExpiringWrite(vec![write_of(&Op::Put(put.clone()))?], *expiry))
+            RequestBody::Command(command) => {
+                let description = command.op.describe();
+                let writes = vec![write_of(&description)?];
+                Ok(match description.expiry {
+                    Some(expiry) => Self::ExpiringWrite(writes, expiry),
+                    None => Self::Write(writes),
+                })
             }
-            RequestBody::Command(Command { op, .. }) => Ok(Self::Write(vec![write_of(op)?])),
             RequestBody::Get { consistency: Consistency::Stale { max: Some(_) }, .. }
             | RequestBody::Range { consistency: Consistency::Stale { max: Some(_) }, .. }
             | RequestBody::ExpiringRange {
@@ -68,28 +74,21 @@ impl LeaderlessOp {
     }
 }
 
-fn write_of(op: &Op) -> Result<Write, &'static str> {
+fn write_of(command: &Description<'_>) -> Result<Write, &'static str> {
     let replaces = Replaces::All;
-    match op {
-        Op::Put(PutOp { lease: Some(_), .. }) | Op::Lease(_) => Err("leases"),
-        Op::Put(PutOp { prev_kv: true, .. }) | Op::Delete(DeleteOp { prev_kv: true, .. }) => {
-            Err("previous values")
+    match command.target {
+        _ if !command.is_allowed_leaderless => Err(command.family),
+        Target::Put(PutOp { lease: Some(_), .. }) => Err("leases"),
+        Target::Put(PutOp { prev_kv: true, .. })
+        | Target::Delete(DeleteOp { prev_kv: true, .. }) => Err("previous values"),
+        Target::Put(put) if put.ignore_value || put.ignore_lease => Err("conditions"),
+        Target::Put(put) => {
+            Ok(Write::Put { key: put.key.clone(), value: put.value.clone(), replaces })
         }
-        Op::Put(put) if put.ignore_value || put.ignore_lease => Err("conditions"),
-        Op::Put(put) => Ok(Write::Put { key: put.key.clone(), value: put.value.clone(), replaces }),
-        Op::Delete(DeleteOp { key, end, .. }) => {
+        Target::Delete(DeleteOp { key, end, .. }) => {
             Ok(Write::Delete { key: key.clone(), end: end.clone(), replaces })
         }
-        Op::Txn(_) | Op::Intent(_) | Op::CommitOnce(_) => Err("transactions"),
-        Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => Err("expiry by a leader"),
-        Op::Load(_) | Op::LoadLease(_) => Err("bulk loads"),
-        Op::Lock(_) => Err("locks"),
-        Op::Stream(_) => Err("streams"),
-        Op::UpgradeRules => Err("upgrades by a leader"),
-        Op::Split(_) => Err("splits"),
-        Op::Merge(_) => Err("merges"),
-        Op::Guarded(_) => Err("guards"),
-        Op::Compact { .. } | Op::ExpireSessions { .. } => Err("history"),
+        _ => Err(command.family),
     }
 }
 
@@ -113,8 +112,10 @@ impl AnswerForm {
     #[must_use]
     pub fn of(body: &RequestBody) -> Self {
         match body {
-            RequestBody::Command(Command { op: Op::Put(_) | Op::ExpiringPut(..), .. }) => Self::Put,
-            RequestBody::Command(_) => Self::Delete,
+            RequestBody::Command(command) => match command.op.describe().target {
+                Target::Put(_) => Self::Put,
+                _ => Self::Delete,
+            },
             RequestBody::Get { key, .. } => Self::Get(key.clone()),
             RequestBody::Range { .. } | RequestBody::ExpiringRange { .. } => Self::Range,
             _ => Self::Leaderless,

@@ -206,7 +206,7 @@ impl RequestBody {
     #[must_use]
     pub fn has_expiry(&self) -> bool {
         match self {
-            Self::Command(command) => command.op.has_expiry(),
+            Self::Command(command) => command.op.describe().expiry.is_some(),
             Self::Leaderless(request) => request.op.expiry().is_some(),
             _ => false,
         }

@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use atoll_api::pull_op::PullOp;
 use atoll_api::{
-    Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
-    TxnStep, stream_home,
+    Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, Target, TxnOp, TxnStep, stream_home,
 };
 use atoll_base::Failure;
 use bytes::Bytes;
@@ -108,45 +106,31 @@ impl Check<'_> {
     }
 
     fn op(self, op: &Op, catalog: &Catalog) -> Result<(), Denied> {
-        match op {
-            Op::Put(put) | Op::ExpiringPut(put, _) => self.put(put),
-            Op::Delete(delete) => self.delete(delete),
-            Op::Txn(txn) => self.user().and_then(|()| self.txn(txn)),
-            Op::Intent(
-                IntentOp::Prepare { key, part, guards, .. }
-                | IntentOp::Commit { anchor: PartKey { key, .. }, part, guards, .. },
-            ) => {
-                self.guards(guards, catalog)?;
-                self.txn(part)?;
+        let command = op.describe();
+        self.guards(command.guards, catalog)?;
+        match command.right {
+            Right::Root => self.root().and_then(|()| self.all_keys(Action::Write)),
+            Right::Member => self.member(),
+            Right::Write => self.target(Action::Write, command.target),
+            Right::ReadWrite => self.target(Action::ReadWrite, command.target),
+            Right::Part(key) => {
+                if let Target::Part(part) = command.target {
+                    self.txn(part)?;
+                }
                 self.part_key(key)
             }
-            Op::Intent(
-                IntentOp::Resolve { key, .. }
-                | IntentOp::Outcome { key, .. }
-                | IntentOp::Forget { key, .. },
-            ) => self.part_key(key),
-            Op::Lease(LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. }) => self.member(),
-            Op::Lease(LeaseOp::Revoke { id }) => self.lease(LeaseUse::Revoke, &Bytes::new(), *id),
-            Op::Compact { .. } => self.all_keys(Action::Write),
-            Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
-            Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
-            Op::Stream(StreamOp::Delete { stream }) => self.delete_stream(stream, catalog),
-            Op::Stream(StreamOp::Pull {
-                stream,
-                op: PullOp::Publish(_) | PullOp::Configure { creates: true, .. },
-            }) => self.stream(Action::Write, stream),
-            Op::Stream(
-                StreamOp::DeleteConsumer { stream, .. }
-                | StreamOp::Pull { stream, .. }
-                | StreamOp::Update { stream, .. }
-                | StreamOp::Redrive { stream, .. },
-            ) => self.stream(Action::ReadWrite, stream),
-            Op::Stream(op) => self.stream(Action::Write, op.stream()),
-            Op::Guarded(guarded) => {
-                self.guards(&guarded.guards, catalog)?;
-                self.op(&guarded.op, catalog)
-            }
-            _ => self.root().and_then(|()| self.all_keys(Action::Write)),
+            Right::RevokeLease(id) => self.lease(LeaseUse::Revoke, &Bytes::new(), id),
+            Right::DeleteStream(stream) => self.delete_stream(stream, catalog),
+        }
+    }
+
+    fn target(self, action: Action, target: Target<'_>) -> Result<(), Denied> {
+        match target {
+            Target::Shard => self.all_keys(action),
+            Target::Put(PutOp { key, .. }) | Target::Name(key) => self.key(action, key),
+            Target::Delete(delete) => self.keys(action, &delete.key, &delete.end),
+            Target::Txn(txn) | Target::Part(txn) => self.user().and_then(|()| self.txn(txn)),
+            Target::Stream(stream) => self.stream(action, stream),
         }
     }
 
@@ -171,40 +155,17 @@ impl Check<'_> {
     }
 
     fn partition_op(self, op: &Op, stream: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
-        let steps = |txn: &TxnOp| {
+        let has_keys = |txn: &TxnOp| {
             let mut steps = txn.then.iter().chain(&txn.otherwise);
-            match txn.compares.is_empty() && steps.all(|it| matches!(it, TxnStep::Stream(_))) {
-                true => self.stream(Action::Write, stream),
-                false => self.root(),
-            }
+            !txn.compares.is_empty() || steps.any(|it| !matches!(it, TxnStep::Stream(_)))
         };
-        match op {
-            Op::Txn(txn) => steps(txn),
-            Op::Intent(
-                IntentOp::Prepare { part, guards, .. } | IntentOp::Commit { part, guards, .. },
-            ) => self.guards(guards, catalog).and_then(|()| steps(part)),
-            Op::Intent(
-                IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. },
-            ) => self.part_key(stream),
-            Op::Guarded(guarded) => {
-                self.guards(&guarded.guards, catalog)?;
-                self.partition_op(&guarded.op, stream, catalog)
-            }
-            Op::Stream(
-                StreamOp::Publish { .. }
-                | StreamOp::Ack(_)
-                | StreamOp::Nak { .. }
-                | StreamOp::Leave { .. },
-            ) => self.stream(Action::Write, stream),
-            Op::Stream(
-                StreamOp::Join(_)
-                | StreamOp::DeleteConsumer { .. }
-                | StreamOp::Update { .. }
-                | StreamOp::Redrive { .. },
-            )
-            | Op::Lease(LeaseOp::Grant { .. } | LeaseOp::Revoke { .. }) => {
-                self.stream(Action::ReadWrite, stream)
-            }
+        let command = op.describe();
+        self.guards(command.guards, catalog)?;
+        match (command.partition_right, command.target) {
+            (_, Target::Txn(txn) | Target::Part(txn)) if has_keys(txn) => self.root(),
+            (Right::Write, _) => self.stream(Action::Write, stream),
+            (Right::ReadWrite, _) => self.stream(Action::ReadWrite, stream),
+            (Right::Part(_), _) => self.part_key(stream),
             _ => self.root(),
         }
     }

@@ -5,7 +5,7 @@
 //! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
 //! completes. That result must come last: a check that it cuts short is never made.
 
-use atoll_api::{IntentOp, LockOp, Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home};
+use atoll_api::{DeleteOp, Op, PutOp, Target, TxnOp, TxnStep, stream_home};
 use atoll_base::{Code, Failure, LeaseId};
 use bytes::Bytes;
 
@@ -82,38 +82,28 @@ impl Check<'_> {
 
     /// Checks the leases that a command attaches something to.
     pub fn attachments(self, op: &Op) -> Result<(), Denied> {
-        let mut leases = Vec::new();
-        attached_by(op, &mut leases);
-        if leases.is_empty() { Ok(()) } else { self.leases(LeaseUse::Attach, leases) }
-    }
-}
-
-fn attached_by(op: &Op, leases: &mut Vec<LeaseAt>) {
-    match op {
-        Op::Put(put) | Op::ExpiringPut(put, _) => leases.extend(of_put(put)),
-        Op::Txn(part)
-        | Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
-            of_txn(part, leases);
+        let (command, mut leases) = (op.describe(), Vec::new());
+        let lease = command.lease.filter(|_| command.attaches_to_lease);
+        match command.target {
+            Target::Txn(txn) | Target::Part(txn) => of_txn(txn, &mut leases),
+            Target::Put(PutOp { key, .. })
+            | Target::Delete(DeleteOp { key, .. })
+            | Target::Name(key) => {
+                leases.extend(lease.map(|id| (key.clone(), id)));
+            }
+            Target::Stream(stream) => leases.extend(lease.map(|id| (stream_home(stream), id))),
+            Target::Shard => leases.extend(lease.map(|id| (Bytes::new(), id))),
         }
-        Op::Guarded(guarded) => attached_by(&guarded.op, leases),
-        Op::Lock(LockOp::Acquire(op)) => leases.push((op.claim.lock.clone(), op.claim.session)),
-        // It must not overtake its request, which may still wait for this check.
-        Op::Lock(LockOp::Cancel(claim)) => leases.push((claim.lock.clone(), claim.session)),
-        Op::Stream(StreamOp::Join(op)) => leases.push((stream_home(&op.stream), op.worker.lease)),
-        _ => {}
+        if leases.is_empty() { Ok(()) } else { self.leases(LeaseUse::Attach, leases) }
     }
 }
 
 fn of_txn(txn: &TxnOp, leases: &mut Vec<LeaseAt>) {
     for step in txn.then.iter().chain(&txn.otherwise) {
         match step {
-            TxnStep::Put(put) => leases.extend(of_put(put)),
+            TxnStep::Put(put) => leases.extend(put.lease.map(|id| (put.key.clone(), id))),
             TxnStep::Txn(inner) => of_txn(inner, leases),
             TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
         }
     }
-}
-
-fn of_put(put: &PutOp) -> Option<LeaseAt> {
-    put.lease.map(|lease| (put.key.clone(), lease))
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
+use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, Target, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Role, injected_bug};
 
 use super::region::{Region, list};
@@ -43,22 +43,14 @@ type Checked = Result<(), String>;
 /// # Errors
 /// `PreconditionFailed` naming the key.
 pub fn check_form(op: &Op) -> Result<(), Failure> {
-    match op {
-        Op::Guarded(guarded) => check_form(&guarded.op),
-        Op::Txn(txn) => check_steps(txn).map_err(refused),
-        Op::Delete(delete) if !has_records(&delete.key, &delete.end) => Ok(()),
-        // Backups leave this keyspace out.
-        Op::Stream(StreamOp::Create { .. } | StreamOp::Pull { .. }) => {
-            Err(refused(USE_COMMANDS.to_owned()))
-        }
+    let command = op.describe();
+    match command.target {
+        _ if !command.is_allowed_in_catalog => Err(refused(USE_COMMANDS.to_owned())),
+        Target::Txn(txn) => check_steps(txn).map_err(refused),
+        Target::Delete(delete) if !has_records(&delete.key, &delete.end) => Ok(()),
+        Target::Put(_) | Target::Delete(_) => Err(refused(USE_COMMANDS.to_owned())),
         // These write no key. The node refuses the parts of cross-shard transactions.
-        Op::Compact { .. }
-        | Op::ExpireSessions { .. }
-        | Op::Lease(_)
-        | Op::Lock(_)
-        | Op::Stream(_)
-        | Op::Intent(_) => Ok(()),
-        _ => Err(refused(USE_COMMANDS.to_owned())),
+        Target::Shard | Target::Part(_) | Target::Name(_) | Target::Stream(_) => Ok(()),
     }
 }
 
@@ -74,9 +66,8 @@ pub fn change_of(op: &Op) -> Option<&TxnOp> {
             TxnStep::Range(_) | TxnStep::Stream(_) => true,
         })
     }
-    match op {
-        Op::Guarded(guarded) => change_of(&guarded.op),
-        Op::Txn(txn) if !is_independent(txn) => Some(txn),
+    match op.describe().target {
+        Target::Txn(txn) if !is_independent(txn) => Some(txn),
         _ => None,
     }
 }

@@ -1,6 +1,6 @@
 //! What the leader of the jobs keyspace checks before it proposes a write.
 
-use atoll_api::{DeleteOp, IntentOp, KeyEnd, Op, PutOp, TxnOp, TxnStep};
+use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, Target, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
 
 use super::plan::NEXT_KEY;
@@ -13,19 +13,14 @@ use super::view::Key;
 /// # Errors
 /// `PreconditionFailed`.
 pub fn check_write(op: &Op) -> Result<(), Failure> {
-    let is_valid = match op {
-        Op::Guarded(guarded) => return check_write(&guarded.op),
-        Op::Put(put) => put.lease.is_none() && is_below("input/", &put.key),
-        Op::Delete(delete) => deletes_below("input/", delete),
-        Op::Txn(txn)
-        | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
-            is_step(txn)
-        }
-        Op::CommitOnce(commit) => is_step(&commit.part),
-        Op::Compact { .. } | Op::ExpireSessions { .. } | Op::Lease(_) | Op::Intent(_) => true,
-        _ => false,
+    let command = op.describe();
+    let is_valid = match command.target {
+        Target::Put(put) => put.lease.is_none() && is_below("input/", &put.key),
+        Target::Delete(delete) => deletes_below("input/", delete),
+        Target::Txn(txn) | Target::Part(txn) => is_step(txn),
+        Target::Shard | Target::Name(_) | Target::Stream(_) => true,
     };
-    if is_valid {
+    if command.is_allowed_in_jobs && is_valid {
         return Ok(());
     }
     let text = format!(
