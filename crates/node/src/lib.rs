@@ -31,9 +31,9 @@
 //! # New commands and records
 //!
 //! During an upgrade some nodes run an older build, so new encodings are gated on the cluster
-//! format. List a new command in `Op::needs_format_2`, and leaders reject it until the upgrade.
-//! Guard anything else with `turn.format.require(ClusterFormat::V2,
-//! "streams")?`. Gateways and clients check `catalog.format()`. See `docs/formats/README.md`.
+//! format. Leaders reject a command until the cluster has the format that `Op::describe` names.
+//! Guard anything else with `turn.format.require(ClusterFormat::V2, "streams")?`. Gateways and
+//! clients check `catalog.format()`. See `docs/formats/README.md`.
 //!
 //! # Map
 //!

@@ -10,12 +10,10 @@ use std::time::Duration;
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
 use atoll_raft::{Input, Role};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::pull_op::PullOp;
-use atoll_state_machine::{BatchWriter, IntentOp, LeaseOp, LockOp, Op, StreamOp, TxnOp, TxnStep};
+use atoll_state_machine::{BatchWriter, Description, Op, Space, Target};
 
 use crate::lane::Lane;
 use crate::strict::replica::Replica;
-use crate::strict::writes::ack_count;
 use crate::turn::TurnContext;
 
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,10 +86,15 @@ impl Replica {
     }
 
     /// Refuses a command that adds data while this node or the shard lacks space.
-    pub(crate) fn check_space(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
+    pub(crate) fn check_space(
+        &self,
+        command: &Description<'_>,
+        turn: &TurnContext,
+    ) -> Result<(), Failure> {
         // The catalog is small, and drops, drains and failovers need it.
-        let is_catalog = self.shard() == ShardId::SYSTEM && !matches!(op, Op::Stream(_));
-        if !self.has_full_member(turn) || is_catalog || frees_space(op) {
+        let is_catalog =
+            self.shard() == ShardId::SYSTEM && !matches!(command.target, Target::Stream(_));
+        if !self.has_full_member(turn) || is_catalog || command.space != Space::Grows {
             return Ok(());
         }
         turn.disk_full.clone().or_else(|| self.lack_of_space(turn)).map_or(Ok(()), Err)
@@ -103,11 +106,8 @@ impl Replica {
 
     /// Notes a command that is about to be proposed.
     pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
-        let ends_keys = matches!(
-            op,
-            Op::ExpireKeys | Op::Lease(LeaseOp::Revoke { .. } | LeaseOp::Expire { .. })
-        );
-        if (ends_keys || is_delete(op))
+        if self.has_full_member(turn)
+            && op.describe().space == Space::DeletesKeys
             && self.shard() != ShardId::SYSTEM
             && turn.format >= ClusterFormat::V3
             && self.lack_of_space(turn).is_some()
@@ -136,66 +136,5 @@ impl Replica {
             // A rejected proposal is retried in the next turn.
             let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
         }
-    }
-}
-
-/// Whether the command deletes keys and writes none.
-fn is_delete(op: &Op) -> bool {
-    fn only_deletes(txn: &TxnOp) -> bool {
-        let steps = txn.then.iter().chain(&txn.otherwise);
-        let mut writes = steps.filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
-        writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
-    }
-    match op {
-        Op::Guarded(guarded) => is_delete(&guarded.op),
-        Op::Txn(txn) => only_deletes(txn),
-        Op::CommitOnce(commit) => commit.intents.is_empty() && only_deletes(&commit.part),
-        op => matches!(op, Op::Delete(_)),
-    }
-}
-
-fn frees_space(op: &Op) -> bool {
-    is_delete(op)
-        || ack_count(op) > 0
-        || matches!(
-            op,
-            Op::Compact { .. }
-                | Op::Lease(LeaseOp::Revoke { .. })
-                | Op::Lock(LockOp::Release { .. } | LockOp::Cancel(_))
-                | Op::Intent(
-                    IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. }
-                )
-                | Op::Stream(
-                    StreamOp::Ack(_)
-                        | StreamOp::Nak { .. }
-                        | StreamOp::Leave { .. }
-                        | StreamOp::Delete { .. }
-                        | StreamOp::Update { .. }
-                        | StreamOp::DeleteConsumer { .. }
-                        | StreamOp::Pull {
-                            op: PullOp::Configure { creates: false, .. }
-                                | PullOp::Remove { .. }
-                                | PullOp::Take { .. }
-                                | PullOp::Settle { .. },
-                            ..
-                        }
-                )
-        )
-}
-
-#[cfg(test)]
-mod tests {
-    use atoll_state_machine::{DeliveryId, StreamStep, Token};
-
-    use super::*;
-
-    #[test]
-    fn transaction_of_acks_alone_passes_a_full_disk() {
-        let (stream, consumer) = ("s".into(), "c".into());
-        let delivery = DeliveryId { stream, consumer, offset: 1, token: Token(1) };
-        let ack = TxnStep::Stream(StreamStep::Ack(delivery));
-        let txn = |then| Op::Txn(TxnOp { compares: Vec::new(), then, otherwise: Vec::new() });
-        assert!(frees_space(&txn(vec![ack.clone(), ack.clone()])));
-        assert!(!frees_space(&txn(vec![ack, TxnStep::put("k", "v")])));
     }
 }

@@ -15,12 +15,9 @@ use atoll_cluster::{
 };
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
-use atoll_state_machine::pull_load::PullLoad;
-use atoll_state_machine::pull_op::{JETSTREAM_FEATURE, PullOp};
 use atoll_state_machine::{
-    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, CommitOnceOp, Expiry, IntentOp, JoinOp, KeyEnd,
-    LeaseOp, LoadData, LoadLeaseOp, LoadOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep,
-    TxnOp, TxnStep, stream_home,
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
+    Proposer, PutOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -195,15 +192,7 @@ impl Replica {
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
         match &request.body {
-            RequestBody::Command(command) => {
-                command.id.map_or(Ok(()), |id| check_id(&id))?;
-                self.check_against_catalog(&command.op, turn)?;
-                self.check_space(&command.op, turn)?;
-                if let Some(what) = command.op.needs_format_2() {
-                    turn.format.require(ClusterFormat::V2, what)?;
-                }
-                self.check_op(&command.op, turn)
-            }
+            RequestBody::Command(command) => self.check_command(command, turn),
             RequestBody::Get { key, .. } => self.check_range(key, &KeyEnd::Single),
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.check_range(&query.start, &query.end)
@@ -225,17 +214,27 @@ impl Replica {
         }
     }
 
-    fn check_op(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
-        if has_zero_lease(op) {
+    fn check_command(&self, command: &Command, turn: &TurnContext) -> Result<(), Failure> {
+        let description = command.op.describe();
+        command.id.map_or(Ok(()), |id| check_id(&id))?;
+        self.check_against_catalog(&command.op, turn)?;
+        self.check_space(&description, turn)?;
+        description.check_format(turn.format)?;
+        if description.lease.is_some_and(|id| id.0 == 0) {
             // The log entry could not be decoded.
             let text = "the request names lease 0, which is not a valid id";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
+        if let Proposer::Leader(does) = description.proposer {
+            return Err(Failure::new(Code::Unsupported, format!("only a shard's leader {does}")));
+        }
+        self.check_special_cases(&command.op, turn)?;
+        self.check_target(&description, turn)
+    }
+
+    /// The checks that concern one command each, mostly against what only the leader knows.
+    fn check_special_cases(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
         match op {
-            Op::Put(put) => self.check_put(put, turn),
-            Op::ExpiringPut(put, _) => self.check_expiring_put(put, turn),
-            Op::Delete(delete) => self.check_range(&delete.key, &delete.end),
-            Op::Txn(txn) => self.check_whole_txn(txn, turn),
             Op::Intent(IntentOp::Prepare { part, .. })
                 if self.reads.have_waited_for(part, turn.now)
                     || self.writes.have_waited_for(part, turn.now) =>
@@ -248,31 +247,7 @@ impl Replica {
                 let text = "writes are paused briefly while a snapshot is taken";
                 Err(Failure::new(Code::Conflict, text))
             }
-            Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
-                self.check_part(part, turn)
-            }
-            Op::CommitOnce(commit) => {
-                turn.format.require(ClusterFormat::V3, CommitOnceOp::FEATURE)?;
-                check_id(&commit.request).and_then(|()| self.check_part(&commit.part, turn))
-            }
-            Op::Load(LoadOp { data: LoadData::Messages { messages, .. }, .. })
-                if PullLoad::of(messages).is_some() =>
-            {
-                turn.format.require(ClusterFormat::V3, JETSTREAM_FEATURE)
-            }
-            Op::Intent(_) | Op::Load(_) => Ok(()),
-            Op::LoadLease(_) => turn.format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE),
-            Op::Lease(LeaseOp::Expire { .. })
-            | Op::ExpireKeys
-            | Op::DropHistory
-            | Op::UpgradeRules
-            | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
-            | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
-                // Only the leader has the timers; a client could end a live lease (known failure
-                // T28).
-                let text = "only a shard's leader proposes expiries";
-                Err(Failure::new(Code::Unsupported, text))
-            }
+            Op::CommitOnce(commit) => check_id(&commit.request),
             Op::Lock(LockOp::Acquire(_))
                 if self.leases.lock_waiters.len() >= turn.config.limits.requests_per_shard_max =>
             {
@@ -280,24 +255,25 @@ impl Replica {
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
                 Err(Failure::new(Code::Overloaded, text))
             }
-            Op::Split(_) | Op::Merge(_) => {
-                let text = "only a shard's leader proposes splits and merges";
-                Err(Failure::new(Code::Unsupported, text))
-            }
-            Op::Lock(LockOp::RaiseFence { .. }) => {
-                let text = "only a shard's leader raises the minimum fencing token";
-                Err(Failure::new(Code::Unsupported, text))
-            }
-            Op::Lock(op) => {
-                op.lock().map_or(Ok(()), |lock| self.check_range(lock, &KeyEnd::Single))
-            }
-            Op::Stream(op) => self.check_stream_op(op, turn),
-            Op::Guarded(guarded) => self.check_op(&guarded.op, turn),
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.leases.history.check(self.shard(), *revision, turn.now)
             }
-            Op::Lease(LeaseOp::GrantCopy { start, .. }) => self.check_range(start, &KeyEnd::Single),
-            Op::Lease(_) | Op::Compact { .. } | Op::ExpireSessions { .. } => Ok(()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the shard holds the command's keys, and the sizes of keys and values.
+    fn check_target(&self, command: &Description<'_>, turn: &TurnContext) -> Result<(), Failure> {
+        let conditional = command.conditional_messages.iter().map(|it| &it.message);
+        command.messages.iter().chain(conditional).try_for_each(|message| message.check_key())?;
+        match command.target {
+            Target::Shard => Ok(()),
+            Target::Put(put) => self.check_put(put, turn),
+            Target::Delete(delete) => self.check_range(&delete.key, &delete.end),
+            Target::Txn(txn) => self.check_whole_txn(txn, turn),
+            Target::Part(part) => self.check_part(part, turn),
+            Target::Name(name) => self.check_range(name, &KeyEnd::Single),
+            Target::Stream(stream) => self.check_stream(stream),
         }
     }
 
@@ -307,14 +283,6 @@ impl Replica {
             return Err(Failure::new(Code::Unsupported, text));
         }
         self.check_whole_txn(part, turn)
-    }
-
-    fn check_expiring_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
-        turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
-        if self.shard() == ShardId::SYSTEM {
-            return Err(Failure::new(Code::Unsupported, "keys of keyspace system take no TTL"));
-        }
-        self.check_put(put, turn)
     }
 
     fn check_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
@@ -354,22 +322,6 @@ impl Replica {
             }
         }
         Ok(())
-    }
-
-    fn check_stream_op(&self, op: &StreamOp, turn: &TurnContext) -> Result<(), Failure> {
-        if let Some(what) = op.needs_format_3() {
-            turn.format.require(ClusterFormat::V3, what)?;
-        }
-        match op {
-            StreamOp::Publish { messages, .. } => {
-                messages.iter().try_for_each(NewMessage::check_key)?;
-            }
-            StreamOp::Pull { op: PullOp::Publish(all), .. } => {
-                all.iter().try_for_each(|one| one.message.check_key())?;
-            }
-            _ => {}
-        }
-        self.check_stream(op.stream())
     }
 
     /// A stream is in the shard that holds its name as a key.
@@ -478,26 +430,6 @@ fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
     let place = caller.origin.0.rotate_left(32) ^ caller.id;
     let seed = turn.config.seed ^ turn.wall.0.rotate_left(8) ^ turn.now.0;
     LeaseId((Rng::new(seed ^ place).next_u64() >> 1).max(1))
-}
-
-/// Whether `op` uses the invalid lease or session id 0.
-fn has_zero_lease(op: &Op) -> bool {
-    let id = match op {
-        Op::Put(put) => put.lease,
-        Op::Lease(LeaseOp::Grant { id, .. } | LeaseOp::GrantCopy { id, .. }) => *id,
-        Op::Lease(LeaseOp::Revoke { id } | LeaseOp::Expire { id, .. }) => Some(*id),
-        Op::Lock(LockOp::Acquire(AcquireOp { claim, .. }) | LockOp::Cancel(claim)) => {
-            Some(claim.session)
-        }
-        Op::Lock(LockOp::Release { session, .. } | LockOp::Proclaim { session, .. }) => {
-            Some(*session)
-        }
-        Op::Stream(StreamOp::Join(JoinOp { worker, .. }) | StreamOp::Leave { worker, .. }) => {
-            Some(worker.lease)
-        }
-        _ => None,
-    };
-    id.is_some_and(|id| id.0 == 0)
 }
 
 /// Compares and steps of a transaction, nested ones included.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time, injected_bug};
 use atoll_cluster::balance::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
-use atoll_state_machine::{Command, IntentOp, MergeOp, Op, Reply};
+use atoll_state_machine::{Command, IntentOp, MergeOp, Op, Reply, Target};
 
 use super::replica::Replica;
 use crate::turn::TurnContext;
@@ -28,7 +28,7 @@ impl Replica {
         }
         let merge = self.ordered_merge(state_machine).map(Op::Merge);
         let Some(op) = merge.or_else(|| self.ordered_split().map(Op::Split)) else { return false };
-        if matches!(op, Op::Split(_) | Op::Merge(MergeOp::Close(_))) {
+        if !matches!(op, Op::Merge(MergeOp::Open(_) | MergeOp::Absorb(_))) {
             let must_wait = state_machine.has_open_transactions();
             self.reshaping.draining_since = draining_since.or(Some(turn.now));
             if must_wait {
@@ -66,8 +66,10 @@ impl Replica {
         // Requests without a key rely on the descriptor's range. A keep-alive continues while a
         // split waits: its response reports the range.
         let is_misrouted = match body {
-            RequestBody::Command(Command { op: Op::Lease(_), .. })
-            | RequestBody::Lease { .. }
+            RequestBody::Command(command) => {
+                self.held.range.end != *described && command.op.describe().needs_whole_range
+            }
+            RequestBody::Lease { .. }
             | RequestBody::Leases { .. }
             | RequestBody::Locks { .. }
             | RequestBody::Stream(StreamQuery::List | StreamQuery::Targets(_)) => {
@@ -101,7 +103,8 @@ impl Replica {
         refusal: &Failure,
     ) -> Option<Result<ResponseBody, Failure>> {
         let RequestBody::Command(Command { id: Some(id), op }) = body else { return None };
-        let has_many_keys = matches!(op, Op::Txn(_) | Op::Delete(_) | Op::Guarded(_));
+        let has_many_keys = matches!(op, Op::Guarded(_))
+            || matches!(op.describe().target, Target::Txn(_) | Target::Delete(_));
         if refusal.code != Code::StaleEpoch || !has_many_keys {
             return None;
         }

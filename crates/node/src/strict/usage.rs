@@ -12,7 +12,7 @@ use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::balance::ShardSize;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{
-    Event, EventKind, IntentOp, KeyRange, Op, RangeQuery, StateMachine, TxnOp, TxnStep,
+    Event, EventKind, KeyRange, RangeQuery, StateMachine, Target, TxnOp, TxnStep,
 };
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
@@ -144,8 +144,21 @@ impl LoadSample {
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.count(&query.start)
             }
-            RequestBody::Command(command) => first_key(&command.op).map_or((), |it| self.count(it)),
+            RequestBody::Command(command) => self.on_command(command.op.describe().target),
             _ => {}
+        }
+    }
+
+    fn on_command(&mut self, target: Target<'_>) {
+        let (steps, key) = match target {
+            Target::Put(put) => (1, Some(&put.key)),
+            Target::Delete(delete) => (1, Some(&delete.key)),
+            Target::Txn(txn) | Target::Part(txn) => (txn.then.len().max(1), first_written(txn)),
+            Target::Shard | Target::Name(_) | Target::Stream(_) => (1, None),
+        };
+        self.meter.writes += steps as u64;
+        if let Some(key) = key {
+            self.count(key);
         }
     }
 
@@ -154,7 +167,6 @@ impl LoadSample {
             Check, ExpiringRange, Get, KeepAlive, Lease, Lock, Locks, Range, Stream,
         };
         match body {
-            RequestBody::Command(command) => self.meter.writes += steps(&command.op).max(1) as u64,
             Get { consistency, .. }
             | Range { consistency, .. }
             | ExpiringRange { consistency, .. } => match consistency {
@@ -200,32 +212,6 @@ impl LoadSample {
         keys.sort_unstable();
         let has_hot_key = keys.chunk_by(|a, b| a == b).any(|same| same.len() >= SAMPLES / 2);
         (!has_hot_key).then(|| keys[SAMPLES / 2].clone())
-    }
-}
-
-fn steps(op: &Op) -> usize {
-    match op {
-        Op::Txn(txn)
-        | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
-            txn.then.len()
-        }
-        Op::CommitOnce(commit) => commit.part.then.len(),
-        Op::Guarded(guarded) => steps(&guarded.op),
-        _ => 1,
-    }
-}
-
-fn first_key(op: &Op) -> Option<&Bytes> {
-    match op {
-        Op::Put(put) | Op::ExpiringPut(put, _) => Some(&put.key),
-        Op::Delete(delete) => Some(&delete.key),
-        Op::Txn(txn)
-        | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
-            first_written(txn)
-        }
-        Op::CommitOnce(commit) => first_written(&commit.part),
-        Op::Guarded(guarded) => first_key(&guarded.op),
-        _ => None,
     }
 }
 

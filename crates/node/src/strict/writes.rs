@@ -19,7 +19,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::ResponseBody;
 use atoll_state_machine::{
-    BatchWriter, Command, IntentOp, LockReply, Op, Reply, StateMachine, StreamStep, TxnOp, TxnStep,
+    BatchWriter, Command, IntentOp, LockReply, Op, Reply, StateMachine, TxnOp, Waits,
 };
 use bytes::Bytes;
 
@@ -147,13 +147,10 @@ impl Writes {
     /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of
     /// transactions over several shards never do.
     fn must_wait(&self, op: &Op, state_machine: &StateMachine, now: Time) -> bool {
-        match op {
-            Op::Intent(_) => false,
-            // With intents it is such a step; without, it would otherwise outrun a snapshot.
-            Op::CommitOnce(commit) => commit.intents.is_empty() && self.delay.is_on(now),
-            // Refused with `Conflict` instead, so that a worker can send the other acks alone.
-            op if ack_count(op) > 1 => self.delay.is_on(now),
-            op => self.delay.is_on(now) || state_machine.is_locked_for(op),
+        match op.describe().waits {
+            Waits::Never => false,
+            Waits::ForDelay => self.delay.is_on(now),
+            Waits::ForDelayAndLocks => self.delay.is_on(now) || state_machine.is_locked_for(op),
         }
     }
 
@@ -360,14 +357,5 @@ pub(crate) fn hold_replies(
             reply => Ok(ResponseBody::Command(reply)),
         };
         turn.held.push(caller.answer(body));
-    }
-}
-
-/// The steps of a transaction that only acknowledges messages; 0 for any other command.
-pub(crate) fn ack_count(op: &Op) -> usize {
-    let is_ack = |step: &TxnStep| matches!(step, TxnStep::Stream(StreamStep::Ack(_)));
-    match op {
-        Op::Txn(txn) if txn.otherwise.is_empty() && txn.then.iter().all(is_ack) => txn.then.len(),
-        _ => 0,
     }
 }
