@@ -15,7 +15,7 @@ use atoll_base::{ClusterFormat, Code, Epoch, Failure, KeyspaceId};
 use atoll_client::{Client, Keyspace};
 use atoll_cluster::plan::can_split;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody, ShardRequest};
-use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, TxnOp, TxnStep};
+use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp, TxnStep};
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -153,12 +153,8 @@ fn splittable<'a>(catalog: &'a Catalog, shard: &Descriptor) -> Option<&'a str> {
 }
 
 fn op_depends_on_boundaries(op: &Op) -> bool {
-    match op {
-        Op::Lease(LeaseOp::Grant { .. }) => true,
-        Op::Txn(txn) => has_several_keys(txn),
-        Op::Guarded(guarded) => op_depends_on_boundaries(&guarded.op),
-        _ => false,
-    }
+    matches!(op, Op::Lease(LeaseOp::Grant { .. }))
+        || matches!(op.describe().target, Target::Txn(txn) if has_several_keys(txn))
 }
 
 /// Whether a split could divide the transaction. Nested ones and streams count as several keys.

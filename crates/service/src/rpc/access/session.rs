@@ -8,10 +8,9 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, LeaseId, ShardId};
-use atoll_client::pull::PullOp;
 use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
-use atoll_state_machine::{Command, KeyEnd, Op, StreamOp, TxnStep};
+use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
@@ -99,9 +98,9 @@ impl SessionAccess {
         {
             self.audit(op);
         }
-        if let RequestBody::Command(Command { op: Op::Stream(op), .. }) = &request.body
-            && let StreamOp::Create { stream, .. }
-            | StreamOp::Pull { stream, op: PullOp::Configure { creates: true, .. } } = op
+        if let RequestBody::Command(Command { op, .. }) = &request.body
+            && let Description { creates_stream: true, target: Target::Stream(stream), .. } =
+                op.describe()
         {
             // Older libraries don't know partitions, and would create a second stream of the name.
             access.ctx.catalog.with(|it| match it.live_shard(request.shard) {
@@ -152,10 +151,10 @@ impl SessionAccess {
 
     /// Logs the records of users that a command on the catalog writes.
     fn audit(&self, op: &Op) {
-        let steps = match op {
-            Op::Txn(txn) => &txn.then[..],
-            Op::Put(put) => &[TxnStep::Put(put.clone())],
-            Op::Delete(delete) => &[TxnStep::Delete(delete.clone())],
+        let steps = match op.describe().target {
+            Target::Txn(txn) => &txn.then[..],
+            Target::Put(put) => &[TxnStep::Put(put.clone())],
+            Target::Delete(delete) => &[TxnStep::Delete(delete.clone())],
             _ => return,
         };
         let change = self.login.access().auth().unwrap_or_default().describe(steps);
