@@ -2,9 +2,11 @@
 
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
-    LockRequestState, Op, Reply, StreamOp, StreamReply, TxnOp, TxnStep,
+    LockRequestState, Op, Reply, StreamOp, StreamReply, Target, TxnOp, TxnStep,
 };
-use atoll_base::{Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug};
+use atoll_base::{
+    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug,
+};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
@@ -42,7 +44,9 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
-        if op.needs_format_3().is_some() && self.kv.counters.rules == FormatRules::Format2 {
+        if self.kv.counters.rules == FormatRules::Format2
+            && op.describe().format() >= ClusterFormat::V3
+        {
             self.upgrade_rules();
         }
         let (_, streams, mut step) = self.tables();
@@ -227,10 +231,10 @@ impl<'a> ApplyBatch<'a> {
 
 /// Collects the keys and ranges that a command may write, in either branch of transactions.
 fn touches<'t>(op: &'t Op, all: &mut Vec<Touched<'t>>) {
-    match op {
-        Op::Put(put) | Op::ExpiringPut(put, _) => all.push(Touched::Put(&put.key)),
-        Op::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
-        Op::Txn(txn) => txn_touches(txn, all),
+    match op.describe().target {
+        Target::Put(put) => all.push(Touched::Put(&put.key)),
+        Target::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
+        Target::Txn(txn) => txn_touches(txn, all),
         _ => {}
     }
 }

@@ -2,7 +2,8 @@
 
 use atoll_api::record::TOMBSTONE_BYTES;
 use atoll_api::{
-    Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, refusal,
+    Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, Target,
+    refusal,
 };
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Tree};
@@ -347,14 +348,13 @@ pub(super) fn next_version(
 
 /// Adds the single keys that an operation is sure to look up.
 fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
-    match op {
-        Op::Put(put) | Op::ExpiringPut(put, _) => keys.push(&put.key),
-        Op::Delete(delete) if delete.end == KeyEnd::Single => keys.push(&delete.key),
-        Op::Txn(txn) => {
+    match op.describe().target {
+        Target::Put(put) => keys.push(&put.key),
+        Target::Delete(delete) if delete.end == KeyEnd::Single => keys.push(&delete.key),
+        Target::Txn(txn) => {
             let compares = txn.compares.iter().filter(|compare| compare.end == KeyEnd::Single);
             keys.extend(compares.map(|compare| &compare.key[..]));
         }
-        Op::Guarded(guarded) => looked_up(&guarded.op, keys),
         _ => {}
     }
 }

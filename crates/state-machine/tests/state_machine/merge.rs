@@ -137,7 +137,7 @@ fn lease_with_an_ended_copy_is_lost_after_merge() {
 fn grant_copy(replica: &mut Replica, id: u64, start: &'static str) -> Result<Option<Bytes>, Code> {
     let (id, start) = (Some(LeaseId(id)), start.into());
     let op = Op::Lease(LeaseOp::GrantCopy { id, ttl_ms: 5000, lock_delay_ms: 0, start });
-    assert!(op.needs_format_2().is_some());
+    assert_eq!(op.describe().format(), atoll_base::ClusterFormat::V2);
     match run(replica, op) {
         Reply::Lease(LeaseReply::CopyGranted { end, .. }) => Ok(end),
         Reply::Failed(failure) => Err(failure.code),
