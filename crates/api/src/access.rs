@@ -4,6 +4,7 @@ use atoll_base::LeaseId;
 use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
+use crate::description::Target;
 use crate::query::{KeyEnd, overlap};
 use crate::resource::Resource;
 
@@ -36,12 +37,11 @@ pub fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
 
 /// The same for any command on keys.
 pub fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
-    match op {
-        Op::Put(put) | Op::ExpiringPut(put, _) => each(Access::Write, &put.key, &KeyEnd::Single),
-        Op::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
-        Op::Txn(txn) => accesses(txn, each),
-        Op::Guarded(guarded) => accesses_of(&guarded.op, each),
-        _ => {}
+    match op.describe().target {
+        Target::Put(put) => each(Access::Write, &put.key, &KeyEnd::Single),
+        Target::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
+        Target::Txn(txn) => accesses(txn, each),
+        Target::Shard | Target::Part(_) | Target::Name(_) | Target::Stream(_) => {}
     }
 }
 

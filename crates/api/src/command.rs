@@ -92,44 +92,6 @@ pub enum Op {
     UpgradeRules,
 }
 
-impl Op {
-    /// Returns the format 2 feature that the command uses, if any, as a plural for error messages.
-    /// The leader (`atoll_node`) gates commands on this, so listing a new one here is enough.
-    #[must_use]
-    pub fn needs_format_2(&self) -> Option<&'static str> {
-        match self {
-            Self::Guarded(guarded) => guarded.op.needs_format_2(),
-            Self::Load(_) | Self::LoadLease(_) => Some("bulk loads"),
-            Self::Intent(_) | Self::CommitOnce(_) => Some("transactions over several shards"),
-            Self::Stream(_) => Some("streams"),
-            Self::Lease(LeaseOp::GrantCopy { .. }) => Some("leases over several shards"),
-            Self::Split(_) => Some("splits"),
-            Self::Merge(_) => Some("merges"),
-            Self::Txn(txn) if txn.counts_keys() => Some("comparisons of the number of keys"),
-            Self::Txn(txn) => txn.has_stream_steps().then_some("messages in transactions"),
-            Self::Put(_)
-            | Self::Delete(_)
-            | Self::Compact { .. }
-            | Self::ExpireSessions { .. }
-            | Self::Lease(_)
-            | Self::ExpiringPut(..)
-            | Self::ExpireKeys
-            | Self::DropHistory
-            | Self::UpgradeRules
-            | Self::Lock(_) => None,
-        }
-    }
-
-    /// Whether it stores an expiry time, which needs format 3.
-    #[must_use]
-    pub fn has_expiry(&self) -> bool {
-        match self {
-            Self::Guarded(guarded) => guarded.op.has_expiry(),
-            op => matches!(op, Self::ExpiringPut(..)),
-        }
-    }
-}
-
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuardedOp {

@@ -5,9 +5,9 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
-use crate::lock_op::{Guard, LockOp, Token};
-use crate::pull_op::PullOp;
-use crate::stream_op::{DeliveryId, StreamOp, StreamStep, stream_home};
+use crate::description::Target;
+use crate::lock_op::{Guard, Token};
+use crate::stream_op::{DeliveryId, StreamStep, stream_home};
 
 /// A command conflicts with an intent that holds a resource which the command changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,26 +41,11 @@ impl Resource {
 
     /// The resources that a command may change.
     pub fn changed_by(op: &Op) -> Vec<Self> {
-        vec![match op {
-            Op::Txn(txn) => return Self::changed_by_txn(txn),
-            Op::Guarded(guarded) => return Self::changed_by(&guarded.op),
-            Op::Lock(LockOp::Release { lock, token, .. }) => Self::Lock(lock.clone(), *token),
-            Op::Stream(StreamOp::Delete { stream }) => Self::Stream(stream.clone()),
-            Op::Stream(
-                StreamOp::Publish { stream, .. }
-                | StreamOp::Redrive { stream, .. }
-                | StreamOp::Pull { stream, op: PullOp::Publish(_) },
-            ) => Self::Tail(stream.clone()),
-            Op::Stream(StreamOp::Leave { stream, consumer, .. }) => {
-                Self::Workers(stream.clone(), consumer.clone())
-            }
-            Op::Stream(
-                StreamOp::Ack(delivery)
-                | StreamOp::Nak { delivery, .. }
-                | StreamOp::EndHold { delivery, .. },
-            ) => Self::Delivery(delivery.clone()),
-            _ => return Vec::new(),
-        }]
+        let description = op.describe();
+        match description.target {
+            Target::Txn(txn) => Self::changed_by_txn(txn),
+            _ => Vec::from_iter(description.resource),
+        }
     }
 
     /// The resources that a transaction may change, in either branch.

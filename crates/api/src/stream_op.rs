@@ -4,7 +4,7 @@ use atoll_base::{Code, Failure, LeaseId, Term, Timestamp};
 use bytes::Bytes;
 
 use crate::lock_op::Token;
-use crate::pull_op::{JETSTREAM_FEATURE, PullOp};
+use crate::pull_op::PullOp;
 
 /// Messages of one publish.
 pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
@@ -302,17 +302,6 @@ pub enum StreamOp {
 }
 
 impl StreamOp {
-    /// Returns the format 3 feature that the command uses, if any, as a plural for error messages.
-    #[must_use]
-    pub fn needs_format_3(&self) -> Option<&'static str> {
-        match self {
-            Self::Update { .. } => Some("updates of streams"),
-            Self::Redrive { .. } => Some("redrives of dead letters"),
-            Self::Pull { .. } => Some(JETSTREAM_FEATURE),
-            _ => None,
-        }
-    }
-
     /// Returns the name of the stream.
     #[must_use]
     pub fn stream(&self) -> &Bytes {
