@@ -150,6 +150,13 @@ impl Description<'_> {
         self.features().map(|feature| feature.format).max().unwrap_or(ClusterFormat::V1)
     }
 
+    /// Whether a client sends the command in the log's encoding. Only the commands of formats 1
+    /// to 3 have protobuf messages.
+    #[must_use]
+    pub fn is_sent_encoded(&self) -> bool {
+        self.format() > ClusterFormat::V3
+    }
+
     /// Checks that a cluster of this format may write the command.
     ///
     /// # Errors

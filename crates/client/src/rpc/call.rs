@@ -183,6 +183,13 @@ impl Inner {
             // A node of an older build would ignore the TTL.
             map.catalog.format().require(ClusterFormat::V3, Expiry::FEATURE)?;
         }
+        if let RequestBody::Command(command) = &body
+            && let description = command.op.describe()
+            && description.is_sent_encoded()
+        {
+            // A node of an older build would only report an unknown call.
+            description.check_format(map.catalog.format())?;
+        }
         let mut deadline = deadline;
         if route.protocol == Protocol::Leaderless {
             let is_repeatable = match &body {

@@ -156,6 +156,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::Revision(at) => ResponseBody::Revision(Revision(at.revision)),
         Body::KeepHistory(at) => ResponseBody::HistoryKept { from: Revision(at.revision) },
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,
+        Body::EncodedReply(bytes) => ResponseBody::Command(super::encoded::decode_reply(bytes)?),
         Body::Stream(reply) => stream::decode_reply(reply)?,
         Body::StreamQuery(response) => stream::decode_response(response)?,
         Body::Status(status) => ResponseBody::Status(decode_status(status)?),

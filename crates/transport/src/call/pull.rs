@@ -3,35 +3,21 @@
 use atoll_api::pull_op::{PullOp, PullReply};
 use atoll_api::pull_query::{PullQuery, PullResponse};
 use atoll_api::{Reply, StreamOp};
-use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
 use atoll_cluster::{ResponseBody, StreamQuery};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
-fn encode(write: impl FnOnce(&mut Writer)) -> Bytes {
-    let mut w = Writer::default();
-    write(&mut w);
-    w.finish().into()
-}
+use super::encoded::{decode, encode};
 
-/// Decodes all of `encoded`, or fails with `code`.
-fn decode<T>(
-    encoded: Bytes,
-    read: fn(&mut Reader) -> Result<T, DecodeError>,
-    code: Code,
-) -> Result<T, Failure> {
-    let mut r = Reader::new(encoded);
-    let decoded = read(&mut r).and_then(|value| r.finish("stream call").map(|()| value));
-    decoded.map_err(|error| Failure::new(code, format!("stream call is malformed: {error}")))
-}
+const WHAT: &str = "stream call";
 
 pub(super) fn encode_command(stream: Bytes, op: &PullOp) -> pb::StreamPull {
     pb::StreamPull { stream, encoded: encode(|w| op.encode(w)) }
 }
 
 pub(super) fn decode_command(wire: pb::StreamPull) -> Result<StreamOp, Failure> {
-    let op = decode(wire.encoded, PullOp::decode, Code::InvalidArgument)?;
+    let op = decode(WHAT, wire.encoded, PullOp::decode, Code::InvalidArgument)?;
     Ok(StreamOp::Pull { stream: wire.stream, op })
 }
 
@@ -40,7 +26,12 @@ pub(super) fn encode_reply(reply: &PullReply) -> pb::StreamReply {
 }
 
 pub(super) fn decode_reply(encoded: Bytes) -> Result<ResponseBody, Failure> {
-    Ok(ResponseBody::Command(Reply::Pull(decode(encoded, PullReply::decode, Code::Internal)?)))
+    Ok(ResponseBody::Command(Reply::Pull(decode(
+        WHAT,
+        encoded,
+        PullReply::decode,
+        Code::Internal,
+    )?)))
 }
 
 pub(super) fn encode_query(stream: Bytes, query: &PullQuery) -> pb::StreamPull {
@@ -48,7 +39,7 @@ pub(super) fn encode_query(stream: Bytes, query: &PullQuery) -> pb::StreamPull {
 }
 
 pub(super) fn decode_query(wire: pb::StreamPull) -> Result<StreamQuery, Failure> {
-    let query = decode(wire.encoded, PullQuery::decode, Code::InvalidArgument)?;
+    let query = decode(WHAT, wire.encoded, PullQuery::decode, Code::InvalidArgument)?;
     Ok(StreamQuery::Pull { stream: wire.stream, query })
 }
 
@@ -57,7 +48,7 @@ pub(super) fn encode_response(response: &PullResponse) -> Bytes {
 }
 
 pub(super) fn decode_response(encoded: Bytes) -> Result<PullResponse, Failure> {
-    decode(encoded, PullResponse::decode, Code::Internal)
+    decode(WHAT, encoded, PullResponse::decode, Code::Internal)
 }
 
 #[cfg(test)]

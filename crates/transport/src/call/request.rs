@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op};
+use atoll_api::{
+    Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op, Proposer,
+};
 use atoll_base::{
     Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Time,
 };
@@ -33,7 +35,7 @@ use super::snapshot::{
     encode_delay_writes, encode_keep_history, encode_revision,
 };
 use super::watch::{decode_watch, encode_watch};
-use super::{malformed, stream};
+use super::{encoded, malformed, stream};
 
 /// The maximum and default timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -128,6 +130,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::Stream(pb::StreamCall { id, command: wire }) => {
             command(id, Op::Stream(stream::decode_command(wire.unwrap_or_default())?))
         }
+        Body::EncodedCommand(bytes) => RequestBody::Command(encoded::decode_command(bytes)?),
         Body::StreamQuery(query) => stream::decode_query(query)?,
         Body::Leaderless(wire) => RequestBody::Leaderless(decode_request(wire)?),
     })
@@ -210,7 +213,7 @@ pub fn encode_call(request: ShardRequest, now: Time) -> Result<pb::Call, Failure
 fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
     use pb::call::Body;
     Ok(match body {
-        RequestBody::Command(Command { id, op }) => encode_op(id, op)?,
+        RequestBody::Command(command) => encode_command(command)?,
         RequestBody::Get { key, at, consistency } => {
             let (consistency, max_staleness_ms, on_follower) = encode_consistency(consistency);
             Body::Get(pb::GetRequest {
@@ -264,6 +267,18 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
     })
 }
 
+fn encode_command(command: Command) -> Result<pb::call::Body, Failure> {
+    let description = command.op.describe();
+    if description.proposer != Proposer::Client {
+        return Err(leaders_own());
+    }
+    if description.is_sent_encoded() {
+        return Ok(pb::call::Body::EncodedCommand(encoded::encode(|w| command.encode(w))));
+    }
+    encode_op(command.id, command.op)
+}
+
+/// Encodes a command of formats 1 to 3. Later commands get no arm here.
 fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
     use pb::call::Body;
     let (guards, op) = match op {
@@ -282,7 +297,6 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
             let (ttl_ms, expires_at_ms) = encode_expiry(expiry);
             Body::Put(pb::PutRequest { id: name, guards, ttl_ms, expires_at_ms, ..encode_put(put) })
         }
-        Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules => return Err(leaders_own()),
         Op::Delete(delete) => {
             Body::Delete(pb::DeleteRequest { id: name, guards, ..encode_delete(delete) })
         }
@@ -290,7 +304,7 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
         Op::Compact { revision } => {
             Body::Compact(pb::CompactRequest { revision: revision.0, id: name })
         }
-        Op::Lease(op) => encode_lease_op(id, &op).ok_or_else(leaders_own)?,
+        Op::Lease(op) => encode_lease_op(id, &op).ok_or_else(no_message)?,
         Op::Load(LoadOp { revision, data }) => {
             let (revision, data) = (revision.0, data.to_bytes());
             Body::Load(pb::LoadRequest { id: name, revision, data, lease: None })
@@ -304,17 +318,20 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
                 ..Default::default()
             })
         }
-        Op::Lock(op) => encode_lock_op(id, op).ok_or_else(leaders_own)?,
+        Op::Lock(op) => encode_lock_op(id, op).ok_or_else(no_message)?,
         Op::Intent(op) => encode_intent_op(id, op),
         Op::CommitOnce(op) => encode_commit_once(id, *op),
         Op::Stream(op) => {
-            let command = Some(stream::encode_command(op).ok_or_else(leaders_own)?);
+            let command = Some(stream::encode_command(op).ok_or_else(no_message)?);
             Body::Stream(pb::StreamCall { id: name, command })
         }
-        Op::ExpireSessions { .. } | Op::Guarded(_) | Op::Split(_) | Op::Merge(_) => {
-            return Err(leaders_own());
-        }
+        _ => return Err(no_message()),
     })
+}
+
+fn no_message() -> Failure {
+    let text = "the command has no protobuf message and does not need a format after 3";
+    Failure::new(Code::Unsupported, text)
 }
 
 fn leaders_own() -> Failure {

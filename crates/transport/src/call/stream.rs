@@ -188,7 +188,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
     })
 }
 
-/// Returns `None` for operations that only the leader proposes.
+/// Returns `None` for a command without a protobuf message. New commands get none.
 pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
     let keyspace = String::new();
     let command = match op {
@@ -243,7 +243,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             Command::DeleteConsumer(pb::StreamDeleteConsumerRequest { keyspace, stream, consumer })
         }
         StreamOp::Pull { stream, op } => Command::Pull(pull::encode_command(stream, &op)),
-        StreamOp::EndPause { .. } | StreamOp::EndHold { .. } => return None,
+        _ => return None,
     };
     Some(pb::StreamCommand { command: Some(command) })
 }

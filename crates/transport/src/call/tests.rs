@@ -245,6 +245,26 @@ fn leader_only_commands_are_refused() {
 }
 
 #[test]
+fn log_encoding_admits_no_older_or_malformed_command() {
+    let ops = [Op::Put(put("k")), Op::ExpireSessions { unused_since: atoll_base::Timestamp(1) }];
+    let older = ops.map(|op| encoded::encode(|w| Command::anonymous(op).encode(w)));
+    for bytes in older.into_iter().chain([Bytes::new(), Bytes::from_static(&[255, 0])]) {
+        let body = Some(pb::call::Body::EncodedCommand(bytes));
+        let call = pb::Call { id: 1, shard: 1, body, ..Default::default() };
+        let failure = decode_call(call, CallerId(1), Time::ZERO).unwrap_err();
+        assert_eq!(failure.code, Code::InvalidArgument, "{failure}");
+    }
+}
+
+#[test]
+fn reply_in_the_log_encoding_is_decoded() {
+    let reply = Reply::Stream(StreamReply::Joined { cursor: 7 });
+    let body = Some(pb::response::Body::EncodedReply(encoded::encode(|w| reply.encode(w))));
+    let (_, decoded) = decode_answer(pb::Response { id: 1, body });
+    assert!(matches!(decoded, Ok(ResponseBody::Command(it)) if it == reply));
+}
+
+#[test]
 fn requests_round_trip() {
     for body in bodies() {
         let request = ShardRequest {
