@@ -20,7 +20,7 @@ use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
-use crate::stream_codec::{CREATE, DELETE_CONSUMER, PULL, UPDATE};
+use crate::stream_codec::{CREATE, DELETE_CONSUMER, LATER_FIRST, LATER_LAST, PULL, UPDATE};
 use crate::stream_op::{StreamOp, StreamStep};
 
 /// Maximum nesting depth of transactions.
@@ -46,6 +46,7 @@ const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
+// 96 to 127 are stream commands.
 const STEP_RANGE: u8 = 4;
 
 const WITH_ID: u8 = 1;
@@ -175,7 +176,9 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
         PREPARE..=FORGET => Op::Intent(IntentOp::decode(number, r)?),
         CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
-        CREATE..=DELETE_CONSUMER | UPDATE..=PULL => Op::Stream(StreamOp::decode(number, r)?),
+        CREATE..=DELETE_CONSUMER | UPDATE..=PULL | LATER_FIRST..=LATER_LAST => {
+            Op::Stream(StreamOp::decode(number, r)?)
+        }
         other => return Err(unknown("command", other)),
     })
 }

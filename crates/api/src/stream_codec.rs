@@ -24,6 +24,9 @@ pub(crate) const DELETE_CONSUMER: u8 = 41;
 pub(crate) const UPDATE: u8 = 44;
 pub(crate) const REDRIVE: u8 = 45;
 pub(crate) const PULL: u8 = 46;
+/// The first and last opcode for stream commands that are newer than format 3.
+pub(crate) const LATER_FIRST: u8 = 96;
+pub(crate) const LATER_LAST: u8 = 127;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
