@@ -3,6 +3,10 @@
 //! Data only, so that a client builds without the state machine and the storage engine. The
 //! encodings are those of the log (`docs/formats/commands.md`).
 //!
+//! This crate is internal. Only the types that `atoll-client` re-exports are public API. [`Op`],
+//! [`StreamOp`] and [`Reply`] are not among them and gain variants; see
+//! `docs/design/adding-a-command.md`.
+//!
 //! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
 //! - [`description`]: the properties of each command, which all rules about commands read.
 //! - [`batch`]: the commands of one log entry.

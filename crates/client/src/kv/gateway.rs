@@ -18,6 +18,8 @@ const FIRST: Bytes = Bytes::new();
 impl Keyspace {
     /// Sends a read request to the keyspace's first shard, with retries until the timeout.
     ///
+    /// Not part of the stable API: its argument and result are internal types that may change.
+    ///
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
@@ -26,6 +28,8 @@ impl Keyspace {
     }
 
     /// Applies a write to the keyspace's first shard, exactly once.
+    ///
+    /// Not part of the stable API: its argument and result are internal types that may change.
     ///
     /// # Errors
     /// As [`Keyspace::put`].

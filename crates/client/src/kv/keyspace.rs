@@ -413,6 +413,8 @@ impl Keyspace {
     /// Applies a command with a caller-supplied id to the shard that holds `key`. Intended for
     /// gateways whose clients send their own idempotency keys. Retries reuse the id.
     ///
+    /// Not part of the stable API: its argument and result are internal types that may change.
+    ///
     /// # Errors
     /// As [`Keyspace::put`]; `SessionExpired` if the shard has dropped the id's session.
     pub async fn carry_out(&self, key: &Bytes, command: Command) -> Result<Reply, Failure> {
