@@ -88,6 +88,14 @@ impl BatchReader {
         Ok(Self { r, stamp })
     }
 
+    /// Checks that a replica can decode all of `payload`.
+    ///
+    /// # Errors
+    /// The error that would stop the replica.
+    pub fn check(payload: &Bytes) -> Result<(), DecodeError> {
+        Self::new(payload.clone())?.try_for_each(|command| command.map(drop))
+    }
+
     /// Returns the opcode of the first command: the byte after the version and the timestamp.
     pub(crate) fn first_number(payload: &[u8]) -> Option<u8> {
         payload.iter().skip(1).skip_while(|byte| **byte >= 0x80).nth(1).copied()

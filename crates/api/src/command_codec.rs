@@ -91,6 +91,19 @@ impl Command {
         };
         Ok(Self { id, op: decode_op(op, r)? })
     }
+
+    /// Checks that the command's bytes can be decoded. The types allow values that the encoding
+    /// does not, such as a guard around a guard.
+    ///
+    /// # Errors
+    /// The error that a replica would get.
+    pub fn check_encoding(&self) -> Result<(), DecodeError> {
+        let mut w = Writer::with_capacity(256);
+        self.encode(&mut w);
+        let mut r = Reader::new(w.finish().into());
+        Self::decode(&mut r)?;
+        r.finish("command")
+    }
 }
 
 fn number(op: &Op) -> u8 {

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{
-    Code, Entry, EntryKind, Epoch, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time,
-    injected_bug,
+    Code, Entry, EntryKind, Epoch, Failure, Happened, LogIndex, NodeId, Revision, ShardId, Term,
+    Time, injected_bug,
 };
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
-    Applied, BatchWriter, Command, KeyRange, MachineError, Op, StateMachine,
+    Applied, BatchReader, BatchWriter, Command, KeyRange, MachineError, Op, StateMachine,
 };
 use bytes::Bytes;
 
@@ -289,14 +289,22 @@ impl Replica {
     }
 
     /// Proposes one entry per payload. Returns the term and index of the first.
+    ///
+    /// All commands enter the log here. An entry that can't be decoded would stop every replica for
+    /// good, so it is rejected.
     pub(crate) fn propose(
         &mut self,
         payloads: Vec<Bytes>,
         turn: &mut TurnContext,
     ) -> Result<(Term, LogIndex), Failure> {
+        let shard = self.shard();
+        if let Err(error) = payloads.iter().try_for_each(BatchReader::check) {
+            tracing::error!(shard = shard.0, %error, "an undecodable entry was not proposed");
+            let text = format!("shard {shard} rejects an entry that it could not read: {error}");
+            return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
+        }
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
-        let shard = self.shard();
         let outcome = self.group.output().proposal.take();
         self.drain_output(turn);
         match outcome {

@@ -15,6 +15,7 @@ use atoll_cluster::{
 };
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
+use atoll_state_machine::command_codec::DEPTH_MAX;
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
     Proposer, PutOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
@@ -229,7 +230,8 @@ impl Replica {
             return Err(Failure::new(Code::Unsupported, format!("only a shard's leader {does}")));
         }
         self.check_special_cases(&command.op, turn)?;
-        self.check_target(&description, turn)
+        self.check_target(&description, turn)?;
+        check_encoding(command)
     }
 
     /// The checks that concern one command each, mostly against what only the leader knows.
@@ -301,10 +303,14 @@ impl Replica {
             (turn.config.limits.txn_parts_max, "txn_ops_max")
         };
         limit("transaction", "compares and steps", parts(txn), max, setting)?;
-        self.check_txn(txn, turn)
+        self.check_txn(txn, 1, turn)
     }
 
-    fn check_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
+    fn check_txn(&self, txn: &TxnOp, depth: u32, turn: &TurnContext) -> Result<(), Failure> {
+        if depth > DEPTH_MAX {
+            let text = format!("transaction refused: it is nested deeper than {DEPTH_MAX} levels");
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
         for compare in &txn.compares {
             self.check_range(&compare.key, &compare.end)?;
         }
@@ -313,7 +319,7 @@ impl Replica {
                 TxnStep::Put(put) => self.check_put(put, turn)?,
                 TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
                 TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
-                TxnStep::Txn(inner) => self.check_txn(inner, turn)?,
+                TxnStep::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,
                 TxnStep::Stream(StreamStep::Publish { stream, message }) => {
                     self.check_stream(stream)?;
                     message.check_key()?;
@@ -409,6 +415,19 @@ fn send_state(state: SendState) -> &'static str {
         SendState::Replicate => "replicate",
         SendState::Snapshot => "snapshot",
     }
+}
+
+/// Rejects a command that could not be decoded from the log. `Replica::propose` would otherwise
+/// reject its whole entry, with the commands of other callers.
+fn check_encoding(command: &Command) -> Result<(), Failure> {
+    // Every put can be decoded, so the most frequent command saves a copy of its value.
+    if matches!(command.op, Op::Put(_)) {
+        return Ok(());
+    }
+    command.check_encoding().map_err(|error| {
+        let text = format!("command refused: the log can't store it: {error}");
+        Failure::new(Code::InvalidArgument, text)
+    })
 }
 
 /// Rejects an id that could not be decoded from the log.

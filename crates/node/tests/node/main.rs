@@ -12,4 +12,5 @@ mod primary_backup;
 mod split;
 mod stale;
 mod storm;
+mod undecodable;
 mod witness;

@@ -23,7 +23,7 @@ use super::read::{
 use super::{malformed, stream};
 
 /// Maximum nesting depth of transactions; bounds the decoder's recursion.
-const TXN_DEPTH_MAX: usize = 8;
+const TXN_DEPTH_MAX: usize = atoll_api::command_codec::DEPTH_MAX as usize;
 
 /// Decodes a put request.
 #[must_use]
