@@ -76,6 +76,7 @@ impl Check<'_> {
                 self.keys(Action::Read, &query.start, &query.end)
             }
             RequestBody::Watch(watch) => self.keys(Action::Read, &watch.start, &watch.end),
+            RequestBody::Check { compares } if compares.is_empty() => self.member(),
             RequestBody::Check { compares } => self.compares(compares),
             RequestBody::Lease { id, keys: Include::Yes } => {
                 self.lease(LeaseUse::Show, &Bytes::new(), *id)
@@ -203,15 +204,20 @@ impl Check<'_> {
         }
     }
 
-    /// Checks the keys of a transaction, in both branches. See also [`Self::attachments`].
+    /// Checks the keys of a transaction, in both branches. Without keys it still needs a
+    /// permission in the keyspace. See also [`Self::attachments`].
     pub fn txn(self, txn: &TxnOp) -> Result<(), Denied> {
+        self.txn_keys(txn).and_then(|()| self.member())
+    }
+
+    fn txn_keys(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
         txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
             TxnStep::Put(put) => self.put(put),
             TxnStep::Delete(delete) => self.delete(delete),
             TxnStep::Range(query) => self.keys(Action::Read, &query.start, &query.end),
             TxnStep::Stream(step) => self.stream(Action::Write, step.stream()),
-            TxnStep::Txn(inner) => self.txn(inner),
+            TxnStep::Txn(inner) => self.txn_keys(inner),
         })
     }
 

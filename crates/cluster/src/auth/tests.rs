@@ -144,6 +144,21 @@ fn check(permission: Permission, op: &Op) -> Result<(), Denied> {
 }
 
 #[test]
+fn request_without_keys_needs_a_permission_in_its_keyspace() {
+    let nested = TxnOp { then: vec![TxnStep::Txn(TxnOp::default())], ..TxnOp::default() };
+    let command = |txn| crate::RequestBody::Command(Command::anonymous(Op::Txn(txn)));
+    let check = crate::RequestBody::Check { compares: Vec::new() };
+    let rights = Rights::merge(&[permission(Action::Read, "a")]);
+    for body in [command(TxnOp::default()), command(nested), check] {
+        let check_in =
+            |keyspace| Check { rights: &rights, keyspace }.request(&body, &crate::Catalog::new());
+        assert_eq!(check_in("k"), Ok(()), "{body:?}");
+        assert_eq!(check_in("other"), Err(Denied::Keyspace("other".into())), "{body:?}");
+        assert_eq!(check_in("system"), Err(Denied::Root), "{body:?}");
+    }
+}
+
+#[test]
 fn long_delay_of_writes_needs_read_permission_on_all_keys() {
     for (prefix, ms, is_allowed) in [("a", 200, true), ("a", 201, false), ("", 2000, true)] {
         let body = crate::RequestBody::DelayWrites { time: std::time::Duration::from_millis(ms) };

@@ -271,6 +271,8 @@ fn etcd_kv(method: &str) -> Option<Need> {
         "Txn" => message!(|call, m: etcd::TxnRequest| {
             let mut leases = Vec::new();
             call.etcd_txn(m, &mut leases)?;
+            // The transaction may have no keys.
+            call.etcd.member()?;
             if leases.is_empty() { Ok(()) } else { call.etcd.leases(Attach, leases) }
         }),
         "Compact" => Need::Caller(|call| call.etcd.all_keys(Write)),
@@ -458,6 +460,8 @@ impl Call<'_> {
 mod tests {
     use std::path::Path;
 
+    use atoll_base::NodeId;
+    use atoll_cluster::auth::Permission;
     use prost::Message as _;
 
     use super::*;
@@ -474,6 +478,26 @@ mod tests {
                     let streams = method.client_streaming() || method.server_streaming();
                     assert_eq!(matches!(rule, Stream(_) | Rule::Session), streams, "{path}");
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn transaction_without_keys_needs_a_permission_in_its_keyspace() {
+        let (keyspace, start, end) = ("etcd".into(), "a".into(), KeyEnd::Single);
+        let rights = Rights::merge(&[Permission { keyspace, start, end, action: Read }]);
+        let catalog = CatalogView::new(NodeId(1), None);
+        for (keyspace, is_allowed) in [("etcd", true), ("other", false), ("system", false)] {
+            let own = pb::TxnRequest { keyspace: keyspace.into(), ..Default::default() };
+            let requests = [
+                ("/etcdserverpb.KV/Txn", etcd::TxnRequest::default().encode_to_vec()),
+                ("/atoll.v1.Kv/Txn", own.encode_to_vec()),
+            ];
+            for (path, message) in requests {
+                let Some(Unary(Need::Message(rule))) = grpc_rule(path) else { panic!("{path}") };
+                let etcd = Check { rights: &rights, keyspace };
+                let checked = rule(&Call { etcd, message: &message.into(), catalog: &catalog });
+                assert_eq!(checked.is_ok(), is_allowed, "{path} in {keyspace}");
             }
         }
     }
