@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use quote::ToTokens;
-use syn::{Item, UseTree, Visibility};
+use syn::{Attribute, Item, UseTree, Visibility};
 
 use crate::tree::Tree;
 
@@ -46,7 +46,10 @@ impl Modules {
             let mut imports = Vec::new();
             for item in &items {
                 if let Item::Use(item) = item {
-                    flatten(&item.tree, Vec::new(), &item.vis, &mut imports);
+                    // A hidden re-export is no part of a library's API.
+                    let visibility =
+                        if is_hidden(&item.attrs) { &Visibility::Inherited } else { &item.vis };
+                    flatten(&item.tree, Vec::new(), visibility, &mut imports);
                 }
             }
             let is_code = |item: &Item| declared(item).is_none_or(|(name, _)| name != "tests");
@@ -116,6 +119,10 @@ pub(crate) fn declared(item: &Item) -> Option<(&syn::Ident, &Visibility)> {
         Item::Type(it) => (&it.ident, &it.vis),
         _ => return None,
     })
+}
+
+pub(crate) fn is_hidden(attributes: &[Attribute]) -> bool {
+    attributes.iter().any(|it| words(it) == ["doc", "hidden"])
 }
 
 pub(crate) fn names(path: &syn::Path) -> Path {

@@ -11,7 +11,7 @@ use quote::{ToTokens, quote};
 use syn::{Attribute, FnArg, ImplItem, Item, Signature, Type, Visibility};
 
 use super::Finding;
-use crate::modules::{Modules, declared, names, words};
+use crate::modules::{Modules, declared, is_hidden, names, words};
 use crate::releases::LAST;
 
 const LIBRARIES: [&str; 3] = ["atoll_client", "atoll_job", "atoll_raft"];
@@ -132,10 +132,6 @@ fn text(syntax: &impl ToTokens) -> String {
             .expect("the pattern is constant")
     });
     LEFT_OUT.replace_all(&syntax.to_token_stream().to_string(), "$3").into_owned()
-}
-
-fn is_hidden(attributes: &[Attribute]) -> bool {
-    attributes.iter().any(|it| words(it) == ["doc", "hidden"])
 }
 
 fn is_public(visibility: &Visibility) -> bool {
