@@ -1,4 +1,4 @@
-//! What the rules outside the state machine need to know about a command.
+//! What the rules about commands need to know about each command.
 //!
 //! Admission, permissions, full disks, load statistics and the transport read a [`Description`]
 //! and do not match on [`Op`](crate::Op). The table in `description/table.rs` describes every

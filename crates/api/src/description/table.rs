@@ -1,5 +1,8 @@
 //! The description of every command. No match here has a wildcard, so a new command does not
 //! compile until it is described.
+//!
+//! Never change the `target` or the format of a released command. The state machine reads both
+//! while it applies the log, so replicas of different builds would come to differ.
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
