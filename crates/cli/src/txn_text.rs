@@ -321,4 +321,15 @@ mod tests {
             assert!(read(bad).is_err(), "{bad} was accepted");
         }
     }
+
+    #[test]
+    fn fuzz_conditions() {
+        let samples =
+            ["value \"a\\x00\\n\" = 3", "mod_revision k < 120", "count prefix a > 1", "exists k"];
+        atoll_fuzz::check_text(&samples, |line| {
+            let words = words(line)?;
+            let (kind, rest) = words.split_first().ok_or("no word")?;
+            condition(kind, rest)
+        });
+    }
 }

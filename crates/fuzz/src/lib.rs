@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use fastrand::Rng;
 
-/// The number of mutations that every run of a test tries.
+/// The number of mutations that a test tries by default.
 const MUTATIONS: usize = 3_000;
 /// The most inputs that are kept for further mutation.
 const KEPT_MAX: usize = 4_000;
@@ -64,17 +64,31 @@ pub fn check_from<D: Decoded>(
     samples: impl IntoIterator<Item = impl AsRef<[u8]>>,
     decode: impl FnMut(Bytes) -> D,
 ) {
+    check_mutations(MUTATIONS, samples, decode);
+}
+
+/// As [`check_from`], with `count` mutations. Returns how many of them the decoder accepted.
+///
+/// # Panics
+/// As [`check`].
+pub fn check_mutations<D: Decoded>(
+    count: usize,
+    samples: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    decode: impl FnMut(Bytes) -> D,
+) -> usize {
     let mut search = Search { decode, kept: Vec::new(), answers: BTreeSet::new(), accepted: 0 };
     for sample in samples {
         search.try_input(sample.as_ref());
         search.kept.push(sample.as_ref().to_vec());
     }
-    search.mutate(&mut Rng::with_seed(0), MUTATIONS);
+    let accepted_samples = search.accepted;
+    search.mutate(&mut Rng::with_seed(0), count);
     assert!(search.accepted > 0, "the decoder accepted no input: give it a valid sample");
     if let Ok(seed) = std::env::var("ATOLL_FUZZ_SEED") {
         let seed = seed.parse().expect("ATOLL_FUZZ_SEED is a number");
-        search.mutate(&mut Rng::with_seed(seed), 10 * MUTATIONS);
+        search.mutate(&mut Rng::with_seed(seed), 10 * count);
     }
+    search.accepted - accepted_samples
 }
 
 /// Tests a parser of text with mutations of `samples`.

@@ -144,3 +144,23 @@ impl<R: BufRead> Read for ZstdFrames<R> {
         self.frame.read(buffer)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_compressed_files() {
+        use std::io::Write as _;
+        let text = b"one line\nand one more line\n";
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+        gzip.write_all(text).unwrap();
+        let level = ruzstd::encoding::CompressionLevel::Fastest;
+        let samples = [gzip.finish().unwrap(), ruzstd::encoding::compress_to_vec(&text[..], level)];
+        // Two frames each, since Atoll's own code goes from one frame to the next.
+        atoll_fuzz::check_from(samples.map(|frame| frame.repeat(2)), |bytes| {
+            let text = crate::Text::new(&bytes[..], crate::Charset::Bytes)?;
+            io::copy(&mut text.take(1 << 16), &mut io::sink())
+        });
+    }
+}

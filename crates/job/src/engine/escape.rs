@@ -27,3 +27,13 @@ pub fn unescape(text: &[u8]) -> Bytes {
     }
     bytes.into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_escapes() {
+        atoll_fuzz::check_from([r"a\t\x00\\"], |text| Some(unescape(&text)));
+    }
+}

@@ -137,3 +137,24 @@ impl Read for Input {
 fn invalid(reason: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("gzip message refused: {reason}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_compressed_messages() {
+        use std::io::Write as _;
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+        gzip.write_all(b"a message, a message").unwrap();
+        let gzip = gzip.finish().unwrap();
+        let sample =
+            [&[1][..], &(gzip.len() as u32).to_be_bytes(), &gzip, b"\0\0\0\0\x01a"].concat();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        atoll_fuzz::check_from([sample], |bytes| {
+            let budget = Arc::new(RequestBudget::new(1 << 20, 1 << 20, Default::default()));
+            let body = decompress(Body::new(axum::body::Body::from(bytes)), budget, 1 << 16);
+            runtime.block_on(axum::body::to_bytes(axum::body::Body::new(body), 1 << 16))
+        });
+    }
+}

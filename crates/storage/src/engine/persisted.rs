@@ -88,4 +88,14 @@ mod tests {
             assert_eq!(PersistedMark::open(&disk, dir).unwrap().count(), 0);
         }
     }
+
+    #[test]
+    fn fuzz_slot() {
+        let mut sample = [&MAGIC[..], &[1; 8]].concat();
+        sample.extend(crc32c(&sample).to_le_bytes());
+        // The caller always reads a whole slot.
+        atoll_fuzz::check_from([sample], |bytes| {
+            decode(&[&bytes[..], &[0; SLOT_BYTES]].concat()[..SLOT_BYTES])
+        });
+    }
 }

@@ -178,3 +178,19 @@ fn decode_users(wire: WireUsers) -> Option<AuthChange> {
         }
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_catalog_change() {
+        use prost::Message as _;
+        // Each kind of change, with a first field that is a name, a number or missing.
+        let fields: [&[u8]; 3] = [b"\x03\x0a\x01a", b"\x02\x08\x01", b"\0"];
+        let samples = (1..16).flat_map(|kind: u8| fields.map(|it| [&[kind << 3 | 2], it].concat()));
+        atoll_fuzz::check_from(samples, |bytes| {
+            decode_change(pb::CatalogChange::decode(bytes).ok()?.change).ok()
+        });
+    }
+}

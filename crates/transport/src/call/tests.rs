@@ -500,10 +500,12 @@ fn fuzz_calls_and_answers() {
     let answers = answers().into_iter().map(|body| {
         encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body) }).encode_to_vec()
     });
-    atoll_fuzz::check_from(calls, |bytes| {
+    atoll_fuzz::check_mutations(20_000, calls, |bytes| {
         decode_call(pb::Call::decode(bytes).ok()?, CallerId(1), Time::ZERO).ok()
     });
-    atoll_fuzz::check_from(answers, |bytes| pb::Response::decode(bytes).map(decode_answer));
+    atoll_fuzz::check_mutations(20_000, answers, |bytes| {
+        pb::Response::decode(bytes).map(decode_answer)
+    });
 }
 
 #[test]

@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn fuzz_certificate() {
-        let sample = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
-        atoll_fuzz::check_from([sample.cert.der()], |der| Certificate::parse_current(&der));
+        let sample = include_bytes!("sample_certificate.der");
+        atoll_fuzz::check_from([sample], |der| Certificate::parse_current(&der));
     }
 }

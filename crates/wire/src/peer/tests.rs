@@ -173,7 +173,10 @@ fn unknown_kinds_are_refused_by_name() {
 #[test]
 fn fuzz_peer_messages() {
     let samples = every_kind().into_iter().map(|(m, _)| encode(m).encode_to_vec());
-    atoll_fuzz::check_from(samples, |bytes| decode(pb::PeerMessage::decode(bytes).ok()?).ok());
+    let read = atoll_fuzz::check_mutations(20_000, samples, |bytes| {
+        decode(pb::PeerMessage::decode(bytes).ok()?).ok()
+    });
+    assert!(read > 100, "only {read} mutated messages were readable");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::harness::{Cluster, done};
 use crate::jetstream::{Nodes, bodies};
 
 /// The SHA-256 of the sorted lines `key TAB value TAB expires_at` that the release finds in its data.
+/// In `default`, `pb` and `weak` one key expires in 2035; those sums then need to be taken without it.
 const SCANS: [(&str, &str); 6] = [
     ("default", "7659c21b96e00f2162402617a81888e2639ed78046f2e361e4a8a5351af48817"),
     ("orders", "2bc21b25fe9aa99349fb1e542ab8e27359ef43fd98e93262938fba0fc4e00415"),

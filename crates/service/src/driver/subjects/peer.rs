@@ -147,3 +147,15 @@ fn decode_change(change: &pb::InterestChange) -> Result<InterestChange, SubjectE
         true => InterestChange::Removed(interest),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_interest_change() {
+        atoll_fuzz::check_text(&["a.*.>"], |pattern| {
+            decode_change(&pb::InterestChange { pattern: pattern.into(), ..Default::default() })
+        });
+    }
+}

@@ -96,4 +96,9 @@ mod tests {
     fn preview_ends_between_characters() {
         assert_eq!(preview("€".repeat(100).as_bytes()), "€".repeat(85) + "…");
     }
+
+    #[test]
+    fn fuzz_escapes() {
+        atoll_fuzz::check_text(&[r"a\x00\\b"], |text| unescape(text).ok());
+    }
 }

@@ -159,3 +159,13 @@ fn take_pair<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     *bytes = rest;
     Some((key, value))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_pairs() {
+        atoll_fuzz::check(|bytes| take_pair(&mut &bytes[..]).map(drop));
+    }
+}
