@@ -14,14 +14,20 @@ permissions:
 env:
   # The binaries of the releases never change, so they are cached.
   ATOLL_TEST_RELEASES: /tmp/atoll-releases
-  # The oldest Rust that Cargo.toml allows. A newer clippy would add lints without a change here.
-  RUSTUP_TOOLCHAIN: "1.95"
 
 jobs:
   test:
     # A push or a pull request runs both gates. The schedule, or a start by hand, runs the soak.
     name: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 'gates' || 'soak' }}
     runs-on: ubuntu-24.04
+    container:
+      # The oldest Rust that Cargo.toml allows. A newer clippy would add lints without a change here.
+      image: rust:1.95-bookworm
+      # The tests of full disks mount small file systems.
+      options: --privileged --init
+    defaults:
+      run:
+        shell: bash
     timeout-minutes: 180
     env:
       IS_GATE: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) }}
@@ -31,13 +37,13 @@ jobs:
           # The releases are built from the history, and their API is read from it.
           fetch-depth: 0
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - name: Toolchains
+        run: |
+          git config --global --add safe.directory '*'
+          rustup component add clippy rustfmt
+          apt-get update -qq
+          apt-get install -y -qq python3-venv default-jre-headless
       - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-java@v5
-        if: env.IS_GATE == 'false'
-        with:
-          distribution: temurin
-          java-version: "17"
       - uses: actions/cache@v4
         with:
           path: ${{ env.ATOLL_TEST_RELEASES }}/atoll-*

@@ -52,7 +52,7 @@ pub(crate) const DIST: Step = ("distribution build", |root| {
     Ok(())
 });
 
-/// `cargo x check`. It makes one build, and needs no other program and no git history.
+/// `cargo x check`. It makes one build, and needs only cargo, tar and a shallow clone.
 pub(crate) const CHECK: &[Step] =
     &[FORMAT, TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS];
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::cargo::{command, require, target_folder};
 use crate::{long_tests, releases};
@@ -54,6 +54,7 @@ pub(crate) fn test(root: &Path) -> Result<()> {
 
 /// The wheel's data source in a Spark cluster; needs Java.
 pub(crate) fn test_spark(root: &Path) -> Result<()> {
+    ensure!(is_possible(), "Spark was not tested");
     pytest(root, "test_spark.py")
 }
 

@@ -8,7 +8,7 @@ use crate::cargo::{cargo, require};
 use crate::tree::Tree;
 
 /// Tests with real processes that together use each API and each replication protocol. None of
-/// them needs another program. `cargo x ci` runs all the tests with real processes.
+/// them needs a program other than `tar`. `cargo x ci` runs all the tests with real processes.
 pub(crate) const PROCESS_TESTS: &[&str] = &[
     "auth::library::user_is_held_to_its_permissions",
     "backup::restore_over_existing_data_needs_replace_and_intact_files",
@@ -32,7 +32,7 @@ pub(crate) const PROCESS_TESTS: &[&str] = &[
     "primary_backup::watch_and_lock_survive_split_and_failover",
     "streams::killed_worker_loses_its_message_to_another_one",
     "subjects::nats_clients_of_different_nodes_talk_with_each_other",
-    "tls::cluster_with_certificates_serves_their_owners_and_refuses_others",
+    "tls::certificates_identify_users_and_nodes",
     "transactions::keys_messages_and_a_guard_commit_over_shards",
     "upgrade::format_3::data_opens_and_upgrades",
 ];
