@@ -9,6 +9,7 @@
 //!
 //! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
 //! - [`description`]: the properties of each command, which all rules about commands read.
+//! - [`refusal`]: the reasons of failures that callers distinguish.
 //! - [`batch`]: the commands of one log entry.
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`]: one kind of command each.
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.

@@ -1,8 +1,208 @@
-//! Message prefixes by which gateways distinguish refusals with the same code.
+//! The refusals that a client or a gateway must distinguish from others with the same code.
+//!
+//! A [`Failure`] has no field for a reason, so the reason travels as the text. This module both
+//! writes and recognizes these texts, and no other module reads a failure's text. Released clients
+//! and nodes match the codes and texts below: never change one.
+//!
+//! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
+//! recognized only by its code and its whole text, and only its first field may contain spaces.
 
-/// A put with `ignore_value` or `ignore_lease` found no key.
-pub const KEY_NOT_FOUND: &str = "key not found";
-/// The lease does not exist.
-pub const LEASE_NOT_FOUND: &str = "requested lease not found";
-/// A transaction sets a key twice, or sets and deletes it.
-pub const DUPLICATE_KEY: &str = "duplicate key given in txn request";
+use std::fmt;
+
+use atoll_base::{Code, Failure, Happened};
+
+/// The text before a transaction's ticket, at the end of a failure's text.
+const TICKET_MARKER: &str = "; outcome unknown, ticket ";
+
+/// Declares the refusals. The fields of each must be in the order in which its text has them.
+macro_rules! refusals {
+    ($(
+        $(#[$doc:meta])*
+        $name:ident $({ $($field:ident: $type:ty),* })? = $code:ident, $text:literal;
+    )*) => {
+        /// The reason of a [`Failure`]. Names are given as the text shows them, after any escaping.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[non_exhaustive]
+        #[allow(missing_docs, reason = "the text of each refusal explains its fields")]
+        pub enum Refusal<'a> {
+            $($(#[$doc])* $name $({ $($field: $type),* })?,)*
+        }
+
+        impl<'a> Refusal<'a> {
+            /// Returns the reason of a failure, if it is one of these.
+            #[must_use]
+            pub fn of(failure: &'a Failure) -> Option<Self> {
+                None$(.or_else(|| {
+                    let text = (failure.code == Code::$code).then_some(&failure.message)?;
+                    let [$($($field),*)?] = fields($text, text)?[..] else { return None };
+                    Some(Self::$name $({ $($field: Field::parse($field)?),* })?)
+                }))*
+            }
+
+            fn code_and_template(self) -> (Code, &'static str) {
+                match self {
+                    $(Self::$name { .. } => (Code::$code, $text),)*
+                }
+            }
+        }
+
+        #[cfg(test)]
+        const TEMPLATES: &[&str] = &[$($text),*];
+
+        impl fmt::Display for Refusal<'_> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match self {
+                    $(Self::$name $({ $($field),* })? => {
+                        write!(f, $text $($(, $field = $field)*)?)
+                    })*
+                }
+            }
+        }
+    };
+}
+
+refusals! {
+    /// A put with `ignore_value` or `ignore_lease` found no key.
+    KeyNotFound = NotFound, "key not found";
+    /// A transaction sets a key twice, or sets and deletes it.
+    DuplicateKey = InvalidArgument, "duplicate key given in txn request";
+    /// The cluster's format is too old for a key that expires without a lease.
+    /// [`ClusterFormat::require`](atoll_base::ClusterFormat::require) writes the same text.
+    ExpiryNeedsUpgrade { format: u64 } = PreconditionFailed,
+        "stored expiry times need cluster format 3, this cluster has {format}: run atoll cluster \
+         upgrade";
+    /// The lease does not exist.
+    LeaseNotFound { lease: u64 } = NotFound, "requested lease not found: lease {lease}";
+    /// The lease holds something for which the user has no permission.
+    ForeignLease { user: &'a str, action: &'a str, lease: u64, keyspace: &'a str } =
+        PermissionDenied,
+        "call refused: user {user} has no {action} permission for the keys, locks or streams of \
+         lease {lease} in keyspace {keyspace}";
+
+    /// An ordinary stream can't be created, because a partitioned stream has its name.
+    StreamHasPartitions { stream: &'a str } = AlreadyExists,
+        "stream {stream} already exists with partitions";
+    /// The stream exists and the consumer does not. It is not recognized if the consumer's name has
+    /// a space: `stream a has no consumer b not found` is also the text for a missing stream.
+    ConsumerNotFound { stream: &'a str, consumer: &'a str } = NotFound,
+        "stream {stream} has no consumer {consumer}";
+    /// The stream can't have another consumer.
+    TooManyConsumers { stream: &'a str, limit: u64 } = Overloaded,
+        "stream {stream} has {limit} consumers, which is the limit";
+    /// A message's header `Nats-Expected-Stream` names another stream than its subject feeds.
+    OtherStreamExpected = PreconditionFailed, "expected stream does not match";
+
+    /// A new user has no name.
+    UserNameEmpty = InvalidArgument, "user name is empty";
+    /// A new user has the name of another.
+    UserExists { user: &'a str } = AlreadyExists, "user name already exists: {user}";
+    /// The user does not exist.
+    UserNotFound { user: &'a str } = NotFound, "user name not found: {user}";
+    /// A new role has no name.
+    RoleNameEmpty = InvalidArgument, "role name is empty";
+    /// A new role has the name of another.
+    RoleExists { role: &'a str } = AlreadyExists, "role name already exists: {role}";
+    /// The role does not exist.
+    RoleNotFound { role: &'a str } = NotFound, "role name not found: {role}";
+    /// The user does not have the role that is revoked.
+    RoleNotGranted { role: &'a str } = NotFound, "role is not granted to the user: {role}";
+    /// The role does not have the permission that is revoked.
+    PermissionNotGranted { role: &'a str } = NotFound,
+        "permission is not granted to the role: {role}";
+    /// Users can't be enabled without the user `root`.
+    NoRootUser = PreconditionFailed,
+        "root user does not exist: run atoll user add root --role root";
+    /// Users can't be enabled unless the user `root` has the role `root`.
+    NoRootRole = PreconditionFailed,
+        "root user does not have root role: run atoll user grant root root";
+    /// The change would leave the cluster without an administrator.
+    RootRequired = PreconditionFailed,
+        "invalid auth management: user root keeps the role root while users are enabled";
+    /// A permission is for one of Atoll's own keyspaces.
+    ReservedKeyspace { keyspace: &'a str } = InvalidArgument,
+        "invalid auth management: keyspace {keyspace} is reserved for the role root";
+    /// A permission is for no key.
+    EmptyPermission = InvalidArgument, "invalid auth management: the range is empty";
+    /// An import of users and roles has other records.
+    InvalidImport { valid: u64, given: u64 } = InvalidArgument,
+        "invalid auth management: only {valid} of {given} records are users or roles";
+    /// A login was tried while users are not enabled.
+    AuthNotEnabled = PreconditionFailed, "authentication is not enabled";
+    /// The name or the password of a login is wrong.
+    LoginFailed = Unauthenticated, "authentication failed, invalid user ID or password";
+    /// The caller has to log in again.
+    InvalidToken { cause: &'a str } = Unauthenticated, "invalid auth token: {cause}";
+}
+
+impl Refusal<'_> {
+    /// The text before the first colon. For users, roles and logins, this is etcd's text.
+    #[must_use]
+    pub fn heading(self) -> &'static str {
+        let (_, template) = self.code_and_template();
+        template.split_once(':').map_or(template, |(heading, _)| heading)
+    }
+}
+
+impl From<Refusal<'_>> for Failure {
+    fn from(refusal: Refusal<'_>) -> Self {
+        Self::new(refusal.code_and_template().0, refusal.to_string())
+    }
+}
+
+/// Appends the ticket of a transaction whose outcome is unknown, instead of any other ticket.
+pub fn set_ticket(failure: &mut Failure, new: impl fmt::Display) {
+    remove_ticket(failure);
+    failure.happened = Happened::Maybe;
+    failure.message += &format!("{TICKET_MARKER}{new}");
+}
+
+/// Removes the ticket that [`set_ticket`] has appended, if there is one.
+pub fn remove_ticket(failure: &mut Failure) {
+    if let Some(old) = ticket(failure) {
+        failure.message.truncate(failure.message.len() - old.len() - TICKET_MARKER.len());
+    }
+}
+
+/// Returns the ticket that [`set_ticket`] has appended.
+#[must_use]
+pub fn ticket(failure: &Failure) -> Option<&str> {
+    let (_, ticket) = failure.message.rsplit_once(TICKET_MARKER)?;
+    let is_ticket = ticket.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
+    (is_ticket && failure.happened == Happened::Maybe).then_some(ticket)
+}
+
+/// Returns the values that the placeholders of `template` have in `text`.
+fn fields<'a>(mut template: &str, mut text: &'a str) -> Option<Vec<&'a str>> {
+    let mut values = Vec::new();
+    // The search runs from the end, because the first value may contain any part of the template.
+    while let Some((before, placeholder)) = template.rsplit_once('{') {
+        text = text.strip_suffix(placeholder.split_once('}')?.1)?;
+        let start = match before.contains('{') {
+            true => text.rfind(' ')? + 1,
+            false => text.starts_with(before).then_some(before.len())?,
+        };
+        values.insert(0, &text[start..]);
+        (template, text) = (before, &text[..start]);
+    }
+    (text == template).then_some(values)
+}
+
+/// The type of a refusal's field.
+trait Field<'a>: Sized {
+    fn parse(text: &'a str) -> Option<Self>;
+}
+
+impl<'a> Field<'a> for &'a str {
+    fn parse(text: &'a str) -> Option<Self> {
+        Some(text)
+    }
+}
+
+impl Field<'_> for u64 {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests;

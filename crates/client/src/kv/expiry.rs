@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{Expiry, Op, PutOp};
 use atoll_base::{Code, Failure, Happened, LeaseId, Timestamp};
 use bytes::Bytes;
@@ -85,8 +86,7 @@ impl Keyspace {
         match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
             // Also from a node that has not seen the upgrade yet.
             Err(failure)
-                if failure.code == Code::PreconditionFailed
-                    && failure.message.contains(Expiry::FEATURE)
+                if matches!(Refusal::of(&failure), Some(Refusal::ExpiryNeedsUpgrade { .. }))
                     && failure.happened == Happened::No
                     && !self.protocol().await?.is_hashed() =>
             {

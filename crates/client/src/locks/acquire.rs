@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{AcquireOp, Busy, LockOp, LockReply, LockRequestId, Mode, Token, Wait};
 use atoll_base::{Code, Failure, Happened, LeaseId};
 use bytes::Bytes;
@@ -82,8 +83,8 @@ impl AcquireSpec {
                 Err(failure) => failure,
             };
             // Another user has attached a key to the idle session, which then can't be renewed.
-            if failure.code == Code::PermissionDenied
-                && failure.message.contains(&format!("of lease {} ", lock_session.session()))
+            if let Some(Refusal::ForeignLease { lease, .. }) = Refusal::of(&failure)
+                && lease == lock_session.session().0
             {
                 lock_session.tracked_lease.lose();
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{LeaseOp, LeaseReply};
 use atoll_base::{Failure, LeaseId};
 use atoll_cluster::{Include, LeaseStatus};
@@ -107,8 +108,7 @@ impl Leases {
         let home = self.keyspace.part_key(&self.key).await?;
         let sent = Moment::now();
         let Some(ttl) = self.renew(id).await? else {
-            let text = format!("requested lease not found: lease {id}");
-            return Err(Failure::new(atoll_base::Code::NotFound, text));
+            return Err(Refusal::LeaseNotFound { lease: id.0 }.into());
         };
         let tracked_lease = Arc::new(TrackedLease::new(home, id, ttl, sent));
         self.keyspace.client.lease_keeper().keep(Arc::clone(&tracked_lease));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_api::refusal::LEASE_NOT_FOUND;
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     Delivery as Given, DeliveryId, JoinOp, Message, StreamOp, StreamReply, Token, Worker,
 };
@@ -241,7 +241,7 @@ impl ConsumerBuilder {
                     return Ok(Arc::new(Membership { session, worker }));
                 }
                 Ok(other) => return Err(unexpected("a join", &other)),
-                Err(failure) if failure.message.starts_with(LEASE_NOT_FOUND) => {
+                Err(failure) if let Some(Refusal::LeaseNotFound { .. }) = Refusal::of(&failure) => {
                     session.mark_lost();
                 }
                 Err(failure) => return Err(failure),

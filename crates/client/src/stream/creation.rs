@@ -8,10 +8,11 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{StreamOp, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, Happened, Retry};
 use atoll_cluster::Catalog;
-use atoll_cluster::catalog::partitions::{HAS_PARTITIONS, Partitions};
+use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::plan::partitions as plan;
 use atoll_transport::call::encode_stream_options;
 use atoll_transport::stub::v1::streams_client::StreamsClient;
@@ -137,9 +138,11 @@ impl Stream {
             let op = StreamOp::Create { stream: self.name.clone(), options };
             let failure = match self.command(op).await {
                 Ok(_) => return self.check_not_partitioned().await,
-                Err(failure) if failure.message.ends_with(HAS_PARTITIONS) => failure,
-                Err(failure) => return Err(failure),
+                Err(failure) => failure,
             };
+            if !matches!(Refusal::of(&failure), Some(Refusal::StreamHasPartitions { .. })) {
+                return Err(failure);
+            }
             // The node may not know yet that it was deleted.
             self.check_not_partitioned().await?;
             if Instant::now() >= deadline {

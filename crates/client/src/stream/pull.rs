@@ -43,8 +43,8 @@ impl Stream {
     /// Applies a command exactly once.
     ///
     /// # Errors
-    /// `NotFound` for a missing stream, or for a missing consumer with "has no consumer" in its
-    /// message; `Overloaded` at a limit of consumers; `InvalidArgument` for options that the stream
+    /// `NotFound` for a missing stream, or for a missing consumer (`Refusal::ConsumerNotFound`);
+    /// `Overloaded` at a limit of consumers; `InvalidArgument` for options that the stream
     /// can't have; those that [`PullOp`] names; otherwise as [`Keyspace::put`].
     pub async fn pull_command(&self, op: PullOp) -> Result<PullReply, Failure> {
         if self.known().is_some() && Box::pin(self.confirmed()).await.is_some() {

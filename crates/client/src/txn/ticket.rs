@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use atoll_api::{IntentReply, PartKey, Reply, TxnId};
+use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
@@ -14,9 +14,6 @@ use tokio::time::Instant;
 use crate::client::Client;
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::ids::CommandIdGuard;
-
-/// The text before the ticket in a failure's message.
-const MARKER: &str = "; outcome unknown, ticket ";
 
 /// Identifies a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of
 /// the failure's message, and its text can be stored or passed to another client.
@@ -45,7 +42,7 @@ impl TxnTicket {
     /// The ticket in the failure of a transaction that may have happened.
     #[must_use]
     pub fn of(failure: &Failure) -> Option<Self> {
-        failure.message.rsplit_once(MARKER)?.1.parse().ok()
+        refusal::ticket(failure)?.parse().ok()
     }
 
     /// The key that locates the deciding shard. A query needs read or write permission for it.
@@ -59,9 +56,8 @@ impl TxnTicket {
     }
 
     /// Appends this ticket to a failure, instead of any other.
-    pub(crate) fn attach(&self, failure: Failure) -> Failure {
-        let mut failure = without_effect(failure).with_happened(Happened::Maybe);
-        failure.message += &format!("{MARKER}{self}");
+    pub(crate) fn attach(&self, mut failure: Failure) -> Failure {
+        refusal::set_ticket(&mut failure, self);
         failure
     }
 }
@@ -77,7 +73,7 @@ pub(crate) fn with_ticket(
         id_guard.retire();
         if let Outcome::Failed(failure) = &mut outcome {
             let ticket = TxnTicket::new(id_guard.id.into(), anchor, selected);
-            failure.message += &format!("{MARKER}{ticket}");
+            refusal::set_ticket(failure, ticket);
         }
     }
     outcome
@@ -85,9 +81,7 @@ pub(crate) fn with_ticket(
 
 /// The failure of a transaction that writes nothing: its outcome does not matter.
 pub(crate) fn without_effect(mut failure: Failure) -> Failure {
-    if let Some(at) = failure.message.rfind(MARKER) {
-        failure.message.truncate(at);
-    }
+    refusal::remove_ticket(&mut failure);
     failure.with_happened(Happened::No)
 }
 

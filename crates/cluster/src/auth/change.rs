@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
@@ -20,25 +21,6 @@ const PERMISSIONS_MAX: usize = 1000;
 /// Records and bytes after which a large change continues in another transaction.
 const TXN_RECORDS: usize = 64;
 const TXN_BYTES: usize = 256 << 10;
-
-/// etcd's texts of refusals. A message is one of them, a colon, and the details.
-#[allow(missing_docs, reason = "each text describes itself")]
-pub mod refusal {
-    pub const USER_EXISTS: &str = "user name already exists";
-    pub const USER_NOT_FOUND: &str = "user name not found";
-    pub const USER_EMPTY: &str = "user name is empty";
-    pub const ROLE_EXISTS: &str = "role name already exists";
-    pub const ROLE_NOT_FOUND: &str = "role name not found";
-    pub const ROLE_EMPTY: &str = "role name is empty";
-    pub const ROLE_NOT_GRANTED: &str = "role is not granted to the user";
-    pub const PERMISSION_NOT_GRANTED: &str = "permission is not granted to the role";
-    pub const NO_ROOT_USER: &str = "root user does not exist";
-    pub const NO_ROOT_ROLE: &str = "root user does not have root role";
-    pub const INVALID: &str = "invalid auth management";
-    pub const NOT_ENABLED: &str = "authentication is not enabled";
-    pub const LOGIN_FAILED: &str = "authentication failed, invalid user ID or password";
-    pub const INVALID_TOKEN: &str = "invalid auth token";
-}
 
 /// A change of users, roles or the mode.
 #[derive(Clone, Debug)]
@@ -109,7 +91,7 @@ impl AuthChange {
         match self {
             Self::SetMode { mode, token_key } => set_mode(auth, *mode, token_key),
             Self::AddUser { user, password, roles } => {
-                check_new(&auth.users, user, refusal::USER_EMPTY, refusal::USER_EXISTS)?;
+                check_new(&auth.users, user, Refusal::UserNameEmpty, Refusal::UserExists { user })?;
                 let mut record = UserRecord { password: password.clone(), ..UserRecord::default() };
                 roles.iter().try_for_each(|role| grant_role(auth, &mut record, role))?;
                 Ok(vec![TxnStep::put(user_key(user), record.encode())])
@@ -129,12 +111,12 @@ impl AuthChange {
             Self::RevokeRole { user, role } => {
                 let mut record = auth.user(user)?.clone();
                 if !record.roles.remove(role) {
-                    return Err(refused(Code::NotFound, refusal::ROLE_NOT_GRANTED, role));
+                    return Err(Refusal::RoleNotGranted { role }.into());
                 }
                 Ok(vec![TxnStep::put(user_key(user), record.encode())])
             }
             Self::AddRole { role } => {
-                check_new(&auth.roles, role, refusal::ROLE_EMPTY, refusal::ROLE_EXISTS)?;
+                check_new(&auth.roles, role, Refusal::RoleNameEmpty, Refusal::RoleExists { role })?;
                 Ok(vec![TxnStep::put(role_key(role), RoleRecord::default().encode())])
             }
             Self::DeleteRole { role } => delete_role(auth, role),
@@ -142,7 +124,7 @@ impl AuthChange {
             Self::Revoke { role, keyspace, start, end } => {
                 let mut record = auth.role(role)?.clone();
                 let Some(at) = position(&record, keyspace, start, end) else {
-                    return Err(refused(Code::NotFound, refusal::PERMISSION_NOT_GRANTED, role));
+                    return Err(Refusal::PermissionNotGranted { role }.into());
                 };
                 record.permissions.remove(at);
                 Ok(vec![TxnStep::put(role_key(role), record.encode())])
@@ -159,8 +141,7 @@ impl AuthChange {
             _ => false,
         };
         if removes_root && auth.mode != AuthMode::Off {
-            let details = "user root keeps the role root while users are enabled";
-            return Err(refused(Code::PreconditionFailed, refusal::INVALID, details));
+            return Err(Refusal::RootRequired.into());
         }
         Ok(())
     }
@@ -172,7 +153,7 @@ impl Auth {
     /// # Errors
     /// `NotFound`.
     pub fn user(&self, name: &str) -> Result<&UserRecord, Failure> {
-        self.users.get(name).ok_or_else(|| refused(Code::NotFound, refusal::USER_NOT_FOUND, name))
+        self.users.get(name).ok_or_else(|| Refusal::UserNotFound { user: name }.into())
     }
 
     /// Returns a role.
@@ -180,7 +161,7 @@ impl Auth {
     /// # Errors
     /// `NotFound`.
     pub fn role(&self, name: &str) -> Result<&RoleRecord, Failure> {
-        self.roles.get(name).ok_or_else(|| refused(Code::NotFound, refusal::ROLE_NOT_FOUND, name))
+        self.roles.get(name).ok_or_else(|| Refusal::RoleNotFound { role: name }.into())
     }
 }
 
@@ -188,12 +169,9 @@ fn set_mode(auth: &Auth, mode: AuthMode, token_key: &Secret) -> Result<Vec<TxnSt
     if mode == AuthMode::Off {
         return Ok(vec![TxnStep::delete(TOKEN_KEY, KeyEnd::Single)]);
     }
-    let missing = |text, advice| Err(refused(Code::PreconditionFailed, text, advice));
     match auth.users.get(ROOT) {
-        None => missing(refusal::NO_ROOT_USER, "run atoll user add root --role root"),
-        Some(root) if !root.roles.contains(ROOT) => {
-            missing(refusal::NO_ROOT_ROLE, "run atoll user grant root root")
-        }
+        None => Err(Refusal::NoRootUser.into()),
+        Some(root) if !root.roles.contains(ROOT) => Err(Refusal::NoRootRole.into()),
         Some(_) if auth.mode == AuthMode::Off => {
             Ok(vec![TxnStep::put(TOKEN_KEY, token_key.encode())])
         }
@@ -225,14 +203,14 @@ fn grant(auth: &Auth, role: &str, permission: &Permission) -> Result<Vec<TxnStep
     let mut record = auth.role(role)?.clone();
     let Permission { keyspace, start, end, action } = permission;
     if is_internal(keyspace) {
-        return Err(invalid(&format!("keyspace {keyspace} is reserved for the role root")));
+        return Err(Refusal::ReservedKeyspace { keyspace }.into());
     }
     match permission.subjects() {
         Some(pattern) => auth.check_subjects(pattern)?,
         None => validate_name(keyspace)?,
     }
     if matches!(end, KeyEnd::Until(end) if end <= start) {
-        return Err(invalid("the range is empty"));
+        return Err(Refusal::EmptyPermission.into());
     }
     match position(&record, keyspace, start, end) {
         Some(at) => record.permissions[at].action = *action,
@@ -257,7 +235,7 @@ fn import(auth: &Auth, records: &[(Bytes, Bytes)]) -> Result<Vec<TxnStep>, Failu
     records.iter().for_each(|(key, value)| new.apply(key, Some(value), auth.revision));
     let (valid, given) = (new.users.len() + new.roles.len(), records.len());
     if valid != given {
-        return Err(invalid(&format!("only {valid} of {given} records are users or roles")));
+        return Err(Refusal::InvalidImport { valid: valid as u64, given: given as u64 }.into());
     }
     new.users.retain(|name, _| !auth.users.contains_key(name));
     new.roles.retain(|name, _| !auth.roles.contains_key(name));
@@ -269,11 +247,11 @@ fn import(auth: &Auth, records: &[(Bytes, Bytes)]) -> Result<Vec<TxnStep>, Failu
 fn check_new<T>(
     records: &BTreeMap<String, T>,
     name: &str,
-    empty: &str,
-    exists: &str,
+    empty: Refusal<'_>,
+    exists: Refusal<'_>,
 ) -> Result<(), Failure> {
     if name.is_empty() {
-        return Err(Failure::new(Code::InvalidArgument, empty));
+        return Err(empty.into());
     }
     if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
         let text = format!(
@@ -283,7 +261,7 @@ fn check_new<T>(
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     if records.contains_key(name) {
-        return Err(refused(Code::AlreadyExists, exists, name));
+        return Err(exists.into());
     }
     check_count(records.len() + 1)
 }
@@ -294,12 +272,4 @@ fn check_count(count: usize) -> Result<(), Failure> {
         return Err(Failure::new(Code::PreconditionFailed, text));
     }
     Ok(())
-}
-
-fn refused(code: Code, text: &str, details: &str) -> Failure {
-    Failure::new(code, format!("{text}: {details}"))
-}
-
-fn invalid(details: &str) -> Failure {
-    refused(Code::InvalidArgument, refusal::INVALID, details)
 }

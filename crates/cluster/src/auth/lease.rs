@@ -5,6 +5,7 @@
 //! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
 //! completes. That result must come last: a check that it cuts short is never made.
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{DeleteOp, Op, PutOp, Target, TxnOp, TxnStep, stream_home};
 use atoll_base::{Code, Failure, LeaseId};
 use bytes::Bytes;
@@ -41,6 +42,16 @@ pub struct LeaseCheck {
     pub keyspace: String,
     /// At least one lease.
     pub leases: Vec<LeaseAt>,
+}
+
+impl LeaseCheck {
+    /// Returns the refusal for a user who has failed this check. It names the first lease.
+    #[must_use]
+    pub fn refusal<'a>(&'a self, user: &'a str) -> Refusal<'a> {
+        let (action, lease) = (self.usage.action().name(), self.leases.first());
+        let lease = lease.map_or(0, |(_, id)| id.0);
+        Refusal::ForeignLease { user, action, lease, keyspace: &self.keyspace }
+    }
 }
 
 impl LeaseUse {

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use atoll_base::Revision;
 use bytes::Bytes;
 
-pub use self::change::{AuthChange, refusal};
+pub use self::change::AuthChange;
 pub use self::check::{Check, Denied};
 pub use self::lease::{LeaseAt, LeaseCheck, LeaseUse};
 pub use self::record::{Action, AuthMode, Password, Permission, RoleRecord, Secret, UserRecord};

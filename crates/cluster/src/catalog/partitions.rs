@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     DeliveryId, NewMessage, StreamOptions, StreamStep, Token, TxnOp, TxnStep, dead_letters_of,
     is_dead_letters, stream_home,
@@ -24,8 +25,6 @@ use super::{RECORD_VERSION, RecordError};
 
 /// Partitions of one stream.
 pub const PARTITIONS_MAX: u32 = 256;
-/// How the refusal of an ordinary stream ends whose name a partitioned one has.
-pub const HAS_PARTITIONS: &str = "already exists with partitions";
 const PREFIX: &[u8] = b"partitions/";
 /// A worker's token has the partition above these bits. A shard's own tokens start at the time in
 /// microseconds at most, which has 51.
@@ -204,11 +203,11 @@ impl PartitionedStreams {
     /// Checks that an ordinary stream may get this name.
     ///
     /// # Errors
-    /// `AlreadyExists`, ending with [`HAS_PARTITIONS`].
+    /// [`Refusal::StreamHasPartitions`].
     pub fn check_free(&self, parent: KeyspaceId, name: &Bytes) -> Result<(), Failure> {
         let Some(found) = self.get(parent, name) else { return Ok(()) };
-        let text = format!("stream {} {HAS_PARTITIONS}", found.stream.escape_ascii());
-        Err(Failure::new(Code::AlreadyExists, text))
+        Err(Refusal::StreamHasPartitions { stream: &found.stream.escape_ascii().to_string() }
+            .into())
     }
 
     /// Applies a record; ignores keys of other kinds.

@@ -23,7 +23,7 @@ use atoll_base::{
 };
 use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::refusal::LEASE_NOT_FOUND;
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{
     DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op, StateMachine, StreamEffect,
     StreamOp,
@@ -443,8 +443,7 @@ impl Leases {
         turn: &TurnContext,
     ) -> Result<LeaseStatus, Failure> {
         let Some(lease) = state_machine.lease(id) else {
-            let text = format!("{LEASE_NOT_FOUND}: lease {id}");
-            return Err(Failure::new(Code::NotFound, text));
+            return Err(Refusal::LeaseNotFound { lease: id.0 }.into());
         };
         let at = self.timer_of(id, state_machine).and_then(|(_, timer)| timer.at);
         let keys = match keys {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::compare::satisfied;
-use atoll_api::refusal::DUPLICATE_KEY;
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     CATALOG_TXN_PARTS_MAX, Compare, CompareTarget, KeyEnd, Reply, StreamReply, StreamStep, TxnOp,
     TxnResult, TxnStep,
@@ -316,7 +316,7 @@ fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
             || meets(&one.puts, &all.deletes)
             || meets(&all.puts, &one.deletes);
         if is_twice {
-            return refuse(Code::InvalidArgument, DUPLICATE_KEY);
+            return Err(Stop::Refused(Refusal::DuplicateKey.into()));
         }
         all.puts.extend(one.puts);
         all.deleted_keys.extend(one.deleted_keys);

@@ -1,9 +1,9 @@
 //! Puts and deletes.
 
 use atoll_api::record::TOMBSTONE_BYTES;
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, Target,
-    refusal,
 };
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Tree};
@@ -362,7 +362,7 @@ fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
 /// Refuses `ignore_value` and `ignore_lease` for a missing key.
 pub(super) fn check_ignores(put: &PutOp, old: Option<&Record>) -> Result<(), Failure> {
     if (put.ignore_value || put.ignore_lease) && old.is_none() {
-        return Err(Failure::new(Code::NotFound, refusal::KEY_NOT_FOUND));
+        return Err(Refusal::KeyNotFound.into());
     }
     Ok(())
 }

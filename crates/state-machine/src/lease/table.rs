@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::KeyRange;
-use atoll_api::refusal::LEASE_NOT_FOUND;
+use atoll_api::refusal::Refusal;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, LeaseId, ShardId, injected_bug};
 use atoll_storage::Tree;
@@ -71,8 +71,7 @@ impl LeaseTable {
     }
 
     pub(crate) fn check_exists(&self, id: LeaseId) -> Result<&Lease, Failure> {
-        self.get(id)
-            .ok_or_else(|| Failure::new(Code::NotFound, format!("{LEASE_NOT_FOUND}: lease {id}")))
+        self.get(id).ok_or_else(|| Refusal::LeaseNotFound { lease: id.0 }.into())
     }
 
     /// Creates a lease.

@@ -28,7 +28,7 @@ use super::search::check_filters;
 use super::state::StreamState;
 use super::stored::{decode, offset_since};
 use super::subjects::Lookup;
-use super::table::{StreamTable, check_length, full, no_consumer, text};
+use super::table::{StreamTable, check_length, no_consumer, text, too_many_consumers};
 use super::{PULL_CONSUMERS_MAX, PULL_OPEN_MAX};
 use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
@@ -193,8 +193,7 @@ impl StreamState {
         let own = self.extras().map(|extras| extras.consumers_max as usize).filter(|max| *max > 0);
         let max = own.unwrap_or(usize::MAX).min(PULL_CONSUMERS_MAX);
         if self.pull_consumers() >= max {
-            let name = text(name);
-            return Err(full(format!("stream {name} has {max} consumers, which is the limit")));
+            return Err(too_many_consumers(name, max));
         }
         let lookup = Lookup::of(name, step);
         let cursor = match start {

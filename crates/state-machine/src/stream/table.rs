@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
     dead_letters_of, is_dead_letters, stream_home,
@@ -57,8 +58,13 @@ fn not_found(name: &[u8]) -> Failure {
 }
 
 pub(super) fn no_consumer(name: &[u8], consumer: &[u8]) -> Failure {
-    let text = format!("stream {} has no consumer {}", text(name), text(consumer));
-    Failure::new(Code::NotFound, text)
+    let (stream, consumer) = (&text(name).to_string(), &text(consumer).to_string());
+    Refusal::ConsumerNotFound { stream, consumer }.into()
+}
+
+pub(super) fn too_many_consumers(name: &[u8], limit: usize) -> Stop {
+    let (stream, limit) = (&text(name).to_string(), limit as u64);
+    full(Refusal::TooManyConsumers { stream, limit }.to_string())
 }
 
 pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::consumer::{Consumer, Failed, Given, Open, State, Taken};
 use super::dead_letters::redriven_for;
 use super::stored::{decode, next_message, read_message};
-use super::table::{StreamTable, check_length, full, text};
+use super::table::{StreamTable, check_length, full, text, too_many_consumers};
 use super::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
 use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
@@ -134,10 +134,7 @@ impl StreamTable {
         }
         let Some(found) = found else {
             if stream.consumers.len() - stream.pull_consumers() >= CONSUMERS_MAX {
-                let name = text(name);
-                let text =
-                    format!("stream {name} has {CONSUMERS_MAX} consumers, which is the limit");
-                return Err(full(text));
+                return Err(too_many_consumers(name, CONSUMERS_MAX));
             }
             return Ok(true);
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, ShardId, Term};
 use atoll_cluster::{CallerId, Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{
     Command, Effect, LeaseOp, LeaveReason, LockOp, LockReply, LockRequestId, LockRequestState, Op,
     Reply,
@@ -177,7 +178,7 @@ impl State {
                     let status = LeaseStatus { id, ttl, left: ttl, attached: lease.keys, keys };
                     Ok(ResponseBody::Lease(status))
                 }
-                None => Err(Failure::new(Code::NotFound, "requested lease not found")),
+                None => Err(Refusal::LeaseNotFound { lease: id.0 }.into()),
             },
             RequestBody::Leases { after, limit } => {
                 let leases = state_machine.leases_after(after, limit).map(|(id, _)| id);

@@ -11,6 +11,7 @@ use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
 use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::subjects::{Headers, Message, Pattern};
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use atoll_transport::fatal::supervised;
 use bytes::Bytes;
@@ -41,7 +42,6 @@ const UNSUPPORTED_HEADERS: [&str; 7] = [
     "Nats-Schedule",
     "Nats-Required-Api-Level",
 ];
-const OTHER_STREAM: &str = "expected stream does not match";
 
 /// The streams that have subjects.
 #[derive(Default)]
@@ -235,7 +235,9 @@ impl From<&Failure> for NotStored {
         let (code, err_code) = match (failure.code, failure.happened) {
             (Code::NotFound, Happened::No) => (404, 10059),
             (Code::TooLarge, Happened::No) => (400, 10054),
-            _ if failure.message == OTHER_STREAM => return Self(400, 10060, OTHER_STREAM.into()),
+            _ if Refusal::of(failure) == Some(Refusal::OtherStreamExpected) => {
+                return Self(400, 10060, failure.message.clone());
+            }
             (Code::Unsupported, Happened::No) => (400, 10003),
             (_, Happened::No) => (503, 10077),
             _ => (503, 10008),
@@ -326,7 +328,7 @@ fn apply_header(
     let number = || value.parse().map(Some).map_err(|_| refused("is not a number"));
     if is(STREAM_HEADER) {
         if value.as_bytes() != stream {
-            return Err(Failure::new(Code::PreconditionFailed, OTHER_STREAM));
+            return Err(Refusal::OtherStreamExpected.into());
         }
     } else if is("Nats-Expected-Last-Sequence") {
         to.last = number()?;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use atoll_base::{Code, Failure};
 use atoll_client::password;
 use atoll_cluster::auth::{
-    Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord, refusal,
+    Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord,
 };
 use atoll_state_machine::KeyEnd;
+use atoll_state_machine::refusal::Refusal;
 use atoll_transport::TlsIdentity;
 use atoll_transport::link::NODE_CLAIM;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
@@ -152,7 +153,7 @@ impl Remote {
             )),
             (_, _, AuthMode::Off) => Ok(level(Level::Root, mode)),
             (_, Some(token), _) => {
-                let invalid = |why| refused(&format!("{}: {why}", refusal::INVALID_TOKEN));
+                let invalid = |cause| Failure::from(Refusal::InvalidToken { cause });
                 let token = auth.token_key.as_ref().and_then(|key| Token::verify(token, key));
                 let token = token.ok_or_else(|| invalid("it is not signed by this cluster"))?;
                 if !token.is_fresh() && before.is_none_or(|before| before.user.is_none()) {
@@ -220,7 +221,7 @@ impl Login {
     pub(crate) async fn authenticate(&self, user: &str, given: Secret) -> Result<Secret, Failure> {
         let auth = self.access().auth()?;
         let Some(key) = auth.token_key.as_ref().filter(|_| auth.mode != AuthMode::Off) else {
-            return Err(Failure::new(Code::PreconditionFailed, refusal::NOT_ENABLED));
+            return Err(Refusal::AuthNotEnabled.into());
         };
         let record = auth.users.get(user);
         let stored = record.map(|user| user.password.clone()).unwrap_or_default();
@@ -234,8 +235,8 @@ impl Login {
         }
         // An unknown name may be a password that was typed in the wrong place.
         let entry = self.entry(record.map(|_| user), "login");
-        self.access().audit.refusal(&entry, "refused", refusal::LOGIN_FAILED);
-        Err(Failure::new(Code::Unauthenticated, refusal::LOGIN_FAILED))
+        self.access().audit.refusal(&entry, "refused", &Refusal::LoginFailed.to_string());
+        Err(Refusal::LoginFailed.into())
     }
 
     /// As [`Self::authenticate`], but waits instead of failing with `Overloaded`: NATS has no error
@@ -414,6 +415,9 @@ impl Login {
             (None, _) if caller.mode == AuthMode::Off => return Ok(()),
             (Some(_), Err(Denied::Malformed(failure))) if caller.mode == AuthMode::On => {
                 return Err(failure);
+            }
+            (Some(user), Err(Denied::Lease(check))) => {
+                (Code::PermissionDenied, check.refusal(user).to_string())
             }
             (Some(user), Err(denied)) => {
                 (Code::PermissionDenied, format!("call refused: user {user} {denied}"))

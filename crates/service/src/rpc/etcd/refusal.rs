@@ -1,7 +1,7 @@
 //! etcd's errors. Its clients match both code and text.
 
 use atoll_base::{Code, Failure};
-use atoll_state_machine::refusal;
+use atoll_state_machine::refusal::Refusal;
 use atoll_transport::status::to_status;
 use tonic::{Code as Grpc, Status};
 
@@ -50,16 +50,11 @@ refusals! {
 /// Translates a failure to etcd's error. The original is attached as metadata.
 pub(crate) fn refused(failure: &Failure) -> Status {
     let known = match failure.code {
-        _ if let Some(known) = about_users(&failure.message) => known,
+        _ if let Some(known) = Refusal::of(failure).and_then(translate) => known,
         Code::Unauthenticated => no_user(),
         Code::PermissionDenied => permission_denied(),
         Code::Compacted => compacted(),
         Code::FutureRevision => future_revision(),
-        Code::NotFound if failure.message.starts_with(refusal::KEY_NOT_FOUND) => key_not_found(),
-        Code::NotFound if failure.message.starts_with(refusal::LEASE_NOT_FOUND) => {
-            lease_not_found()
-        }
-        Code::InvalidArgument if failure.message == refusal::DUPLICATE_KEY => duplicate_key(),
         Code::AlreadyExists => lease_exists(),
         Code::TooLarge => request_too_large(),
         Code::DiskFull => no_space(),
@@ -87,29 +82,38 @@ pub(crate) fn refused(failure: &Failure) -> Status {
 /// The error of a node that has not served the store since it started. etcd accepts no calls until
 /// it has a leader, and its clients permanently end watches on "no leader" but retry a timeout.
 pub(crate) fn while_starting(failure: &Failure) -> Status {
-    let status = refused(failure);
-    if status.message() == no_leader().message() { timed_out() } else { status }
+    match failure.code {
+        Code::NotLeader | Code::NoLeader | Code::StaleEpoch | Code::Unreachable => timed_out(),
+        _ => refused(failure),
+    }
 }
 
-/// Returns the refusal of a login or of a change of users, whose message begins with etcd's text.
-fn about_users(message: &str) -> Option<Status> {
-    use atoll_cluster::auth::refusal::*;
-    let text = message.split(':').next()?;
-    let code = match text {
-        USER_EXISTS
-        | USER_NOT_FOUND
-        | ROLE_EXISTS
-        | ROLE_NOT_FOUND
-        | ROLE_NOT_GRANTED
-        | PERMISSION_NOT_GRANTED
-        | NO_ROOT_USER
-        | NO_ROOT_ROLE
-        | NOT_ENABLED => Grpc::FailedPrecondition,
-        USER_EMPTY | ROLE_EMPTY | INVALID | LOGIN_FAILED => Grpc::InvalidArgument,
-        INVALID_TOKEN => Grpc::Unauthenticated,
+/// Returns etcd's error for a refusal that etcd has too.
+fn translate(refusal: Refusal<'_>) -> Option<Status> {
+    let code = match refusal {
+        Refusal::KeyNotFound => return Some(key_not_found()),
+        Refusal::LeaseNotFound { .. } => return Some(lease_not_found()),
+        Refusal::DuplicateKey => return Some(duplicate_key()),
+        Refusal::UserExists { .. }
+        | Refusal::UserNotFound { .. }
+        | Refusal::RoleExists { .. }
+        | Refusal::RoleNotFound { .. }
+        | Refusal::RoleNotGranted { .. }
+        | Refusal::PermissionNotGranted { .. }
+        | Refusal::NoRootUser
+        | Refusal::NoRootRole
+        | Refusal::AuthNotEnabled => Grpc::FailedPrecondition,
+        Refusal::UserNameEmpty
+        | Refusal::RoleNameEmpty
+        | Refusal::RootRequired
+        | Refusal::ReservedKeyspace { .. }
+        | Refusal::EmptyPermission
+        | Refusal::InvalidImport { .. }
+        | Refusal::LoginFailed => Grpc::InvalidArgument,
+        Refusal::InvalidToken { .. } => Grpc::Unauthenticated,
         _ => return None,
     };
-    Some(Status::new(code, format!("etcdserver: {text}")))
+    Some(Status::new(code, format!("etcdserver: {}", refusal.heading())))
 }
 
 /// The error for a response of the wrong type.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure};
+use atoll_base::Failure;
 use atoll_client::Stream;
 use atoll_client::pull::{
     PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
 };
+use atoll_state_machine::refusal::Refusal;
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -56,9 +57,8 @@ impl Consumer {
     }
 
     pub(super) async fn load(&self) -> Result<ConsumerState, Failure> {
-        let (stream, name) = self.names();
-        let missing = || format!("stream {stream} has no consumer {name}");
-        self.find().await?.ok_or_else(|| Failure::new(Code::NotFound, missing()))
+        let (stream, consumer) = self.names();
+        self.find().await?.ok_or_else(|| Refusal::ConsumerNotFound { stream, consumer }.into())
     }
 
     /// Reads its next messages, from offset `from` at the earliest.

@@ -7,6 +7,7 @@ use atoll_client::pull::{PullInfo, PullOptions, Start};
 use atoll_client::{Action, Stream};
 use atoll_cluster::auth::SubjectUse;
 use atoll_cluster::subjects::Pattern;
+use atoll_state_machine::refusal::Refusal;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
@@ -78,7 +79,7 @@ pub(super) async fn create(
         check_work_queue(&stream, &config).await?;
     }
     let consumer = Consumer::new(stream, &config.name);
-    let mut refusal = String::new();
+    let mut refusal = None;
     for _ in 0..TRIES_MAX {
         let old = consumer.find().await?;
         let (created, replaces) = match &old {
@@ -112,20 +113,18 @@ pub(super) async fn create(
                 return Ok((consumer, config, info));
             }
             Err(failure) if failure.code == Code::PreconditionFailed => {
-                if std::mem::replace(&mut refusal, failure.message) == refusal {
+                if refusal.replace(failure) == refusal {
                     break;
                 }
             }
-            Err(failure)
-                if failure.code == Code::Overloaded && failure.message.contains("consumers") =>
-            {
+            Err(failure) if let Some(Refusal::TooManyConsumers { .. }) = Refusal::of(&failure) => {
                 return Err(ApiError::new(400, 10026, "maximum consumers limit reached"));
             }
             Err(failure) => return Err(failure.into()),
         }
     }
     // It delivers without pause, or has workers of Atoll's own API.
-    Err(ApiError::new(500, 10012, refusal))
+    Err(ApiError::new(500, 10012, refusal.map(|it| it.message).unwrap_or_default()))
 }
 
 /// Takes the name from the subject or the configuration, or makes one up.

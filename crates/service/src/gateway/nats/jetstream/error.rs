@@ -1,6 +1,7 @@
 //! The errors of JetStream's API. Clients match the numbers, and some of the texts.
 
 use atoll_base::{Code, Failure};
+use atoll_state_machine::refusal::Refusal;
 use serde::Serialize;
 
 /// The field `error` of a response.
@@ -37,7 +38,7 @@ impl ApiError {
 impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         match failure.code {
-            Code::NotFound if failure.message.contains("has no consumer") => {
+            _ if let Some(Refusal::ConsumerNotFound { .. }) = Refusal::of(&failure) => {
                 Self::new(Self::NOT_FOUND, 10014, "consumer not found")
             }
             Code::NotFound => Self::new(Self::NOT_FOUND, 10059, "stream not found"),

@@ -1,0 +1,167 @@
+use atoll_base::ClusterFormat;
+use atoll_base::Code::*;
+
+use super::Refusal::*;
+use super::*;
+use crate::Expiry;
+
+/// Every refusal with the code and text that the releases have. `name` is its first name, which is
+/// `NAME` in the text.
+fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
+    vec![
+        (KeyNotFound, NotFound, "key not found"),
+        (DuplicateKey, InvalidArgument, "duplicate key given in txn request"),
+        (
+            ExpiryNeedsUpgrade { format: 2 },
+            PreconditionFailed,
+            "stored expiry times need cluster format 3, this cluster has 2: run atoll cluster \
+             upgrade",
+        ),
+        (LeaseNotFound { lease: 7 }, NotFound, "requested lease not found: lease 7"),
+        (
+            ForeignLease { user: name, action: "write", lease: 7, keyspace: "app" },
+            PermissionDenied,
+            "call refused: user NAME has no write permission for the keys, locks or streams of \
+             lease 7 in keyspace app",
+        ),
+        (
+            StreamHasPartitions { stream: name },
+            AlreadyExists,
+            "stream NAME already exists with partitions",
+        ),
+        (
+            ConsumerNotFound { stream: name, consumer: "mail" },
+            NotFound,
+            "stream NAME has no consumer mail",
+        ),
+        (
+            TooManyConsumers { stream: name, limit: 64 },
+            Overloaded,
+            "stream NAME has 64 consumers, which is the limit",
+        ),
+        (OtherStreamExpected, PreconditionFailed, "expected stream does not match"),
+    ]
+    .into_iter()
+    .chain(released_about_users(name))
+    .collect()
+}
+
+fn released_about_users(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
+    vec![
+        (UserNameEmpty, InvalidArgument, "user name is empty"),
+        (UserExists { user: name }, AlreadyExists, "user name already exists: NAME"),
+        (UserNotFound { user: name }, NotFound, "user name not found: NAME"),
+        (RoleNameEmpty, InvalidArgument, "role name is empty"),
+        (RoleExists { role: name }, AlreadyExists, "role name already exists: NAME"),
+        (RoleNotFound { role: name }, NotFound, "role name not found: NAME"),
+        (RoleNotGranted { role: name }, NotFound, "role is not granted to the user: NAME"),
+        (
+            PermissionNotGranted { role: name },
+            NotFound,
+            "permission is not granted to the role: NAME",
+        ),
+        (
+            NoRootUser,
+            PreconditionFailed,
+            "root user does not exist: run atoll user add root --role root",
+        ),
+        (
+            NoRootRole,
+            PreconditionFailed,
+            "root user does not have root role: run atoll user grant root root",
+        ),
+        (
+            RootRequired,
+            PreconditionFailed,
+            "invalid auth management: user root keeps the role root while users are enabled",
+        ),
+        (
+            ReservedKeyspace { keyspace: name },
+            InvalidArgument,
+            "invalid auth management: keyspace NAME is reserved for the role root",
+        ),
+        (EmptyPermission, InvalidArgument, "invalid auth management: the range is empty"),
+        (
+            InvalidImport { valid: 1, given: 2 },
+            InvalidArgument,
+            "invalid auth management: only 1 of 2 records are users or roles",
+        ),
+        (AuthNotEnabled, PreconditionFailed, "authentication is not enabled"),
+        (LoginFailed, Unauthenticated, "authentication failed, invalid user ID or password"),
+        (InvalidToken { cause: name }, Unauthenticated, "invalid auth token: NAME"),
+    ]
+}
+
+#[test]
+fn every_refusal_has_its_released_text_and_is_recognized_with_any_name() {
+    let texts = released("").into_iter().map(|(_, _, text)| text);
+    for name in texts.chain(["orders", "", " ", "{user}", "a: b", "größe"]) {
+        for (refusal, code, text) in released(name) {
+            let failure = Failure::new(code, text.replace("NAME", name));
+            assert_eq!(Failure::from(refusal), failure);
+            assert_eq!(Refusal::of(&failure), Some(refusal));
+            assert_eq!(Refusal::of(&Failure { code: Internal, ..failure }), None);
+        }
+    }
+}
+
+#[test]
+fn every_refusal_is_in_the_released_list() {
+    let listed: Vec<_> = released("").iter().map(|it| it.0.code_and_template().1).collect();
+    assert_eq!(listed, TEMPLATES);
+}
+
+#[test]
+fn a_name_does_not_turn_another_failure_into_a_refusal() {
+    let others = [
+        (NotFound, "stream NAME not found"),
+        (NotFound, "stream NAME was deleted and created again since"),
+        (NotFound, "keyspace NAME does not exist"),
+        (AlreadyExists, "stream NAME already exists with other options"),
+        (Overloaded, "stream NAME is full: 5 messages, limit 5"),
+        (Overloaded, "NAME is removing acknowledged messages: try again"),
+        (InvalidArgument, "NAME is deleted with orders"),
+        (PreconditionFailed, "NAME is a semaphore: ask for permits"),
+        (
+            PermissionDenied,
+            "call refused: user bob has no read permission for \"NAME\" in keyspace app",
+        ),
+    ];
+    for (_, _, text) in released("") {
+        let starts = (0..text.len()).map(|at| &text[at..]);
+        for name in starts.chain((0..text.len()).map(|at| &text[..at])) {
+            for (code, other) in others {
+                let failure = Failure::new(code, other.replace("NAME", name));
+                assert_eq!(Refusal::of(&failure), None, "{failure}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_format_check_writes_the_refusal_of_an_expiry() {
+    for format in [1, 2] {
+        let checked = ClusterFormat(format).require(ClusterFormat::V3, Expiry::FEATURE);
+        assert_eq!(checked, Err(ExpiryNeedsUpgrade { format }.into()));
+    }
+}
+
+#[test]
+fn a_ticket_has_its_released_text_and_replaces_another() {
+    let mut failure = Failure::new(Indeterminate, "the leader is gone");
+    assert_eq!(ticket(&failure), None);
+    set_ticket(&mut failure, "1-1-2-3-");
+    set_ticket(&mut failure, "a-2-2-3-6b");
+    assert_eq!(failure.message, "the leader is gone; outcome unknown, ticket a-2-2-3-6b");
+    assert_eq!(ticket(&failure), Some("a-2-2-3-6b"));
+}
+
+#[test]
+fn a_name_is_no_ticket() {
+    let name = "a; outcome unknown, ticket 1-1-2-3-";
+    assert_eq!(ticket(&UserNotFound { user: name }.into()), None);
+    let text = format!("key {name} is locked by a transaction");
+    let mut failure = Failure::new(DeadlineExceeded, &text);
+    set_ticket(&mut failure, "2-2-2-3-");
+    assert!(failure.message.starts_with(&text), "{failure}");
+}
