@@ -19,6 +19,7 @@ mod driver;
 mod fnv;
 mod gateway;
 mod instance;
+mod jetstream_code;
 mod job;
 mod mutex;
 mod open_files;

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::{SubjectConnection, Subjects};
+use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
 
 /// Reading from publishers pauses at this many queued bytes for their stream.
@@ -80,9 +81,9 @@ struct Queue {
     is_closed: bool,
 }
 
-/// Why a message was not stored: JetStream's `code`, `err_code` and `description`.
+/// Why a message was not stored: JetStream's code and description.
 #[derive(Clone)]
-pub(super) struct NotStored(u16, u16, String);
+pub(super) struct NotStored(JsCode, String);
 
 impl Feeds {
     pub(super) fn matching(&self, subject: &str) -> Vec<Arc<Feed>> {
@@ -220,7 +221,8 @@ impl Feed {
                 let duplicate = if duplicate { r#","duplicate":true"# } else { "" };
                 format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
             }
-            Err(NotStored(code, err_code, text)) => {
+            Err(NotStored(code, text)) => {
+                let (code, err_code) = code.numbers();
                 let error = json!({ "code": code, "err_code": err_code, "description": text });
                 json!({ "error": error, "stream": stream, "seq": 0 }).to_string()
             }
@@ -230,41 +232,44 @@ impl Feed {
 
 impl From<&Failure> for NotStored {
     fn from(failure: &Failure) -> Self {
-        // JetStream's codes: stream not found, too large, other stream, bad request, store failed,
-        // unavailable.
-        let (code, err_code) = match (failure.code, failure.happened) {
-            (Code::NotFound, Happened::No) => (404, 10059),
-            (Code::TooLarge, Happened::No) => (400, 10054),
+        let code = match (failure.code, failure.happened) {
+            (Code::NotFound, Happened::No) => JsCode::StreamNotFound,
+            (Code::TooLarge, Happened::No) => JsCode::MessageTooLarge,
             _ if Refusal::of(failure) == Some(Refusal::OtherStreamExpected) => {
-                return Self(400, 10060, failure.message.clone());
+                return Self(JsCode::WrongStream, failure.message.clone());
             }
-            (Code::Unsupported, Happened::No) => (400, 10003),
-            (_, Happened::No) => (503, 10077),
-            _ => (503, 10008),
+            (Code::Unsupported, Happened::No) => JsCode::BadRequest,
+            (_, Happened::No) => JsCode::StoreFailed,
+            _ => JsCode::Unavailable,
         };
-        Self(code, err_code, failure.to_string())
+        Self(code, failure.to_string())
     }
 }
 
 impl From<Rejected> for NotStored {
     /// Clients match these texts.
     fn from(rejected: Rejected) -> Self {
-        let full = |what| Self(503, 10077, format!("maximum {what} exceeded"));
+        let full = |what| Self(JsCode::StoreFailed, format!("maximum {what} exceeded"));
         match rejected {
-            Rejected::Last(last) => Self(400, 10071, format!("wrong last sequence: {last}")),
-            Rejected::LastId(id) => {
-                Self(400, 10070, format!("wrong last msg ID: {}", String::from_utf8_lossy(&id)))
+            Rejected::Last(last) => {
+                Self(JsCode::WrongLastSequence, format!("wrong last sequence: {last}"))
             }
+            Rejected::LastId(id) => Self(
+                JsCode::WrongLastId,
+                format!("wrong last msg ID: {}", String::from_utf8_lossy(&id)),
+            ),
             Rejected::Messages => full("messages"),
             Rejected::Bytes => full("bytes"),
             Rejected::PerSubject => full("messages per subject"),
-            Rejected::TooLarge => Self(400, 10054, "message size exceeds maximum allowed".into()),
-            Rejected::Rollup => Self(500, 10111, "rollup not permitted".into()),
+            Rejected::TooLarge => {
+                Self(JsCode::MessageTooLarge, "message size exceeds maximum allowed".into())
+            }
+            Rejected::Rollup => Self(JsCode::RollupFailed, "rollup not permitted".into()),
             Rejected::Unsupported => {
                 let text = "message not stored: a rollup removes at most 10000 messages and 64 MiB, \
                             and a condition on a subject needs a stream created through \
                             JetStream's API";
-                Self(400, 10003, text.into())
+                Self(JsCode::BadRequest, text.into())
             }
         }
     }
@@ -300,7 +305,7 @@ async fn publish_before_format_3(
         false => stream.publish_all(plain).await.map(Vec::into_iter),
     };
     let text = "message not stored: conditions and rollups need cluster format 3";
-    let refusal = NotStored(400, 10003, text.into());
+    let refusal = NotStored(JsCode::BadRequest, text.into());
     let result = |is_plain: bool| match &mut appended {
         _ if !is_plain => Err(refusal.clone()),
         Ok(all) => all.next().ok_or_else(|| refusal.clone()),

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{ApiError, ApiResult, first_broken};
 use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis, parse_time};
+use crate::jetstream_code::JsCode;
 
 const ACK_WAIT: u64 = 30_000 * NANOS_PER_MS;
 const MAX_ACK_PENDING: i64 = 1000;
@@ -137,14 +138,21 @@ impl ConsumerConfig {
         let is_original = self.replay_policy == ReplayPolicy::Original;
         let too_many = format!("max_waiting above {WAITING_MAX} is not supported");
         first_broken(&[
-            (is_original, 400, 10003, "replay_policy original is not supported"),
-            (self.max_waiting > WAITING_MAX, 400, 10003, &too_many),
-            (is_long, 400, 10116, "max deliver is required to be > length of backoff values"),
-            (is_limited, 400, 10082, "consumer requires ack policy for max ack pending"),
+            (is_original, JsCode::BadRequest, "replay_policy original is not supported"),
+            (self.max_waiting > WAITING_MAX, JsCode::BadRequest, &too_many),
+            (
+                is_long,
+                JsCode::MaxDeliverBackoff,
+                "max deliver is required to be > length of backoff values",
+            ),
+            (
+                is_limited,
+                JsCode::PendingNeedsAck,
+                "consumer requires ack policy for max ack pending",
+            ),
             (
                 self.num_replicas > replicas,
-                400,
-                10126,
+                JsCode::ConsumerReplicas,
                 "consumer config replica count exceeds parent stream",
             ),
         ])?;
@@ -172,33 +180,40 @@ impl ConsumerConfig {
         let (is_push, has_heartbeat) = (self.is_push(), self.idle_heartbeat > 0);
         let is_pattern = Pattern::new(&self.deliver_subject).is_ok();
         let is_subject = check_subject(&self.deliver_subject).is_ok();
-        let rule = |is_broken, err_code, text| (is_broken, 400, err_code, text);
         first_broken(&[
-            rule(is_push && !is_pattern, 10112, "invalid push consumer deliver subject"),
-            rule(is_push && !is_subject, 10079, "consumer deliver subject has wildcards"),
-            rule(
+            (
+                is_push && !is_pattern,
+                JsCode::InvalidDeliverSubject,
+                "invalid push consumer deliver subject",
+            ),
+            (
+                is_push && !is_subject,
+                JsCode::DeliverWildcards,
+                "consumer deliver subject has wildcards",
+            ),
+            (
                 is_push && self.max_waiting > 0,
-                10080,
+                JsCode::PushMaxWaiting,
                 "consumer in push mode can not set max waiting",
             ),
-            rule(
+            (
                 is_push && (1..HEARTBEAT_MIN).contains(&self.idle_heartbeat),
-                10103,
+                JsCode::SmallHeartbeat,
                 "consumer idle heartbeat needs to be >= 100ms",
             ),
-            rule(
+            (
                 !is_push && has_heartbeat,
-                10088,
+                JsCode::HeartbeatNeedsPush,
                 "consumer idle heartbeat requires a push based consumer",
             ),
-            rule(
+            (
                 !is_push && self.flow_control,
-                10089,
+                JsCode::FlowControlNeedsPush,
                 "consumer flow control requires a push based consumer",
             ),
-            rule(
+            (
                 self.flow_control && !has_heartbeat,
-                10108,
+                JsCode::FlowControlNeedsHeartbeat,
                 "consumer with flow control also needs heartbeats",
             ),
         ])
@@ -210,16 +225,19 @@ impl ConsumerConfig {
         let has_empty = self.filter_subjects.iter().any(String::is_empty);
         let too_many = format!("over {FILTERS_MAX} filter_subjects are not supported");
         first_broken(&[
-            (has_both, 400, 10136, both),
-            (has_empty, 400, 10139, "consumer filter in FilterSubjects cannot be empty"),
-            (self.filter_subjects.len() > FILTERS_MAX, 400, 10003, &too_many),
+            (has_both, JsCode::DuplicateFilters, both),
+            (has_empty, JsCode::EmptyFilter, "consumer filter in FilterSubjects cannot be empty"),
+            (self.filter_subjects.len() > FILTERS_MAX, JsCode::BadRequest, &too_many),
         ])?;
         let mut earlier: Vec<Pattern> = Vec::new();
         for filter in self.filters() {
             let it =
                 Pattern::new(filter).map_err(|_| ApiError::invalid_stream("invalid subject"))?;
             if earlier.iter().any(|other| other.covers(&it) || it.covers(other)) {
-                return Err(ApiError::new(400, 10138, "consumer subject filters cannot overlap"));
+                return Err(ApiError::new(
+                    JsCode::FiltersOverlap,
+                    "consumer subject filters cannot overlap",
+                ));
             }
             earlier.push(it);
         }
@@ -229,7 +247,8 @@ impl ConsumerConfig {
     /// Returns where the consumer begins.
     pub(super) fn start(&self) -> ApiResult<Start> {
         let time = self.opt_start_time.as_deref().map(parse_time);
-        let time = time.map(|it| it.ok_or_else(|| ApiError::new(400, 10025, "invalid JSON")));
+        let time =
+            time.map(|it| it.ok_or_else(|| ApiError::new(JsCode::InvalidJson, "invalid JSON")));
         let (time, offset) = (time.transpose()?, Some(self.opt_start_seq).filter(|it| *it > 0));
         let has_filter = self.filters().next().is_some();
         let (policy, start) = match self.deliver_policy {
@@ -260,13 +279,13 @@ impl ConsumerConfig {
         let text = format!(
             "consumer delivery policy is deliver {policy}, but optional {option} is {state} set"
         );
-        Err(ApiError::new(400, 10094, text))
+        Err(ApiError::new(JsCode::InvalidPolicy, text))
     }
 
     /// Checks that it may replace `old`.
     pub(super) fn check_update(&self, old: &Self) -> ApiResult<()> {
         let time = |it: &Self| it.opt_start_time.as_deref().map(parse_time);
-        let rule = |is_broken, text| (is_broken, 500, 10012, text);
+        let rule = |is_broken, text| (is_broken, JsCode::ConsumerCreateFailed, text);
         first_broken(&[
             rule(self.deliver_policy != old.deliver_policy, "deliver policy can not be updated"),
             rule(self.opt_start_seq != old.opt_start_seq, "start sequence can not be updated"),

@@ -21,6 +21,7 @@ use super::json::{Unknown, format_time};
 use super::stream_config::{Retention, StreamConfig};
 use super::streams::{LIST_MAX, ListRequest, NAMES_MAX, page};
 use crate::driver::Clock;
+use crate::jetstream_code::JsCode;
 
 /// How often a step is tried that needs an unchanged consumer. Each delivery changes it.
 const TRIES_MAX: usize = 200;
@@ -84,7 +85,7 @@ pub(super) async fn create(
         let old = consumer.find().await?;
         let (created, replaces) = match &old {
             None if action == CreateAction::Update => {
-                return Err(ApiError::new(400, 10149, "consumer does not exist"));
+                return Err(ApiError::new(JsCode::ConsumerDoesNotExist, "consumer does not exist"));
             }
             None => (Clock::wall().0, None),
             Some(old) => {
@@ -118,13 +119,19 @@ pub(super) async fn create(
                 }
             }
             Err(failure) if let Some(Refusal::TooManyConsumers { .. }) = Refusal::of(&failure) => {
-                return Err(ApiError::new(400, 10026, "maximum consumers limit reached"));
+                return Err(ApiError::new(
+                    JsCode::TooManyConsumers,
+                    "maximum consumers limit reached",
+                ));
             }
             Err(failure) => return Err(failure.into()),
         }
     }
     // It delivers without pause, or has workers of Atoll's own API.
-    Err(ApiError::new(500, 10012, refusal.map(|it| it.message).unwrap_or_default()))
+    Err(ApiError::new(
+        JsCode::ConsumerCreateFailed,
+        refusal.map(|it| it.message).unwrap_or_default(),
+    ))
 }
 
 /// Takes the name from the subject or the configuration, or makes one up.
@@ -136,17 +143,27 @@ fn set_name(config: &mut ConsumerConfig, subject: &CreateSubject<'_>) -> ApiResu
     first_broken(&[
         (
             subject.is_durable && config.durable_name.is_empty(),
-            400,
-            10018,
+            JsCode::DurableNotSet,
             "consumer expected to be durable but a durable name was not set",
         ),
-        (differs, 400, 10017, "consumer name in subject does not match durable name in request"),
-        (!is_name(name), 400, 10102, "consumer name can not contain '.', '*', '>' or whitespace"),
-        (name.contains(['/', '\\']), 400, 10127, "Consumer name can not contain path separators"),
+        (
+            differs,
+            JsCode::DurableMismatch,
+            "consumer name in subject does not match durable name in request",
+        ),
+        (
+            !is_name(name),
+            JsCode::InvalidConsumerName,
+            "consumer name can not contain '.', '*', '>' or whitespace",
+        ),
+        (
+            name.contains(['/', '\\']),
+            JsCode::ConsumerNameHasPath,
+            "Consumer name can not contain path separators",
+        ),
         (
             !subject.filter.is_empty() && subject.filter != config.filter_subject,
-            400,
-            10131,
+            JsCode::FilterMismatch,
             "Consumer create request did not match filtered subject from create subject",
         ),
     ])?;
@@ -164,8 +181,8 @@ async fn check_deliver_subject(call: &Call<'_>, stream: &Stream, subject: &str) 
     let is_cycle = patterns.iter().any(|it| it.matches(subject));
     first_broken(&[
         // Subscriptions are looked up only while some stream has subjects.
-        (patterns.is_empty(), 400, 10003, "a push consumer needs a stream with subjects"),
-        (is_cycle, 400, 10081, "consumer deliver subject forms a cycle"),
+        (patterns.is_empty(), JsCode::BadRequest, "a push consumer needs a stream with subjects"),
+        (is_cycle, JsCode::DeliverCycle, "consumer deliver subject forms a cycle"),
     ])
 }
 
@@ -180,24 +197,27 @@ async fn check_work_queue(stream: &Stream, config: &ConsumerConfig) -> ApiResult
     };
     let shares =
         |it: &PullInfo| it.options.filters.is_empty() || it.options.filters.iter().any(overlaps);
-    let rule = |is_broken, err_code, text| (is_broken, 400, err_code, text);
     let pulls_without_acks = !config.is_push() && config.ack_policy == AckPolicy::None;
     first_broken(&[
-        rule(pulls_without_acks, 10084, "consumer in pull mode requires ack policy"),
-        rule(
+        (pulls_without_acks, JsCode::PullNeedsAck, "consumer in pull mode requires ack policy"),
+        (
             config.ack_policy != AckPolicy::Explicit,
-            10098,
+            JsCode::WorkQueueAck,
             "workqueue stream requires explicit ack",
         ),
-        rule(
+        (
             own.is_empty() && !others.is_empty(),
-            10099,
+            JsCode::WorkQueueUnfiltered,
             "multiple non-filtered consumers not allowed on workqueue stream",
         ),
-        rule(others.iter().any(shares), 10100, "filtered consumer not unique on workqueue stream"),
-        rule(
+        (
+            others.iter().any(shares),
+            JsCode::WorkQueueNotUnique,
+            "filtered consumer not unique on workqueue stream",
+        ),
+        (
             config.deliver_policy != DeliverPolicy::All,
-            10101,
+            JsCode::WorkQueueDeliverAll,
             "consumer must be deliver all on workqueue stream",
         ),
     ])
@@ -211,11 +231,11 @@ fn check_update(
     old: &ConsumerConfig,
 ) -> ApiResult<()> {
     if action == CreateAction::Create && config != old {
-        return Err(ApiError::new(400, 10148, "consumer already exists"));
+        return Err(ApiError::new(JsCode::ConsumerExists, "consumer already exists"));
     }
     config.check_update(old)?;
     let is_moved = config.deliver_subject != old.deliver_subject && is_bound(call, consumer, old);
-    first_broken(&[(is_moved, 400, 10013, "consumer name already in use")])
+    first_broken(&[(is_moved, JsCode::ConsumerNameInUse, "consumer name already in use")])
 }
 
 fn is_bound(call: &Call<'_>, consumer: &Consumer, config: &ConsumerConfig) -> bool {

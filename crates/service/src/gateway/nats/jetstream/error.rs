@@ -4,6 +4,8 @@ use atoll_base::{Code, Failure};
 use atoll_state_machine::refusal::Refusal;
 use serde::Serialize;
 
+use crate::jetstream_code::JsCode;
+
 /// The field `error` of a response.
 #[derive(Serialize, Debug)]
 pub(super) struct ApiError {
@@ -18,20 +20,21 @@ impl ApiError {
     pub(super) const DENIED: u16 = 403;
     pub(super) const NOT_FOUND: u16 = 404;
 
-    pub(super) fn new(code: u16, err_code: u16, description: impl Into<String>) -> Self {
+    pub(super) fn new(code: JsCode, description: impl Into<String>) -> Self {
+        let (code, err_code) = code.numbers();
         Self { code, err_code, description: description.into() }
     }
 
     pub(super) fn bad_request(description: impl Into<String>) -> Self {
-        Self::new(400, 10003, description)
+        Self::new(JsCode::BadRequest, description)
     }
 
     pub(super) fn invalid_stream(description: impl Into<String>) -> Self {
-        Self::new(500, 10052, description)
+        Self::new(JsCode::InvalidStream, description)
     }
 
     pub(super) fn other_stream() -> Self {
-        Self::new(400, 10056, "stream name in subject does not match request")
+        Self::new(JsCode::StreamMismatch, "stream name in subject does not match request")
     }
 }
 
@@ -39,27 +42,25 @@ impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         match failure.code {
             _ if let Some(Refusal::ConsumerNotFound { .. }) = Refusal::of(&failure) => {
-                Self::new(Self::NOT_FOUND, 10014, "consumer not found")
+                Self::new(JsCode::ConsumerNotFound, "consumer not found")
             }
-            Code::NotFound => Self::new(Self::NOT_FOUND, 10059, "stream not found"),
-            _ if is_denial(&failure) => Self::new(Self::DENIED, 10003, failure.message),
+            Code::NotFound => Self::new(JsCode::StreamNotFound, "stream not found"),
+            _ if is_denial(&failure) => Self::new(JsCode::Denied, failure.message),
             Code::InvalidArgument
             | Code::TooLarge
             | Code::Unsupported
             | Code::AlreadyExists
             | Code::PreconditionFailed => Self::bad_request(failure.message),
-            // Insufficient storage.
-            Code::DiskFull => Self::new(500, 10047, failure.message),
-            // Temporarily unavailable.
-            _ => Self::new(503, 10008, failure.to_string()),
+            Code::DiskFull => Self::new(JsCode::StorageExceeded, failure.message),
+            _ => Self::new(JsCode::Unavailable, failure.to_string()),
         }
     }
 }
 
-/// Returns the error, given as code, `err_code` and description, of the first rule that is broken.
-pub(super) fn first_broken(rules: &[(bool, u16, u16, &str)]) -> ApiResult<()> {
+/// Returns the error, given as code and description, of the first rule that is broken.
+pub(super) fn first_broken(rules: &[(bool, JsCode, &str)]) -> ApiResult<()> {
     match rules.iter().find(|(is_broken, ..)| *is_broken) {
-        Some(&(_, code, err_code, text)) => Err(ApiError::new(code, err_code, text)),
+        Some(&(_, code, text)) => Err(ApiError::new(code, text)),
         None => Ok(()),
     }
 }

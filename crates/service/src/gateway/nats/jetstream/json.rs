@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::error::{ApiError, ApiResult};
+use crate::jetstream_code::JsCode;
 
 /// Go's zero time.
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
@@ -72,7 +73,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> ApiResult<T> 
             all.values_mut().for_each(remove_nulls);
         }
     }
-    let invalid = |error| ApiError::new(400, 10025, format!("invalid JSON: {error}"));
+    let invalid = |error| ApiError::new(JsCode::InvalidJson, format!("invalid JSON: {error}"));
     if body.trim_ascii().is_empty() {
         return Ok(T::default());
     }

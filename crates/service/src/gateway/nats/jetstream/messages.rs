@@ -15,6 +15,7 @@ use super::error::{ApiError, ApiResult, first_broken, unexpected_reply};
 use super::inbox::{Inbox, header_block, subject_of};
 use super::json::{Unknown, format_time};
 use super::stream_config::StreamConfig;
+use crate::jetstream_code::JsCode;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -51,7 +52,7 @@ struct PurgeRequest {
 pub(super) async fn get(call: &Call<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::Read)?;
     let found = find(&stream, call.request()?).await?;
-    let it = found.ok_or_else(|| ApiError::new(404, 10037, "no message found"))?;
+    let it = found.ok_or_else(|| ApiError::new(JsCode::MessageNotFound, "no message found"))?;
     let time = format_time(Some(it.appended_at));
     let mut message = json!({ "subject": subject_of(&it, name), "seq": it.offset, "time": time });
     for (field, bytes) in [("hdrs", &header_block(&it.headers, &[])[..]), ("data", &it.body)] {
@@ -70,14 +71,14 @@ pub(super) async fn get_directly(
 ) -> ApiResult<()> {
     let stream = call.stream(name, Action::Read)?;
     let request = match (subject.is_empty(), call.body.is_empty()) {
-        (true, true) => return Err(ApiError::new(408, 10003, "Empty Request")),
+        (true, true) => return Err(ApiError::new(JsCode::BadDirectGet, "Empty Request")),
         (true, false) => call.request()?,
         (false, true) => GetRequest { last_by_subj: subject.to_owned(), ..GetRequest::default() },
-        (false, false) => return Err(ApiError::new(408, 10003, "Bad Request")),
+        (false, false) => return Err(ApiError::new(JsCode::BadDirectGet, "Bad Request")),
     };
     let (described, found) = tokio::join!(stream.describe(), find(&stream, request));
     if !StreamConfig::of(name, &described?)?.config.allow_direct {
-        return Err(ApiError::new(503, 10003, "allow_direct is not set"));
+        return Err(ApiError::new(JsCode::DirectGetNotAllowed, "allow_direct is not set"));
     }
     let Some(it) = found? else {
         inbox.status("404 Message Not Found");
@@ -141,12 +142,12 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     let described = stream.describe().await?;
     let is_denied = StreamConfig::of(name, &described)?.config.deny_delete;
     first_broken(&[
-        (is_denied, 500, 10057, "message delete not permitted"),
-        (seq >= described.next, 500, 10057, "stream store EOF"),
-        (seq < described.first, 500, 10057, "no message found"),
+        (is_denied, JsCode::DeleteFailed, "message delete not permitted"),
+        (seq >= described.next, JsCode::DeleteFailed, "stream store EOF"),
+        (seq < described.first, JsCode::DeleteFailed, "no message found"),
     ])?;
     match remove(&stream, &None, seq, seq + 1).await? {
-        0 => Err(ApiError::new(400, 10043, format!("sequence {seq} not found"))),
+        0 => Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found"))),
         _ => Ok(json!({ "success": true })),
     }
 }
@@ -158,8 +159,8 @@ pub(super) async fn purge(call: &Call<'_>, name: &str) -> ApiResult {
     let described = stream.describe().await?;
     let is_denied = StreamConfig::of(name, &described)?.config.deny_purge;
     first_broken(&[
-        (seq > 0 && keep > 0, 400, 10003, "bad request"),
-        (is_denied, 500, 10110, "stream purge not permitted"),
+        (seq > 0 && keep > 0, JsCode::BadRequest, "bad request"),
+        (is_denied, JsCode::PurgeFailed, "stream purge not permitted"),
     ])?;
     let filter = Some(Bytes::from(filter)).filter(|it| !it.is_empty());
     let (first, next) = (described.first, described.next);

@@ -22,6 +22,7 @@ use super::inbox::{Inbox, deny};
 use super::queue::{Request, Requests};
 use super::receiver::{PullRequest, Receiver};
 use super::{messages, streams};
+use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
 use crate::rpc::access::Stage;
 
@@ -187,7 +188,7 @@ impl Session {
             _ if node.ctx.format() < ClusterFormat::V3 => {
                 let text =
                     "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
-                self.respond(envelope, "error", Err(ApiError::new(503, 10039, text)));
+                self.respond(envelope, "error", Err(ApiError::new(JsCode::NotEnabled, text)));
             }
             ["API", "CONSUMER", "MSG", "NEXT", stream, name] => {
                 let Some(inbox) = self.inbox(envelope) else { return };

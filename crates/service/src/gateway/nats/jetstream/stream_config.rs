@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{ApiError, ApiResult, first_broken};
 use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis};
+use crate::jetstream_code::JsCode;
 
 /// The keyspace of all JetStream streams.
 pub(super) const KEYSPACE: &str = "default";
@@ -116,11 +117,15 @@ impl StreamConfig {
             self.subjects.push(name.to_owned());
         }
         let has_subject = |prefix| self.subjects.iter().any(|it| it.starts_with(prefix));
-        let invalid = |is_broken, text| (is_broken, 500, 10052, text);
+        let invalid = |is_broken, text| (is_broken, JsCode::InvalidStream, text);
         let too_many = format!("replicas > {replicas} not supported: the keyspace has no more");
         first_broken(&[
-            (name.contains(['/', '\\']), 400, 10128, "Stream name can not contain path separators"),
-            (self.num_replicas > replicas, 500, 10074, &too_many),
+            (
+                name.contains(['/', '\\']),
+                JsCode::StreamNameHasPath,
+                "Stream name can not contain path separators",
+            ),
+            (self.num_replicas > replicas, JsCode::StreamReplicas, &too_many),
             invalid((1..MAX_AGE_MIN).contains(&self.max_age), "max age needs to be >= 100ms"),
             invalid(
                 (1..self.duplicate_window).contains(&self.max_age),

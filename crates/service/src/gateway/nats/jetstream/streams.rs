@@ -15,6 +15,7 @@ use super::error::{ApiError, ApiResult};
 use super::json::{Stored, Unknown, format_time};
 use super::stream_config::{KEYSPACE, StreamConfig};
 use crate::driver::Clock;
+use crate::jetstream_code::JsCode;
 
 /// Entries of a page of names, and of a page of descriptions.
 pub(super) const NAMES_MAX: usize = 1024;
@@ -147,11 +148,14 @@ fn not_configured(failure: Failure) -> ApiError {
 }
 
 fn name_in_use() -> ApiError {
-    ApiError::new(400, 10058, "stream name already in use with a different configuration")
+    ApiError::new(
+        JsCode::StreamNameInUse,
+        "stream name already in use with a different configuration",
+    )
 }
 
 fn overlap() -> ApiError {
-    ApiError::new(400, 10065, "subjects overlap with an existing stream")
+    ApiError::new(JsCode::SubjectsOverlap, "subjects overlap with an existing stream")
 }
 
 fn check_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -> ApiResult<()> {
