@@ -3,6 +3,7 @@
 //! Each is a function from the tree to findings, in a file of its own.
 
 mod decoders;
+mod failure_text;
 mod imports;
 mod layers;
 mod links;
@@ -59,6 +60,7 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     imports::check(&modules, &mut found);
     test_names::check(tree, &mut found);
     decoders::check(tree, &mut found);
+    failure_text::check(tree, &mut found);
     layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);
