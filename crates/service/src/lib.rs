@@ -27,6 +27,7 @@ mod remote_catalog;
 mod restart;
 mod rpc;
 pub mod serve;
+mod spawn;
 mod systemd;
 mod tasks;
 #[cfg(test)]

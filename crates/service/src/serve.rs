@@ -11,6 +11,7 @@ use crate::config::{self, LogFormat, NodeConfig};
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
 use crate::restart::{self, restart};
+use crate::spawn::{Scope, spawn};
 use crate::systemd::Notifier;
 
 /// The flags of `atoll serve`: one per setting.
@@ -51,7 +52,10 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     open_files::fit(&mut config, open_files::raise_limit(), 1);
     runtime(config.network_threads())?.block_on(async {
         // Before the start, which may take long: without a handler the signal ends the process.
-        tokio::spawn(reload_on(signal(SignalKind::hangup())?, config.tls.clone()));
+        spawn(
+            Scope::Shared("the handler of SIGHUP"),
+            reload_on(signal(SignalKind::hangup())?, config.tls.clone()),
+        );
         let (node, mut signals) = start(config).await?;
         let systemd = Notifier::from_environment();
         let fatal_error = tokio::select! {

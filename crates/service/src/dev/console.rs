@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::supervisor::{Action, Supervisor};
 use crate::gateway::{console, http};
+use crate::spawn::{Scope, spawn};
 
 /// Refresh interval, short enough to show an election, which takes about a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -78,7 +79,7 @@ async fn act(
     Json(order): Json<Order>,
 ) -> Response {
     // Spawned, so that a browser disconnect cannot leave a node half stopped.
-    let acting = tokio::spawn(async move { nodes.act(NodeId(node), order.action).await });
+    let acting = spawn(Scope::Isolated, async move { nodes.act(NodeId(node), order.action).await });
     match acting.await {
         Ok(Ok(state)) => Json(json!({ "node": node, "state": state })).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why).into_response(),

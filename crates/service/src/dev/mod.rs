@@ -28,6 +28,7 @@ use crate::config::{self, Bootstrap, Member, NodeConfig};
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
 use crate::serve::{StopSignals, runtime, start_logging};
+use crate::spawn::{Scope, spawn};
 use atoll_text::{note, show};
 
 /// Timeout for the first successful request.
@@ -150,7 +151,10 @@ async fn start_console(
     let warn = |error: &_| note!("no console: can't listen on 127.0.0.1:{port}: {error}");
     let listener = bound.inspect_err(warn).ok()?;
     let address = listener.local_addr().ok();
-    tokio::spawn(console::serve(nodes.clone(), listener, stop));
+    spawn(
+        Scope::Shared("the console of the cluster"),
+        console::serve(nodes.clone(), listener, stop),
+    );
     address
 }
 
@@ -210,7 +214,10 @@ async fn place_in_region(
     let region = network.topology.region_of(config.node_id).context("each node has a region")?;
     for listener in [&mut listeners.client, &mut listeners.peer] {
         let public = std::mem::replace(listener, TcpListener::bind("127.0.0.1:0").await?);
-        tokio::spawn(network.clone().forward(public, listener.local_addr()?, region.clone()));
+        spawn(
+            Scope::Shared("a proxy between regions"),
+            network.clone().forward(public, listener.local_addr()?, region.clone()),
+        );
     }
     config.region = Some(region.clone());
     // Each connection takes three files here.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::caller::{Caller, GREETING_BYTES_MAX};
 use super::topology::Topology;
+use crate::spawn::{Scope, spawn};
 
 const READ_BYTES: usize = 64 << 10;
 /// Reads that may wait in one direction of a connection. Then its sender has to wait.
@@ -73,7 +74,7 @@ impl Network {
             };
             let connection = Connection::new(self.clone(), region.clone());
             // After an error both sockets are closed, which tells both sides.
-            tokio::spawn(async move {
+            spawn(Scope::Isolated, async move {
                 let node = TcpStream::connect(port).await?;
                 caller.set_nodelay(true)?;
                 node.set_nodelay(true)?;
@@ -178,9 +179,9 @@ mod tests {
     async fn connect(network: &Arc<Network>, region: &str) -> DuplexStream {
         let ((mut client, caller), (node, server)) = (duplex(1 << 20), duplex(1 << 20));
         let connection = Connection::new(network.clone(), "us".parse().unwrap());
-        tokio::spawn(async move { connection.carry(split(caller), split(node)).await });
+        spawn(Scope::Isolated, async move { connection.carry(split(caller), split(node)).await });
         let (mut requests, mut responses) = split(server);
-        tokio::spawn(async move { tokio::io::copy(&mut requests, &mut responses).await });
+        spawn(Scope::Isolated, async move { tokio::io::copy(&mut requests, &mut responses).await });
         echo(&mut client, &greeting(&[(REGION, region)])).await;
         client
     }

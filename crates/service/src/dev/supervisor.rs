@@ -12,6 +12,7 @@ use tokio::task::AbortHandle;
 use super::proxy::Network;
 use crate::config::NodeConfig;
 use crate::instance::{Addresses, Instance, Listeners};
+use crate::spawn::{Scope, spawn, spawn_in};
 use atoll_text::note;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -118,7 +119,7 @@ impl Supervisor {
     fn watch(self: &Arc<Self>, id: NodeId, running: &mut Running) {
         let Some(instance) = &running.instance else { return };
         let (supervisor, ctx) = (self.clone(), instance.ctx().clone());
-        let watcher = tokio::spawn(async move {
+        let watcher = spawn(Scope::Shared("the watcher of a node"), async move {
             let why = ctx.wait_fatal_error().await;
             drop(ctx);
             supervisor.on_fatal_error(id, why).await;
@@ -226,7 +227,7 @@ impl Supervisor {
         let mut stopping = tokio::task::JoinSet::new();
         for node in &self.nodes {
             if let Some(instance) = node.running.lock().await.take_instance() {
-                stopping.spawn(instance.stop());
+                spawn_in(&mut stopping, Scope::Isolated, instance.stop());
             }
         }
         stopping.join_all().await;

@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 
 use super::node_context::{Caller, NodeContext};
 use crate::config::{Member, NodeConfig};
+use crate::spawn::{Scope, spawn_in};
 
 /// Timeout for probing one peer or fetching the catalog.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,7 +107,7 @@ async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -
     let mut probes = JoinSet::new();
     for member in others {
         let (node, address, tls) = (member.node, member.peer.clone(), tls.cloned());
-        probes.spawn(async move {
+        spawn_in(&mut probes, Scope::Isolated, async move {
             (node, ask_founding(&address, identity, tls.as_ref(), PROBE_TIMEOUT).await)
         });
     }

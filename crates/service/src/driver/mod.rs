@@ -47,9 +47,11 @@
 //!
 //! - **FATAL-1** A failed fsync, or a log write that fails other than by a full disk, aborts the
 //!   process: the disk's contents are unknown until a restart reads them.
-//! - **FATAL-2** A panic in a lane, log or maintenance thread, or in a background task, aborts the
-//!   process. A failed assertion in one replica is caught in the lane and quarantines only that
-//!   replica. An engine that rejects writes also aborts it, and a damaged one restarts it; see [`guarded`].
+//! - **FATAL-2** A panic in a lane, log or maintenance thread, or in a shared task, aborts the
+//!   process. A panic in the task of one connection or call ends only that; see [`crate::spawn`].
+//!   A failed assertion in one replica is caught in the lane and quarantines only that replica. An
+//!   engine that rejects writes also aborts the process, and a damaged one restarts it; see
+//!   [`guarded`].
 //! - **FATAL-3** Requests and peer messages are rejected when a lane's queue is full. Mandatory
 //!   inputs (written, persisted, catalog) are never rejected; their producers bound them.
 

@@ -13,7 +13,6 @@ use atoll_node::{Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, Ra
 use atoll_storage::{
     Engine, EngineError, FjallOptions, LogError, LogOptions, LogWriter, RealDisk, Recovered,
 };
-use atoll_transport::fatal::supervised;
 use atoll_transport::link::{self, LinkSettings, Links, Peer, Receiver};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
@@ -43,6 +42,7 @@ use super::subjects::Subjects;
 use super::threads::{self, Running};
 use super::{format, founding};
 use crate::config::NodeConfig;
+use crate::spawn::{Scope, spawn};
 
 /// How long a stopping node waits for its leadership transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -164,9 +164,9 @@ impl Node {
         let peer_server = serve_peers(&ctx, peers);
         let founding =
             begin(config.clone(), ctx.clone(), folder.clone(), identity, initial_members);
-        let founding = tokio::spawn(supervised("the bootstrap task", founding));
+        let founding = spawn(Scope::Shared("the bootstrap task"), founding);
         let format = format::follow(ctx.clone(), folder.clone());
-        let format = tokio::spawn(supervised("the format upgrade task", format));
+        let format = spawn(Scope::Shared("the format upgrade task"), format);
         let node = Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format };
         Ok((node, registry))
     }
@@ -230,7 +230,7 @@ impl Node {
 /// Accepts the links of other nodes.
 fn serve_peers(ctx: &Arc<NodeContext>, listener: TcpListener) -> tokio::task::JoinHandle<()> {
     let receiver = Receiver::new(ctx.links.clone()).with_node_token(ctx.node_token.clone());
-    tokio::spawn(supervised("the peer server", receiver.telling(is_new(ctx)).serve(listener)))
+    spawn(Scope::Shared("the peer server"), receiver.telling(is_new(ctx)).serve(listener))
 }
 
 /// This node's identity at startup.

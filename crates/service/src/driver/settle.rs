@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::node_context::NodeContext;
 use crate::mutex::lock;
+use crate::spawn::{Scope, spawn_in};
 
 /// Queue capacity. A dropped report is repeated a second later.
 const QUEUE_MAX: usize = 1024;
@@ -70,7 +71,7 @@ where
                 let id = (found.txn, found.part.clone());
                 if running.insert(id.clone()) {
                     let settled = settle(found);
-                    tasks.spawn(async move {
+                    spawn_in(&mut tasks, Scope::Isolated, async move {
                         settled.await;
                         id
                     });

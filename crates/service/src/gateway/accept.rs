@@ -7,6 +7,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::spawn::{Scope, spawn_in};
+
 /// Serves each connection in a task until `stop`, then waits for the tasks. Connections beyond the
 /// limit go to `refuse`. `what` names a connection in the log.
 pub(super) async fn accept_all<F: Future<Output = ()> + Send + 'static>(
@@ -29,7 +31,7 @@ pub(super) async fn accept_all<F: Future<Output = ()> + Send + 'static>(
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, address)) if connections.len() < connections_max => {
-                connections.spawn(serve(stream, address));
+                spawn_in(&mut connections, Scope::Isolated, serve(stream, address));
             }
             Ok((stream, address)) => {
                 tracing::debug!(connections_max, %address, "{what} is refused");

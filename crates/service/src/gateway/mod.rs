@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::Client;
-use atoll_transport::fatal::supervised;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -29,6 +28,7 @@ pub(crate) use crate::rpc::in_flight::InFlight;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 use crate::rpc::etcd::handled::HandledCalls;
+use crate::spawn::{Scope, spawn};
 use crate::tasks::Tasks;
 
 /// The servers of one node.
@@ -92,14 +92,14 @@ impl Gateways {
             stop.subscribe(),
             tasks,
         );
-        servers.push(tokio::spawn(supervised("the gRPC server", grpc)));
+        servers.push(spawn(Scope::Shared("the gRPC server"), grpc));
         let connections_max = config.http_connections_max;
         let http = http::serve(routes, http, config.tls.clone(), connections_max, stop.subscribe());
-        servers.push(tokio::spawn(supervised("the HTTP server", http)));
+        servers.push(spawn(Scope::Shared("the HTTP server"), http));
         if let Some(listener) = nats {
             let handshake = nats::Handshake { access, tls: config.tls.clone() };
             let nats = nats::serve(handshake, listener, config.connections_max, stop.subscribe());
-            servers.push(tokio::spawn(supervised("the NATS server", nats)));
+            servers.push(spawn(Scope::Shared("the NATS server"), nats));
         }
         Self { servers, flight, stop }
     }

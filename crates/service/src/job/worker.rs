@@ -19,6 +19,7 @@ use super::cleanup::sweep;
 use super::input::{PreparedJob, log_text};
 use super::limits::JobLimits;
 use super::slot::{Slot, remove_file};
+use crate::spawn::{Scope, spawn_in};
 
 /// How long the claims of a node outlive it.
 const LEASE_TTL: Duration = Duration::from_secs(3);
@@ -247,7 +248,7 @@ impl<'a> Worker<'a> {
         let progress = slot.progress.clone();
         self.running.insert(claim.attempt, Running { job, task, number, claim, progress });
         let result = slot.start();
-        self.ended.spawn(async move {
+        spawn_in(&mut self.ended, Scope::Isolated, async move {
             let result = match result {
                 Ok(result) => result.await.unwrap_or_else(|_| {
                     Err(JobError::Function("the attempt panicked; see the node's log".to_owned()))

@@ -238,6 +238,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::spawn::{Scope, spawn};
 
     /// "http://127.0.0.1:2379" in Huffman code.
     const CODED: &[u8] =
@@ -273,7 +274,7 @@ mod tests {
             let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
             bytes.extend(request(1, b"http://127.0.0.1:2379"));
             bytes.extend(request(3, b"https://db1:2379"));
-            let sending = tokio::spawn(async move {
+            let sending = spawn(Scope::Isolated, async move {
                 for piece in bytes.chunks(size) {
                     far.write_all(piece).await.unwrap();
                     tokio::task::yield_now().await;

@@ -161,6 +161,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
+    use crate::spawn::{Scope, spawn};
 
     const LONG: Duration = Duration::from_secs(20);
     const SOON: Duration = Duration::from_millis(5);
@@ -198,7 +199,7 @@ mod tests {
     #[tokio::test]
     async fn responsive_peer_is_pinged_again() {
         let (near, mut far) = tokio::io::duplex(1 << 16);
-        let watched = tokio::spawn(watched(near, LONG));
+        let watched = spawn(Scope::Isolated, watched(near, LONG));
         let answered = async {
             greet(&mut far).await;
             let mut pings = 0;

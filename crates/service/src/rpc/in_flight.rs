@@ -29,6 +29,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::spawn::{Scope, spawn};
 
     #[tokio::test]
     async fn idle_only_after_the_last_request() {
@@ -38,7 +39,7 @@ mod tests {
         drop(first);
         let over = tokio::time::timeout(Duration::from_millis(5), flight.is_over()).await;
         assert!(over.is_err(), "one is still in flight");
-        let waiter = tokio::spawn({
+        let waiter = spawn(Scope::Isolated, {
             let flight = flight.clone();
             async move { flight.is_over().await }
         });

@@ -26,6 +26,7 @@ use super::gzip;
 use super::in_flight::InFlight;
 use super::response::{OutgoingBody, ResponseFuture};
 use super::stream::{IncomingCall, answer};
+use crate::spawn::{Scope, spawn};
 
 /// All gRPC services, as one connection sees them.
 #[derive(Clone)]
@@ -226,7 +227,7 @@ fn spawn_call(
     respond: SendResponse<Bytes>,
     held: impl Send + 'static,
 ) {
-    tokio::spawn(async move {
+    spawn(Scope::Isolated, async move {
         // Fails only if the client has cancelled or disconnected.
         let _ = answer(call, respond).await;
         drop(held);

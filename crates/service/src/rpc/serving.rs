@@ -14,6 +14,7 @@ use tokio_stream::{Stream, StreamExt};
 
 use super::connection;
 use super::service::Service;
+use crate::spawn::{Scope, spawn_in};
 
 /// An HTTP/1 connection is closed after this time without a request. It is no usual keepalive
 /// interval of leases, so that their requests don't meet the close.
@@ -41,7 +42,7 @@ pub(crate) async fn serve(
         let Ok(accepted) = accepted else { continue };
         let (service, limits, stop) =
             (service.for_connection(&accepted), limits.clone(), stop.clone());
-        connections.spawn(async move {
+        spawn_in(&mut connections, Scope::Isolated, async move {
             match accepted.protocol() {
                 Protocol::Get => serve_http1(accepted, service, stop).await,
                 _ => connection::serve(accepted, service, &limits, stop).await,

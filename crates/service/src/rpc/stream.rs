@@ -162,6 +162,7 @@ pub(super) mod tests {
     use tonic::body::Body;
 
     use super::*;
+    use crate::spawn::{Scope, spawn};
 
     const LONG: Duration = Duration::from_secs(20);
 
@@ -195,16 +196,16 @@ pub(super) mod tests {
         body: &'static [&'static [u8]],
     ) -> (h2::client::ResponseFuture, IncomingCall) {
         let (near, far) = tokio::io::duplex(1 << 12);
-        let server = tokio::spawn(async move {
+        let server = spawn(Scope::Isolated, async move {
             let mut http = h2::server::handshake::<_>(near).await.unwrap();
             let (request, respond) = http.accept().await.unwrap().unwrap();
-            tokio::spawn(async move { while http.accept().await.is_some() {} });
+            spawn(Scope::Isolated, async move { while http.accept().await.is_some() {} });
             let (head, body) = request.into_parts();
             IncomingCall { head, body: body.into(), respond }
         });
         let (mut sender, connection): (SendRequest<Bytes>, _) =
             h2::client::handshake(far).await.unwrap();
-        tokio::spawn(connection);
+        spawn(Scope::Isolated, connection);
         let request = http::Request::post("http://here/").body(()).unwrap();
         let (response, mut stream) = sender.send_request(request, body.is_empty()).unwrap();
         for (n, piece) in (1..).zip(body) {
@@ -237,7 +238,8 @@ pub(super) mod tests {
         trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
         let pieces = (0..20).map(|n| Ok(Frame::data(Bytes::from(vec![n; PIECE]))));
         let said = frames(pieces.chain([Ok(Frame::trailers(trailers))]));
-        let answering = tokio::spawn(answer(ready(http::Response::new(said)), incoming.respond));
+        let answering =
+            spawn(Scope::Isolated, answer(ready(http::Response::new(said)), incoming.respond));
         let mut body = response.await.unwrap().into_body();
         let mut all = Vec::new();
         while let Some(data) = tokio::time::timeout(LONG, body.data()).await.unwrap() {
@@ -266,7 +268,7 @@ pub(super) mod tests {
             let _under = under;
             pending().await
         };
-        let answering = tokio::spawn(answer(call, incoming.respond));
+        let answering = spawn(Scope::Isolated, answer(call, incoming.respond));
         drop(response);
         tokio::time::timeout(LONG, is_gone).await.expect("the call was dropped").unwrap();
         assert!(answering.await.unwrap().is_err());

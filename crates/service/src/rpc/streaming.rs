@@ -3,9 +3,11 @@
 use std::pin::Pin;
 
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::{Response, Status};
+
+use crate::spawn::Scope;
 
 /// Buffered responses per call.
 pub(crate) const STREAM_QUEUE: usize = 4;
@@ -28,7 +30,7 @@ pub(crate) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
 ) -> Response<Answers<T>> {
     let (sender, answers) = mpsc::channel(STREAM_QUEUE);
     let producing = produce(Responder(sender.clone()));
-    tokio::spawn(async move {
+    let task = crate::spawn::spawn(Scope::Isolated, async move {
         let ended = tokio::select! {
             ended = producing => ended,
             () = sender.closed() => return,
@@ -38,11 +40,29 @@ pub(crate) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
             let _ = sender.send(Err(status)).await;
         }
     });
-    Response::new(Box::pin(ReceiverStream::new(answers)))
+    // Without an error at its end, the responses before a panic would look complete.
+    let panic = futures_util::stream::once(task).filter_map(Result::err);
+    let panic = panic.map(|_| Err(Status::internal("the call panicked; see the node's log")));
+    Response::new(Box::pin(ReceiverStream::new(answers).chain(panic)))
 }
 
 /// Returns `status` when the node stops.
 pub(crate) async fn on_stop(stop: tokio::sync::watch::Receiver<bool>, status: Status) -> Status {
     super::deadline::stopped(stop).await;
     status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_ends_only_its_call_and_with_an_error() {
+        let response = spawn(std::future::pending(), |out| async move {
+            out.send(1).await?;
+            panic!("injected")
+        });
+        let answers = response.into_inner().map(|it| it.map_err(|status| status.code()));
+        assert_eq!(answers.collect::<Vec<_>>().await, [Ok(1), Err(tonic::Code::Internal)]);
+    }
 }

@@ -8,11 +8,11 @@ mod unfinished_streams;
 use std::sync::Arc;
 
 use atoll_client::Client;
-use atoll_transport::fatal::supervised;
 use tokio::task::JoinSet;
 
 use crate::config::NodeConfig;
 use crate::driver::{NodeContext, balance, write_in_sync};
+use crate::spawn::{Scope, spawn_in};
 use crate::{job, remote_catalog};
 
 /// Running tasks. They are cancelled when this is dropped.
@@ -41,7 +41,7 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.0.spawn(supervised(name, task));
+        spawn_in(&mut self.0, Scope::Shared(name), task);
     }
 
     /// Cancels all tasks and waits until they are gone.

@@ -13,7 +13,6 @@ use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::subjects::{Headers, Message, Pattern};
 use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
-use atoll_transport::fatal::supervised;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -22,6 +21,7 @@ use tokio::task::JoinSet;
 use super::{SubjectConnection, Subjects};
 use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
+use crate::spawn::{Scope, spawn_in};
 
 /// Reading from publishers pauses at this many queued bytes for their stream.
 const QUEUE_BYTES_HIGH: u64 = 4 << 20;
@@ -128,7 +128,7 @@ impl Subjects {
             while tasks.try_join_next().is_some() {}
             for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
                 let feed = feed.run(self.clone(), client.clone());
-                tasks.spawn(supervised("the feed of a stream", feed));
+                spawn_in(&mut tasks, Scope::Shared("the feed of a stream"), feed);
             }
             self.feeds.added.notified().await;
         }

@@ -24,6 +24,7 @@ use super::kv::{invalid, keyspace_of, mismatch, refused};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
+use crate::spawn::{Scope, spawn};
 
 /// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);
@@ -389,7 +390,7 @@ impl admin_server::Admin for Services {
             return Ok(Response::new(receiver.into()));
         }
         let (mut feed, stop) = (self.client.follow_moves(), self.stop.clone());
-        tokio::spawn(async move {
+        spawn(Scope::Isolated, async move {
             let send =
                 async { while sender.send(Ok(encode_moves(feed.next().await))).await.is_ok() {} };
             tokio::select! {

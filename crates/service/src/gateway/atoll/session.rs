@@ -50,6 +50,7 @@ use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
 use crate::rpc::in_flight::InFlightGuard;
 use crate::rpc::response::RpcResult;
+use crate::spawn::{OnPanic, Scope, spawn};
 
 /// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
@@ -122,13 +123,10 @@ impl session_server::Session for Services {
             reservations: Mutex::default(),
         });
         let (login, frames) = (login_of(&request)?, request.into_inner());
-        tokio::spawn(read_requests(
-            session.clone(),
-            login,
-            frames,
-            attached.sender,
-            self.stop.clone(),
-        ));
+        spawn(
+            Scope::Isolated,
+            read_requests(session.clone(), login, frames, attached.sender, self.stop.clone()),
+        );
         let mut opened = Response::new(ServerFrames {
             session,
             _flight_guard: self.flight.begin(),
@@ -152,6 +150,7 @@ async fn read_requests(
     refusals: mpsc::Sender<Batch>,
     mut stop: watch::Receiver<bool>,
 ) {
+    let _guard = OnPanic(|| session.ctx.detach(session.origin));
     let mut user_changes = login.changes();
     let mut access = SessionAccess::new(login);
     let mut deferred = Deferred::new(session.clone(), refusals.clone());
@@ -165,7 +164,7 @@ async fn read_requests(
         let Ok(Some(frame)) = frame else { break };
         if !access.refresh() {
             let (ctx, origin) = (Arc::downgrade(&session.ctx), session.origin);
-            tokio::spawn(async move {
+            spawn(Scope::Isolated, async move {
                 tokio::time::sleep(RIGHTS_CHANGE_GRACE).await;
                 ctx.upgrade().inspect(|ctx| ctx.detach(origin));
             });

@@ -28,6 +28,7 @@ use super::kv::{invalid, keyspace_of, refused};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE, on_stop};
+use crate::spawn::{Scope, spawn, spawn_in};
 
 /// Acknowledgements of one call that are in progress at a time.
 const SETTLING_MAX: usize = 1024;
@@ -175,7 +176,10 @@ impl streams_server::Streams for Services {
         let confirms = join.confirm;
         let consumer = start(&keyspace, join).await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(consume(consumer, held, requests, (sender, confirms), self.stop.clone()));
+        spawn(
+            Scope::Isolated,
+            consume(consumer, held, requests, (sender, confirms), self.stop.clone()),
+        );
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -311,7 +315,7 @@ async fn consume(
 async fn fail(consumer: Consumer, mut held: Deliveries) {
     let mut failing = JoinSet::new();
     for delivery in held.take_all() {
-        failing.spawn(delivery.nak(None));
+        spawn_in(&mut failing, Scope::Isolated, delivery.nak(None));
     }
     while failing.join_next().await.is_some() {}
     leave(consumer, held).await;
@@ -354,7 +358,7 @@ fn settle(
     };
     let (token, delivery) = (ack.token, held.take(&ack)?);
     // A task, so that it goes on while the call waits for a slow reader.
-    let task = tokio::spawn(async move {
+    let task = spawn(Scope::Isolated, async move {
         let Some(delivery) = delivery else { return Ok(false) };
         let settled = match nak {
             None => delivery.ack().await,

@@ -29,6 +29,7 @@ use crate::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
 use crate::mutex::lock;
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
+use crate::spawn::{OnPanic, Scope, spawn};
 
 /// Subscriptions of one stream.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
@@ -57,7 +58,7 @@ impl subjects_server::Subjects for Services {
             subscriptions: std::collections::BTreeMap::new(),
             reads_denied: request.metadata().contains_key(READS_DENIED),
         };
-        let reader = tokio::spawn(reader.run(request.into_inner(), self.stop.clone()));
+        let reader = spawn(Scope::Isolated, reader.run(request.into_inner(), self.stop.clone()));
         Ok(Response::new(Responses { subscriber, reader: reader.abort_handle() }))
     }
 }
@@ -218,6 +219,9 @@ impl Reader {
         mut requests: Streaming<pb::SubjectsRequest>,
         stop: watch::Receiver<bool>,
     ) {
+        let subscriber = self.subscriber.clone();
+        let panicked = || Err(Status::internal("the call panicked; see the node's log"));
+        let _guard = OnPanic(|| subscriber.change(|state| state.end = Some(panicked())));
         let end = tokio::select! {
             end = self.take_all(&mut requests) => end,
             () = crate::rpc::deadline::stopped(stop) => {

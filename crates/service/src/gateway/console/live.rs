@@ -23,6 +23,7 @@ use super::escape::escape;
 use super::guard::name_of;
 use crate::mutex::lock;
 use crate::rpc::deadline::stopped;
+use crate::spawn::{Scope, spawn};
 
 /// Limit on concurrent live views per node.
 const VIEWS_MAX: usize = 64;
@@ -87,7 +88,7 @@ impl Live {
         })?;
         let (lines, sent) = mpsc::channel(1);
         let (producing, stop) = (produce(lines.clone()), self.stop.clone());
-        tokio::spawn(async move {
+        spawn(Scope::Isolated, async move {
             let _permit = permit;
             tokio::select! {
                 () = producing => {}
@@ -113,7 +114,7 @@ impl Live {
     fn start_sampling(self: Arc<Self>) {
         let mut is_sampling = lock(&self.is_sampling);
         if !std::mem::replace(&mut *is_sampling, true) {
-            tokio::spawn(self.clone().sample_while_read());
+            spawn(Scope::Shared("the console's sampler"), self.clone().sample_while_read());
         }
     }
 

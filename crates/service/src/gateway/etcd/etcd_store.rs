@@ -16,6 +16,7 @@ use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use crate::driver::{Caller, NodeContext};
+use crate::spawn::{Scope, spawn};
 
 /// How often the leader and term are refreshed.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -110,7 +111,7 @@ impl EtcdStore {
 /// Keeps term and leader up to date for as long as the store is known.
 pub(super) fn follow(store: &Arc<EtcdStore>) {
     let store: Weak<EtcdStore> = Arc::downgrade(store);
-    tokio::spawn(async move {
+    spawn(Scope::Shared("the leader check of an etcd store"), async move {
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             let Some(store) = store.upgrade() else { return };

@@ -28,6 +28,7 @@ use tonic::Status;
 use super::{Call, TIMEOUT};
 use crate::mutex::lock;
 use crate::rpc::etcd::refusal::{refused, stopped};
+use crate::spawn::{Scope, spawn};
 
 /// A queue's watch ends after this long without local waiters.
 const LINGER: Duration = Duration::from_secs(10);
@@ -149,7 +150,10 @@ pub(super) async fn wait_result(
     {
         let mut all = lock(&call.lock_queues.all);
         let state = all.entry(name.clone()).or_insert_with(|| {
-            tokio::spawn(follow(call.clone().with_timeout(TIMEOUT), name.clone()));
+            spawn(
+                Scope::Shared("the watch of an etcd lock queue"),
+                follow(call.clone().with_timeout(TIMEOUT), name.clone()),
+            );
             LockQueue::default()
         });
         state.wait(position, waiter);

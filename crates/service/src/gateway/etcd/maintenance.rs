@@ -20,6 +20,7 @@ use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{Answers, STREAM_QUEUE};
+use crate::spawn::{Scope, spawn};
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
@@ -175,7 +176,7 @@ impl maintenance_server::Maintenance for Etcd {
         let call = self.open(&request).await?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         let folder = self.data.clone();
-        tokio::spawn(async move {
+        spawn(Scope::Isolated, async move {
             if let Err(status) = call.send_snapshot(folder, sender.clone()).await {
                 let _ = sender.send(Err(status)).await;
             }

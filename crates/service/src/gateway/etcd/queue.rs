@@ -19,6 +19,7 @@ use tonic::Status;
 use super::Call;
 use super::lock_queues::{self, WaitResult, prefix};
 use crate::rpc::etcd::refusal::{refused, unexpected};
+use crate::spawn::{Scope, spawn};
 
 /// An entry in a queue. Dropping it without `keep` deletes its key.
 pub(super) struct QueueEntry {
@@ -139,7 +140,7 @@ impl Drop for QueueEntry {
         }
         // The waiter cancelled. If this delete fails, the key expires with its lease.
         let (call, key, created) = (self.call.clone(), self.key.clone(), self.created);
-        tokio::spawn(async move {
+        spawn(Scope::Isolated, async move {
             let txn = TxnOp {
                 compares: vec![created_at(&key, created)],
                 then: vec![TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false })],

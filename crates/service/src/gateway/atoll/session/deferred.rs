@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use super::{Session, forward};
 use crate::driver::{Batch, Caller};
 use crate::rpc::access::{SessionAccess, Verdict, in_order};
+use crate::spawn::{Scope, spawn};
 
 /// Starts the tasks of such requests.
 pub(super) struct Deferred {
@@ -35,15 +36,18 @@ impl Deferred {
     ) {
         let (session, answers) = (self.session.clone(), self.answers.clone());
         match verdict {
-            Verdict::Allowed => drop(tokio::spawn(forward(session, request, answers))),
+            Verdict::Allowed => drop(spawn(Scope::Isolated, forward(session, request, answers))),
             Verdict::ListsStreams(keyspace) => {
-                tokio::spawn(list_streams(session, access.clone(), (request, keyspace), answers));
+                spawn(
+                    Scope::Isolated,
+                    list_streams(session, access.clone(), (request, keyspace), answers),
+                );
             }
             Verdict::DependsOnLease(rest) => {
                 let (shard, is_ordered) = (request.shard, rest.usage == LeaseUse::Attach);
                 let previous = if is_ordered { self.last.remove(&shard) } else { None };
                 let task = check_lease(session, access.clone(), (request, rest), previous, answers);
-                let task = tokio::spawn(task);
+                let task = spawn(Scope::Isolated, task);
                 self.last.extend(is_ordered.then_some((shard, task)));
             }
         }

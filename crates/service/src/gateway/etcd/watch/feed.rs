@@ -37,6 +37,7 @@ use super::super::etcd_store::EtcdStore;
 use super::outbox::{Outbox, QueuedEvent, Refused};
 use crate::mutex::lock;
 use crate::rpc::etcd::translate;
+use crate::spawn::{Scope, spawn};
 
 /// Bytes of recent events kept for joining watches.
 const RING_BYTES_MAX: usize = 1 << 20;
@@ -50,6 +51,9 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(10);
 /// The id of a watch that is not in the feed.
 const NOT_IN_FEED: u64 = 0;
+/// A change of this key makes the feed panic.
+#[cfg(test)]
+const PANIC_KEY: &str = "panic of the feed";
 
 /// An event and its encodings. The one with the previous value is built on first use.
 struct EncodedEvent {
@@ -222,7 +226,7 @@ impl Feed {
             (state.ring_first, state.ring_bytes) = (from, 0);
             state.ring.clear();
         }
-        tokio::spawn(run(feed.clone(), call.store.clone(), watch));
+        spawn(Scope::Shared("the etcd watch feed"), run(feed.clone(), call.store.clone(), watch));
         Ok(())
     }
 
@@ -289,6 +293,8 @@ impl Feed {
     /// Distributes events to the outboxes. Returns false when the feed is no longer needed.
     fn take(&self, changes: WatchResponse) -> bool {
         let WatchResponse { events, through, .. } = changes;
+        #[cfg(test)]
+        assert!(events.iter().all(|it| it.key != PANIC_KEY), "injected");
         let encoded: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
         let mut state = lock(&self.state);
         let mut reached: Vec<(usize, WatchId, usize)> = Vec::new();

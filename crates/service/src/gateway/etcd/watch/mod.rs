@@ -37,6 +37,7 @@ use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::Answers;
+use crate::spawn::{OnPanic, Scope, spawn};
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
@@ -73,7 +74,7 @@ impl watch_server::Watch for Etcd {
             sweep_at: 0,
             progress_requests: VecDeque::new(),
         };
-        tokio::spawn(watches.serve(request.into_inner(), wants_leader));
+        spawn(Scope::Isolated, watches.serve(request.into_inner(), wants_leader));
         Ok(Response::new(Box::pin(responses)))
     }
 }
@@ -115,6 +116,15 @@ impl Open {
             fragment_bytes_max: self.fragment_bytes_max,
             sent_at: Instant::now(),
         }
+    }
+
+    /// Starts the catch-up task. Its panic ends the stream, or the watch would fall silent.
+    fn start_task(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let (outbox, task) = (self.params.outbox.clone(), Box::pin(task));
+        self.task = Some(spawn(Scope::Isolated, async move {
+            let _guard = OnPanic(|| outbox.end());
+            task.await;
+        }));
     }
 
     /// Whether the watch has sent its final response.
@@ -260,7 +270,7 @@ impl Watches {
     fn catch_up(&mut self, behind: Vec<(i64, Revision)>) {
         for (id, next) in behind {
             if let Some(open) = self.open.get_mut(&id) {
-                open.task = Some(tokio::spawn(open.catch_up_watch().resume(next)));
+                open.start_task(open.catch_up_watch().resume(next));
             }
         }
     }
@@ -293,7 +303,7 @@ impl Watches {
             self.send(created).await?;
             let from = watch.from().values().next().copied().unwrap_or_default();
             open.params.position.advance(from.prev());
-            open.task = Some(tokio::spawn(open.catch_up_watch().run(watch)));
+            open.start_task(open.catch_up_watch().run(watch));
         }
         self.open.insert(id, open);
         Ok(())

@@ -14,6 +14,7 @@ use crate::driver::NodeContext;
 use crate::mutex::lock;
 use crate::rpc::access::Access;
 use crate::rpc::deadline::stopped;
+use crate::spawn::{OnPanic, Scope, spawn};
 
 /// Consumers that have receivers on one node.
 const DISPATCHERS_MAX: usize = 10_000;
@@ -64,8 +65,10 @@ impl Dispatchers {
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         running.insert(key(consumer), sender.clone());
         let dispatcher = Dispatcher::new(self.clone(), consumer.clone(), inputs);
-        let stop = self.stop.clone();
-        tokio::spawn(async move {
+        let (stop, subjects) = (self.stop.clone(), self.ctx.subjects.clone());
+        spawn(Scope::Isolated, async move {
+            // After a panic, the next pull or the lookup of push consumers starts a new dispatcher.
+            let _guard = OnPanic(|| subjects.lookups.add_all());
             tokio::select! {
                 () = dispatcher.run() => {}
                 () = stopped(stop) => {}

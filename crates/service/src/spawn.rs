@@ -1,0 +1,54 @@
+//! Starts all async tasks of this crate, so that each states what its panic does (FATAL-2).
+//!
+//! Blocking work needs no supervision: the task that starts it awaits its result.
+
+use atoll_transport::fatal::supervised;
+use tokio::task::{JoinHandle, JoinSet};
+
+/// Who depends on a task.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope {
+    /// The node or several connections depend on it, and would wait forever without it. Its panic
+    /// aborts the process, with this name in the message.
+    Shared(&'static str),
+    /// It serves one connection or call, or its owner handles its loss. Its panic ends only the
+    /// task, so that a request that hits a defect can't stop every node that it is retried on.
+    Isolated,
+}
+
+/// Starts a task.
+#[expect(clippy::disallowed_methods, reason = "all other modules spawn through this one")]
+pub(crate) fn spawn<T: Send + 'static>(
+    scope: Scope,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    match scope {
+        Scope::Shared(name) => tokio::spawn(supervised(name, task)),
+        Scope::Isolated => tokio::spawn(task),
+    }
+}
+
+/// Starts a task that is cancelled when `set` is dropped.
+#[expect(clippy::disallowed_methods, reason = "all other modules spawn through this one")]
+pub(crate) fn spawn_in<T: Send + 'static>(
+    set: &mut JoinSet<T>,
+    scope: Scope,
+    task: impl Future<Output = T> + Send + 'static,
+) {
+    match scope {
+        Scope::Shared(name) => set.spawn(supervised(name, task)),
+        Scope::Isolated => set.spawn(task),
+    };
+}
+
+/// Calls a function when it is dropped by a panic. An isolated task uses it to end a response
+/// stream that would otherwise stay open and silent.
+pub(crate) struct OnPanic<F: FnMut()>(pub(crate) F);
+
+impl<F: FnMut()> Drop for OnPanic<F> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0();
+        }
+    }
+}
