@@ -12,6 +12,7 @@
 //! | `driver` | the threads of the lanes and the log, the data folder, links to peers |
 //! | `config` | settings |
 
+mod backoff;
 mod config;
 pub mod dev;
 pub mod doctor;

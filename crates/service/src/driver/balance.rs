@@ -16,11 +16,12 @@ use atoll_state_machine::Op;
 
 use super::catalog::Readiness;
 use super::node_context::NodeContext;
+use crate::backoff::Backoff;
 use crate::config::NodeConfig;
 
 /// The pause between two checks of the disk.
 const INTERVAL: Duration = Duration::from_secs(5);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until it is aborted.
 pub(crate) async fn balance(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
@@ -61,6 +62,7 @@ async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Clien
             both
         }))
     };
+    let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
     loop {
         match ctx.catalog.with(plan) {
             Ok(None) if readiness.changed().await.is_err() => return,
@@ -78,7 +80,7 @@ async fn publish_location(config: &NodeConfig, ctx: &NodeContext, client: &Clien
                 }
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        backoff.wait().await;
     }
 }
 

@@ -9,10 +9,11 @@ use atoll_cluster::plan::{BootstrapNode, bootstrap_with_founding};
 use atoll_state_machine::{Command, Op};
 
 use super::node_context::{Caller, NodeContext};
+use crate::backoff::Backoff;
 
 /// Timeout of one attempt.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts.
+/// The longest pause between attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes the initial records if this node leads shard 1 before the cluster is bootstrapped. The
@@ -22,6 +23,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
         return;
     }
     let mut readiness = ctx.catalog.readiness();
+    let mut backoff = Backoff::up_to(PAUSE);
     loop {
         let ready = match readiness.wait_for(|r| r.is_bootstrapped || r.leads_system).await {
             Ok(ready) => *ready,
@@ -46,7 +48,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
             }
             Err(failure) => {
                 tracing::debug!(%failure, "bootstrap failed, will retry");
-                tokio::time::sleep(PAUSE).await;
+                backoff.wait().await;
             }
         }
     }

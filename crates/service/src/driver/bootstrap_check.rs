@@ -27,12 +27,13 @@ use atoll_transport::link::{self, IsNew, ask_founding};
 use tokio::task::JoinSet;
 
 use super::node_context::{Caller, NodeContext};
+use crate::backoff::Backoff;
 use crate::config::{Member, NodeConfig};
 use crate::spawn::{Scope, spawn_in};
 
 /// Timeout for probing one peer or fetching the catalog.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between rounds of probes.
+/// The longest pause between rounds of probes.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Inconclusive rounds between two log lines.
 const LOG_EVERY: u32 = 25;
@@ -75,6 +76,7 @@ pub(super) async fn check_bootstrap(
     let me = config.node_id;
     let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
     let mut client: Option<Client> = None;
+    let mut backoff = Backoff::up_to(PAUSE);
     let mut rounds = 0_u32;
     loop {
         let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
@@ -97,7 +99,7 @@ pub(super) async fn check_bootstrap(
             );
         }
         rounds = rounds.wrapping_add(1);
-        tokio::time::sleep(PAUSE).await;
+        backoff.wait().await;
     }
 }
 

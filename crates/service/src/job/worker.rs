@@ -19,6 +19,7 @@ use super::cleanup::sweep;
 use super::input::{PreparedJob, log_text};
 use super::limits::JobLimits;
 use super::slot::{Slot, remove_file};
+use crate::backoff::Backoff;
 use crate::spawn::{Scope, spawn_in};
 
 /// How long the claims of a node outlive it.
@@ -33,7 +34,7 @@ const FAILED_INTERVAL: Duration = Duration::from_millis(400);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Limit on prepared jobs per node; newer jobs wait.
 const PREPARED_MAX: usize = 100;
-/// The pause between tries while the keyspace is unavailable.
+/// The longest pause between tries while the keyspace is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An attempt that runs here.
@@ -92,13 +93,17 @@ impl<'a> Worker<'a> {
 
     /// Runs tasks until the keyspace of jobs is dropped. Attempts continue while it is unavailable.
     pub(super) async fn run(mut self) {
+        let mut backoff = Backoff::up_to(RETRY_INTERVAL);
         loop {
-            let Err(failure) = self.turn().await else { continue };
+            let Err(failure) = self.turn().await else {
+                backoff.reset();
+                continue;
+            };
             if self.keyspace.client().catalog().keyspace(KEYSPACE).is_none() {
                 return;
             }
             tracing::debug!(%failure, "can't watch jobs");
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            backoff.wait().await;
         }
     }
 
@@ -272,6 +277,7 @@ impl<'a> Worker<'a> {
             remove_file(&running.job, running.task, running.claim);
         }
         let claim = (running.task, running.number, running.claim);
+        let mut backoff = Backoff::up_to(RETRY_INTERVAL);
         loop {
             let state = self.feed.jobs().get(id);
             let txn = state.and_then(|state| plan::end_attempt((id, state), claim, &outcome));
@@ -288,7 +294,7 @@ impl<'a> Worker<'a> {
                 Ok(false) => {}
                 Err(failure) => {
                     tracing::debug!(%failure, job = id.0, "can't record an attempt's result");
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    backoff.wait().await;
                 }
             }
             while let Err(failure) = self.feed.reload().await {
@@ -296,7 +302,7 @@ impl<'a> Worker<'a> {
                     return;
                 }
                 tracing::debug!(%failure, "jobs can't be read");
-                tokio::time::sleep(RETRY_INTERVAL).await;
+                backoff.wait().await;
             }
         }
     }

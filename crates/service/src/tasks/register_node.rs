@@ -12,6 +12,7 @@ use atoll_cluster::catalog::{Founding, Record, RecordKey};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
 
+use crate::backoff::Backoff;
 use crate::config::{Member, NodeConfig};
 use crate::driver::{Caller, NodeContext};
 
@@ -21,7 +22,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The timeout of a correction doubles up to this, since the leader may be far away and busy.
 const TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
-/// The pause before the record is compared again.
+/// The longest pause before the record is compared again.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Registers this node once its folder names a cluster (FOUND-2), and again when an upgrade adds
@@ -49,6 +50,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
         return;
     }
+    let mut backoff = Backoff::up_to(RETRY_AFTER);
     let mut timeout = PAUSE;
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
@@ -62,7 +64,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             continue;
         }
         match correct(ctx, client, known, (member, nats), timeout).await {
-            Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
+            Ok(false) => backoff.wait().await,
             Ok(true) => {
                 let at = &member.client;
                 tracing::info!(client = %at, peer = %member.peer, "registered in the catalog");
@@ -71,7 +73,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
             Err(failure) => {
                 tracing::info!(%failure, "this node's address is not in the catalog yet");
                 timeout = TIMEOUT_MAX.min(timeout * 2);
-                tokio::time::sleep(RETRY_AFTER).await;
+                backoff.wait().await;
             }
         }
     }
@@ -80,6 +82,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
 /// Writes a joining node's record, or updates it after a restart with other addresses.
 async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
     let record = member.record(ctx.founding()).with_nats_address(nats);
+    let mut backoff = Backoff::up_to(PAUSE);
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
@@ -88,7 +91,7 @@ async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
             }
             Err(failure) => {
                 tracing::warn!(%failure, "the cluster can't be joined yet");
-                tokio::time::sleep(PAUSE).await;
+                backoff.wait().await;
             }
         }
     }

@@ -19,9 +19,10 @@ use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, Target, TxnOp, TxnStep};
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
 use crate::driver::NodeContext;
 
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Shared by the services of one node.
 #[derive(Clone)]
@@ -41,12 +42,13 @@ impl OldClients {
     pub(crate) async fn run(self) {
         let mut pending = self.pending.subscribe();
         while let Ok(ids) = pending.wait_for(|ids| !ids.is_empty()).await.map(|ids| ids.clone()) {
+            let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
             for id in ids {
                 match self.stop_splits(id).await {
                     Ok(()) => drop(self.pending.send_if_modified(|ids| ids.remove(&id))),
                     Err(failure) => {
                         tracing::debug!(%failure, "automatic splits are turned off later");
-                        tokio::time::sleep(RETRY_PAUSE).await;
+                        backoff.wait().await;
                     }
                 }
             }

@@ -13,12 +13,13 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::Access;
+use crate::backoff::Backoff;
 use crate::driver::Caller;
 
 /// How long calls that need no leader wait for shard 1 after a start.
 const GRACE: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// What a node serves. Each stage includes the earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -130,10 +131,11 @@ impl Access {
 async fn until_read<F: Future<Output = Result<ResponseBody, Failure>>>(
     get: impl Fn() -> F,
 ) -> Revision {
+    let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
     loop {
         if let Ok(ResponseBody::Get { kv, .. }) = get().await {
             return kv.map_or(Revision::ZERO, |kv| kv.mod_revision);
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        backoff.wait().await;
     }
 }

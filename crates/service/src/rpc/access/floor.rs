@@ -11,8 +11,10 @@ use std::time::Duration;
 use atoll_cluster::auth::Auth;
 use tokio::sync::watch;
 
+use crate::backoff::Backoff;
+
 const FILE: &str = "auth-revision";
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Floor {
     folder: PathBuf,
@@ -36,6 +38,7 @@ impl Floor {
 
     /// Stores each new revision.
     pub(super) async fn follow(&self, mut view: watch::Receiver<Option<Arc<Auth>>>) {
+        let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
         let mut stored = self.revision;
         loop {
             let seen = view.borrow_and_update().as_ref().map(|auth| auth.revision.0);
@@ -44,10 +47,11 @@ impl Floor {
                 let written = tokio::task::spawn_blocking(move || write(&folder, revision)).await;
                 if let Err(error) = written.map_err(io::Error::other).flatten() {
                     tracing::warn!(%error, "write of {FILE} in the data folder failed");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    backoff.wait().await;
                     continue;
                 }
                 stored = seen;
+                backoff.reset();
             }
             if view.changed().await.is_err() {
                 return;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::consumer::Consumer;
 use super::dispatchers::Dispatchers;
 use super::stream_config::KEYSPACE;
+use crate::backoff::Backoff;
 
 /// The pause after a lookup, during which subjects gather for the next.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Starts the dispatchers for this node's subscriptions, until it is dropped.
 pub(in super::super) async fn bind_subscriptions(node: Arc<Dispatchers>) {
     let mut users = node.ctx.catalog.auth.subscribe();
+    let mut backoff = Backoff::up_to(RETRY_INTERVAL);
     loop {
         let subjects = tokio::select! {
             subjects = node.ctx.subjects.next_lookups() => subjects,
@@ -30,15 +32,17 @@ pub(in super::super) async fn bind_subscriptions(node: Arc<Dispatchers>) {
                 continue;
             }
         };
-        let pause = match bind(&node, &subjects).await {
-            Ok(()) => LOOKUP_INTERVAL,
+        match bind(&node, &subjects).await {
+            Ok(()) => {
+                backoff.reset();
+                tokio::time::sleep(LOOKUP_INTERVAL).await;
+            }
             Err(failure) => {
                 tracing::debug!(%failure, "push consumers could not be looked up");
                 subjects.iter().for_each(|it| node.ctx.subjects.lookups.add(it));
-                RETRY_INTERVAL
+                backoff.wait().await;
             }
-        };
-        tokio::time::sleep(pause).await;
+        }
     }
 }
 

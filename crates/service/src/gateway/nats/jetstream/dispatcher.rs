@@ -21,6 +21,7 @@ use super::dispatchers::Dispatchers;
 use super::inbox::Inbox;
 use super::page::{Delivery, Page, Read};
 use super::receiver::{Admission, Demand, Receiver, size};
+use crate::backoff::Backoff;
 
 /// The longest time between two reads. A dispatcher without receivers ends after it.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -66,6 +67,7 @@ pub(super) struct Dispatcher {
     /// The first claim since it last had nothing to deliver, or paused.
     turn_began_at: Option<Instant>,
     rng: Rng,
+    backoff: Backoff,
 }
 
 /// What a dispatcher waits for.
@@ -85,6 +87,7 @@ impl Dispatcher {
     ) -> Self {
         Self {
             rng: Rng::new(node.ctx.node.0),
+            backoff: Backoff::up_to(RETRY_INTERVAL),
             node,
             consumer,
             inputs,
@@ -138,6 +141,8 @@ impl Dispatcher {
             if let Err(failure) = self.round(read).await {
                 self.must_bind |= binds && !is_gone(&failure);
                 self.on_failure(&failure).await;
+            } else {
+                self.backoff.reset();
             }
         }
     }
@@ -212,7 +217,8 @@ impl Dispatcher {
         }
         if !is_gone {
             tracing::debug!(%failure, "a JetStream consumer could not be served");
-            self.wait(Wait::Work, sleep(RETRY_INTERVAL)).await;
+            let pause = self.backoff.wait();
+            self.wait(Wait::Work, pause).await;
         }
     }
 
