@@ -328,10 +328,7 @@ impl ShardWatch {
     async fn follow(&mut self) -> Result<(), Failure> {
         let mut call = Call::read();
         loop {
-            let deadline = match self.on_started {
-                Some(_) => self.deadline,
-                None => Instant::now() + RECONNECT_TIMEOUT,
-            };
+            let deadline = self.deadline();
             let parts = self.divided();
             if parts.len() > 1 {
                 return self.follow_parts(parts).await;
@@ -352,10 +349,19 @@ impl ShardWatch {
                 End::Dropped => return Ok(()),
                 End::Again => {}
                 End::Failed(failure) => {
+                    // The stream may have started, and then outlived `deadline`.
                     let inner = self.keyspace.inner();
-                    inner.after(failure, &mut call, &route, deadline).await?;
+                    inner.after(failure, &mut call, &route, self.deadline()).await?;
                 }
             }
+        }
+    }
+
+    /// The caller's deadline until the watch has started, and afterwards that of a reconnect.
+    fn deadline(&self) -> Instant {
+        match self.on_started {
+            Some(_) => self.deadline,
+            None => Instant::now() + RECONNECT_TIMEOUT,
         }
     }
 

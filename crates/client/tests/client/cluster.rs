@@ -315,6 +315,23 @@ async fn transactions_compare_before_they_change() {
     assert_eq!(keys.get("a").await.unwrap(), None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn old_watch_survives_a_lost_connection() {
+    let fake = Fake::new(3);
+    let client = fake.client_with(short()).await;
+    client.create_keyspace(&KeyspaceSpec::new("old")).await.unwrap();
+    let keys = client.keyspace("old");
+    let mut watch = keys.watch(Keys::all()).start().await.unwrap();
+    // Longer than the client's timeout, then longer than the deadline of a reconnect.
+    for age in [2 * short().timeout, Duration::from_secs(48 * 3600)] {
+        tokio::time::advance(age).await;
+        fake.disconnect();
+        let put = keys.put("a", "v").await.unwrap();
+        let changes = watch.next().await.unwrap().unwrap();
+        assert_eq!(changes.events[0].revision, put.revision);
+    }
+}
+
 #[tokio::test]
 async fn watch_survives_reconnects_and_leader_changes() {
     let fake = Fake::new(3);
