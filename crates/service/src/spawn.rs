@@ -1,8 +1,9 @@
 //! Starts all async tasks of this crate, so that each states what its panic does (FATAL-2).
 //!
-//! Blocking work needs no supervision: the task that starts it awaits its result.
+//! Blocking work is not started here. Its panic becomes a `JoinError` for the task that awaits it.
 
 use atoll_transport::fatal::supervised;
+use futures_util::future::BoxFuture;
 use tokio::task::{JoinHandle, JoinSet};
 
 /// Who depends on a task.
@@ -16,16 +17,24 @@ pub(crate) enum Scope {
     Isolated,
 }
 
+impl Scope {
+    /// Tasks are boxed, because the compiler would otherwise build the runtime's task code anew for
+    /// each caller.
+    fn apply<T: Send + 'static>(self, task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        match self {
+            Self::Shared(name) => Box::pin(supervised(name, task)),
+            Self::Isolated => task,
+        }
+    }
+}
+
 /// Starts a task.
 #[expect(clippy::disallowed_methods, reason = "all other modules spawn through this one")]
 pub(crate) fn spawn<T: Send + 'static>(
     scope: Scope,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    match scope {
-        Scope::Shared(name) => tokio::spawn(supervised(name, task)),
-        Scope::Isolated => tokio::spawn(task),
-    }
+    tokio::spawn(scope.apply(Box::pin(task)))
 }
 
 /// Starts a task that is cancelled when `set` is dropped.
@@ -35,10 +44,7 @@ pub(crate) fn spawn_in<T: Send + 'static>(
     scope: Scope,
     task: impl Future<Output = T> + Send + 'static,
 ) {
-    match scope {
-        Scope::Shared(name) => set.spawn(supervised(name, task)),
-        Scope::Isolated => set.spawn(task),
-    };
+    set.spawn(scope.apply(Box::pin(task)));
 }
 
 /// Calls a function when it is dropped by a panic. An isolated task uses it to end a response
