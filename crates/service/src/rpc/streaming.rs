@@ -40,7 +40,15 @@ pub(crate) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
             let _ = sender.send(Err(status)).await;
         }
     });
-    // Without an error at its end, the responses before a panic would look complete.
+    responses_of(task, answers)
+}
+
+/// The responses that an isolated task sends, followed by an error if the task panics. Without
+/// that error, the responses before the panic would look complete.
+pub(crate) fn responses_of<T: Send + 'static>(
+    task: tokio::task::JoinHandle<()>,
+    answers: mpsc::Receiver<Result<T, Status>>,
+) -> Response<Answers<T>> {
     let panic = futures_util::stream::once(task).filter_map(Result::err);
     let panic = panic.map(|_| Err(Status::internal("the call panicked; see the node's log")));
     Response::new(Box::pin(ReceiverStream::new(answers).chain(panic)))

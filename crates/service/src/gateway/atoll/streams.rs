@@ -19,7 +19,6 @@ use futures_util::stream::FuturesOrdered;
 use pb::stream_consume_request::Request as IncomingCall;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
@@ -176,11 +175,11 @@ impl streams_server::Streams for Services {
         let confirms = join.confirm;
         let consumer = start(&keyspace, join).await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        spawn(
+        let task = spawn(
             Scope::Isolated,
             consume(consumer, held, requests, (sender, confirms), self.stop.clone()),
         );
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(streaming::responses_of(task, answers))
     }
 }
 

@@ -12,14 +12,13 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{Call, Etcd, VERSION};
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
-use crate::rpc::streaming::{Answers, STREAM_QUEUE};
+use crate::rpc::streaming::{Answers, STREAM_QUEUE, responses_of};
 use crate::spawn::{Scope, spawn};
 
 /// Timeout of one request to a replica.
@@ -176,12 +175,12 @@ impl maintenance_server::Maintenance for Etcd {
         let call = self.open(&request).await?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         let folder = self.data.clone();
-        spawn(Scope::Isolated, async move {
+        let task = spawn(Scope::Isolated, async move {
             if let Err(status) = call.send_snapshot(folder, sender.clone()).await {
                 let _ = sender.send(Err(status)).await;
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(responses_of(task, answers))
     }
 
     async fn move_leader(
