@@ -41,11 +41,14 @@ impl OldClients {
     /// Writes the policies to the catalog. Runs until it is aborted.
     pub(crate) async fn run(self) {
         let mut pending = self.pending.subscribe();
+        let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
         while let Ok(ids) = pending.wait_for(|ids| !ids.is_empty()).await.map(|ids| ids.clone()) {
-            let mut backoff = Backoff::up_to(RETRY_PAUSE_MAX);
             for id in ids {
                 match self.stop_splits(id).await {
-                    Ok(()) => drop(self.pending.send_if_modified(|ids| ids.remove(&id))),
+                    Ok(()) => {
+                        self.pending.send_if_modified(|ids| ids.remove(&id));
+                        backoff.reset();
+                    }
                     Err(failure) => {
                         tracing::debug!(%failure, "automatic splits are turned off later");
                         backoff.wait().await;

@@ -23,6 +23,8 @@ const WAITING_MAX: usize = 100_000;
 /// Bytes of the messages that are read and not yet delivered.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 const INPUTS_MAX: usize = 1024;
+/// A new dispatcher may panic on the same message, so it does not start at once.
+const PAUSE_AFTER_PANIC: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The JetStream state of one node.
 pub(in super::super) struct Dispatchers {
@@ -68,7 +70,13 @@ impl Dispatchers {
         let (stop, subjects) = (self.stop.clone(), self.ctx.subjects.clone());
         spawn(Scope::Isolated, async move {
             // After a panic, the next pull or the lookup of push consumers starts a new dispatcher.
-            let _guard = OnPanic(|| subjects.lookups.add_all());
+            let _guard = OnPanic(|| {
+                let subjects = subjects.clone();
+                spawn(Scope::Isolated, async move {
+                    tokio::time::sleep(PAUSE_AFTER_PANIC).await;
+                    subjects.lookups.add_all();
+                });
+            });
             tokio::select! {
                 () = dispatcher.run() => {}
                 () = stopped(stop) => {}
