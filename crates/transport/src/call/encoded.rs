@@ -41,3 +41,18 @@ pub(super) fn decode_reply(encoded: Bytes) -> Result<Reply, Failure> {
         reply => Ok(reply),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_encoded_calls() {
+        atoll_fuzz::check(decode_reply);
+        // Commands of the released formats are decoded and then refused.
+        atoll_fuzz::check(|bytes| {
+            decode("command", bytes.clone(), Command::decode, Code::Internal)
+                .map(|_| decode_command(bytes))
+        });
+    }
+}

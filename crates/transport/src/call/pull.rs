@@ -59,6 +59,6 @@ mod tests {
     fn fuzz_pull_messages() {
         atoll_fuzz::check(decode_reply);
         atoll_fuzz::check(decode_response);
-        atoll_fuzz::check(|bytes| decode(bytes, PullQuery::decode, Code::InvalidArgument));
+        atoll_fuzz::check(|bytes| decode(WHAT, bytes, PullQuery::decode, Code::InvalidArgument));
     }
 }
