@@ -1,9 +1,12 @@
 //! The two gates: named steps, each printed with its time. The first failure stops a gate.
 //!
-//! Steps run one after another. A compiler beside the tests with real processes would take the
-//! CPU from their nodes, and so cause elections and timeouts that the tests don't expect.
+//! The tests with real processes wait for about half of their time. So `cargo x ci` runs the steps
+//! that only compile beside them, at the lowest priority, where they get only CPU time that the
+//! nodes leave unused.
 
+use std::fs::File;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -56,25 +59,35 @@ pub(crate) const DIST: Step = ("distribution build", |root| {
 pub(crate) const CHECK: &[Step] =
     &[FORMAT, TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS];
 
+/// These take seconds, so they report a mistake at once.
+const CI_FIRST: &[Step] = &[PYTHON_LINTS, WORKFLOWS, DEPENDENCIES];
+const CI_FOREGROUND: &[Step] = &[BUILD_LONG_TESTS, LONG_TESTS, SIMULATE, WALK, TORTURE];
+/// None of these uses the build folder of the long tests, so none waits for its lock.
+pub(crate) const CI_BACKGROUND: &[Step] =
+    &[RELEASED_API, CLIPPY, MINIMAL_CLIENT, DOC, BUILD_WHEEL, BUILD_RELEASE];
+/// These need what the background has built.
+const CI_LAST: &[Step] = &[TEST_WHEEL, UPGRADE];
+
 /// `cargo x ci`: all checks that [`CHECK`] leaves out.
-pub(crate) const CI: &[Step] = &[
-    RELEASED_API,
-    PYTHON_LINTS,
-    WORKFLOWS,
-    DEPENDENCIES,
-    CLIPPY,
-    MINIMAL_CLIENT,
-    DOC,
-    BUILD_WHEEL,
-    BUILD_LONG_TESTS,
-    LONG_TESTS,
-    SIMULATE,
-    WALK,
-    TORTURE,
-    TEST_WHEEL,
-    BUILD_RELEASE,
-    UPGRADE,
-];
+pub(crate) fn ci(root: &Path) -> Result<()> {
+    let (begin, xtask) = (Instant::now(), std::env::current_exe()?);
+    run(root, CI_FIRST)?;
+    let path = xtask.with_file_name("background.log");
+    let log = File::create(&path)?;
+    let mut background = Command::new("nice");
+    background.args(["-n", "19"]).arg(xtask).arg("background").stdin(Stdio::null());
+    let mut background =
+        background.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start nice")?;
+    let foreground = run(root, CI_FOREGROUND);
+    println!("== waiting for the steps that write to {}", path.display());
+    let background = background.wait()?;
+    print!("{}", String::from_utf8_lossy(&std::fs::read(path)?));
+    foreground?;
+    ensure!(background.success(), "a step in the background FAILED; see above");
+    run(root, CI_LAST)?;
+    println!("== cargo x ci passed in {:.1} s", begin.elapsed().as_secs_f64());
+    Ok(())
+}
 
 /// Runs the steps, and then prints the time of each.
 pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<()> {
@@ -91,6 +104,6 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<()> {
     for (seconds, name) in &times {
         println!("{seconds:7.1} s  {name}");
     }
-    println!("== all steps passed in {:.1} s", times.iter().map(|it| it.0).sum::<f64>());
+    println!("== these steps passed in {:.1} s", times.iter().map(|it| it.0).sum::<f64>());
     Ok(())
 }

@@ -53,6 +53,8 @@ parts of `soak`:
            rolling upgrades from the releases before the last
 
 other tasks:
+  background
+           the steps that `ci` runs beside its tests, at the lowest priority
   dist     the distribution build, with profile-guided optimization; takes some minutes
   help     this text";
 
@@ -82,7 +84,8 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
             return soak::fuzz(root, seed.unwrap_or(1));
         }
         "check" => CHECK,
-        "ci" => CI,
+        "ci" => return no_options(task, arguments).and_then(|()| ci(root)),
+        "background" => CI_BACKGROUND,
         "tidy" => &[TIDY, RELEASED_API],
         "lint" => &[FORMAT, PYTHON_LINTS, WORKFLOWS, DEPENDENCIES, CLIPPY, MINIMAL_CLIENT],
         "doc" => &[DOC],
@@ -100,8 +103,13 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         }
         other => bail!("there is no task `{other}`\n\n{HELP}"),
     };
-    ensure!(arguments.is_empty(), "`{task}` takes no options, but was given {}", arguments[0]);
+    no_options(task, arguments)?;
     gate::run(root, steps)
+}
+
+fn no_options(task: &str, arguments: &[String]) -> Result<()> {
+    ensure!(arguments.is_empty(), "`{task}` takes no options, but was given {}", arguments[0]);
+    Ok(())
 }
 
 /// The workspace's root: the folder above this crate's.

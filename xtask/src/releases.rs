@@ -40,7 +40,8 @@ fn build(root: &Path, commits: &[&str]) -> Result<()> {
         Some(folder) => PathBuf::from(folder),
         None => target_folder()?.join("tmp"),
     };
-    let clone = folder.join("releases");
+    let clone = target_folder()?.join("releases");
+    std::fs::create_dir_all(&folder)?;
     for commit in commits {
         let binary = folder.join(format!("atoll-{commit}"));
         if binary.exists() {
@@ -60,7 +61,10 @@ fn build(root: &Path, commits: &[&str]) -> Result<()> {
         require(
             command(&clone, &build).args(quickest.map(|it| format!("--config=profile.dev.{it}"))),
         )?;
-        std::fs::rename(clone.join("target/debug/atoll"), &binary)?;
+        // The folder may be on another file system, and must never hold half of a binary.
+        let partial = binary.with_extension("partial");
+        std::fs::copy(clone.join("target/debug/atoll"), &partial)?;
+        std::fs::rename(partial, &binary)?;
     }
     Ok(())
 }
