@@ -392,3 +392,20 @@ impl RangeQuery {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_decoded_commands_can_be_proposed() {
+        let samples = (0..=u8::MAX)
+            .flat_map(|number| [0, 1].map(|field| [&[number, 0][..], &[field; 24]].concat()));
+        atoll_fuzz::check_from(samples, |bytes| {
+            Command::decode(&mut Reader::new(bytes)).inspect(|command| {
+                assert_eq!(command.check_encoding(), Ok(()), "{command:?}");
+                let _ = command.op.describe();
+            })
+        });
+    }
+}
