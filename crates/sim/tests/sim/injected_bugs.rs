@@ -422,12 +422,28 @@ fn transactions_that_lock_no_reads_are_caught() {
 
 #[test]
 fn forgotten_decisions_are_caught() {
-    is_caught_by_transfers(InjectedBug::DecisionForgotten);
+    let script = "transactions_during_splits.txt";
+    is_caught_by_script(script, InjectedBug::DecisionForgotten, TXN_CHECKERS);
 }
 
 #[test]
 fn commits_after_an_abort_are_caught() {
-    is_caught_by_transfers(InjectedBug::TombstoneMissing);
+    let text = "set nodes 3
+        set replicas 1
+        set shards 3
+        set clients 0
+        set holders 0
+        set transfers 1
+        set think-ms 5
+        set duration-ms 8000
+        set election-ms 100
+        network calm
+        at 500ms crash leader of shard 3 for 1500ms
+        at 3s crash leader of shard 2 for 1500ms
+        at 5500ms crash leader of shard 4 for 1500ms";
+    let script = Some(Arc::new(Script::read(text).expect("a script")));
+    let options = Options { script, ..Options::new(0) };
+    is_caught_with(options, InjectedBug::TombstoneMissing, TXN_CHECKERS);
 }
 
 #[test]
@@ -442,7 +458,7 @@ fn commits_reported_as_aborted_are_caught() {
 
 #[test]
 fn intents_dropped_without_asking_are_caught() {
-    is_caught_by_transfers(InjectedBug::AbortedUnasked);
+    is_caught_by_script(LATE_COMMITS, InjectedBug::AbortedUnasked, TXN_CHECKERS);
 }
 
 #[test]
