@@ -1,7 +1,7 @@
 //! Generated input for the tests of decoders. A decoder may refuse any input, but must not panic.
 //!
 //! Each input is a mutation of an earlier one. An input is kept for further mutation if the decoder
-//! answers it in a new way. Atoll's decoders name the field at which they stop, so the inputs reach
+//! accepts it, or refuses it in a new way. Atoll's decoders name the field at which they stop, so the inputs reach
 //! one field after another, without samples and without an instrumented build.
 //!
 //! A test always tries the same inputs first, and the decoder must accept at least one of them.
@@ -25,6 +25,8 @@ use fastrand::Rng;
 const MUTATIONS: usize = 3_000;
 /// The most inputs that are kept for further mutation.
 const KEPT_MAX: usize = 4_000;
+/// Only this many bytes of an input are changed one by one.
+const SWEPT_BYTES_MAX: usize = 48;
 
 /// What a decoder returns.
 pub trait Decoded {
@@ -76,19 +78,19 @@ pub fn check_mutations<D: Decoded>(
     samples: impl IntoIterator<Item = impl AsRef<[u8]>>,
     decode: impl FnMut(Bytes) -> D,
 ) -> usize {
-    let mut search = Search { decode, kept: Vec::new(), answers: BTreeSet::new(), accepted: 0 };
+    let mut search = Search { decode, found: Found::default() };
     for sample in samples {
         search.try_input(sample.as_ref());
-        search.kept.push(sample.as_ref().to_vec());
     }
-    let accepted_samples = search.accepted;
+    let accepted_samples = search.found.accepted;
+    search.sweep(count);
     search.mutate(&mut Rng::with_seed(0), count);
-    assert!(search.accepted > 0, "the decoder accepted no input: give it a valid sample");
+    assert!(search.found.accepted > 0, "the decoder accepted no input: give it a valid sample");
     if let Ok(seed) = std::env::var("ATOLL_FUZZ_SEED") {
         let seed = seed.parse().expect("ATOLL_FUZZ_SEED is a number");
         search.mutate(&mut Rng::with_seed(seed), 10 * count);
     }
-    search.accepted - accepted_samples
+    search.found.accepted - accepted_samples
 }
 
 /// Tests a parser of text with mutations of `samples`.
@@ -101,39 +103,68 @@ pub fn check_text<D: Decoded>(samples: &[&str], mut parse: impl FnMut(&str) -> D
 
 struct Search<F> {
     decode: F,
-    /// The inputs that are mutated.
+    found: Found,
+}
+
+#[derive(Default)]
+struct Found {
+    /// The answers so far: acceptance, or the words of a refusal.
+    answers: BTreeSet<Option<String>>,
+    /// The inputs that got a new answer and have not been swept.
+    unswept: Vec<Vec<u8>>,
+    /// The inputs that are mutated: those that got a new answer, and those that were accepted.
     kept: Vec<Vec<u8>>,
-    /// The kinds of answers so far: a refusal without its numbers, and the length of the input.
-    answers: BTreeSet<(Option<String>, usize)>,
     /// How many inputs the decoder has accepted.
     accepted: usize,
 }
 
 impl<D: Decoded, F: FnMut(Bytes) -> D> Search<F> {
-    fn mutate(&mut self, rng: &mut Rng, count: usize) {
-        for _ in 0..count {
-            // The newest inputs have come furthest, so they get half of the mutations.
-            let from = if rng.bool() { self.kept.len().saturating_sub(16) } else { 0 };
-            let mut input = self.kept[rng.usize(from..self.kept.len())].clone();
-            let other = &self.kept[rng.usize(..self.kept.len())];
-            for _ in 0..rng.usize(1..4) {
-                mutation::apply(&mut input, other, rng);
-            }
-            if self.try_input(&input) && self.kept.len() < KEPT_MAX {
-                self.kept.push(input);
+    /// Sets each of the first bytes of an input to each of a few values, until about `count` inputs
+    /// are tried. The newest input comes first, since it has got furthest.
+    fn sweep(&mut self, mut count: usize) {
+        while count > 0
+            && let Some(input) = self.found.unswept.pop()
+        {
+            for at in 0..=input.len().min(SWEPT_BYTES_MAX) {
+                for value in [0, 1, 2, 3, 0xff] {
+                    let after = input.get(at + 1..).unwrap_or_default();
+                    self.try_input(&[&input[..at], &[value], after].concat());
+                    count = count.saturating_sub(1);
+                }
             }
         }
     }
 
-    /// Returns whether the decoder answered in a new way.
-    fn try_input(&mut self, input: &[u8]) -> bool {
+    fn mutate(&mut self, rng: &mut Rng, count: usize) {
+        for _ in 0..count {
+            let kept = &self.found.kept;
+            let mut input = kept[rng.usize(..kept.len())].clone();
+            let other = &kept[rng.usize(..kept.len())];
+            for _ in 0..rng.usize(1..4) {
+                mutation::apply(&mut input, other, rng);
+            }
+            self.try_input(&input);
+        }
+    }
+
+    fn try_input(&mut self, input: &[u8]) {
         let decode = || (self.decode)(Bytes::copy_from_slice(input)).refusal();
         let Ok(refusal) = catch_unwind(AssertUnwindSafe(decode)) else {
             panic!("the decoder panicked on b\"{}\"", input.escape_ascii());
         };
-        self.accepted += usize::from(refusal.is_none());
+        let (found, is_accepted) = (&mut self.found, refusal.is_none());
+        found.accepted += usize::from(is_accepted);
+        if found.kept.len() == KEPT_MAX {
+            return;
+        }
         let words = |text: String| text.chars().filter(|it| it.is_alphabetic()).take(60).collect();
-        self.answers.insert((refusal.map(words), input.len().min(256) / 8))
+        let is_new = found.answers.insert(refusal.map(words));
+        if is_new {
+            found.unswept.push(input.to_vec());
+        }
+        if is_new || is_accepted {
+            found.kept.push(input.to_vec());
+        }
     }
 }
 

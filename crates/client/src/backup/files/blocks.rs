@@ -313,8 +313,10 @@ mod tests {
             let header = [content.len() as u32, crc32c(content)].map(u32::to_le_bytes);
             [header.as_flattened(), content].concat()
         };
-        atoll_fuzz::check(|content| reader(block(&content)).next_pairs());
-        atoll_fuzz::check(|rest| reader(block(&[&[WITH_TIMES], &rest[..]].concat())).next_pairs());
-        atoll_fuzz::check_from([block(&[])], |file| reader(file.to_vec()).next_pairs());
+        let pair = crate::KeyValue { key: "k".into(), value: "v".into(), ..Default::default() };
+        let pairs = LoadData::Pairs(vec![pair]).to_bytes().to_vec();
+        let with_time = [&[WITH_TIMES, 1, 1], &pairs[..]].concat();
+        atoll_fuzz::check_from([block(&pairs)], |file| reader(file.to_vec()).next_block());
+        atoll_fuzz::check_from([pairs, with_time], |content| reader(block(&content)).next_pairs());
     }
 }

@@ -158,7 +158,9 @@ mod tests {
     #[test]
     fn fuzz_staged_snapshot() {
         let (engine, shard) = (atoll_storage::MemEngine::default(), ShardId(2));
-        atoll_fuzz::check(|bytes| {
+        let mut sample = Writer::default();
+        sample.raw(&[VERSION, 1, 1, 1]).bytes(&Membership::of_voters([NodeId(1)]).encode());
+        atoll_fuzz::check_from([sample.finish()], |bytes| {
             let mut batch = WriteBatch::new();
             batch.put(Tree::Meta, whole_key(shard), bytes);
             engine.write(batch).unwrap();
