@@ -56,7 +56,7 @@ impl AuthChange {
     /// written by planning again after it. Only imports and deletions of roles need several.
     ///
     /// # Errors
-    /// When the change does not apply to `auth`; the message begins with a text of [`refusal`].
+    /// When the change does not apply to `auth`; the failure is one of the reasons in [`Refusal`].
     pub fn plan(&self, auth: &Auth) -> Result<(TxnOp, usize), Failure> {
         self.plan_within(auth, TXN_RECORDS)
     }
