@@ -271,12 +271,22 @@ mod tests {
 
     #[test]
     fn fuzz_keys() {
-        atoll_fuzz::check(|key| parse_history_key(&key));
-        atoll_fuzz::check(|key| parse_change_key(&key));
-        atoll_fuzz::check(|key| parse_attached_key(&key));
-        atoll_fuzz::check(|key| parse_claim_key(&key));
-        atoll_fuzz::check(|key| parse_mark_key(&key).map(drop));
-        atoll_fuzz::check(|key| parse_txn_key(&key));
-        atoll_fuzz::check(|key| parse_number_key(&key));
+        let (shard, keyspace) = (ShardId(2), KeyspaceId(1));
+        let scope = Scope { shard, keyspace, range: KeyRange::ALL };
+        let samples = [
+            history_key(b"k", Revision(1)),
+            scope.write_change_key(Revision(1), 0, Vec::new()),
+            scope.attached_key(LeaseId(1), b"k"),
+            scope.claim_key(b"lock", 1),
+            [scope.meta_key(MARK), history_key(b"k", Revision(1))].concat(),
+            [scope.meta_key(INTENT), vec![1; 16]].concat(),
+        ];
+        atoll_fuzz::check_from(&samples, |key| parse_history_key(&key));
+        atoll_fuzz::check_from(&samples, |key| parse_change_key(&key));
+        atoll_fuzz::check_from(&samples, |key| parse_attached_key(&key));
+        atoll_fuzz::check_from(&samples, |key| parse_claim_key(&key));
+        atoll_fuzz::check_from(&samples, |key| parse_mark_key(&key).map(drop));
+        atoll_fuzz::check_from(&samples, |key| parse_txn_key(&key));
+        atoll_fuzz::check_from(&samples, |key| parse_number_key(&key));
     }
 }
