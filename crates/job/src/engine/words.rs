@@ -85,6 +85,11 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: prop::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
         #[test]
         fn words_are_those_of_a_simple_split(text in "[ab\\x00\\x08-\\x0e\\x1f !é]{0,200}") {
             let is_space = |byte: &u8| matches!(byte, b' ' | 9..=13);

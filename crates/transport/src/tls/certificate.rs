@@ -144,6 +144,6 @@ mod tests {
     #[test]
     fn fuzz_certificate() {
         let sample = include_bytes!("sample_certificate.der");
-        atoll_fuzz::check_from([sample], |der| Certificate::parse_current(&der));
+        atoll_fuzz::check_from([sample], |der| Certificate::parse(&der));
     }
 }
