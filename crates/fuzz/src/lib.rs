@@ -89,6 +89,7 @@ pub fn check_mutations<D: Decoded>(
     if let Ok(seed) = std::env::var("ATOLL_FUZZ_SEED") {
         let seed = seed.parse().expect("ATOLL_FUZZ_SEED is a number");
         search.mutate(&mut Rng::with_seed(seed), 10 * count);
+        search.sweep(count);
     }
     search.found.accepted - accepted_samples
 }
