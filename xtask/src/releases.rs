@@ -1,6 +1,6 @@
 //! Rolling upgrades from the releases, whose binaries are built from the repository's history.
 
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
 use anyhow::Result;
@@ -30,16 +30,21 @@ pub(crate) fn upgrade_from_older(root: &Path) -> Result<()> {
 
 fn upgrade(root: &Path, commits: &[&str]) -> Result<()> {
     let mut test = process_tests(root, "--ignored upgrade::");
+    test.env("ATOLL_TEST_RELEASES", folder()?);
     require(test.env("ATOLL_TEST_UPGRADE_FROM", commits.join(",")))
 }
 
-/// Builds the missing `atoll-COMMIT` files in the folder `ATOLL_TEST_RELEASES`, or else in the
-/// temporary folder of the tests.
+/// Where the binaries are kept: `ATOLL_TEST_RELEASES`, or else the temporary folder of the tests.
+fn folder() -> Result<PathBuf> {
+    match std::env::var_os("ATOLL_TEST_RELEASES") {
+        Some(folder) => Ok(absolute(folder)?),
+        None => Ok(target_folder()?.join("tmp")),
+    }
+}
+
+/// Builds the missing `atoll-COMMIT` files.
 fn build(root: &Path, commits: &[&str]) -> Result<()> {
-    let folder = match std::env::var_os("ATOLL_TEST_RELEASES") {
-        Some(folder) => PathBuf::from(folder),
-        None => target_folder()?.join("tmp"),
-    };
+    let folder = folder()?;
     let clone = target_folder()?.join("releases");
     std::fs::create_dir_all(&folder)?;
     for commit in commits {
@@ -62,7 +67,7 @@ fn build(root: &Path, commits: &[&str]) -> Result<()> {
             command(&clone, &build).args(quickest.map(|it| format!("--config=profile.dev.{it}"))),
         )?;
         // The folder may be on another file system, and must never hold half of a binary.
-        let partial = binary.with_extension("partial");
+        let partial = folder.join(format!("partial-{}", std::process::id()));
         std::fs::copy(clone.join("target/debug/atoll"), &partial)?;
         std::fs::rename(partial, &binary)?;
     }
