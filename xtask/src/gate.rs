@@ -1,4 +1,4 @@
-//! The two gates: named steps, each printed with its time. The first failure stops a gate.
+//! The two gates: named steps, each printed with its time. A failure skips the steps after it.
 //!
 //! The tests with real processes wait for about half of their time. So `cargo x ci` runs the steps
 //! that only compile beside them, at the lowest priority, where they get only CPU time that the
@@ -55,7 +55,7 @@ pub(crate) const DIST: Step = ("distribution build", |root| {
     Ok(())
 });
 
-/// `cargo x check`. It makes one build, and needs only cargo, tar and a shallow clone.
+/// `cargo x check`. It makes one build, and needs no git history.
 pub(crate) const CHECK: &[Step] =
     &[FORMAT, TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS];
 
@@ -79,6 +79,9 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     let mut background =
         background.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start nice")?;
     let foreground = run(root, CI_FOREGROUND);
+    if let Err(error) = &foreground {
+        println!("== {error:#}");
+    }
     println!("== waiting for the steps that write to {}", path.display());
     let background = background.wait()?;
     print!("{}", String::from_utf8_lossy(&std::fs::read(path)?));

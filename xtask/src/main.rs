@@ -29,7 +29,7 @@ const HELP: &str = "\
 usage: cargo x <task>
 
 gates:
-  check    formatting, the rules of `tidy` and the quick tests; needs nothing installed
+  check    formatting, the rules of `tidy` and the quick tests, with one build
   ci       all other checks of a change; `.ci/run` installs their programs and runs both gates
   soak     new seeds, generated input, applications and Spark: [--minutes 20] [--seed N]
 
