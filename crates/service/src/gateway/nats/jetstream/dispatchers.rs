@@ -23,7 +23,7 @@ const WAITING_MAX: usize = 100_000;
 /// Bytes of the messages that are read and not yet delivered.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 const INPUTS_MAX: usize = 1024;
-/// A new dispatcher may panic on the same message, so it does not start at once.
+/// A new dispatcher may panic on the same message, so only a client's request starts it sooner.
 const PAUSE_AFTER_PANIC: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The JetStream state of one node.
