@@ -82,6 +82,12 @@ impl World {
             replica.disk = MemLog::after(index, term);
             replica.log = replica.disk.clone();
             replica.base = membership.clone();
+        } else if replica.core.as_ref().is_some_and(|c| {
+            let known = c.membership_at(index);
+            c.accepts_snapshot(index, term) && known.is_some_and(|it| it.members.is_empty())
+        }) {
+            // A new member keeps its log, and learns the first configuration from the snapshot.
+            replica.base = membership.clone();
         }
         self.step(node, Input::SnapshotInstalled { index, term, membership });
     }
