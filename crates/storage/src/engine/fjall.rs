@@ -20,7 +20,7 @@ use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::merged::merge_scans;
 use super::tables::{FjallOptions, Tables, TablesView};
-use super::tree::{KeyRange, Tree};
+use super::tree::{KEY_BYTES_MAX, KeyRange, Tree};
 use super::verify::{FileVerifier, TableVerifier};
 use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
@@ -124,11 +124,13 @@ impl FjallEngine {
 
 impl Engine for FjallEngine {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.store.get(tree, key)
+        if can_exist(key) { self.store.get(tree, key) } else { Ok(None) }
     }
 
     fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
-        self.store.prefetch(tree, keys);
+        if keys.iter().all(|key| can_exist(key)) {
+            self.store.prefetch(tree, keys);
+        }
     }
 
     fn view(&self) -> Box<dyn ReadView> {
@@ -175,6 +177,22 @@ impl Engine for FjallEngine {
     }
 }
 
+/// A request may name a key that is too long to be stored. The library would panic on it.
+fn can_exist(key: &[u8]) -> bool {
+    key.len() <= KEY_BYTES_MAX
+}
+
+/// The same stored keys, between bounds that the library takes.
+fn with_short_bounds(range: KeyRange<'_>) -> KeyRange<'_> {
+    let cut = |bound| match bound {
+        Bound::Included(key) | Bound::Excluded(key) if !can_exist(key) => {
+            Some(&key[..KEY_BYTES_MAX])
+        }
+        _ => None,
+    };
+    (cut(range.0).map_or(range.0, Bound::Excluded), cut(range.1).map_or(range.1, Bound::Included))
+}
+
 /// A consistent view of the memtables and the tables.
 struct FjallView {
     /// Newest first.
@@ -188,11 +206,13 @@ impl ReadView for FjallView {
             self.memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
         match above {
             Some(value) => Ok(value),
-            None => self.tables.get(tree, key),
+            None if can_exist(key) => self.tables.get(tree, key),
+            None => Ok(None),
         }
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        let range = with_short_bounds(range);
         let tables = self.tables.scan(tree, range, direction);
         let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
         // The newest memtable goes on top.

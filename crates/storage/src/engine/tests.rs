@@ -149,6 +149,26 @@ fn engines_conform() {
     conforms(&mut FjallBench::new());
 }
 
+#[test]
+fn reads_take_keys_that_are_too_long_to_be_stored() {
+    let (bench, tree) = (FjallBench::new(), Tree::Meta);
+    let too_long = vec![b'k'; KEY_BYTES_MAX + 1];
+    let mut batch = WriteBatch::default();
+    for key in [&b"a"[..], &too_long[..1000], b"z"] {
+        batch.put(tree, key.to_vec(), b("v"));
+    }
+    let engine = bench.engine();
+    engine.write(batch).unwrap();
+    engine.persist().unwrap();
+    engine.prefetch(tree, &[b"a", &too_long]);
+    assert_eq!(engine.get(tree, &too_long).unwrap(), None);
+    assert_eq!(engine.view().get(tree, &too_long).unwrap(), None);
+    let count = |range| engine.view().scan(tree, range, atoll_base::Direction::Forward).count();
+    assert_eq!(count((Bound::Included(&too_long), Bound::Unbounded)), 1);
+    assert_eq!(count((Bound::Unbounded, Bound::Excluded(&too_long))), 2);
+    assert_eq!(count((Bound::Included(&too_long), Bound::Included(&too_long))), 0);
+}
+
 fn random_key(rng: &mut Rng) -> Vec<u8> {
     let len = rng.range(1, 4) as usize;
     (0..len).map(|_| *rng.pick(&[0, b'a', b'b', b'c', 0xff]).unwrap()).collect()
