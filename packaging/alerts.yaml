@@ -9,6 +9,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond"
           description: Start it, or add a new node and remove this one.
+      - alert: AtollNodeNotReady
+        expr: atoll_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but can't serve clients"
+          description: Its route /ready gives the reason. Run atoll doctor.
+      - alert: AtollLinkDown
+        expr: atoll_peer_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no link to node {{ $labels.peer }}"
+          description: If both nodes run, check the firewall between their peer ports.
+      - alert: AtollUnhealthy
+        expr: max by (check) (atoll_health_problems{level="bad"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The check {{ $labels.check }} finds availability or redundancy reduced"
+          description: Run atoll doctor, which names the nodes and shards.
+      - alert: AtollAtRisk
+        expr: max by (check) (atoll_health_problems{level="warn",check!="unreplicated"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The check {{ $labels.check }} finds a risk, such as too few replicas"
+          description: Run atoll doctor, which names the nodes and shards.
       - alert: AtollShardWithoutLeader
         expr: atoll_replicas_without_leader > 0
         for: 1m

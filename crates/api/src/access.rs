@@ -1,11 +1,12 @@
 //! Which keys a transaction or another command reads and writes.
 
-use atoll_base::LeaseId;
+use atoll_base::{Code, Failure, LeaseId};
 use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::description::Target;
 use crate::query::{KeyEnd, overlap};
+use crate::reply::Reply;
 use crate::resource::Resource;
 
 /// The lock mode for a key: reads are shared, writes exclusive.
@@ -53,7 +54,38 @@ pub fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
     })
 }
 
+impl Op {
+    /// The reply to a retry of this command, from the one that is stored for its id.
+    ///
+    /// Whoever knows an id can send another command with it. Permissions are checked for that
+    /// command, so it gets no pairs that it does not ask for.
+    #[must_use]
+    pub fn reply_to_retry(&self, stored: Reply) -> Reply {
+        let (target, mut is_own) = (self.describe().target, true);
+        stored.for_each_pair(&mut |pair| {
+            is_own &= match target {
+                Target::Put(put) => put.prev_kv && put.key == pair.key,
+                Target::Delete(it) => it.prev_kv && it.end.contains(&it.key, &pair.key),
+                Target::Txn(txn) | Target::Part(txn) => txn.may_return(&pair.key),
+                Target::Shard | Target::Name(_) | Target::Stream(_) => false,
+            };
+        });
+        let text = "another command was applied under this id";
+        if is_own { stored } else { Reply::Failed(Failure::new(Code::ReplyForgotten, text)) }
+    }
+}
+
 impl TxnOp {
+    fn may_return(&self, key: &[u8]) -> bool {
+        self.then.iter().chain(&self.otherwise).any(|step| match step {
+            TxnStep::Put(put) => put.prev_kv && put.key == key,
+            TxnStep::Delete(it) => it.prev_kv && it.end.contains(&it.key, key),
+            TxnStep::Range(query) => !query.count_only && query.end.contains(&query.start, key),
+            TxnStep::Txn(inner) => inner.may_return(key),
+            TxnStep::Stream(_) => false,
+        })
+    }
+
     /// Whether its locks, once it is prepared, would block readers of `start..end`.
     #[must_use]
     pub fn would_stop_reads(&self, start: &[u8], end: &KeyEnd) -> bool {

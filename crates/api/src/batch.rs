@@ -88,12 +88,24 @@ impl BatchReader {
         Ok(Self { r, stamp })
     }
 
-    /// Checks that a replica can decode all of `payload`.
+    /// Checks that a replica of any build can decode all of `payload`.
     ///
     /// # Errors
     /// The error that would stop the replica.
     pub fn check(payload: &Bytes) -> Result<(), DecodeError> {
-        Self::new(payload.clone())?.try_for_each(|command| command.map(drop))
+        let mut r = Self::new(payload.clone())?.r;
+        while r.remaining() > 0 {
+            Command::decode(&mut r)?;
+        }
+        Ok(())
+    }
+
+    /// Whether this build can apply the entry, although it has stopped builds up to format 3.
+    #[must_use]
+    pub fn stopped_older_builds(entry: &Entry) -> bool {
+        entry.kind == EntryKind::Commands
+            && Self::check(&entry.payload).is_err()
+            && Self::new(entry.payload.clone()).is_ok_and(|mut all| all.all(|it| it.is_ok()))
     }
 
     /// Returns the opcode of the first command: the byte after the version and the timestamp.
@@ -112,7 +124,7 @@ impl Iterator for BatchReader {
     type Item = Result<Command, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.r.remaining() > 0).then(|| Command::decode(&mut self.r))
+        (self.r.remaining() > 0).then(|| Command::decode_logged(&mut self.r))
     }
 }
 

@@ -90,6 +90,8 @@ pub enum Op {
     DropHistory,
     /// Switches the shard to the rules of format 3. Proposed by the leader.
     UpgradeRules,
+    /// As `UpgradeRules`, and from here on commands and entries have a budget. Leader only.
+    UseFormat4Rules,
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

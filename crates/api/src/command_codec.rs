@@ -26,6 +26,9 @@ use crate::stream_op::{StreamOp, StreamStep};
 /// Maximum nesting depth of transactions.
 pub const DEPTH_MAX: u32 = 8;
 
+/// Builds up to format 3 let etcd's gateway log deeper ones, as far as protobuf and JSON nest.
+const LOGGED_DEPTH_MAX: u32 = 64;
+
 const OP_PUT: u8 = 1;
 const OP_DELETE: u8 = 2;
 const OP_TXN: u8 = 3;
@@ -46,6 +49,7 @@ const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
+const OP_USE_FORMAT_4_RULES: u8 = 82;
 // 96 to 127 are stream commands.
 const STEP_RANGE: u8 = 4;
 
@@ -84,12 +88,23 @@ impl Command {
     /// # Errors
     /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Self::decode_nested(r, DEPTH_MAX)
+    }
+
+    /// As [`Command::decode`], for a command that is in a log already. It also reads a transaction
+    /// that is nested too deeply, so that the state machine can refuse it and go on.
+    pub(crate) fn decode_logged(r: &mut Reader) -> Result<Self, DecodeError> {
+        Self::decode_nested(r, LOGGED_DEPTH_MAX)
+    }
+
+    fn decode_nested(r: &mut Reader, depth: u32) -> Result<Self, DecodeError> {
         let op = r.u8("command")?;
         let id = match r.flags("command flags", WITH_ID)? {
             0 => None,
             _ => Some(decode_id(r)?),
         };
-        Ok(Self { id, op: decode_op(op, r)? })
+        let op = if op == OP_TXN { Op::Txn(decode_txn(r, depth)?) } else { decode_op(op, r)? };
+        Ok(Self { id, op })
     }
 
     /// Checks that the command's bytes can be decoded. The types allow values that the encoding
@@ -113,6 +128,7 @@ fn number(op: &Op) -> u8 {
         Op::ExpireKeys => OP_EXPIRE_KEYS,
         Op::DropHistory => OP_DROP_HISTORY,
         Op::UpgradeRules => OP_UPGRADE_RULES,
+        Op::UseFormat4Rules => OP_USE_FORMAT_4_RULES,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
         Op::Compact { .. } => OP_COMPACT,
@@ -138,7 +154,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             encode_put(put, w);
             expiry.encode(w);
         }
-        Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules => {}
+        Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules | Op::UseFormat4Rules => {}
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
@@ -165,6 +181,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_EXPIRE_KEYS => Op::ExpireKeys,
         OP_DROP_HISTORY => Op::DropHistory,
         OP_UPGRADE_RULES => Op::UpgradeRules,
+        OP_USE_FORMAT_4_RULES => Op::UseFormat4Rules,
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },

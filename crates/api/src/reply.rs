@@ -84,6 +84,40 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// The cost of the pairs that it returns.
+    #[must_use]
+    pub fn pair_bytes(&self) -> u64 {
+        let mut bytes = 0;
+        self.for_each_pair(&mut |pair| bytes += pair.cost());
+        bytes
+    }
+
+    /// Calls `each` for the pairs that it returns.
+    pub fn for_each_pair(&self, each: &mut impl FnMut(&KeyValue)) {
+        match self {
+            Self::Put { previous, .. } => previous.iter().for_each(each),
+            Self::Delete { previous, .. } => previous.iter().for_each(each),
+            Self::Txn { results, .. }
+            | Self::Intent(
+                IntentReply::Prepared { results, .. } | IntentReply::Committed { results, .. },
+            ) => for_each_pair(results, each),
+            _ => {}
+        }
+    }
+
+    /// Removes the pairs that it returns, with all results of a transaction's steps.
+    pub fn remove_pairs(&mut self) {
+        match self {
+            Self::Put { previous, .. } => *previous = None,
+            Self::Delete { previous, .. } => previous.clear(),
+            Self::Txn { results, .. }
+            | Self::Intent(
+                IntentReply::Prepared { results, .. } | IntentReply::Committed { results, .. },
+            ) => results.clear(),
+            _ => {}
+        }
+    }
+
     /// Whether the command conflicted with a transaction's lock.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Failed(failure) if failure.code == Code::Conflict)
@@ -137,4 +171,16 @@ pub enum TxnResult {
         /// One result per executed step, in order.
         results: Vec<TxnResult>,
     },
+}
+
+fn for_each_pair(results: &[TxnResult], each: &mut impl FnMut(&KeyValue)) {
+    for result in results {
+        match result {
+            TxnResult::Put { previous } => previous.iter().for_each(&mut *each),
+            TxnResult::Delete { previous, .. } => previous.iter().for_each(&mut *each),
+            TxnResult::Range(page) => page.kvs.iter().for_each(&mut *each),
+            TxnResult::Stream(_) => {}
+            TxnResult::Txn { results, .. } => for_each_pair(results, each),
+        }
+    }
 }

@@ -43,6 +43,10 @@ bugs! {
     TornRecordTaken,
     /// A watch that resumes begins one revision too late.
     WatchResumesLate,
+    /// A replica that no longer hears a leader keeps its watches, which fall silent.
+    WatchStaysCutOff,
+    /// A leader refuses a commit that meets a reservation, although an earlier copy may be applied.
+    CommitRefusedUnlogged,
     /// Leases start with a quarter of their TTL, also under a new leader (known failure T29).
     LeasesCutShort,
     /// A keepalive succeeds after the lease's expiry was proposed.

@@ -18,6 +18,7 @@ use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
 use super::place::{PlaceArgs, PolicyArgs};
 use super::text::{Encoding, TextArgs};
+use crate::set_replicas::SetReplicasArgs;
 
 /// `atoll keyspace`.
 #[derive(Args)]
@@ -43,6 +44,10 @@ enum KeyspaceCommand {
     ///
     /// The flags replace the whole policy. Repeat the command to wait again.
     Place(PlaceArgs),
+    /// Change the number of replicas of a keyspace, and wait until its shards have them
+    ///
+    /// Repeat the command to wait again.
+    SetReplicas(SetReplicasArgs),
     /// Split a shard online
     Split {
         #[command(flatten)]
@@ -113,8 +118,8 @@ struct CreateArgs {
     /// (every replica accepts writes)
     #[arg(long, value_parser = protocol, default_value = "raft", value_name = "PROTOCOL")]
     protocol: Protocol,
-    /// Replicas of each shard, an odd number with raft [default: 3, or 1 with fewer than three
-    /// nodes; 2 with primary-backup]
+    /// Replicas of each shard, an odd number with raft [default: 3, starting with 1 until the
+    /// cluster has three nodes; 2 with primary-backup]
     #[arg(long)]
     replicas: Option<u32>,
     /// Minimum number of in-sync replicas of a primary-backup shard [default: 1]
@@ -152,6 +157,11 @@ impl KeyspaceArgs {
             KeyspaceCommand::Recover(args) => args.run().await?,
             KeyspaceCommand::List(connect) => list(&connect).await?,
             KeyspaceCommand::Place(args) => {
+                let client = args.connect.client().await?;
+                args.run(&client).await?;
+                print(&client.describe_keyspace(&args.name).await?, &client, args.connect.output)?;
+            }
+            KeyspaceCommand::SetReplicas(args) => {
                 let client = args.connect.client().await?;
                 args.run(&client).await?;
                 print(&client.describe_keyspace(&args.name).await?, &client, args.connect.output)?;
@@ -307,8 +317,12 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
     let first = info.shards.first().and_then(|shard| client.in_sync(shard.shard));
     let min =
         first.as_ref().map_or(String::new(), |it| format!(", min in sync {}", it.min_in_sync));
-    print_line(format!("keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}"))?;
     let catalog = client.catalog();
+    let goal = catalog.replicas_wanted(id).filter(|goal| *goal > replicas as usize);
+    let goal = goal.map_or(String::new(), |goal| format!(", goal {goal}"));
+    print_line(format!(
+        "keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}{goal}"
+    ))?;
     let placement = Placement::of(&catalog, id);
     if !placement.policy.is_empty() || !placement.holds() {
         let state = if placement.holds() { "holds" } else { "does not hold" };

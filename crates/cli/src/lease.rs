@@ -113,7 +113,8 @@ impl LeaseArgs {
 async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem> {
     let ttl = seconds("TTL", ttl)?;
     let keyspace = at.data.keyspace().await?;
-    let (id, ttl) = at.leases_in(&keyspace).grant_only(id.map(LeaseId), ttl).await?;
+    let chosen = id.map(LeaseId);
+    let (id, ttl) = at.leases_in(&keyspace).grant_only(chosen, ttl).await?;
     let object = json!({ "lease": id_json(id.0), "ttl_ms": ttl.as_millis() as u64 });
     match at.data.format() {
         Format::Json => print_line(object)?,
@@ -122,7 +123,7 @@ async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Probl
             let (catalog, keyspace) = (keyspace.client().catalog(), keyspace.id().await?);
             let end = catalog.shard_of(keyspace, b"").and_then(|it| it.end.as_ref());
             if let (None, Some(end)) = (&at.key, end)
-                && !grants_in_all_shards(&catalog, keyspace)
+                && !grants_in_all_shards(&catalog, keyspace, chosen)
             {
                 note!(
                     "it holds only keys before {}; --key selects another shard",

@@ -36,6 +36,7 @@ mod password;
 mod place;
 mod publish;
 mod semaphore;
+mod set_replicas;
 mod sim;
 mod stream;
 mod subscribe;

@@ -91,6 +91,13 @@ impl Client {
         let _ = tokio::join!(self.lease_keeper().close(self.inner()), transactions);
     }
 
+    /// What connects this client to nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connector(&self) -> &dyn Connector {
+        &*self.inner().links
+    }
+
     pub(crate) fn inner(&self) -> &Arc<Inner> {
         &self.shared.inner
     }
@@ -119,6 +126,7 @@ pub struct ClientBuilder {
     options: Options,
     local: BTreeMap<String, Arc<dyn Link>>,
     links: Option<Arc<dyn Connector>>,
+    network: Option<RemoteLinks>,
     tls: Option<Tls>,
     credentials: Credentials,
     is_node: bool,
@@ -183,6 +191,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Uses these links over the network, and keeps them informed of the cluster's nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn network(mut self, links: RemoteLinks) -> Self {
+        self.network = Some(links);
+        self
+    }
+
     /// Enables TLS with these certificates. Has no effect together with [`ClientBuilder::links`].
     ///
     /// # Examples
@@ -233,16 +249,13 @@ impl ClientBuilder {
         let has_tls = if self.tls.is_some() { HasTls::Yes } else { HasTls::No };
         let addresses = addresses(&self.addresses, has_tls)?;
         let options = self.options;
-        let remote = self.links.unwrap_or_else(|| {
+        let network = self.network.unwrap_or_else(|| {
             let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout);
             let credentials =
                 if self.is_node { Credentials::node(self.tls.clone()) } else { self.credentials };
-            Arc::new(
-                links
-                    .with_tls(self.tls)
-                    .with_credentials(credentials.in_region(self.region.as_ref())),
-            )
+            links.with_tls(self.tls).with_credentials(credentials.in_region(self.region.as_ref()))
         });
+        let remote = self.links.unwrap_or_else(|| Arc::new(network.clone()));
         let links: Arc<dyn Connector> = Arc::new(Overlay { local: self.local, remote });
         let seed = |address: &String| NodeSessions::start(address, &*links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
@@ -253,7 +266,7 @@ impl ClientBuilder {
             // The node may adopt this catalog, and pass it on to its clients.
             map.catalog = atoll_cluster::Catalog::with_pages();
         }
-        let inner = Arc::new(Inner::new(options, links, map, outcome));
+        let inner = Arc::new(Inner::new(options, (links, network), self.node, map, outcome));
         let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), outcome: sender };
         let catalog_watcher = tokio::spawn(catalog_watcher.run());
         let lease_keeper = Arc::new(LeaseKeeper::default());

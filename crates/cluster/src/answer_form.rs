@@ -59,9 +59,11 @@ impl LeaderlessOp {
             | RequestBody::LeaseOutside { .. }
             | RequestBody::Leases { .. } => Err("leases"),
             RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
-            RequestBody::Report | RequestBody::Scrub(_) => Err("reports"),
+            RequestBody::Report | RequestBody::NodeHealth | RequestBody::Scrub(_) => Err("reports"),
             RequestBody::Check { .. } => Err("conditions"),
-            RequestBody::DelayWrites { .. } | RequestBody::AwaitResolved => Err("transactions"),
+            RequestBody::DelayWrites { .. }
+            | RequestBody::Reserve(_)
+            | RequestBody::AwaitResolved => Err("transactions"),
             RequestBody::Lock { .. } | RequestBody::Locks { .. } | RequestBody::Observe { .. } => {
                 Err("locks")
             }

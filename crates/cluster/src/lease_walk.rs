@@ -12,17 +12,22 @@ use crate::catalog::Catalog;
 use crate::plan::can_split;
 use crate::request::ResponseBody;
 
-/// Whether a grant without a key creates a copy in every shard. It doesn't if all boundaries were
-/// given at the keyspace's creation: programs of format 1 may use one id in each of those shards.
+/// Whether a grant without a key creates a copy in every shard. It doesn't if the caller has `chosen`
+/// the id and all boundaries were given at the keyspace's creation: programs of format 1 may use one
+/// id in each of those shards.
 #[must_use]
-pub fn grants_in_all_shards(catalog: &Catalog, keyspace: KeyspaceId) -> bool {
+pub fn grants_in_all_shards(
+    catalog: &Catalog,
+    keyspace: KeyspaceId,
+    chosen: Option<LeaseId>,
+) -> bool {
     let mut shards = catalog.shards_in(keyspace, b"", None);
     let (Some(name), Some(first)) = (catalog.keyspace_name(keyspace), shards.next()) else {
         return false;
     };
     catalog.format() >= ClusterFormat::V2
         && can_split(name, first.protocol)
-        && (first.end.is_none() || shards.any(|shard| shard.parent.is_some()))
+        && (chosen.is_none() || first.end.is_none() || shards.any(|shard| shard.parent.is_some()))
 }
 
 /// What a response about leases covers.

@@ -32,6 +32,8 @@ pub mod operation;
 pub mod placement;
 pub mod plan;
 pub mod request;
+pub mod reservation;
+mod response_size;
 pub mod retry;
 pub mod routing;
 pub mod scrub;

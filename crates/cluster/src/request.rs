@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
+use crate::reservation::Reservation;
 use crate::scrub::{ScrubRequest, ScrubResponse};
 use crate::stream::{StreamQuery, StreamQueryResponse};
 
@@ -128,6 +129,8 @@ pub enum RequestBody {
     Stream(StreamQuery),
     /// Describes all replicas of the lane that the shard id maps to. The shard need not exist.
     Report,
+    /// Asks the node how it is connected. The shard need not exist.
+    NodeHealth,
     /// A step of a check of this node's replica or files.
     Scrub(ScrubRequest),
     /// Transfers leadership to a member.
@@ -171,6 +174,9 @@ pub enum RequestBody {
         /// How long.
         time: Duration,
     },
+    /// Reserves keys for a transaction that keeps losing against others. The response comes when no
+    /// older one has any of them.
+    Reserve(Box<Reservation>),
     /// Returns the revision once the transactions that the shard has committed so far are resolved
     /// in all other shards.
     AwaitResolved,
@@ -360,6 +366,8 @@ pub enum ResponseBody {
     Stream(StreamQueryResponse),
     /// The replicas of a lane.
     Report(crate::balance::LaneReport),
+    /// How the node is connected.
+    NodeHealth(NodeHealth),
     /// The result of a step of a check.
     Scrub(ScrubResponse),
     /// The leadership transfer has started; the status shows when it is complete.
@@ -386,6 +394,8 @@ pub enum ResponseBody {
     },
     /// The delay of writes has started or ended.
     WritesDelayed,
+    /// The keys are reserved, or released.
+    Reserved,
     /// The result of a leaderless operation.
     Leaderless(LeaderlessResponse),
 }
@@ -426,6 +436,15 @@ pub struct LeaseStatus {
     pub attached: u64,
     /// The first page of those keys, in order; empty unless requested.
     pub keys: Vec<Bytes>,
+}
+
+/// What a node knows of its own connection to the cluster.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct NodeHealth {
+    /// The nodes to which its link is up in both directions.
+    pub reached: Vec<NodeId>,
+    /// Why clients should not be sent to it, as `/ready` reports.
+    pub not_ready: Option<String>,
 }
 
 /// One replica as its node sees it.

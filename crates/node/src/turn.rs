@@ -48,6 +48,8 @@ pub(crate) struct TurnContext {
     pub(crate) activity: Activity,
     /// How many replicas have work in this turn.
     pub(crate) replicas: usize,
+    /// Bytes that the turn's reads have visited.
+    pub(crate) bytes_read: u64,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
@@ -59,7 +61,20 @@ pub(crate) struct TurnContext {
     pub(crate) disk_full: Option<Failure>,
 }
 
+/// Further reads wait for the next turn, so that heartbeats and writes are not delayed for long.
+const BYTES_READ_PER_TURN: u64 = 16 << 20;
+
 impl TurnContext {
+    /// Whether the turn should serve no more reads.
+    pub(crate) fn has_read_enough(&self) -> bool {
+        self.bytes_read >= BYTES_READ_PER_TURN
+    }
+
+    /// Counts a scan that does not report what it has visited, and whose limit is a few megabytes.
+    pub(crate) fn count_scan(&mut self) {
+        self.bytes_read += BYTES_READ_PER_TURN / 64;
+    }
+
     pub(crate) fn new(config: LaneConfig, engine: Arc<dyn Engine>) -> Self {
         Self {
             config,
@@ -80,6 +95,7 @@ impl TurnContext {
             scrubs: Scrubs::default(),
             activity: Activity::default(),
             replicas: 0,
+            bytes_read: 0,
             peers: BTreeMap::new(),
             format: ClusterFormat::V1,
             catalog_format: ClusterFormat::V1,

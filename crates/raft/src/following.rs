@@ -6,7 +6,7 @@
 //! write. A recovering replica withholds the acknowledgement that ends its recovery until that fact
 //! is durable too.
 
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Term};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Term, Time};
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
@@ -14,6 +14,13 @@ use crate::membership::Membership;
 use crate::message::Body;
 
 impl RaftCore {
+    /// When this replica last heard from a leader. `None` if it never has, or if the leader's node
+    /// is reported down.
+    #[must_use]
+    pub fn last_contact(&self) -> Option<Time> {
+        self.last_contact
+    }
+
     /// Accepts `from` as the leader of this term and resets the election timer. Returns `false` if
     /// this core is itself the leader, which only a faulty peer can cause.
     pub(crate) fn accept_leader(&mut self, t: &mut StepContext<'_>, from: NodeId) -> bool {

@@ -279,7 +279,18 @@ async function devStates() {
   return new Map();
 }
 
-export async function showCluster({ cluster: { nodes }, keyspaces, traffic, unmeasured }) {
+// The findings of atoll doctor, the worst first.
+export function showHealth(problems) {
+  const bad = problems.filter((it) => it.level === 'bad');
+  const sorted = [...bad, ...problems.filter((it) => it.level !== 'bad')];
+  const [level, text] = bad.length ? ['bad', 'Needs attention now'] : sorted.length ? ['warn', 'Serving, with risks'] : ['ok', 'Healthy'];
+  byId('health').className = level;
+  byId('health').textContent = text;
+  byId('problems').replaceChildren(...sorted.map((it) => element('li', it.message, it.level)));
+}
+
+export async function showCluster({ cluster: { nodes }, keyspaces, traffic, unmeasured, problems }) {
+  showHealth(problems);
   nodes.sort((a, b) => (a.region ?? '').localeCompare(b.region ?? '') || a.id - b.id);
   showPlots(traffic, unmeasured);
   showPolicies(keyspaces);

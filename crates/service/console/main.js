@@ -1,7 +1,7 @@
 // Tabs, login and the connection. The address holds the state: #keys?keyspace=orders&prefix=eu/
 
 import { repeat, request, stream } from './api.js';
-import { showCluster } from './cluster.js';
+import { showCluster, showHealth } from './cluster.js';
 import { byId, element, setText, showNext } from './dom.js';
 import { keys } from './keys.js';
 import { jobs, locks, streams } from './lists.js';
@@ -69,7 +69,10 @@ function connect() {
   repeat(signal, async () => {
     for await (const sample of stream('cluster', undefined, signal)) {
       setText('connection', sample.error ?? 'live');
-      if (sample.error) continue;
+      if (sample.error) {
+        showHealth([{ level: 'bad', message: sample.error }]);
+        continue;
+      }
       keyspaces = sample.keyspaces.map(({ name }) => name).filter((name) => name !== 'system');
       otherConsoles = sample.cluster.nodes.filter((n) => n.http_address && n.http_address !== location.host);
       showKeyspaces(byId('keyspace').value);
@@ -81,6 +84,7 @@ function connect() {
 function showDisconnected(error) {
   const reason = error.status ? error.message : 'connection lost';
   if (byId('connection').textContent.startsWith(reason)) return;
+  showHealth([{ level: 'bad', message: `this node does not respond: ${reason}` }]);
   byId('connection').replaceChildren(element('strong', reason, 'error'));
   for (const node of otherConsoles) {
     const link = element('a', `node ${node.id}`);

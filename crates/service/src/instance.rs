@@ -9,6 +9,7 @@ use tokio::net::TcpListener;
 use crate::config::NodeConfig;
 use crate::driver::{Node, NodeContext, StartError};
 use crate::gateway::{self, Gateways};
+use crate::rpc::peer_port::PeerPort;
 use crate::tasks::Tasks;
 
 /// Why a node can't run.
@@ -84,14 +85,16 @@ impl Instance {
             http: address(&listeners.http),
             nats: listeners.nats.as_ref().map(address),
         };
-        let (node, mut registry) = Node::start(config, listeners.peer).await?;
+        let peer_port = PeerPort::default();
+        let (node, mut registry) =
+            Node::start(config, (listeners.peer, peer_port.routes())).await?;
         crate::gateway::metrics::register(&mut registry, node.ctx());
         let ctx = node.ctx().clone();
         let Listeners { client, http, nats, .. } = listeners;
         let own = gateway::own_client(config, &ctx).map_err(InstanceError::Client)?;
         let mut tasks = Tasks::start(config, &ctx, &own);
-        let gateways =
-            Gateways::start(config, ctx, own, registry, (client, http, nats), &mut tasks);
+        let ports = ((client, peer_port), http, nats);
+        let gateways = Gateways::start(config, ctx, own, registry, ports, &mut tasks);
         let shutdown_timeout = config.shutdown_timeout;
         Ok(Self { node, addresses, gateways, tasks, shutdown_timeout })
     }

@@ -15,6 +15,10 @@ use crate::driver::{NodeContext, Readiness};
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often shard 1's leader is asked for its revision, since the watched node may be stale.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The node is not ready while that leader does not respond in this time.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause before it is asked again then.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs until it is aborted.
 pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
@@ -39,13 +43,14 @@ pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
         tracing::info!("following the catalog through other nodes");
         tokio::select! {
             () = feed(&client, &ctx) => {}
+            () = confirm(&client, &ctx) => {}
             heard = readiness.wait_for(has_current_replica) => {
                 if heard.is_err() {
                     return;
                 }
             }
         }
-        ctx.catalog.stop_following();
+        ctx.catalog.set_followed(false);
     }
 }
 
@@ -80,20 +85,27 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
 
 /// Applies each newer catalog to the node's view.
 async fn feed(client: &Client, ctx: &NodeContext) {
-    let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
     let mut known = atoll_base::Revision::ZERO;
     loop {
         known = known.max(ctx.catalog.with(|c| c.revision()));
-        tokio::select! {
-            catalog = client.newer_catalog(known) => {
-                known = catalog.revision();
-                ctx.adopt(catalog);
-            }
-            _ = refresh.tick() => {
-                if let Err(failure) = client.newest_catalog().await {
-                    tracing::debug!(%failure, "can't fetch the catalog from its leader");
-                }
-            }
+        let catalog = client.newer_catalog(known).await;
+        known = catalog.revision();
+        ctx.adopt(catalog);
+    }
+}
+
+/// Keeps the node ready for as long as it reaches the catalog's leader.
+async fn confirm(client: &Client, ctx: &NodeContext) {
+    let mut has_failed = false;
+    loop {
+        let newest = tokio::time::timeout(REFRESH_TIMEOUT, client.newest_catalog()).await;
+        let catalog = newest.ok().and_then(Result::ok);
+        let catalog = catalog.filter(|it| it.admits(ctx.node, ctx.founding()));
+        let is_followed = catalog.map(|catalog| ctx.adopt(catalog)).is_some();
+        if !std::mem::replace(&mut has_failed, !is_followed) && !is_followed {
+            tracing::warn!("the catalog's leader can't be reached, so this node is not ready");
         }
+        ctx.catalog.set_followed(is_followed);
+        tokio::time::sleep(if is_followed { REFRESH_INTERVAL } else { RETRY_PAUSE }).await;
     }
 }

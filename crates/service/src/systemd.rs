@@ -11,7 +11,6 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use crate::driver::NodeContext;
-use crate::gateway::http::why_not_ready;
 
 /// The socket that `NOTIFY_SOCKET` names. Without that variable nothing is sent.
 pub(crate) struct Notifier {
@@ -32,7 +31,7 @@ impl Notifier {
         let mut readiness = ctx.catalog.readiness();
         let mut reported = "";
         loop {
-            let status = why_not_ready(ctx).unwrap_or("serving");
+            let status = ctx.why_not_ready().unwrap_or("serving");
             if std::mem::replace(&mut reported, status) != status {
                 self.send(&format!("READY=1\nSTATUS={status}"));
             }

@@ -94,6 +94,7 @@ impl Mix {
         shape.has_list = shape::has_list(seed);
         shape.has_transfers =
             shape::has_transfers(seed, shape.shards + usize::from(shape.reshapes));
+        shape.has_reservations = seed % 4 == 2;
         shape.has_stream = shape::has_stream(seed);
         self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);

@@ -27,6 +27,8 @@ pub(crate) enum Expected {
     Serves(ShardId),
     /// The policies of all keyspaces hold, that of the catalog too.
     PoliciesHold,
+    /// No client of the keyspace that splits and merges waits longer for a result or an event.
+    Progress(Duration),
 }
 
 /// Empty in a run without regions.

@@ -39,6 +39,8 @@ pub struct Shape {
     pub has_list: bool,
     /// Whether transactions over several shards move money.
     pub has_transfers: bool,
+    /// Whether the accounts of those transactions are reserved now and then.
+    pub has_reservations: bool,
     /// Whether clients use a stream.
     pub has_stream: bool,
     /// Whether clients use pull consumers.
@@ -149,6 +151,7 @@ impl Shape {
             imported: 0,
             has_list: false,
             has_transfers: false,
+            has_reservations: false,
             has_stream: false,
             has_pulls: false,
             holders: *rng.pick(&[0, 0, 2, 3, 4]).expect("not empty"),

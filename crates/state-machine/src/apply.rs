@@ -2,15 +2,16 @@
 
 use std::mem::take;
 
-use atoll_api::{BatchReader, Command, CommandId, Event, IntentOp, Op, Reply};
-use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, Timestamp, injected_bug};
+use atoll_api::{BatchReader, Command, CommandId, Event, IntentOp, Op, Proposer, Reply};
+use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, Term, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
 
+use crate::counters::FormatRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::intent::IntentTable;
 use crate::keys;
-use crate::kv::{ChangeWriter, KvBatch, Stop};
+use crate::kv::{ChangeWriter, ENTRY_BYTES_MAX, KvBatch, Stop};
 use crate::lock::LockTable;
 use crate::overlay::Overlay;
 use crate::session::{Admission, SessionTable};
@@ -91,6 +92,12 @@ impl ApplyBatch<'_> {
         self.kv.state.applied
     }
 
+    /// Whether the batch holds so much that further entries should go into another one.
+    #[must_use]
+    pub fn has_visited_enough(&self) -> bool {
+        self.kv.overlay.cost() >= ENTRY_BYTES_MAX / 4
+    }
+
     /// Applies one entry. Pushes one reply per command, in order; none for entries that hold no
     /// commands.
     ///
@@ -114,7 +121,8 @@ impl ApplyBatch<'_> {
                     self.kv.state.clock = self.kv.state.clock.max(batch.stamp());
                 }
                 self.stamp = batch.stamp();
-                let mut commands = Vec::new();
+                let (mut commands, cost_max) =
+                    (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
                 loop {
                     for command in batch.by_ref().take(COMMANDS_AT_ONCE) {
                         commands.push(command.map_err(unreadable)?);
@@ -124,7 +132,7 @@ impl ApplyBatch<'_> {
                     }
                     self.kv.prefetch(&commands);
                     for command in commands.drain(..) {
-                        replies.push(self.command(command)?);
+                        replies.push(self.command_within(cost_max, command)?);
                     }
                 }
             }
@@ -183,6 +191,24 @@ impl ApplyBatch<'_> {
         Ok(Applied { writes, events: kv.events, effects: self.effects, splits: self.splits })
     }
 
+    /// Applies a command unless its entry has used up its budget (BUDGET-2).
+    fn command_within(&mut self, cost_max: u64, command: Command) -> Result<Reply, MachineError> {
+        if self.kv.overlay.cost() > cost_max
+            && self.kv.counters.rules >= FormatRules::Format4
+            && !matches!(command.op.describe().proposer, Proposer::Leader(_))
+        {
+            let text = format!(
+                "command refused for now: those before it in its log entry have visited over \
+                 {ENTRY_BYTES_MAX} bytes"
+            );
+            return Ok(Reply::Failed(Failure::new(Code::Overloaded, text)));
+        }
+        self.kv.charge_stream_scan(&command.op);
+        let reply = self.command(command)?;
+        self.kv.overlay.charge(reply.pair_bytes());
+        Ok(reply)
+    }
+
     /// Applies one command, at most once (APPLY-3).
     fn command(&mut self, command: Command) -> Result<Reply, MachineError> {
         if self.kv.shape.is_closed
@@ -197,7 +223,7 @@ impl ApplyBatch<'_> {
         }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
-            Admission::Known(reply) => Ok(reply),
+            Admission::Known(reply) => Ok(command.op.reply_to_retry(reply)),
             Admission::New => {
                 let is_step = matches!(command.op, Op::Intent(_) | Op::CommitOnce(_));
                 let reply = self.execute(command.op, Some(id))?;
@@ -241,7 +267,8 @@ impl ApplyBatch<'_> {
             Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),
             Op::Stream(op) => self.stream(op),
-            Op::UpgradeRules => Ok(self.upgrade_rules()),
+            Op::UpgradeRules => Ok(self.upgrade_rules(FormatRules::Format3)),
+            Op::UseFormat4Rules => Ok(self.upgrade_rules(FormatRules::Format4)),
             Op::Guarded(guarded) => return self.guarded(guarded),
             Op::Intent(op) => return self.intent(op, None),
             Op::CommitOnce(op) => return self.commit_once(*op, None),

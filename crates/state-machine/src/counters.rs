@@ -6,15 +6,19 @@ use bytes::Bytes;
 
 const VERSION: u8 = 1;
 /// The same fields, in a shard with [`FormatRules::Format3`].
-const VERSION_UPGRADED: u8 = 2;
+const VERSION_FORMAT_3: u8 = 2;
+/// Likewise with [`FormatRules::Format4`].
+const VERSION_FORMAT_4: u8 = 3;
 
-/// The cluster format by whose rules a shard applies stream commands and stores its changes. Only a
+/// The cluster format by whose rules a shard applies commands and stores its changes. Only a
 /// log entry changes it, so replicas of different builds agree.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) enum FormatRules {
     #[default]
     Format2,
     Format3,
+    /// Adds the budgets of commands and entries (`kv::budget`).
+    Format4,
 }
 
 /// Monotonic counters, and the number of stored fencing tokens.
@@ -39,7 +43,8 @@ impl Counters {
         let mut w = Writer::default();
         w.u8(match self.rules {
             FormatRules::Format2 => VERSION,
-            FormatRules::Format3 => VERSION_UPGRADED,
+            FormatRules::Format3 => VERSION_FORMAT_3,
+            FormatRules::Format4 => VERSION_FORMAT_4,
         });
         w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
@@ -49,7 +54,8 @@ impl Counters {
         let mut r = Reader::new(bytes);
         let rules = match r.u8("counters version")? {
             VERSION => FormatRules::Format2,
-            VERSION_UPGRADED => FormatRules::Format3,
+            VERSION_FORMAT_3 => FormatRules::Format3,
+            VERSION_FORMAT_4 => FormatRules::Format4,
             other => return Err(unknown("counters version", other)),
         };
         let counters = Self {

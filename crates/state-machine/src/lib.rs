@@ -38,6 +38,7 @@ mod limits;
 mod load;
 mod lock;
 mod locks_and_leases;
+mod metered;
 mod overlay;
 mod recovery;
 mod session;

@@ -5,7 +5,7 @@ use atoll_api::{
     LockRequestState, Op, Reply, StreamOp, StreamReply, Target, TxnOp, TxnStep,
 };
 use atoll_base::{
-    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug,
+    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, ShardId, Timestamp, injected_bug,
 };
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ impl<'a> ApplyBatch<'a> {
         let kv = &mut self.kv;
         let clock = match kv.counters.rules {
             FormatRules::Format2 => kv.state.clock,
-            FormatRules::Format3 => self.stamp,
+            FormatRules::Format3 | FormatRules::Format4 => self.stamp,
         };
         let step = Step {
             scope: &kv.scope,
@@ -47,21 +47,21 @@ impl<'a> ApplyBatch<'a> {
         if self.kv.counters.rules == FormatRules::Format2
             && op.describe().format() >= ClusterFormat::V3
         {
-            self.upgrade_rules();
+            self.upgrade_rules(FormatRules::Format3);
         }
         let (_, streams, mut step) = self.tables();
         streams.apply(op, &mut step)
     }
 
-    pub(crate) fn upgrade_rules(&mut self) -> Reply {
-        self.kv.counters.rules = FormatRules::Format3;
+    pub(crate) fn upgrade_rules(&mut self, rules: FormatRules) -> Reply {
+        self.kv.counters.rules = self.kv.counters.rules.max(rules);
         self.streams.check_all();
         Reply::Stream(StreamReply::Done)
     }
 
     /// Runs the stream cleanup that follows every entry.
     pub(crate) fn clean_streams(&mut self, entry: EntryKind) -> Result<(), MachineError> {
-        if self.kv.counters.rules == FormatRules::Format3 && entry != EntryKind::Commands {
+        if self.kv.counters.rules >= FormatRules::Format3 && entry != EntryKind::Commands {
             // The entry has no stamp.
             return Ok(());
         }
@@ -320,7 +320,21 @@ impl StateMachine {
     /// Whether [`Op::UpgradeRules`] was applied.
     #[must_use]
     pub fn has_upgraded_rules(&self) -> bool {
-        self.counters.rules == FormatRules::Format3
+        self.counters.rules >= FormatRules::Format3
+    }
+
+    /// The command that gives this shard the rules of a cluster in `format`, unless it has them.
+    #[must_use]
+    pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {
+        let (rules, op) = match format {
+            _ if format >= ClusterFormat::V4 => (FormatRules::Format4, Op::UseFormat4Rules),
+            // The catalog has no streams, leases or locks, which the rules of format 3 concern.
+            ClusterFormat::V3 if self.shard() != ShardId::SYSTEM => {
+                (FormatRules::Format3, Op::UpgradeRules)
+            }
+            _ => return None,
+        };
+        (self.counters.rules < rules).then_some(op)
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,

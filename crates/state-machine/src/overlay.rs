@@ -1,9 +1,10 @@
 //! The uncommitted writes of a batch, layered over the engine.
 
+use std::cell::Cell;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use atoll_base::KeyspaceId;
+use atoll_base::{Failure, KeyspaceId};
 use atoll_storage::engine::{KeyRange, Scan, is_empty_range, merge_scans};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
@@ -92,6 +93,11 @@ impl Blocks {
 pub(crate) trait Reads {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a>;
+
+    /// Fails once the request has visited more than it may.
+    fn check_budget(&self) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 impl Reads for &dyn ReadView {
@@ -114,6 +120,8 @@ pub(crate) struct Overlay<'e> {
     blocks: Blocks,
     /// Scratch space for encoding keys and values.
     buffer: Vec<u8>,
+    /// Bytes that the batch has visited, replaced and returned (BUDGET-2).
+    cost: Cell<u64>,
 }
 
 impl<'e> Overlay<'e> {
@@ -124,7 +132,18 @@ impl<'e> Overlay<'e> {
             changes: Default::default(),
             blocks: Blocks::default(),
             buffer: Vec::new(),
+            cost: Cell::new(0),
         }
+    }
+
+    /// Adds to the batch's cost. That decides replies, so only reads may count that every replica
+    /// makes, whatever it has in memory.
+    pub(crate) fn charge(&self, bytes: u64) {
+        self.cost.set(self.cost.get() + bytes);
+    }
+
+    pub(crate) fn cost(&self) -> u64 {
+        self.cost.get()
     }
 
     /// The engine, without the batch's writes.

@@ -25,6 +25,7 @@ use crate::kv::{self, Stop};
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
+use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
 use crate::overlay::Reads;
 use crate::session::SessionTable;
 use crate::shape::Shape;
@@ -235,10 +236,28 @@ impl StateMachine {
         view: &dyn ReadView,
         query: &RangeQuery,
     ) -> Result<(RangePage, Expiries), Failure> {
+        self.metered_range(view, query).0
+    }
+
+    /// As [`StateMachine::expiring_range`], and also returns the bytes that the read has visited.
+    pub fn metered_range(
+        &self,
+        view: &dyn ReadView,
+        query: &RangeQuery,
+    ) -> (Result<(RangePage, Expiries), Failure>, u64) {
+        let meter = Meter::new(PAGE_VISITED_BYTES_MAX);
+        (self.read_page(&meter.on(&view), query), meter.bytes())
+    }
+
+    fn read_page(
+        &self,
+        reads: &impl Reads,
+        query: &RangeQuery,
+    ) -> Result<(RangePage, Expiries), Failure> {
         kv::check_covers(&self.scope, &query.start, &query.end)?;
         kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
         let found =
-            kv::read_expiring_range(&view, &self.scope, &self.limits, self.state.revision, query);
+            kv::read_expiring_range(reads, &self.scope, &self.limits, self.state.revision, query);
         found.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,
             Stop::Broken(error) => damaged(&error),

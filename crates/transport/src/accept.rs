@@ -25,7 +25,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::either::Either;
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::transport::server::Connected;
 
 use crate::tls::{Callers, Tls, TlsIdentity};
 
@@ -271,7 +271,7 @@ impl Accepted {
     /// Returns the caller's address.
     #[must_use]
     pub fn remote_address(&self) -> Option<SocketAddr> {
-        self.connect_info().remote_addr
+        self.tcp().peer_addr().ok()
     }
 
     /// Returns the detected protocol.
@@ -299,11 +299,14 @@ impl Accepted {
     }
 }
 
-impl Connected for Accepted {
-    type ConnectInfo = TcpConnectInfo;
+/// The caller's address and identity, which tonic adds to the extensions of each request.
+pub type ConnectInfo = (Option<SocketAddr>, TlsIdentity);
 
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.tcp().connect_info()
+impl Connected for Accepted {
+    type ConnectInfo = ConnectInfo;
+
+    fn connect_info(&self) -> ConnectInfo {
+        (self.remote_address(), self.identity.clone())
     }
 }
 

@@ -24,7 +24,7 @@ mod shared_stream;
 pub mod status;
 pub mod tls;
 
-pub use accept::{AcceptLimits, Accepted, AcceptedProtocols, Protocol, accept};
+pub use accept::{AcceptLimits, Accepted, AcceptedProtocols, ConnectInfo, Protocol, accept};
 pub use connect::connect;
 pub use shared_stream::SharedStream;
 pub use tls::{Callers, Tls, TlsError, TlsIdentity};

@@ -11,6 +11,12 @@ pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
 pub const FOLLOWS_SPLITS: &str = "atoll-follows-splits";
 /// The header with which a client of `atoll.v1.Subjects` declares that it reads `denied` frames.
 pub const READS_DENIED: &str = "atoll-reads-denied";
+/// The header with which a client asks a node to relay its session to the node with this id. The
+/// response repeats it, since older builds would serve the session themselves.
+pub const RELAY_TO: &str = "atoll-relay-to";
+/// The header in which a relaying node names the session's user, or nobody. The response repeats
+/// it, since older builds would serve the session with the rights of the node.
+pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
 /// The header in which a client names its region.
 pub const REGION: &str = "atoll-region";
 

@@ -118,8 +118,7 @@ class Keyspace:
     def lease(self, ttl: Seconds = 15, *, key: Data | None = None) -> Opening[Lease]:
         """Grants a lease, which is renewed until it is closed or this process ends.
 
-        With `key` it is valid in that key's shard only. Without, it is valid for all keys, but in a keyspace that was
-        created with `split` only for those of the first shard.
+        With `key` it is valid in that key's shard only. Without, it is valid for all keys.
         """
         return opening(self._native.grant_lease(ttl, key), Lease)
 

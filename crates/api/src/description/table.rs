@@ -73,6 +73,9 @@ impl Op {
             Self::UpgradeRules => {
                 Description::by_leader("upgrades by a leader", ClusterFormat::V3, LEADER_EXPIRES)
             }
+            Self::UseFormat4Rules => {
+                Description::by_leader("upgrades by a leader", ClusterFormat::V4, LEADER_EXPIRES)
+            }
             Self::Split(_) => Description::by_leader("splits", ClusterFormat::V2, LEADER_RESHAPES),
             Self::Merge(_) => Description::by_leader("merges", ClusterFormat::V2, LEADER_RESHAPES),
         }

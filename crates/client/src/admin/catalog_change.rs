@@ -153,7 +153,7 @@ impl Client {
         }
     }
 
-    /// A channel to the leader of the catalog.
+    /// A channel to the leader of the catalog, or to another node if the leader is out of reach.
     pub(crate) async fn catalog_leader(&self, deadline: Instant) -> Result<Channel, Failure> {
         let inner = self.inner();
         // The read finds a leader that responds.
@@ -162,7 +162,20 @@ impl Client {
         read.await.map_err(|failure| failure.with_happened(Happened::No))?;
         let leader = inner.locate(SYSTEM, deadline).await?.node;
         let address = inner.map.load().node(leader)?.address.clone();
-        inner.links.channel(&address).await
+        let failure = match inner.links.channel(&address).await {
+            Err(failure) if failure.code == Code::Unreachable => failure,
+            channel => return channel,
+        };
+        let seeds = inner.map.load().seeds.clone();
+        let others = seeds.iter().filter(|it| it.address != address && it.handshake().is_some());
+        let others: Vec<_> = others.map(|seed| inner.links.channel(&seed.address)).collect();
+        if others.is_empty() {
+            return Err(failure);
+        }
+        futures_util::future::select_ok(others)
+            .await
+            .map(|(channel, _)| channel)
+            .map_err(|_| failure)
     }
 
     async fn send_change(

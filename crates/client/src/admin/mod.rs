@@ -4,13 +4,16 @@ pub(crate) mod auth;
 pub(crate) mod balance;
 pub(crate) mod catalog_change;
 pub(crate) mod check;
+#[cfg(feature = "health")]
+mod health;
 pub(crate) mod members;
 pub(crate) mod merge;
 pub(crate) mod operation;
 pub mod password;
 pub(crate) mod primary_backup;
 pub(crate) mod regions;
-pub(crate) mod split;
+pub(crate) mod replicas;
+mod split;
 pub(crate) mod upgrade;
 
 use std::collections::BTreeMap;
@@ -259,6 +262,9 @@ fn shards_of(catalog: &Catalog, node: NodeId) -> Vec<ShardId> {
 }
 
 fn info(catalog: &Catalog, keyspace: &KeyspaceRecord) -> KeyspaceInfo {
-    let shards = catalog.shards_in(keyspace.id, b"", None).cloned().collect();
-    KeyspaceInfo { keyspace: keyspace.clone(), shards }
+    let shards: Vec<_> = catalog.shards_in(keyspace.id, b"", None).cloned().collect();
+    // The record has the goal, which a small cluster has not reached.
+    let votes = |shard: &Descriptor| shard.members.iter().filter(|m| m.role.votes()).count() as u32;
+    let replicas = shards.iter().map(votes).max().unwrap_or(u32::MAX).min(keyspace.replicas);
+    KeyspaceInfo { keyspace: KeyspaceRecord { replicas, ..keyspace.clone() }, shards }
 }

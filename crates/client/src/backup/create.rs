@@ -7,6 +7,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use atoll_base::ordkey::successor;
 use atoll_cluster::Catalog;
+use atoll_cluster::Descriptor;
+use atoll_cluster::catalog::replica_goal::ReplicaGoal;
 
 use super::destination::Destination;
 use super::error::BackupError;
@@ -180,7 +182,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         name: record.name.clone(),
         id: record.id.0,
         protocol: record.protocol.name().to_owned(),
-        replicas: record.replicas,
+        replicas: replicas_to_save(info, catalog),
         shards: info.shards.len() as u32,
         min_in_sync: in_sync.map(|record| record.min_in_sync),
         history_revisions: record.options.history_revisions,
@@ -292,4 +294,15 @@ async fn shard_revision(keyspace: &Keyspace, keys: Option<Keys>) -> Option<Revis
     // Of a key that is unlikely to have a value.
     let read = keyspace.get_with(successor(keys?.start()), ReadOptions::default()).await;
     Some(read.ok()?.revision)
+}
+
+/// The keyspace's goal, or what its shards have if an operator has added members to them all.
+fn replicas_to_save(info: &KeyspaceInfo, catalog: &Catalog) -> u32 {
+    let votes = |shard: &Descriptor| shard.members.iter().filter(|m| m.role.votes()).count();
+    let id = info.keyspace.id;
+    let saved = match catalog.replica_goal(id) {
+        Some(ReplicaGoal::Exactly(count)) => Some(count),
+        _ => catalog.replicas_wanted(id).max(info.shards.iter().map(votes).min()),
+    };
+    saved.map_or(info.keyspace.replicas, |count| count as u32)
 }

@@ -77,7 +77,9 @@ pub(super) async fn restore(
             exists = false;
         }
         if !exists {
-            client.create_keyspace_in(&spec, regions::min_in_sync(saved, &spec), &policy).await?;
+            let min_in_sync = regions::min_in_sync(saved, &spec);
+            let spec = with_saved_goal(transfer, saved, spec, &policy);
+            client.create_keyspace_in(&spec, min_in_sync, &policy).await?;
         }
         match fill(transfer, saved, &keyspace, revision).await? {
             0 => {}
@@ -218,7 +220,7 @@ fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<Keyspace
         ))
     })?;
     let nodes = atoll_cluster::placement::loads(&transfer.client.catalog()).len() as u32;
-    let replicas = saved.replicas.min(nodes).max(1);
+    let replicas = saved.replicas.min(nodes).min(spec.protocol.replicas_max()).max(1);
     if spec.protocol == Protocol::PrimaryBackup && replicas == 1 {
         transfer.note(format!(
             "{}: restored with protocol raft, since primary-backup needs two nodes",
@@ -237,6 +239,33 @@ fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<Keyspace
     spec.options.history_revisions = saved.history_revisions;
     spec.options.lease_reads = saved.lease_reads;
     Ok(spec)
+}
+
+/// Asks for the saved number of replicas although the cluster has too few nodes. The keyspace then
+/// grows when they join.
+fn with_saved_goal(
+    transfer: &Backup,
+    saved: &SavedKeyspace,
+    spec: KeyspaceSpec,
+    policy: &RegionPolicy,
+) -> KeyspaceSpec {
+    let goal = saved.replicas.min(spec.protocol.replicas_max());
+    let goal = match spec.protocol {
+        // A primary-backup keyspace of two replicas needs three to survive a failure with Raft.
+        Protocol::Raft if goal == 2 && saved.protocol != Protocol::Raft.name() => 3,
+        Protocol::Raft => goal.saturating_sub(1) | 1,
+        _ => goal,
+    };
+    if goal == 1 && saved.name != "default" && transfer.client.catalog().nodes().count() >= 3 {
+        let remedy = "atoll keyspace set-replicas adds more";
+        transfer
+            .note(format!("{}: restored with 1 replica, as it was saved; {remedy}", saved.name));
+    }
+    let Some(first) = spec.replicas.filter(|first| *first < goal) else { return spec };
+    let grows = policy.is_empty() && transfer.client.catalog().format() >= ClusterFormat::V4;
+    let then = if grows { "it grows when nodes join" } else { "add nodes and replicas" };
+    transfer.note(format!("{}: restored with {first} of {goal} replicas; {then}", saved.name));
+    KeyspaceSpec { replicas: Some(if grows { goal } else { first }), ..spec }
 }
 
 /// Returns the number of keys that had expired.

@@ -2,7 +2,8 @@
 //!
 //! Watch and checks go to the same node, and when either fails both move on; so a watch never stays
 //! on a node that was cut off. When its keys have moved to another shard or its history is
-//! compacted, the range's entries are dropped and new tasks take over.
+//! compacted, the range's entries are dropped and new tasks take over. When a restore replaces the
+//! keyspace, all entries are dropped and the cache follows the new one.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_api::{KeyRange, PartKey};
-use atoll_base::{Code, Epoch, Failure, Retry, Revision, Time};
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, Retry, Revision, Time};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Include, RequestBody, ResponseBody, WatchEvents, WatchSpec};
 use tokio::sync::mpsc;
@@ -44,16 +45,29 @@ pub(super) async fn start(shared: &Arc<Shared>, keys: Keys) -> Result<JoinSet<()
     }
 }
 
-/// Ends when the keyspace has no shards any more.
-async fn supervise(shared: Arc<Shared>, keys: Keys, starting: Starting) {
+/// Follows each keyspace that has the cache's name.
+async fn supervise(shared: Arc<Shared>, keys: Keys, mut starting: Starting) {
+    loop {
+        let id = shared.read().id;
+        watch_keyspace(&shared, id, keys.clone(), starting.take()).await;
+        match shared.keyspace.id().await {
+            Ok(new) if new != id => shared.write().id = new,
+            _ => sleep(REFUSAL_PAUSE).await,
+        }
+    }
+}
+
+/// Ends when the keyspace has no shards any more, and the cache therefore no entries.
+async fn watch_keyspace(shared: &Arc<Shared>, id: KeyspaceId, keys: Keys, starting: Starting) {
     let mut tasks = JoinSet::new();
     let mut unwatched = Some((keys, starting));
     while let Some((keys, starting)) = unwatched {
         let map = shared.keyspace.inner().map.load_full();
-        for shard in map.catalog.shards_in(shared.id, keys.start(), keys.end().map(|end| &end[..]))
-        {
-            let (shared, keys) = (Arc::clone(&shared), keys.clip(&shard.start, shard.end.as_ref()));
-            tasks.spawn(RangeWatch { shared, keys, checks: Arc::default() }.run(starting.clone()));
+        for shard in map.catalog.shards_in(id, keys.start(), keys.end().map(|end| &end[..])) {
+            let (shared, keys) = (Arc::clone(shared), keys.clip(&shard.start, shard.end.as_ref()));
+            tasks.spawn(
+                RangeWatch { shared, id, keys, checks: Arc::default() }.run(starting.clone()),
+            );
         }
         drop((map, starting));
         unwatched = tasks.join_next().await.and_then(Result::ok);
@@ -62,6 +76,7 @@ async fn supervise(shared: Arc<Shared>, keys: Keys, starting: Starting) {
 
 struct RangeWatch {
     shared: Arc<Shared>,
+    id: KeyspaceId,
     keys: Keys,
     checks: Arc<Checks>,
 }
@@ -85,7 +100,7 @@ impl RangeWatch {
 
     async fn follow(&self, starting: &mut Starting) -> Result<Infallible, Failure> {
         let inner = self.shared.keyspace.inner();
-        let first = PartKey { keyspace: self.shared.id, key: self.keys.start().clone() };
+        let first = PartKey { keyspace: self.id, key: self.keys.start().clone() };
         let (mut from, mut call) = (None, Call::read().ending_if_moved());
         loop {
             let route = inner.locate(Where::Part(&first), Instant::now() + ATTEMPT_TIMEOUT).await?;
@@ -103,13 +118,13 @@ impl RangeWatch {
         from: &mut Option<Revision>,
         starting: &mut Starting,
     ) -> Result<Infallible, Failure> {
-        let mut stream = self.connect(route, *from)?;
+        let stream = self.connect(route, *from)?;
         let item = timeout(ATTEMPT_TIMEOUT, stream.next()).await;
         self.on_item(item.map_err(|_| late("the watch started"))?, from)?;
         *starting = None;
         let receive = async {
             loop {
-                self.on_item(stream.next().await, from)?;
+                self.on_item(self.shared.keyspace.inner().next_item(&stream, route).await, from)?;
             }
         };
         tokio::select! {

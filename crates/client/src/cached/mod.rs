@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_api::{KeyValue, PartKey};
+use atoll_api::KeyValue;
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::cache::Access;
 use atoll_cluster::leaderless::unsupported;
@@ -169,13 +169,19 @@ impl Cached {
     async fn read(&self, key: &Bytes, deadline: Instant) -> Result<Option<KeyValue>, Failure> {
         let shared = &self.shared;
         shared.misses.fetch_add(1, Ordering::Relaxed);
-        // By id: a new keyspace of the same name has other revisions.
-        let part = PartKey { keyspace: shared.id, key: key.clone() };
+        // By name, so that gets go on while the cache changes over to a restored keyspace.
+        let dest = Where::Key { keyspace: shared.keyspace.name(), key };
         let (consistency, sent) = (Consistency::Linearizable, now());
         let body = RequestBody::Get { key: key.clone(), at: None, consistency };
-        match shared.keyspace.inner().read(Where::Part(&part), body, deadline).await? {
-            (_, ResponseBody::Get { kv, revision, .. }) => {
-                shared.write().cache.on_read(key, sent, revision, kv.as_ref());
+        let inner = shared.keyspace.inner();
+        match inner.read(dest, body, deadline).await? {
+            (shard, ResponseBody::Get { kv, revision, .. }) => {
+                let source = inner.map.load().shard(shard).ok().map(|it| it.keyspace);
+                let mut state = shared.write();
+                // Another keyspace of the same name has other revisions.
+                if source == Some(state.id) {
+                    state.cache.on_read(key, sent, revision, kv.as_ref());
+                }
                 Ok(kv)
             }
             (_, other) => Err(unexpected("a get", &other)),

@@ -15,13 +15,14 @@ use crate::kv::keyspace::Keyspace;
 
 pub(super) struct Shared {
     pub(super) keyspace: Keyspace,
-    pub(super) id: KeyspaceId,
     pub(super) hits: AtomicU64,
     pub(super) misses: AtomicU64,
     state: RwLock<State>,
 }
 
 pub(super) struct State {
+    /// The keyspace whose keys are cached. It changes when another one takes its name.
+    pub(super) id: KeyspaceId,
     pub(super) cache: Cache,
     /// The checks of each watched range, keyed by its start.
     pub(super) checks: BTreeMap<Bytes, Arc<Checks>>,
@@ -50,8 +51,8 @@ pub(super) struct Request<'a> {
 impl Shared {
     pub(super) fn new(id: KeyspaceId, keyspace: Keyspace, bytes_max: usize) -> Self {
         let (checks, reads) = Default::default();
-        let state = RwLock::new(State { cache: Cache::new(bytes_max), checks, reads });
-        Self { keyspace, id, hits: AtomicU64::new(0), misses: AtomicU64::new(0), state }
+        let state = RwLock::new(State { id, cache: Cache::new(bytes_max), checks, reads });
+        Self { keyspace, hits: AtomicU64::new(0), misses: AtomicU64::new(0), state }
     }
 
     /// The key's entry, if it was current after `oldest`. Requests a check unless it was current

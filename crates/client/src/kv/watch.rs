@@ -5,6 +5,9 @@
 //! - CWATCH-2 `through` covers only events in the same or an earlier response.
 //! - CWATCH-3 Compacted history ends the watch with an error and never causes a gap.
 //!
+//! A task always asks the node for progress, even if the consumer does not want it: otherwise a
+//! watch of keys that seldom change would resume at a revision that was compacted long ago.
+//!
 //! Keys keep their revisions through splits and merges, so a task follows its keys from shard to
 //! shard. A split divides it. After a merge both tasks continue, each under the id of its former
 //! shard: they may be at different revisions. A shard's first key never changes, so a revision in a
@@ -14,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::{Event, PartKey};
-use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Revision, Role, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
 use bytes::Bytes;
@@ -27,12 +30,17 @@ use super::position::WatchPosition;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 use crate::rpc::link::BoxFuture;
+use crate::rpc::map::Route;
 use crate::rpc::node_connection::{WatchItem, WatchStream};
 
 /// Batches queued for the consumer. Further ones wait in the connections' watch buffers.
 const BATCHES_QUEUED: usize = 16;
 /// Deadline for reconnecting an established watch. Renewed on every attempt, so it never passes.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Each failure in a row adds this much to the backoff, up to the maximum. All watches of a shard
+/// without a leader retry until it has one.
+const PAUSE_STEP: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Configures a [`Watch`].
 pub struct WatchBuilder {
@@ -230,7 +238,7 @@ impl WatchBuilder {
                 id: shards[0].keyspace,
                 shard,
                 keys: part,
-                spec: WatchSpec { start, end, from, ..self.spec.clone() },
+                spec: WatchSpec { start, end, from, progress: Include::Yes, ..self.spec.clone() },
                 sender: sender.clone(),
                 on_started: Some(on_started),
                 deadline,
@@ -244,7 +252,7 @@ impl WatchBuilder {
             from.insert(shard, started.await.unwrap_or_else(ended)?);
         }
         let position = from.iter().map(|(shard, revision)| (*shard, *revision)).collect();
-        Ok(Watch { receiver, from, position, _tasks: tasks })
+        Ok(Watch { receiver, from, position, progress: self.spec.progress, _tasks: tasks })
     }
 }
 
@@ -253,6 +261,8 @@ pub struct Watch {
     receiver: mpsc::Receiver<Result<WatchResponse, Failure>>,
     from: BTreeMap<ShardId, Revision>,
     position: WatchPosition,
+    /// Whether the consumer wants progress notifications.
+    progress: Include,
     _tasks: JoinSet<()>,
 }
 
@@ -260,16 +270,22 @@ impl Watch {
     /// Returns the next events, ordered within each shard but not across shards. Returns `None`
     /// once every shard has reported an error.
     ///
-    /// The watch survives leader changes, reconnects and a slow consumer. An error is final for its
-    /// shard: `Compacted` (it fell behind the retained history) or `NotFound` (keyspace dropped).
+    /// The watch survives leader changes, reconnects, nodes that are cut off, and a slow consumer.
+    /// An error is final for its shard: `Compacted` (it fell behind the retained history, or a
+    /// restore has replaced the keyspace) or `NotFound` (keyspace dropped).
     ///
     /// Cancel safe: yes.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Failure>> {
-        let next = self.receiver.recv().await;
-        if let Some(Ok(changes)) = &next {
+        loop {
+            let next = self.receiver.recv().await;
+            let Some(Ok(changes)) = &next else { return next };
+            // The first response of a shard that was split off tells `from_each` where to resume.
+            let is_known = self.position.revisions().contains_key(&changes.shard);
             self.position.advance(changes.shard, changes.through.next());
+            if !changes.events.is_empty() || self.progress == Include::Yes || !is_known {
+                return next;
+            }
         }
-        next
     }
 
     /// The position after all events returned by [`Watch::next`]. A watch on the same range resumes
@@ -302,7 +318,7 @@ struct ShardWatch {
 
 /// The reason why a watch stream on one connection ended.
 enum End {
-    /// The buffer overflowed: restart after the last delivered event.
+    /// The buffer overflowed, or the local replica can take over: restart after the last event.
     Again,
     /// The node rejected the watch, or the connection failed.
     Failed(Failure),
@@ -320,13 +336,26 @@ impl ShardWatch {
         if let Err(failure) = self.follow().await {
             match self.on_started.take() {
                 Some(on_started) => drop(on_started.send(Err(failure))),
-                None => drop(self.sender.send(Err(failure)).await),
+                None => drop(self.sender.send(Err(self.if_replaced(failure))).await),
             }
         }
     }
 
+    /// A keyspace that has replaced the watched one has other keys and none of its history. So the
+    /// consumer must read them again, as after a compaction.
+    fn if_replaced(&self, failure: Failure) -> Failure {
+        let (map, name) = (self.keyspace.inner().map.load(), self.keyspace.name());
+        let is_replaced = map.catalog.keyspace(name).is_some_and(|at| at.record.id != self.id);
+        if failure.code != Code::NotFound || !is_replaced {
+            return failure;
+        }
+        let text = format!("keyspace {name} was replaced, so the history of the watch is gone");
+        Failure::new(Code::Compacted, text)
+    }
+
     async fn follow(&mut self) -> Result<(), Failure> {
-        let mut call = Call::read();
+        let (mut call, mut pause) = (Call::read(), Duration::ZERO);
+        let mut has_failed_locally = false;
         loop {
             let deadline = self.deadline();
             let parts = self.divided();
@@ -335,26 +364,42 @@ impl ShardWatch {
             }
             let first = PartKey { keyspace: self.id, key: self.keys.start().clone() };
             let dest = Where::Part(&first);
-            let route = self.keyspace.inner().locate(dest, deadline).await?;
+            let mut route = self.keyspace.inner().locate(dest, deadline).await?;
+            let local = self.local_replica(route.shard).filter(|_| !has_failed_locally);
             let before = self.spec.from;
+            // Only the leader knows the current revision.
+            route.node = before.and(local).unwrap_or(route.node);
             let body = RequestBody::Watch(self.spec.clone());
             let end = match self.keyspace.inner().watch(&route, body, deadline) {
-                Ok(stream) => self.drain(stream, deadline).await,
+                Ok(stream) => self.drain(stream, &route, local, deadline).await,
                 Err(failure) => End::Failed(failure),
             };
             if self.spec.from != before {
-                call = Call::read();
+                (call, pause) = (Call::read(), Duration::ZERO);
             }
             match end {
                 End::Dropped => return Ok(()),
                 End::Again => {}
                 End::Failed(failure) => {
+                    has_failed_locally = local == Some(route.node);
                     // The stream may have started, and then outlived `deadline`.
                     let inner = self.keyspace.inner();
                     inner.after(failure, &mut call, &route, self.deadline()).await?;
+                    if self.on_started.is_none() {
+                        tokio::time::sleep(pause).await;
+                        pause = PAUSE_MAX.min(pause + PAUSE_STEP);
+                    }
                 }
             }
         }
+    }
+
+    /// The node that this client runs in, if it has the shard's data. The watches of its gateways
+    /// then depend on no other node than the leader.
+    fn local_replica(&self, shard: ShardId) -> Option<NodeId> {
+        let inner = self.keyspace.inner();
+        let node = inner.own_node?;
+        (inner.map.load().shard(shard).ok()?.role_of(node)? != Role::Witness).then_some(node)
     }
 
     /// The caller's deadline until the watch has started, and afterwards that of a reconnect.
@@ -405,11 +450,18 @@ impl ShardWatch {
         Ok(())
     }
 
-    async fn drain(&mut self, mut stream: WatchStream, deadline: Instant) -> End {
+    async fn drain(
+        &mut self,
+        stream: WatchStream,
+        route: &Route,
+        local: Option<NodeId>,
+        deadline: Instant,
+    ) -> End {
         loop {
+            let next = self.keyspace.inner().next_item(&stream, route);
             let item = match self.on_started {
-                None => stream.next().await,
-                Some(_) => match tokio::time::timeout_at(deadline, stream.next()).await {
+                None => next.await,
+                Some(_) => match tokio::time::timeout_at(deadline, next).await {
                     Ok(item) => item,
                     Err(_) => {
                         let text = format!(
@@ -425,6 +477,9 @@ impl ShardWatch {
                     let from = *self.spec.from.get_or_insert(from);
                     if let Some(on_started) = self.on_started.take() {
                         let _ = on_started.send(Ok(from));
+                    }
+                    if local.is_some_and(|node| node != route.node) {
+                        return End::Again;
                     }
                 }
                 WatchItem::Batch(batch) => {

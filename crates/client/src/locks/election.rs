@@ -158,11 +158,11 @@ impl Observation {
     /// `NotFound` if the keyspace does not exist. The call may be repeated after an error.
     pub async fn next(&mut self) -> Result<Option<Leadership>, Failure> {
         loop {
-            let Some((stream, route)) = &mut self.stream else {
+            let Some((stream, route)) = &self.stream else {
                 self.connect().await?;
                 continue;
             };
-            let failure = match stream.next().await {
+            let failure = match self.keyspace.inner().next_item(stream, route).await {
                 WatchItem::Observed(leadership) => {
                     self.call = Call::read();
                     if self.last.as_ref() == Some(&leadership) {

@@ -29,7 +29,7 @@ pub struct Leases {
 impl Keyspace {
     /// Returns the keyspace's leases. They can be attached to any key, also after splits; a grant or
     /// renewal then takes a request to every shard. If the keyspace was created with several shards
-    /// and none has split, these are the leases of its first shard.
+    /// and none has split, a lease whose id the caller chooses is valid in the first shard only.
     #[must_use]
     pub fn leases(&self) -> Leases {
         Leases { keyspace: self.clone(), key: FIRST_KEY, is_for_one_shard: false }

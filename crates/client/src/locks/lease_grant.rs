@@ -49,7 +49,7 @@ impl Keyspace {
     ) -> Result<(LeaseId, Duration), Failure> {
         let (ttl_ms, lock_delay_ms) = (millis(ttl), millis(lock_delay));
         let (deadline, home) = (self.deadline(), self.part_key(&FIRST_KEY).await?);
-        let has_copies = grants_in_all_shards(&self.inner().map.load().catalog, home.keyspace);
+        let has_copies = grants_in_all_shards(&self.inner().map.load().catalog, home.keyspace, id);
         let grant =
             Grant { inner: self.inner(), home, command_id, ttl_ms, lock_delay_ms, deadline };
         if has_copies { grant.in_all_shards(id).await } else { grant.in_first_shard(id).await }

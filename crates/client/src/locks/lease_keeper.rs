@@ -161,6 +161,9 @@ async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<Tr
         let Err(failure) = renew(&inner, batch).await else { continue };
         // The next round retries. Lease states follow from the elapsed time.
         tracing::debug!(%shard, %failure, "keepalive failed");
+        let is_gone =
+            |it: &&Arc<TrackedLease>| inner.map.load().catalog.has_dropped(it.home.keyspace);
+        batch.iter().filter(is_gone).for_each(|tracked_lease| tracked_lease.lose());
         if failure.code == Code::PermissionDenied && batch.len() > 1 {
             batches.extend(batch.chunks(batch.len().div_ceil(2)));
         }

@@ -14,12 +14,19 @@ const PAUSE_MS_MAX: u64 = 50;
 /// Exponential backoff with jitter between the attempts of one transaction.
 pub(crate) struct Backoff {
     attempts: u32,
+    /// How often the pause has doubled.
+    doublings: u32,
     rng: Rng,
 }
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Self { attempts: 0, rng: Rng::new(random()) }
+        Self { attempts: 0, doublings: 0, rng: Rng::new(random()) }
+    }
+
+    /// Starts again with the shortest pause.
+    pub(crate) fn shorten(&mut self) {
+        self.doublings = 0;
     }
 
     /// Waits after an attempt that had no effect; fails when there is no time for another one.
@@ -30,7 +37,8 @@ impl Backoff {
         deadline: Instant,
     ) -> Result<(), Failure> {
         self.attempts += 1;
-        let pause_ms = self.rng.below((1 << self.attempts.min(16)).min(PAUSE_MS_MAX)) + 1;
+        self.doublings += 1;
+        let pause_ms = self.rng.below((1 << self.doublings.min(16)).min(PAUSE_MS_MAX)) + 1;
         let pause = Duration::from_millis(pause_ms);
         if Instant::now() + pause >= deadline {
             let (attempts, why) = (self.attempts, failure.message);

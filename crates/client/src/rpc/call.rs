@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use atoll_api::Guard;
 use atoll_api::{Command, Expiry, Op, PartKey, Reply};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
@@ -26,6 +27,7 @@ use super::link::Connector;
 use super::map::{Outcome, Route, ShardMap};
 use super::node_connection::{CallSpec, WatchStream};
 use super::options::Options;
+use crate::rpc::link::RemoteLinks;
 
 /// Delay between shard map refreshes while a lookup keeps failing.
 const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
@@ -40,6 +42,10 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Inner {
     pub(crate) options: Options,
     pub(crate) links: Arc<dyn Connector>,
+    /// What `links` uses for other processes, unless the program has given links of its own.
+    pub(crate) network: RemoteLinks,
+    /// The node in whose process this client runs.
+    pub(crate) own_node: Option<NodeId>,
     pub(crate) map: ArcSwap<ShardMap>,
     /// Wakes the catalog watcher for a refresh.
     pub(crate) refresh: Notify,
@@ -77,7 +83,8 @@ pub(crate) struct Applied {
 impl Inner {
     pub(crate) fn new(
         options: Options,
-        links: Arc<dyn Connector>,
+        (links, network): (Arc<dyn Connector>, RemoteLinks),
+        own_node: Option<NodeId>,
         map: ShardMap,
         outcome: watch::Receiver<Outcome>,
     ) -> Self {
@@ -85,6 +92,8 @@ impl Inner {
             retries: Mutex::new(Retries::new(options.retry, Rng::new(random()))),
             options,
             links,
+            network,
+            own_node,
             map: ArcSwap::from_pointee(map),
             refresh: Notify::new(),
             outcome,
@@ -108,6 +117,9 @@ impl Inner {
             let mut body = body(&route);
             let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
             call.on_keyspace(route.keyspace)?;
+            if let RequestBody::Command(Command { op: Op::Guarded(op), .. }) = &body {
+                self.check_guards(&op.guards).map_err(|it| call.on_no_route(it))?;
+            }
             call.on_route((route.shard, route.protocol), &mut body, take_id)?;
             if route.has_regions
                 && !matches!(body, RequestBody::Command(_))
@@ -133,6 +145,17 @@ impl Inner {
             }
             self.follow(next, &route, deadline).await?;
         }
+    }
+
+    /// A lock ends with its keyspace. A shard can't tell, since it compares only tokens of one id.
+    pub(crate) fn check_guards(&self, guards: &[Guard]) -> Result<(), Failure> {
+        let Some(guard) = guards.iter().find(|it| self.map.load().catalog.has_dropped(it.keyspace))
+        else {
+            return Ok(());
+        };
+        let lock = guard.lock.escape_ascii();
+        let text = format!("guard refused: lock {lock}, its keyspace was dropped or replaced");
+        Err(Failure::new(Code::PreconditionFailed, text))
     }
 
     /// Sends a read or another idempotent request, with retries.

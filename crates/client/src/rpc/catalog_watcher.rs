@@ -275,7 +275,7 @@ impl CatalogWatcher {
             return (catalog.revision() == revision).then_some(catalog);
         }
         // Changes that this client may not read arrive as progress.
-        let mut stream = self.start_watch(node, Include::Yes)?;
+        let stream = self.start_watch(node, Include::Yes)?;
         let deadline = Instant::now() + CATCH_UP_MAX;
         while catalog.revision() < revision {
             match tokio::time::timeout_at(deadline, stream.next()).await.ok()? {
@@ -295,6 +295,7 @@ impl CatalogWatcher {
         if known && catalog.revision() < old.catalog.revision() {
             return false;
         }
+        inner.network.set_nodes(catalog.reachable_nodes());
         let new: ShardMap = old.next(catalog, &*inner.links, &inner.options);
         inner.map.store(Arc::new(new));
         true
@@ -305,7 +306,7 @@ impl CatalogWatcher {
         let mut candidates = self.candidates();
         candidates.insert(0, Arc::clone(node));
         for node in candidates {
-            let Some(mut stream) = self.start_watch(&node, Include::No) else { continue };
+            let Some(stream) = self.start_watch(&node, Include::No) else { continue };
             loop {
                 let item = tokio::select! {
                     item = stream.next() => item,
@@ -320,7 +321,8 @@ impl CatalogWatcher {
                     }
                     WatchItem::Ended(failure) => {
                         tracing::debug!(%failure, "watch of the catalog ended");
-                        *first_key = None;
+                        // A replica that has lost its leader says nothing about the client's rights.
+                        first_key.take_if(|_| failure.code != Code::NoLeader);
                         break;
                     }
                 }

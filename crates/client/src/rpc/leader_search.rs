@@ -1,8 +1,8 @@
-//! Runs a [`LeaderSearch`] for the slow calls to a shard.
+//! Runs a [`LeaderSearch`] for the slow calls to a shard, and for its watches on a silent node.
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId, Time};
+use atoll_base::{Code, Failure, NodeId, ShardId, Time};
 use atoll_cluster::routing::LeaderSearch;
 use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use futures_util::StreamExt;
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::call::Inner;
 use super::map::Route;
+use super::node_connection::{WatchItem, WatchStream};
 
 /// By then the keepalive has closed a dead connection.
 const SEARCH_MAX: Duration = Duration::from_secs(8);
@@ -19,13 +20,39 @@ impl Inner {
     /// Completes only if a node other than the route's reports that it leads the shard. If that one
     /// does, the call is a long poll, or the node will end it.
     pub(crate) async fn new_leader(&self, route: &Route) -> NodeId {
-        if !route.protocol.is_hashed()
-            && let Ok(Some(leader)) = timeout(SEARCH_MAX, self.shared_search(route)).await
-            && leader != route.node
-        {
-            return leader;
+        match self.other_leader(route).await {
+            Some(leader) => leader,
+            None => std::future::pending().await,
         }
-        std::future::pending().await
+    }
+
+    /// The next item of a watch at the route's node. The watch ends if that node is silent while
+    /// another one leads. Cancel safe: yes.
+    pub(crate) async fn next_item(&self, stream: &WatchStream, route: &Route) -> WatchItem {
+        let other_leader = async {
+            loop {
+                stream.silence().await;
+                if let Some(leader) = Box::pin(self.other_leader(route)).await {
+                    return leader;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            item = stream.next() => item,
+            leader = other_leader => {
+                let text = format!("node {} does not respond, and node {leader} leads", route.node);
+                WatchItem::Ended(Failure::new(Code::NotLeader, text).with_leader(Some(leader)))
+            }
+        }
+    }
+
+    async fn other_leader(&self, route: &Route) -> Option<NodeId> {
+        if route.protocol.is_hashed() {
+            return None;
+        }
+        let leader = timeout(SEARCH_MAX, self.shared_search(route)).await.ok()??;
+        (leader != route.node).then_some(leader)
     }
 
     /// The status of a node's replica, if it has one and responds in time.

@@ -2,6 +2,7 @@
 //! ([`LocalLink`]). Tests put a fake shard behind the latter.
 
 mod credentials;
+mod directory;
 mod local;
 mod remote;
 

@@ -11,6 +11,9 @@
 //! Deadlines are enforced by a periodic sweep instead of a timer per call. A call that times out or
 //! loses its connection before it was passed to the link fails with `Happened::No`.
 //!
+//! A watch has no deadline. So a connection with watches probes a node that sends nothing, and tells
+//! the watches if that node does not respond, long before the keepalive closes the connection.
+//!
 //! Invariants:
 //! - CONN-1 Every registered call ends exactly once: by its response, its deadline, a disconnect or
 //!   cancellation.
@@ -39,6 +42,8 @@ use super::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+/// A silent node is probed after one to two of these intervals, and has another one to respond.
+const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 /// Maximum calls per batch.
 const BATCH_MAX: usize = 1024;
 /// The longest pause between connection attempts.
@@ -58,6 +63,8 @@ struct Shared {
     wake: Notify,
     /// Wakes the deadline sweep.
     busy: Notify,
+    /// Wakes the probe.
+    watch_started: Notify,
     in_flight: Semaphore,
     /// Separate permits for long-running calls, so that they cannot starve the others.
     waiting: Semaphore,
@@ -69,6 +76,8 @@ struct State {
     status: Status,
     /// How long the last successful connection attempt took.
     handshake: Option<Duration>,
+    /// Intervals of the probe since the last response.
+    silent_intervals: u32,
 }
 
 enum Status {
@@ -103,9 +112,11 @@ impl NodeConnection {
                 queue: Vec::new(),
                 status: Status::Connecting,
                 handshake: None,
+                silent_intervals: 0,
             }),
             wake: Notify::new(),
             busy: Notify::new(),
+            watch_started: Notify::new(),
             in_flight: Semaphore::new(in_flight_max),
             waiting: Semaphore::new(waiting_max),
         });
@@ -158,6 +169,7 @@ impl NodeConnection {
         let feed = Arc::new(watch::WatchFeed::new(self.shared.limits.watch_bytes_max));
         let shard = request.shard;
         let id = self.shared.enqueue(request, Slot::Watch { feed: Arc::clone(&feed), shard })?;
+        self.shared.watch_started.notify_one();
         let _handle = WatchHandle { shared: Arc::clone(&self.shared), id, shard };
         Ok(WatchStream { feed, _handle })
     }
@@ -226,11 +238,14 @@ impl Drop for WatchHandle {
 }
 
 impl State {
-    /// Queues a cancel request, whose response is ignored.
     fn cancel_watch(&mut self, watch: u64, shard: ShardId) {
+        self.send_unattended(shard, RequestBody::CancelWatch { watch });
+    }
+
+    /// Queues a request whose response is ignored.
+    fn send_unattended(&mut self, shard: ShardId, body: RequestBody) {
         let id = self.slots.unattended();
         let deadline = Instant::now() + Duration::from_secs(10);
-        let body = RequestBody::CancelWatch { watch };
         self.queue.push(Call { id, shard, epoch: Epoch::ZERO, deadline, body });
     }
 }
@@ -280,6 +295,7 @@ impl Shared {
         let mut done = Vec::with_capacity(replies.len());
         let mut cancelled = false;
         let mut state = self.lock();
+        state.silent_intervals = 0;
         for (id, body) in replies.drain(..) {
             match state.slots.get_mut(id) {
                 None => {}
@@ -301,6 +317,22 @@ impl Shared {
         if cancelled {
             self.wake.notify_one();
         }
+    }
+
+    /// Counts one interval of the probe. Returns false if there is no watch to probe for.
+    fn probe(&self) -> bool {
+        let mut state = self.lock();
+        let Some((_, shard)) = state.slots.watches().next() else { return false };
+        state.silent_intervals = state.silent_intervals.saturating_add(1);
+        match state.silent_intervals {
+            1 => {}
+            2 => {
+                state.send_unattended(shard, RequestBody::Status);
+                self.wake.notify_one();
+            }
+            _ => state.slots.watches().for_each(|(feed, _)| feed.silence.notify_one()),
+        }
+        true
     }
 
     /// Ends a call, unless it has ended, because another node leads its shard.
@@ -424,6 +456,17 @@ async fn serve(shared: &Shared, connection: Connection) -> Failure {
         failure = read => failure,
         failure = write(shared, &mut *calls) => failure,
         never = sweep_while_busy(shared) => never,
+        never = probe_while_watching(shared) => never,
+    }
+}
+
+/// Never returns.
+async fn probe_while_watching(shared: &Shared) -> Failure {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        if !shared.probe() {
+            shared.watch_started.notified().await;
+        }
     }
 }
 

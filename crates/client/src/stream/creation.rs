@@ -137,7 +137,7 @@ impl Stream {
         loop {
             let op = StreamOp::Create { stream: self.name.clone(), options };
             let failure = match self.command(op).await {
-                Ok(_) => return self.check_not_partitioned().await,
+                Ok(_) => return self.yield_to_partitioned(deadline).await,
                 Err(failure) => failure,
             };
             if !matches!(Refusal::of(&failure), Some(Refusal::StreamHasPartitions { .. })) {
@@ -149,6 +149,24 @@ impl Stream {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// After an ordinary stream was created: a partitioned one of that name may have been created at
+    /// the same time. Its creator gives up if it sees this stream. If it has not, this one goes.
+    async fn yield_to_partitioned(&self, deadline: Instant) -> Result<(), Failure> {
+        loop {
+            let Err(failure) = self.check_not_partitioned().await else { return Ok(()) };
+            match self.record() {
+                Some(record) if record.pending.is_none() => {
+                    self.command(StreamOp::Delete { stream: self.name.clone() }).await?;
+                    return Err(failure);
+                }
+                _ if failure.code != Code::AlreadyExists || Instant::now() >= deadline => {
+                    return Err(failure.with_happened(Happened::Maybe));
+                }
+                _ => tokio::time::sleep(RETRY_PAUSE).await,
+            }
         }
     }
 

@@ -26,6 +26,10 @@ impl Inner {
         plan: &Plan,
         terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
+        // A repeat of the caller's id must find its first outcome instead.
+        if terms.once.is_none() {
+            self.check_guards(&plan.guards)?;
+        }
         let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
         if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {
             return self.attempt_routed(plan, terms).await;
@@ -49,7 +53,7 @@ impl Inner {
         plan: &Plan,
         terms: Terms<'_>,
     ) -> Result<Outcome, Failure> {
-        let Terms { selected, user, once, deadline, .. } = terms;
+        let Terms { selected, user, once, priority, deadline, .. } = terms;
         let (division, has_regions) = {
             let map = self.map.load();
             let find = |keyspace, key: &[u8]| map.find_strict(keyspace, key);
@@ -61,6 +65,7 @@ impl Inner {
         };
         if has_regions
             && once.is_none()
+            && priority.is_none()
             && matches!(division, Ok(Division::Several(_) | Division::ReadFirst))
             && let Some(outcome) = Box::pin(self.delegate(plan, terms)).await
         {
@@ -68,16 +73,20 @@ impl Inner {
         }
         let outcome = match division {
             Ok(Division::One { key, op }) => {
+                let route = self.locate(Where::Part(&key), deadline).await?;
+                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
+                if let Some(priority) = priority {
+                    let attempt = Some(id_guard.id.into());
+                    priority.reserve([(route.shard, &key, &op)], attempt, deadline).await;
+                }
                 let op = match plan.guards.clone() {
                     guards if guards.is_empty() => Op::Txn(op),
                     guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
                 };
-                let route = self.locate(Where::Part(&key), deadline).await?;
-                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
                 let done =
                     self.commit_in_one((id_guard.id, route.shard), &key, op, selected, deadline);
                 let outcome = done.await.unwrap_or_else(Outcome::of_failure);
-                Ok(with_ticket(outcome, &id_guard, &key, selected))
+                Ok(with_ticket(self, outcome, &id_guard, &key, selected))
             }
             Ok(Division::Several(parts)) => match self.attempt_txn(parts, terms).await {
                 // An earlier attempt for the caller's id may be why the conditions do not hold.

@@ -28,13 +28,17 @@ impl Inner {
     pub(crate) async fn attempt_txn(
         self: &Arc<Self>,
         parts: Vec<Part>,
-        Terms { selected, user, once, deadline, .. }: Terms<'_>,
+        Terms { selected, user, once, priority, deadline, .. }: Terms<'_>,
     ) -> Result<Outcome, Failure> {
         let anchor = self.locate(Where::Part(&parts[0].key), deadline).await?;
         if anchor.shard != parts[0].shard {
             return Ok(Outcome::Repeat(moved()));
         }
         let id_guard = anchor.state.ids.take(IdPool::Writes, user)?;
+        if let Some(priority) = priority {
+            let parts: Vec<_> = parts.iter().map(|it| (it.shard, &it.key, &it.op)).collect();
+            priority.reserve(parts, Some(id_guard.id.into()), deadline).await;
+        }
         let (caller, outcome) = oneshot::channel();
         let (open, request) = (Open::new(self), once.map(|(id, _)| id));
         tokio::spawn(async move {
@@ -45,7 +49,7 @@ impl Inner {
             }
             if let Some(outcome) = inner.coordinate(&mut coordinator, deadline).await {
                 // The caller may have been cancelled.
-                let _ = caller.send(with_ticket(outcome, &id_guard, &anchor, selected));
+                let _ = caller.send(with_ticket(inner, outcome, &id_guard, &anchor, selected));
             }
             inner.coordinate(&mut coordinator, deadline).await;
             drop(open);

@@ -63,7 +63,7 @@ impl Inner {
             Ok(recorded) => recorded.map(|txn| without_results(plan, txn, terms)),
             Err(failure) => {
                 id_guard.retire();
-                let ticket = TxnTicket::new(id_guard.id.into(), &anchor, terms.selected);
+                let ticket = TxnTicket::new(self, id_guard.id.into(), &anchor, terms.selected);
                 Some(Outcome::Failed(ticket.attach(failure)))
             }
         }

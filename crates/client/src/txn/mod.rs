@@ -1,6 +1,7 @@
 //! Transactions over any keys of strict keyspaces.
 
 pub(crate) mod attempt;
+mod contention;
 pub(crate) mod coordinator;
 mod delegate;
 pub(crate) mod once;
@@ -13,13 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_api::{Compare, KeyEnd, NewMessage, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep};
 use atoll_base::{Failure, KeyspaceId, Revision, ShardId};
-use atoll_cluster::txn::{Outcome, Plan};
+use atoll_cluster::txn::Plan;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
 
@@ -203,18 +203,9 @@ impl Txn {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
         let terms = Terms { user: self.home.user.as_deref(), ..Terms::until(deadline) };
-        let mut backoff = Backoff::new();
-        loop {
-            let failure = match self.home.inner().attempt_plan(&plan, terms).await? {
-                Outcome::Done { shard, revision, succeeded, results } => {
-                    self.note_acknowledged(succeeded);
-                    return Ok(TxnResponse { shard, revision, succeeded, results });
-                }
-                Outcome::Failed(failure) => return Err(failure),
-                Outcome::Repeat(failure) => failure,
-            };
-            backoff.pause(self.home.inner(), failure, deadline).await?;
-        }
+        let response = self.home.inner().decide(&plan, terms).await?;
+        self.note_acknowledged(response.succeeded);
+        Ok(response)
     }
 
     /// Builds the plan, resolving keyspace names to ids.

@@ -13,10 +13,10 @@ use atoll_cluster::txn::{Outcome, Plan};
 use tokio::time::Instant;
 
 use super::TxnResponse;
+use super::contention::Contention;
 use super::terms::Terms;
 use super::ticket::TxnTicket;
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Inner, Where};
 
 /// The outcome of a transaction under the caller's id.
@@ -44,7 +44,7 @@ impl Keyspace {
             Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
             Err(failure) => failure,
         };
-        let ticket = TxnTicket::new(id.into(), &anchor, None);
+        let ticket = TxnTicket::new(self.inner(), id.into(), &anchor, None);
         // Only the anchor can say that the id had no effect. Asking it would abort the id, which a
         // passing failure is no reason for.
         if failure.happened == Happened::No && failure.retry != Retry::Never {
@@ -86,20 +86,22 @@ impl Keyspace {
 }
 
 impl Inner {
-    /// Makes attempts until the anchor has stored an outcome, or one fails.
-    async fn decide(
+    /// Makes attempts until one is decided or fails.
+    pub(super) async fn decide(
         self: &Arc<Self>,
         plan: &Plan,
         terms: Terms<'_>,
     ) -> Result<TxnResponse, Failure> {
-        let mut backoff = Backoff::new();
+        let mut contention = Contention::new(self);
         loop {
-            match self.attempt_plan(plan, terms).await? {
+            let terms = Terms { priority: contention.priority(), ..terms };
+            let deadline = terms.deadline;
+            match self.attempt_plan(plan, terms).await.unwrap_or_else(Outcome::Failed) {
                 Outcome::Done { shard, revision, succeeded, results } => {
                     return Ok(TxnResponse { shard, revision, succeeded, results });
                 }
-                Outcome::Failed(failure) => return Err(failure),
-                Outcome::Repeat(failure) => backoff.pause(self, failure, terms.deadline).await?,
+                Outcome::Failed(failure) => return Err(contention.explain(failure)),
+                Outcome::Repeat(failure) => contention.pause(failure, deadline).await?,
             }
         }
     }

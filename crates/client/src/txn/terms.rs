@@ -3,6 +3,8 @@
 use atoll_api::{CommandId, PartKey};
 use tokio::time::Instant;
 
+use super::contention::Priority;
+
 /// How a plan is committed.
 #[derive(Clone, Copy)]
 pub(crate) struct Terms<'a> {
@@ -15,11 +17,20 @@ pub(crate) struct Terms<'a> {
     pub(crate) user: Option<&'a str>,
     /// The caller's id, and the key whose shard records its outcome.
     pub(crate) once: Option<(CommandId, &'a PartKey)>,
+    /// Set if the attempt reserves its keys first.
+    pub(crate) priority: Option<&'a Priority>,
     pub(crate) deadline: Instant,
 }
 
 impl Terms<'_> {
     pub(crate) fn until(deadline: Instant) -> Self {
-        Self { selected: None, needs_results: true, user: None, once: None, deadline }
+        Self {
+            selected: None,
+            needs_results: true,
+            user: None,
+            once: None,
+            priority: None,
+            deadline,
+        }
     }
 }

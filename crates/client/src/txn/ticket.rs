@@ -7,6 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
+use atoll_base::ClusterFormat;
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
@@ -14,6 +15,9 @@ use tokio::time::Instant;
 use crate::client::Client;
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::ids::CommandIdGuard;
+
+/// How long a shard keeps the replies of an idle client.
+const KEPT_SECONDS: u64 = 3600;
 
 /// Identifies a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of
 /// the failure's message, and its text can be stored or passed to another client.
@@ -24,6 +28,8 @@ pub struct TxnTicket {
     /// Whether the conditions held, where the client evaluated them. The conditions that the shard
     /// saw then only validate the client's reads.
     selected: Option<bool>,
+    /// Seconds since 1970. Tickets of older builds have no time.
+    issued_at: Option<u64>,
 }
 
 /// The final outcome of a transaction.
@@ -51,8 +57,10 @@ impl TxnTicket {
         &self.anchor
     }
 
-    pub(crate) fn new(txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
-        Self { txn, anchor: anchor.clone(), selected }
+    pub(crate) fn new(inner: &Inner, txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
+        // Nodes of older formats can't parse a ticket with a time.
+        let issued_at = (inner.map.load().catalog.format() >= ClusterFormat::V4).then(wall_seconds);
+        Self { txn, anchor: anchor.clone(), selected, issued_at }
     }
 
     /// Appends this ticket to a failure, instead of any other.
@@ -64,6 +72,7 @@ impl TxnTicket {
 
 /// Appends the ticket to an unknown outcome, and retires the id if the outcome calls for that.
 pub(crate) fn with_ticket(
+    inner: &Inner,
     mut outcome: Outcome,
     id_guard: &CommandIdGuard,
     anchor: &PartKey,
@@ -72,7 +81,7 @@ pub(crate) fn with_ticket(
     if outcome.retires_id() {
         id_guard.retire();
         if let Outcome::Failed(failure) = &mut outcome {
-            let ticket = TxnTicket::new(id_guard.id.into(), anchor, selected);
+            let ticket = TxnTicket::new(inner, id_guard.id.into(), anchor, selected);
             refusal::set_ticket(failure, ticket);
         }
     }
@@ -87,10 +96,11 @@ pub(crate) fn without_effect(mut failure: Failure) -> Failure {
 
 impl fmt::Display for TxnTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { txn: TxnId { client, sequence }, anchor, selected } = self;
+        let Self { txn: TxnId { client, sequence }, anchor, selected, issued_at } = self;
         let selected = selected.map_or(2, u8::from);
         write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
-        anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        issued_at.map_or(Ok(()), |time| write!(f, "-{time:x}"))
     }
 }
 
@@ -106,7 +116,9 @@ impl FromStr for TxnTicket {
 
 fn parse(text: &str) -> Option<TxnTicket> {
     let fields: Vec<&str> = text.split('-').collect();
-    let [client, sequence, selected, keyspace, key] = fields[..] else { return None };
+    let [client, sequence, selected, keyspace, key, ref time @ ..] = fields[..] else {
+        return None;
+    };
     let number = |digits| u64::from_str_radix(digits, 16).ok();
     let byte = |at| u8::from_str_radix(key.get(at..at + 2)?, 16).ok();
     Some(TxnTicket {
@@ -124,7 +136,16 @@ fn parse(text: &str) -> Option<TxnTicket> {
             "2" => None,
             _ => return None,
         },
+        issued_at: match time {
+            [] => None,
+            [time] => Some(number(time)?),
+            _ => return None,
+        },
     })
+}
+
+fn wall_seconds() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
 impl Inner {
@@ -190,6 +211,17 @@ impl Client {
             self.inner().confirm(txn, &ticket.anchor, deadline).await?;
         }
         let held = match reply? {
+            // A shard takes a client that it has forgotten long ago for one that it never saw.
+            None if ticket
+                .issued_at
+                .is_some_and(|at| wall_seconds() > at.saturating_add(KEPT_SECONDS)) =>
+            {
+                let text = format!(
+                    "the outcome is unknown: the shard has no reply, and the ticket is older than \
+                     the {KEPT_SECONDS} s for which replies are kept"
+                );
+                return Err(Failure::new(Code::SessionExpired, text));
+            }
             None => return Ok(TxnOutcome::Aborted),
             Some(Reply::Intent(IntentReply::Outcome(_))) => true,
             Some(
@@ -215,6 +247,9 @@ mod tests {
 
     #[test]
     fn fuzz_ticket() {
-        atoll_fuzz::check_text(&["1f-2-1-3-6b6579"], str::parse::<TxnTicket>);
+        atoll_fuzz::check_text(
+            &["1f-2-1-3-6b6579", "1f-2-1-3-6b-6b2f00aa"],
+            str::parse::<TxnTicket>,
+        );
     }
 }

@@ -18,10 +18,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::contention::Contention;
 use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
-use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
@@ -58,8 +58,9 @@ struct Changes {
 
 impl Client {
     /// Runs a closure that reads and writes keys of any strict keyspaces, and commits it
-    /// atomically. On a conflict the closure runs again, so it must have no side effects. Takes at
-    /// most [`Options::timeout`](crate::Options::timeout).
+    /// atomically. On a conflict the closure runs again, so it must have no side effects. One that
+    /// keeps losing gets priority over younger writers. Takes at most
+    /// [`Options::timeout`](crate::Options::timeout).
     ///
     /// # Errors
     /// The closure's error, if its reads were consistent; `Conflict` if conflicts persist until the
@@ -87,48 +88,46 @@ impl Client {
         F: Future<Output = Result<T, Failure>>,
     {
         let deadline = self.default_deadline();
-        let mut backoff = Backoff::new();
+        let mut contention = Contention::new(self.inner());
         loop {
             let transaction = Transaction { client: self.clone(), deadline, state: Arc::default() };
             let result = run(transaction.clone()).await;
             let state = std::mem::take(&mut *transaction.lock());
+            let terms = Terms { priority: contention.priority(), ..Terms::until(deadline) };
             let outcome = match result.is_ok() {
-                true => self.commit(state, deadline).await?,
+                true => self.commit(state, terms).await,
                 // The error may be caused by inconsistent reads.
-                false => self.check(state.unchanged, deadline).await?,
+                false => self.check(state.unchanged, terms).await,
             };
             match outcome {
-                None => return result,
-                Some(failure) => backoff.pause(self.inner(), failure, deadline).await?,
+                Ok(None) => return result.map_err(|failure| contention.explain(failure)),
+                Ok(Some(failure)) => contention.pause(failure, deadline).await?,
+                Err(failure) => return Err(contention.explain(failure)),
             }
         }
     }
 
     /// Commits the transaction. Returns `Some` with the reason if it must be retried.
-    async fn commit(&self, state: State, deadline: Instant) -> Result<Option<Failure>, Failure> {
+    async fn commit(&self, state: State, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
         let State { keyspaces, unchanged, guards, settled } = state;
         let mut then = Vec::new();
         for (name, changes) in keyspaces {
-            let id = self.inner().keyspace_id(&name, deadline).await?;
+            let id = self.inner().keyspace_id(&name, terms.deadline).await?;
             then.extend(changes.into_steps().into_iter().map(|step| (id, step)));
         }
         if then.is_empty() {
-            return self.check(unchanged, deadline).await;
+            return self.check(unchanged, terms).await;
         }
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
-        let again = self.commit_plan(&plan, deadline).await?;
+        let again = self.commit_plan(&plan, terms).await?;
         if again.is_none() {
             settled.iter().for_each(|flag| flag.store(true, Ordering::Relaxed));
         }
         Ok(again)
     }
 
-    async fn commit_plan(
-        &self,
-        plan: &Plan,
-        deadline: Instant,
-    ) -> Result<Option<Failure>, Failure> {
-        let terms = Terms { selected: Some(true), needs_results: false, ..Terms::until(deadline) };
+    async fn commit_plan(&self, plan: &Plan, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
+        let terms = Terms { selected: Some(true), needs_results: false, ..terms };
         match self.inner().attempt_plan(plan, terms).await? {
             Outcome::Done { succeeded, .. } => Ok((!succeeded).then(changed)),
             Outcome::Repeat(failure) => Ok(Some(failure)),
@@ -144,8 +143,9 @@ impl Client {
     async fn check(
         &self,
         unchanged: Vec<(KeyspaceId, Compare)>,
-        deadline: Instant,
+        terms: Terms<'_>,
     ) -> Result<Option<Failure>, Failure> {
+        let deadline = terms.deadline;
         let is_read = |(_, it): &&(_, Compare)| matches!(it.target, CompareTarget::Mod(_));
         if unchanged.iter().filter(is_read).count() < 2 {
             return Ok(None);
@@ -161,9 +161,10 @@ impl Client {
         };
         let (first, second): (Vec<_>, Vec<_>) =
             shards.into_values().partition(|(_, compares)| compares.iter().any(is_absence));
-        if first.len() > 1 {
+        // Only a commit reserves keys.
+        if first.len() > 1 || terms.priority.is_some() {
             let plan = Plan { compares: unchanged, ..Plan::default() };
-            let again = self.commit_plan(&plan, deadline).await;
+            let again = self.commit_plan(&plan, terms).await;
             return again.map_err(without_effect);
         }
         let holds =

@@ -100,8 +100,17 @@ impl Check<'_> {
             RequestBody::CancelWatch { .. }
             | RequestBody::WatchCredit { .. }
             | RequestBody::Status
-            | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic)
-            | RequestBody::Revision { .. } => Ok(()),
+            | RequestBody::NodeHealth
+            | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic) => Ok(()),
+            RequestBody::Revision { .. } => self.member(),
+            // A transaction may lock the same keys, also those that it only reads.
+            RequestBody::Reserve(reservation) => self.member().and_then(|()| {
+                let mut ranges = reservation.keys.ranges().iter();
+                ranges.try_for_each(|it| {
+                    let check = |action| self.keys(action, &it.start, &it.key_end());
+                    check(Action::Read).or_else(|_| check(Action::Write))
+                })
+            }),
             _ => self.root(),
         }
     }
@@ -150,7 +159,9 @@ impl Check<'_> {
                 self.stream(Action::Read, stream)
             }
             RequestBody::KeepAlive { .. } => self.stream(Action::ReadWrite, stream),
-            RequestBody::Status | RequestBody::Revision { .. } => Ok(()),
+            RequestBody::Status => Ok(()),
+            RequestBody::Revision { .. } => self.member(),
+            RequestBody::Reserve(_) => self.part_key(stream),
             _ => self.root(),
         }
     }

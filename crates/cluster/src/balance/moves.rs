@@ -215,24 +215,66 @@ impl Round<'_> {
         }
     }
 
-    /// Adds replicas to shards that have too few.
-    pub(super) fn repair(&mut self) {
+    /// Adds replicas to shards that have too few, and removes those beyond an operator's goal. Such
+    /// a goal is followed even while the balancer is off.
+    pub(super) fn follow_replica_goals(&mut self) {
         for shard in self.view.shards() {
-            if votes(shard) >= self.view.votes_wanted(shard)
+            let wanted = self.view.votes_wanted(shard);
+            if votes(shard) == wanted {
+                continue;
+            }
+            let is_exact = self.view.has_exact_goal(shard);
+            if !(self.settings.enabled || is_exact)
                 || self.view.catalog.balance().shard(shard.shard).pin == Pin::Members
                 || !self.is_free(shard)
                 || !self.view.is_settled(shard)
             {
                 continue;
             }
-            // Two votes are less available than one, so the third must be possible too.
-            let needed = if votes(shard) == 1 && shard.protocol == Protocol::Raft { 2 } else { 1 };
-            let targets = self.view.targets(shard, None).filter(|to| self.is_steady(*to));
-            let targets: Vec<NodeId> = targets.take(needed).collect();
-            if targets.len() == needed {
-                let to = targets.first().copied();
-                self.start_move(shard, Move { from: None, to, reason: MoveReason::Repair });
+            let (from, to) = match votes(shard) < wanted {
+                true => (None, self.new_replica(shard, wanted)),
+                false => (is_exact.then(|| self.surplus_replica(shard, wanted)).flatten(), None),
+            };
+            if from.or(to).is_some() {
+                self.start_move(shard, Move { from, to, reason: MoveReason::Repair });
             }
         }
+    }
+
+    fn new_replica(&self, shard: &Descriptor, wanted: usize) -> Option<NodeId> {
+        // A majority of two is less available than one of one, so the third must be possible too.
+        let is_by_majority = shard.protocol != Protocol::PrimaryBackup;
+        let needed = if votes(shard) == 1 && is_by_majority && wanted > 2 { 2 } else { 1 };
+        let targets = self.view.targets(shard, None).filter(|to| self.is_steady(*to));
+        let targets: Vec<NodeId> = targets.take(needed).collect();
+        targets.first().copied().filter(|_| targets.len() == needed)
+    }
+
+    /// The vote to remove next. One that is not ready or not in sync goes first, so the majority
+    /// stays. But a leaderless replica must be ready, since it may have writes that no other has.
+    fn surplus_replica(&self, shard: &Descriptor, wanted: usize) -> Option<NodeId> {
+        let (view, catalog) = (&self.view, self.view.catalog);
+        let voting = || shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
+        let is_ready = |node| {
+            view.is_ready(shard, node)
+                && catalog.in_sync(shard.shard).is_none_or(|it| it.nodes.contains(&node))
+        };
+        let all_are_ready = voting().all(is_ready);
+        // On the way from five votes to three, four survive the loss of only some regions.
+        let is_in_large_region = |node| {
+            let region = |node| catalog.balance().region(node);
+            2 * voting().filter(|other| region(*other) == region(node)).count() >= wanted
+        };
+        let can_go = |node: &NodeId| {
+            (all_are_ready || !is_ready(*node) && shard.protocol != Protocol::Leaderless)
+                && (view.is_spare(shard, *node) || is_in_large_region(*node))
+                && members::remove(catalog, shard.shard, *node).is_ok()
+        };
+        voting().filter(can_go).max_by_key(|node| {
+            let leads = view.replica(shard, *node).is_some_and(|it| it.is_leader);
+            let held = view.nodes.get(node).map(|it| it.replicas.total);
+            let peers = view.zone_peers(shard, *node, Some(*node));
+            (view.is_spare(shard, *node), peers, !leads, held, *node)
+        })
     }
 }

@@ -86,9 +86,7 @@ impl Planner {
         round.retire_leftovers();
         round.evacuate();
         round.taken.extend(plan::operation::shards_in_use(catalog));
-        if round.settings.enabled {
-            round.repair();
-        }
+        round.follow_replica_goals();
         round.follow_policies();
         if round.settings.enabled {
             let slots = RESIZES_MAX.max(nodes / 2).saturating_sub(self.resizes.len());

@@ -10,6 +10,7 @@ use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, NodeMode, NodePolicy};
 use crate::catalog::rebalance::{CopysetId, Metric};
 use crate::catalog::region::Region;
+use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
 use crate::copysets::{self, CORE, Copysets, Zone};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
 use crate::placement::{Defects, Rules};
@@ -17,8 +18,6 @@ use crate::routing::first_voter;
 use crate::usage::{ClusterUsage, NodeUsage};
 
 /// The keyspaces that a cluster begins with, and their votes once it has enough nodes.
-const BUILT_IN: [KeyspaceId; 2] = [KeyspaceId::SYSTEM, KeyspaceId::DEFAULT];
-const BUILT_IN_VOTES: usize = 3;
 /// A disk gets a smaller share of the bytes if it has less than this multiple of their mean.
 const AMPLE_DISK_FACTOR: u64 = 4;
 
@@ -303,9 +302,10 @@ impl<'a> View<'a> {
     /// The catalog and etcd's keyspace move only for safety. Neither does the only replica of
     /// `default` move to a second node: a client would then need both nodes.
     pub(super) fn stays_in_place(&self, shard: &Descriptor, etcd_keyspace: &str) -> bool {
+        let name = self.catalog.keyspace_name(shard.keyspace);
         shard.shard == ShardId::SYSTEM
-            || self.catalog.keyspace_name(shard.keyspace) == Some(etcd_keyspace)
-            || shard.keyspace == KeyspaceId::DEFAULT && votes(shard) == 1
+            || name == Some(etcd_keyspace)
+            || name == Some("default") && votes(shard) == 1
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = &'a Descriptor> + use<'a> {
@@ -387,27 +387,29 @@ impl<'a> View<'a> {
 
     /// How many votes the shard should have at least.
     pub(super) fn votes_wanted(&self, shard: &Descriptor) -> usize {
-        let name = self.catalog.keyspace_name(shard.keyspace);
-        let keyspace = name.and_then(|name| self.catalog.keyspace(name));
-        let configured = keyspace.map_or(votes(shard), |it| it.record.replicas as usize);
-        if !self.is_built_in(shard) {
-            return configured;
-        }
-        match self.nodes.values().filter(|it| it.is_automatic()).count() {
-            BUILT_IN_VOTES.. => BUILT_IN_VOTES,
-            _ => configured.min(BUILT_IN_VOTES),
+        match self.catalog.replica_goal(shard.keyspace) {
+            None => votes(shard),
+            Some(ReplicaGoal::Exactly(count) | ReplicaGoal::AtLeast(count)) => count,
+            Some(ReplicaGoal::BuiltIn(first)) => {
+                match self.nodes.values().filter(|it| it.is_automatic()).count() {
+                    BUILT_IN_REPLICAS.. => BUILT_IN_REPLICAS,
+                    _ => first.min(BUILT_IN_REPLICAS),
+                }
+            }
         }
     }
 
-    /// Partitions are replicated like the keyspace of their stream.
-    fn is_built_in(&self, shard: &Descriptor) -> bool {
-        BUILT_IN.contains(&self.catalog.owner(shard.keyspace))
+    /// Whether an operator has set the number of the shard's replicas.
+    pub(super) fn has_exact_goal(&self, shard: &Descriptor) -> bool {
+        matches!(self.catalog.replica_goal(shard.keyspace), Some(ReplicaGoal::Exactly(_)))
     }
 
     /// Whether the shard can lose this member without a replacement.
     pub(super) fn is_spare(&self, shard: &Descriptor, node: NodeId) -> bool {
-        let needed =
-            if self.is_built_in(shard) { BUILT_IN_VOTES } else { self.votes_wanted(shard) };
+        let needed = match self.catalog.replica_goal(shard.keyspace) {
+            Some(ReplicaGoal::BuiltIn(_)) => BUILT_IN_REPLICAS,
+            _ => self.votes_wanted(shard),
+        };
         let is_needed = |it: Rules<'_>| it.weakens(shard, it.after(shard, Some(node), None));
         shard.role_of(node) == Some(Role::Learner)
             || votes(shard) > needed && !self.rules(shard).is_some_and(is_needed)

@@ -117,6 +117,8 @@ impl Call {
             RequestBody::Leaderless(request) => Self::leaderless(&request.op),
             // The shard has delayed its writes too often; the snapshot goes on without.
             RequestBody::DelayWrites { .. } => Self::read().ending_on(Code::Overloaded),
+            // Older transactions wait already; this one goes on without a reservation.
+            RequestBody::Reserve(_) => Self::read().ending_on(Code::Overloaded),
             _ => Self::read(),
         }
     }

@@ -141,7 +141,7 @@ pub enum MoveReason {
     Drain = 0,
     /// Its node is lost.
     Lost = 1,
-    /// The shard has too few replicas.
+    /// The shard has too few replicas, or more than an operator has asked for.
     Repair = 2,
     /// It shares a zone with another replica, or the region policy asks for the move.
     Zone = 3,

@@ -30,6 +30,7 @@ mod raw;
 pub(crate) mod rebalance;
 mod record;
 pub mod region;
+pub mod replica_goal;
 mod stream_subjects;
 #[cfg(test)]
 mod tests;
@@ -379,6 +380,14 @@ impl Catalog {
     #[must_use]
     pub fn keyspace_name(&self, id: KeyspaceId) -> Option<&str> {
         self.names.get(&id).map(String::as_str)
+    }
+
+    /// Whether a keyspace with this id has existed, and was dropped or replaced.
+    #[must_use]
+    pub fn has_dropped(&self, id: KeyspaceId) -> bool {
+        self.keyspace_name(id).is_none()
+            && id != KeyspaceId::SYSTEM
+            && self.next_ids().is_some_and(|next| id < next.record.keyspace)
     }
 
     /// Every shard that is known, dropped ones too, by id.

@@ -125,7 +125,7 @@ pub struct KeyspaceRecord {
     pub id: KeyspaceId,
     /// The replication protocol.
     pub protocol: Protocol,
-    /// Replicas per shard.
+    /// Replicas that each shard should have. In a small cluster it may have fewer for now.
     pub replicas: u32,
     /// The options of its shards.
     pub options: ShardOptions,

@@ -7,7 +7,7 @@ use super::KEYSPACE;
 use crate::catalog::Catalog;
 use crate::catalog::balance::Kind;
 use crate::catalog::region::{Region, RegionPolicy, list};
-use crate::placement::{replicas_of, usable_nodes};
+use crate::placement::usable_nodes;
 
 /// What a job inherits from the region policies of its input keyspaces.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -47,7 +47,7 @@ impl JobRegions {
                 );
                 return Err(Failure::new(Code::InvalidArgument, text));
             }
-            replicas = replicas.max(replicas_of(catalog, id).unwrap_or_default());
+            replicas = replicas.max(catalog.replicas_wanted(id).unwrap_or_default());
         }
         let allowed = usable_nodes(catalog).into_iter().filter(|it| policy.allows(Some(it.0)));
         let is_small = (1..3).contains(&replicas) && allowed.map(|it| it.1).sum::<usize>() < 3;

@@ -60,7 +60,7 @@ impl<'a> Rules<'a> {
             // Nodes get their regions one by one.
             && catalog.nodes().all(|it| records.region(it.id).is_some() || !is_usable(records, it.id));
         let policy = if is_default { &SURVIVAL } else { recorded? };
-        let replicas = replicas_of(catalog, keyspace)?;
+        let replicas = catalog.replicas_wanted(keyspace)?;
         Some(Self { records, policy, replicas, is_explicit: !is_default })
     }
 
@@ -193,12 +193,4 @@ pub(crate) fn usable_nodes(catalog: &Catalog) -> BTreeMap<&Region, usize> {
 
 pub(super) fn is_usable(records: &BalanceRecords, node: NodeId) -> bool {
     records.nodes.get(node.0).is_none_or(|it| it.mode == NodeMode::Automatic && !it.is_lost)
-}
-
-/// The votes that the shards of a keyspace should have. Built-in keyspaces grow with the cluster.
-pub(crate) fn replicas_of(catalog: &Catalog, keyspace: KeyspaceId) -> Option<usize> {
-    let recorded = catalog.keyspace(catalog.keyspace_name(keyspace)?)?.record.replicas as usize;
-    let is_built_in = [KeyspaceId::SYSTEM, KeyspaceId::DEFAULT].contains(&catalog.owner(keyspace));
-    let has_grown = is_built_in && catalog.nodes().nth(SURVIVAL_MIN - 1).is_some();
-    Some(if has_grown { SURVIVAL_MIN } else { recorded })
 }

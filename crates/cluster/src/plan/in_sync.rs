@@ -33,7 +33,7 @@ pub(super) fn with_minimum(
         );
     }
     let mut plan = plan()?;
-    let replicas = plan.keyspace.replicas;
+    let replicas = plan.shards.first().map_or(0, |shard| voters(shard).count() as u32);
     if !(1..=replicas).contains(&min_in_sync) {
         let why =
             format!("min-in-sync is {min_in_sync}, {replicas} replicas allow 1 to {replicas}");

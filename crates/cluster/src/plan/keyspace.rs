@@ -67,7 +67,11 @@ pub(super) fn create_counted_as(
     let starts = spec.starts()?;
     check_room_in(catalog, owner, starts.len())?;
     let (records, mut loads) = (catalog.balance(), placement::loads(catalog));
-    let replicas = spec.replicas_on(loads.len())?;
+    // Older builds would take a goal beyond the nodes for the replicas of new partitions.
+    let (replicas, goal) = match policy.is_empty() && catalog.format() >= ClusterFormat::V4 {
+        true => spec.first_replicas_and_goal(loads.len())?,
+        false => spec.replicas_on(loads.len()).map(|replicas| (replicas, replicas))?,
+    };
     let places = if policy.is_empty() {
         let voters = |nodes: Vec<NodeId>| nodes.into_iter().map(|it| (it, Role::Voter)).collect();
         let places = placement::place(starts.len(), replicas as usize, records, &mut loads);
@@ -81,7 +85,7 @@ pub(super) fn create_counted_as(
         name: spec.name.clone(),
         id: next.record.keyspace,
         protocol: spec.protocol,
-        replicas,
+        replicas: goal,
         options: spec.options,
         unknown: Bytes::new(),
     };

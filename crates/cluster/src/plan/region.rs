@@ -4,14 +4,17 @@ use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId};
 
 use super::keyspace::create_counted_as;
+use super::spec::check_replicas;
+use crate::catalog::{KeyspaceRecord, Record};
+use crate::placement;
 
 use super::{CreatePlan, KeyspaceSpec, in_sync, set, unchanged};
 use crate::catalog::balance::{Pin, ShardPolicy};
 use crate::catalog::check::check_relocation;
 use crate::catalog::region::{Region, RegionPolicy};
 use crate::catalog::{Catalog, RecordKey};
-use crate::descriptor::Protocol;
-use crate::placement::{Rules, SURVIVAL_MIN, regional, replicas_of};
+use crate::descriptor::{Protocol, votes};
+use crate::placement::{Rules, SURVIVAL_MIN, regional};
 
 const FEATURE: &str = "regions";
 
@@ -92,13 +95,66 @@ pub fn place(
         check(catalog, name, policy)?;
         set(&mut txn, &records.placements, id.0.into(), Some(policy));
     }
-    let shards = catalog.descriptors().filter(|d| !d.dropped && catalog.owner(d.keyspace) == id);
-    for shard in shards.map(|d| d.shard).filter(|it| records.shard(*it).pin != Pin::None) {
-        let unpinned = ShardPolicy { pin: Pin::None, ..records.shard(shard) };
-        set(&mut txn, &records.shards, shard.0, Some(&unpinned));
-    }
+    unpin_shards(catalog, id, &mut txn);
     txn.compares.push(unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision)));
     Ok((!txn.then.is_empty()).then_some(txn))
+}
+
+/// Sets the number of replicas of a keyspace, and unpins its shards. The balancer then adds or
+/// removes replicas. `None` if there is nothing to change.
+///
+/// # Errors
+/// `NotFound`; `InvalidArgument` for a number that the protocol, the cluster, the minimum of
+/// in-sync replicas or the region policy does not allow.
+pub fn set_replicas(
+    catalog: &Catalog,
+    name: &str,
+    replicas: u32,
+) -> Result<Option<TxnOp>, Failure> {
+    let at = catalog.require_keyspace(name)?;
+    let KeyspaceRecord { id, protocol, .. } = at.record;
+    catalog.format().require(ClusterFormat::V4, "changes of the number of replicas")?;
+    let refuse = |why: String| {
+        let text = format!("the replicas of keyspace {name} cannot be set: {why}");
+        Failure::new(Code::InvalidArgument, text)
+    };
+    if id == KeyspaceId::SYSTEM {
+        return Err(refuse(
+            "change the members of shard 1 with atoll cluster add and remove".into(),
+        ));
+    }
+    if name.starts_with("atoll.") {
+        return Err(refuse(
+            "Atoll manages it, and partitions follow their stream's keyspace".into(),
+        ));
+    }
+    check_replicas(protocol, replicas, placement::loads(catalog).len()).map_err(refuse)?;
+    let in_sync = catalog.shards_in(id, b"", None).filter_map(|it| catalog.in_sync(it.shard));
+    let min_in_sync = in_sync.map(|it| it.min_in_sync).max();
+    if let Some(min) = min_in_sync.filter(|min| *min > replicas) {
+        return Err(refuse(format!("{replicas} replicas requested, min-in-sync is {min}")));
+    }
+    if let Some(policy) = catalog.region_policy(id) {
+        check_policy(catalog, (name, protocol), (replicas as usize, min_in_sync), policy)?;
+    }
+    let (record, mut txn) = (at.record.with_exact_replicas(replicas), TxnOp::default());
+    if record != at.record {
+        txn.then.push(super::txn::put(&Record::Keyspace(record)));
+    }
+    unpin_shards(catalog, id, &mut txn);
+    txn.compares.push(unchanged(&RecordKey::Keyspace(name.to_owned()), Some(at.revision)));
+    txn.compares.extend(super::txn::unchanged_policy(catalog, id));
+    Ok((!txn.then.is_empty()).then_some(txn))
+}
+
+fn unpin_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
+    let records = catalog.balance();
+    let shards =
+        catalog.descriptors().filter(|d| !d.dropped && catalog.owner(d.keyspace) == keyspace);
+    for shard in shards.map(|d| d.shard).filter(|it| records.shard(*it).pin != Pin::None) {
+        let unpinned = ShardPolicy { pin: Pin::None, ..records.shard(shard) };
+        set(txn, &records.shards, shard.0, Some(&unpinned));
+    }
 }
 
 /// Checks that the cluster could place a new keyspace, which the error calls `name`.
@@ -137,8 +193,10 @@ fn check(catalog: &Catalog, name: &str, policy: &RegionPolicy) -> Result<(), Fai
         );
         return Err(Failure::new(Code::PreconditionFailed, text));
     }
-    let replicas = replicas_of(catalog, keyspace.id).unwrap_or_default();
     let first = catalog.shards_in(keyspace.id, b"", None).next();
+    let wanted = catalog.replicas_wanted(keyspace.id).unwrap_or_default();
+    // A keyspace that waits for more nodes is judged as it is.
+    let replicas = first.filter(|_| catalog.nodes().count() < wanted).map_or(wanted, votes);
     let min_in_sync = first.and_then(|it| catalog.in_sync(it.shard)).map(|set| set.min_in_sync);
     check_policy(catalog, (name, keyspace.protocol), (replicas, min_in_sync), policy)
 }

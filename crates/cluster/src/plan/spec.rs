@@ -20,6 +20,19 @@ pub(super) const SPLIT_KEY_BYTES_MAX: usize = 16 << 10;
 /// Bytes of all split keys together, so that the plan fits into one log entry.
 const SPLIT_KEYS_BYTES_MAX: usize = 1 << 20;
 
+impl Protocol {
+    /// The most replicas that a keyspace can have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replicas_max(self) -> u32 {
+        match self {
+            Self::Raft => u32::MAX,
+            Self::PrimaryBackup => PRIMARY_BACKUP_REPLICAS_MAX,
+            Self::Leaderless => LEADERLESS_REPLICAS_MAX,
+        }
+    }
+}
+
 /// The specification of a new keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyspaceSpec {
@@ -27,8 +40,8 @@ pub struct KeyspaceSpec {
     pub name: String,
     /// The replication protocol.
     pub protocol: Protocol,
-    /// Copies of each shard, with raft an odd number; `None`: 3, or 1 where there are fewer than
-    /// three nodes, and 2 with primary-backup.
+    /// Copies of each shard, with raft an odd number; `None`: 3, and 2 with primary-backup. With
+    /// `None` and fewer than three nodes the keyspace starts with 1, and grows when nodes join.
     pub replicas: Option<u32>,
     /// How many shards, 1 to 4,096; `None`: one more than there are split keys, and 16 where keys
     /// are divided by hash.
@@ -95,31 +108,24 @@ impl KeyspaceSpec {
             _ if nodes >= 3 => 3,
             _ => 1,
         });
-        if self.protocol == Protocol::Leaderless {
-            if !(1..=LEADERLESS_REPLICAS_MAX).contains(&replicas) {
-                return Err(self.refuse(format!(
-                    "{replicas} replicas requested, a leaderless keyspace has 1 to \
-                     {LEADERLESS_REPLICAS_MAX}"
-                )));
-            }
-        } else if self.protocol == Protocol::PrimaryBackup {
-            if !(2..=PRIMARY_BACKUP_REPLICAS_MAX).contains(&replicas) {
-                return Err(self.refuse(format!(
-                    "{replicas} replicas requested, a primary-backup keyspace has 2 to \
-                     {PRIMARY_BACKUP_REPLICAS_MAX}"
-                )));
-            }
-        } else if replicas.is_multiple_of(2) {
-            return Err(self.refuse(format!(
-                "{replicas} replicas requested, an odd number is needed: an even one tolerates no \
-                 more failures than the next lower one"
-            )));
-        }
-        if replicas as usize > nodes {
-            return Err(self
-                .refuse(format!("{replicas} replicas requested, the cluster has {nodes} nodes")));
-        }
+        check_replicas(self.protocol, replicas, nodes).map_err(|why| self.refuse(why))?;
         Ok(replicas)
+    }
+
+    /// The replicas to start with in a cluster of `nodes`, and the goal. Atoll's own keyspaces and
+    /// those without a number start with fewer if they must.
+    pub(super) fn first_replicas_and_goal(&self, nodes: usize) -> Result<(u32, u32), Failure> {
+        let may_wait = self.replicas.is_none() || self.name.starts_with("atoll.");
+        let goal = self.replicas_on(if may_wait { usize::MAX } else { nodes })?;
+        let first = goal.min(nodes as u32).max(1);
+        let first = match self.protocol {
+            Protocol::Raft => first - u32::from(first.is_multiple_of(2)),
+            Protocol::PrimaryBackup => first.max(2),
+            Protocol::Leaderless if first == 2 && self.replicas.is_none() => 1,
+            Protocol::Leaderless => first,
+        };
+        check_replicas(self.protocol, first, nodes).map_err(|why| self.refuse(why))?;
+        Ok((first, goal))
     }
 
     /// The shards' first keys: the empty key and then the split keys.
@@ -189,6 +195,29 @@ impl KeyspaceSpec {
         let name = &self.name;
         Failure::new(Code::InvalidArgument, format!("keyspace {name} cannot be created: {why}"))
     }
+}
+
+/// Checks a number of replicas against the protocol and the cluster. The error is the reason.
+pub(super) fn check_replicas(
+    protocol: Protocol,
+    replicas: u32,
+    nodes: usize,
+) -> Result<(), String> {
+    let why = match protocol {
+        Protocol::Leaderless if !(1..=LEADERLESS_REPLICAS_MAX).contains(&replicas) => {
+            format!("a leaderless keyspace has 1 to {LEADERLESS_REPLICAS_MAX}")
+        }
+        Protocol::PrimaryBackup if !(2..=PRIMARY_BACKUP_REPLICAS_MAX).contains(&replicas) => {
+            format!("a primary-backup keyspace has 2 to {PRIMARY_BACKUP_REPLICAS_MAX}")
+        }
+        Protocol::Raft if replicas.is_multiple_of(2) => {
+            "an odd number is needed: an even one tolerates no more failures than the next lower one"
+                .to_owned()
+        }
+        _ if replicas as usize > nodes => format!("the cluster has {nodes} nodes"),
+        _ => return Ok(()),
+    };
+    Err(format!("{replicas} replicas requested, {why}"))
 }
 
 /// The `i`-th of the keys that cut all two-byte beginnings into `n` equal parts, without a trailing

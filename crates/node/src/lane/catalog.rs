@@ -235,6 +235,9 @@ impl Lane {
         let staged = if only_state_lost { self.unfinished_snapshot(shard)? } else { None };
         let (mut condition, applied, log_state) =
             self.recover_state(held, damage, left, &mut recovered)?;
+        if matches!(condition, ReplicaState::Serving(_)) && !may_be_lost {
+            super::stopped_log::clear_false_loss(&mut recovered, applied);
+        }
         if may_be_lost {
             atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
@@ -249,9 +252,9 @@ impl Lane {
         let Configurations { initial, before_log: membership, is_recorded } =
             self.configurations(&descriptor, start)?;
         let start = GroupStart { shard, epoch: descriptor.epoch, recovered, membership, applied };
-        let config = raft_config(&self.turn.config, &descriptor, self.turn.now);
-        let group = RaftGroup::new(config, self.turn.now, start)
-            .map_err(|source| OpenError::Log { shard, source })?;
+        let Some(group) = self.start_group(&descriptor, start)? else {
+            return self.create(descriptor);
+        };
         // A log can't be replayed without the initial range, which only the first descriptor has.
         let lacks_start = is_empty
             && start_of_log == LogIndex::ZERO
@@ -285,6 +288,33 @@ impl Lane {
         }
         self.start_replica(replica, input, staged);
         Ok(())
+    }
+
+    /// Starts the group, which reads its whole log. If that was damaged after its recovery, the log
+    /// is put back as lost, with its hard state, and `None` is returned.
+    fn start_group(
+        &mut self,
+        descriptor: &Descriptor,
+        start: GroupStart,
+    ) -> Result<Option<RaftGroup>, OpenError> {
+        let (shard, &RecoveredShard { hard_state, forgot, ref log, .. }) =
+            (start.shard, &start.recovered);
+        let (before, has_entries) =
+            (log.first_index().prev(), log.last_index() >= log.first_index());
+        let term = log.term(before).unwrap_or_default();
+        let config = raft_config(&self.turn.config, descriptor, self.turn.now);
+        match RaftGroup::new(config, self.turn.now, start) {
+            Ok(group) => Ok(Some(group)),
+            Err(error @ ReadError::Damaged { .. }) if has_entries => {
+                atoll_base::cov_mark!("a log was damaged before its replica was created");
+                let mut log = ShardLog::new(shard, 0, Some(self.log.clone()));
+                log.reset(before, term);
+                let damaged = Some(text_of(&error));
+                self.undescribed.insert(shard, RecoveredShard { hard_state, log, damaged, forgot });
+                Ok(None)
+            }
+            Err(source) => Err(OpenError::Log { shard, source }),
+        }
     }
 
     /// Adds a replica to the lane and steps its core with the first input.

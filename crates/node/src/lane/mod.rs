@@ -13,6 +13,7 @@ mod report;
 mod retire;
 mod split;
 mod state;
+mod stopped_log;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -160,6 +161,7 @@ impl Lane {
         self.turn.now = self.turn.now.max(now);
         // It may go back: a clock that was ahead once must not stop until that time.
         self.turn.wall = wall;
+        self.turn.bytes_read = 0;
         for input in inputs.drain(..) {
             self.on_input(input, output);
         }
@@ -211,6 +213,8 @@ impl Lane {
             }
             self.maintenance.may_have_installed |= has_snapshot;
         }
+        // Leaderless reads are refused instead of waiting, so they have a budget of their own.
+        self.turn.bytes_read = 0;
         self.serve_leaderless();
         self.sweep_remnants();
         self.run_retirements();

@@ -126,7 +126,7 @@ impl Running {
         &mut self,
         caller: &Caller,
         stage: Stage,
-        turn: &TurnContext,
+        turn: &mut TurnContext,
     ) -> Result<Next, Failure> {
         let members = self.group.members();
         let (replicas, epoch) = (members.voters.len(), members.epoch);
@@ -278,8 +278,16 @@ impl Running {
         Failure::new(Code::NotLeader, text)
     }
 
-    fn read(&self, op: &LeaderlessOp, turn: &TurnContext) -> Result<LeaderlessResponse, Failure> {
-        let (store, engine) = (&self.store, turn.engine.as_ref());
+    fn read(
+        &self,
+        op: &LeaderlessOp,
+        turn: &mut TurnContext,
+    ) -> Result<LeaderlessResponse, Failure> {
+        if turn.has_read_enough() {
+            let text = "read refused: the lane is busy with large reads";
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        let (store, engine, mut visited) = (&self.store, turn.engine.as_ref(), 0);
         let result = match op {
             LeaderlessOp::Versions { key } => store.get(engine, key).map(|row| {
                 LeaderlessResult::Versions(row.visible_at(turn.wall).versions().to_vec())
@@ -290,10 +298,10 @@ impl Running {
                 LeaderlessResult::ExpiringVersions(versions.collect())
             }),
             LeaderlessOp::Range(query) => store
-                .range(engine.view().as_ref(), query, turn.wall)
+                .range(engine.view().as_ref(), query, turn.wall, &mut visited)
                 .map(|(page, _)| LeaderlessResult::Range(page)),
             LeaderlessOp::ExpiringRange(query) => store
-                .range(engine.view().as_ref(), query, turn.wall)
+                .range(engine.view().as_ref(), query, turn.wall, &mut visited)
                 .map(|(page, expiries)| LeaderlessResult::ExpiringRange(page, expiries)),
             LeaderlessOp::Counters(query) => {
                 store.counters(engine.view().as_ref(), query).map(LeaderlessResult::Counters)
@@ -306,6 +314,7 @@ impl Running {
             }
         };
         let result = result.map_err(|error| damaged(&error))?;
+        turn.bytes_read += result.size().max(visited);
         Ok(LeaderlessResponse { result, seen: self.group.log.has().clone() })
     }
 

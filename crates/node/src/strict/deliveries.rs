@@ -58,7 +58,12 @@ impl Deliveries {
             | StreamQueryResponse::Pull(_) => false,
         };
         if !is_empty || !query.may_wait() {
-            return turn.answer(caller, ResponseBody::Stream(response));
+            if matches!(response, StreamQueryResponse::Pull(_)) {
+                turn.count_scan();
+            }
+            let body = ResponseBody::Stream(response);
+            turn.bytes_read += body.size();
+            return turn.answer(caller, body);
         }
         let max = turn.config.limits.requests_per_shard_max;
         if self.len() >= max {
@@ -114,19 +119,39 @@ impl Deliveries {
         self.changed_streams.extend(self.readers.keys().cloned());
     }
 
-    /// Retries the marked requests.
+    /// Retries the marked requests, until the turn has read enough and one of each kind has a result.
     pub(crate) fn serve(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
-        for name in std::mem::take(&mut self.changed_workers) {
+        let must_stop =
+            |turn: &TurnContext, before| turn.has_read_enough() && turn.bytes_read > before;
+        let before = turn.bytes_read;
+        while !must_stop(turn, before)
+            && let Some(name) = self.changed_workers.pop_first()
+        {
             let Some((caller, after)) = self.workers.remove(&name) else { continue };
             let (stream, consumer, worker) = name;
             let query = StreamQuery::Deliveries { stream, consumer, worker, after };
             self.on_request(caller, query, state_machine, turn);
         }
-        for stream in std::mem::take(&mut self.changed_streams) {
-            for (caller, query) in self.readers.remove(&stream).unwrap_or_default() {
+        let before = turn.bytes_read;
+        while !must_stop(turn, before)
+            && let Some(stream) = self.changed_streams.pop_first()
+        {
+            let mut readers = self.readers.remove(&stream).unwrap_or_default().into_iter();
+            while !must_stop(turn, before)
+                && let Some((caller, query)) = readers.next()
+            {
                 self.on_request(caller, query, state_machine, turn);
             }
+            if readers.len() > 0 {
+                self.readers.entry(stream.clone()).or_default().splice(..0, readers);
+                self.changed_streams.insert(stream);
+            }
         }
+    }
+
+    /// Whether marked requests are left for the next turn.
+    pub(crate) fn has_more(&self) -> bool {
+        !self.changed_workers.is_empty() || !self.changed_streams.is_empty()
     }
 
     fn take_out(&mut self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {

@@ -40,6 +40,8 @@ use crate::turn::{CLOCK_POLL, TurnContext};
 const EXPIRIES_PER_ENTRY: usize = 256;
 /// Soft limit on the keys attached to the leases that one entry expires.
 const KEYS_PER_ENTRY: u64 = 100_000;
+/// Likewise on their bytes.
+const BYTES_PER_ENTRY: u64 = 64 << 20;
 /// The delay before a rejected proposal is retried.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The minimum interval between entries that trigger stream retention.
@@ -314,13 +316,16 @@ impl Leases {
 
     /// Returns the expired timers, as many as fit one entry.
     pub(crate) fn due(&self, state_machine: &StateMachine, now: Time) -> Vec<Due> {
-        let mut keys = 0;
+        let (mut keys, mut bytes) = (0, 0);
         let mut all = Vec::new();
         for (_, due) in self.order.iter().take_while(|(at, _)| *at <= now) {
-            if let Due::Lease { id, .. } = due {
-                keys += state_machine.lease(*id).map_or(0, |lease| lease.keys);
+            if let Due::Lease { id, .. } = due
+                && let Some(lease) = state_machine.lease(*id)
+            {
+                (keys, bytes) = (keys + lease.keys, bytes + lease.bytes);
             }
-            if all.len() >= EXPIRIES_PER_ENTRY || (keys > KEYS_PER_ENTRY && !all.is_empty()) {
+            let is_too_large = keys > KEYS_PER_ENTRY || bytes > BYTES_PER_ENTRY;
+            if all.len() >= EXPIRIES_PER_ENTRY || (is_too_large && !all.is_empty()) {
                 break;
             }
             all.push(due.clone());

@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, LogIndex, NodeId, Revision, Time, injected_bug};
 use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, StreamQuery};
-use atoll_state_machine::{Compare, KeyEnd, KeyRange, RangeQuery, StateMachine, TxnId, TxnOp};
+use atoll_state_machine::{
+    Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, StateMachine, TxnId, TxnOp,
+};
 use bytes::Bytes;
 
 use super::leases::Leases;
@@ -237,18 +239,32 @@ impl Reads {
         }
     }
 
-    /// Serves every read whose index is applied.
+    /// Serves the reads whose index is applied. Returns whether some are left for the next turn.
     pub(crate) fn serve(
         &mut self,
         applied: LogIndex,
         state_machine: &StateMachine,
         leases: &mut Leases,
         turn: &mut TurnContext,
-    ) {
-        for (caller, what) in std::mem::take(&mut self.locked) {
-            self.serve_one(caller, what, state_machine, leases, turn);
+    ) -> bool {
+        let mut has_more = false;
+        // Each shard serves at least one read, so that it does not starve beside a busy one. A
+        // keepalive never waits, since its lease could expire meanwhile.
+        let mut is_first = true;
+        let mut may_read = |what: &ReadOp, turn: &TurnContext| {
+            let is_keepalive = matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepAlive { .. }));
+            let may = is_keepalive || std::mem::take(&mut is_first) || !turn.has_read_enough();
+            has_more |= !may;
+            may
+        };
+        for (caller, mut what) in std::mem::take(&mut self.locked) {
+            if turn.has_read_enough() && (what.is_locked(state_machine) || !may_read(&what, turn)) {
+                self.locked.push((caller, what));
+            } else {
+                self.serve_one(caller, what, state_machine, leases, turn);
+            }
         }
-        for (index, group) in std::mem::take(&mut self.confirmed) {
+        for (index, mut group) in std::mem::take(&mut self.confirmed) {
             if index > applied && !injected_bug!(ReadUnapplied) {
                 atoll_base::cov_mark!("a read waited for its index to be applied");
                 self.confirmed.push_back((index, group));
@@ -257,12 +273,19 @@ impl Reads {
             if group.asked_at > Time::ZERO {
                 self.complete_at = self.complete_at.max(Some(group.asked_at));
             }
-            for (caller, what) in group.reads {
-                self.serve_one(caller, what, state_machine, leases, turn);
+            for (caller, what) in std::mem::take(&mut group.reads) {
+                match may_read(&what, turn) {
+                    true => self.serve_one(caller, what, state_machine, leases, turn),
+                    false => group.reads.push((caller, what)),
+                }
+            }
+            if !group.reads.is_empty() {
+                self.confirmed.push_back((index, group));
             }
         }
         let since = self.locked_since.unwrap_or(turn.now);
         self.locked_since = (!self.locked.is_empty()).then_some(since);
+        has_more
     }
 
     /// Whether `part` must yield to reads that have waited too long for intents.
@@ -318,33 +341,40 @@ pub(crate) fn read(
         return turn.refuse(caller, failure);
     }
     let engine = turn.engine.as_ref();
-    let body = match what {
-        ReadOp::Get { key, at } => state_machine.get(engine, &key, at).map(|kv| {
-            let revision = at.unwrap_or(state_machine.revision());
-            ResponseBody::Get { kv, revision, staleness }
-        }),
-        ReadOp::Range(query) => state_machine
-            .range(engine.view().as_ref(), &query)
-            .map(|page| ResponseBody::Range { page, newest: state_machine.revision(), staleness }),
+    let newest = state_machine.revision();
+    let (body, visited) = match what {
+        ReadOp::Get { key, at } => {
+            let found = state_machine.get(engine, &key, at);
+            let visited = found.iter().flatten().map(KeyValue::cost).sum();
+            let revision = at.unwrap_or(newest);
+            (found.map(|kv| ResponseBody::Get { kv, revision, staleness }), visited)
+        }
+        ReadOp::Range(query) => {
+            let (found, visited) = state_machine.metered_range(engine.view().as_ref(), &query);
+            (found.map(|(page, _)| ResponseBody::Range { page, newest, staleness }), visited)
+        }
         ReadOp::ExpiringRange(query) => {
-            state_machine.expiring_range(engine.view().as_ref(), &query).map(|(page, expiries)| {
-                if expiries.is_empty() {
-                    ResponseBody::Range { page, newest: state_machine.revision(), staleness }
-                } else {
-                    ResponseBody::ExpiringRange { page, expiries, staleness }
-                }
-            })
+            let (found, visited) = state_machine.metered_range(engine.view().as_ref(), &query);
+            let response = |(page, expiries): (_, Expiries)| match expiries.is_empty() {
+                true => ResponseBody::Range { page, newest, staleness },
+                false => ResponseBody::ExpiringRange { page, expiries, staleness },
+            };
+            (found.map(response), visited)
         }
-        ReadOp::Coordination(question) => leases.answer(caller, *question, state_machine, turn),
+        ReadOp::Coordination(question) => {
+            let body = leases.answer(caller, *question, state_machine, turn);
+            let size = body.as_ref().map_or(0, ResponseBody::size);
+            (body, size)
+        }
         ReadOp::Check(compares) => {
-            state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)
+            let (holds, visited) = state_machine.metered_compares(engine, &compares);
+            (holds.map(ResponseBody::Checked), visited)
         }
-        ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
-            Ok(ResponseBody::Revision(state_machine.revision()))
-        }
+        ReadOp::Revision { .. } | ReadOp::Resolved(_) => (Ok(ResponseBody::Revision(newest)), 0),
         ReadOp::Stream(query) => {
             return leases.deliveries.on_request(caller, query, state_machine, turn);
         }
     };
+    turn.bytes_read += visited;
     turn.answers.push(caller.answer(body));
 }

@@ -17,8 +17,11 @@ use bytes::Bytes;
 
 use super::leases::Leases;
 use super::reads::Reads;
+use super::reservations::Reservations;
 use super::snapshot::state::{SnapshotReceiver, SnapshotSender};
-use super::state::{FirstCampaigns, KeyExpiry, Members, Reshaping, Unfinished, is_blank};
+use super::state::{
+    FirstCampaigns, KeyExpiry, LeaderContact, Members, Reshaping, Unfinished, is_blank,
+};
 use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
@@ -63,6 +66,8 @@ pub(crate) struct Replica {
     pub(crate) size: Option<SizeCount>,
     pub(crate) load: LoadSample,
     pub(crate) watches: Watches,
+    pub(crate) reservations: Reservations,
+    pub(crate) leader_contact: LeaderContact,
     pub(crate) leases: Leases,
     pub(crate) key_expiry: KeyExpiry,
     pub(crate) unfinished: Unfinished,
@@ -99,7 +104,7 @@ pub(crate) struct Replica {
     pub(crate) pinned_through: LogIndex,
     /// Limits how often history compaction is proposed: the next target must exceed this.
     pub(crate) trimmed_to: Revision,
-    /// The entry with `Op::UpgradeRules` that it proposed last.
+    /// The entry with new rules that it proposed last.
     pub(crate) upgrade_proposed: Option<(Term, LogIndex)>,
     /// The revision before a command that may delete keys while the shard lacks space.
     pub(crate) deleting_since: Option<Revision>,
@@ -131,6 +136,8 @@ impl Replica {
             size: None,
             load: LoadSample::default(),
             watches,
+            reservations: Reservations::default(),
+            leader_contact: LeaderContact::default(),
             leases: Leases::default(),
             key_expiry: KeyExpiry::default(),
             unfinished: Unfinished::default(),
@@ -230,6 +237,7 @@ impl Replica {
             if self.led.is_some() {
                 self.writes.leadership_lost(leader, turn);
                 self.reads.leadership_lost(leader, turn);
+                self.reservations.clear(turn);
                 self.outgoing.clear();
                 self.log_holds.clear();
                 self.stop_awaiting_members(leader, turn);
@@ -250,6 +258,7 @@ impl Replica {
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
         self.writes.delay.end_old(turn.now);
+        self.reservations.expire(turn);
         self.validate_catalog_writes(turn);
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
@@ -348,7 +357,7 @@ impl Replica {
         } else if let Some(blank) = entries.iter().find(|entry| is_blank(entry)) {
             self.give_up_data(blank.index, turn);
             return false;
-        } else if let Err(e) = self.apply_entries(&entries, turn) {
+        } else if let Err(e) = self.apply_entries(&entries, absorbed.is_some(), turn) {
             self.damaged(format!("committed entries can't be applied: {e}"), turn);
             return false;
         }
@@ -359,9 +368,12 @@ impl Replica {
         self.applied < self.commit
     }
 
+    /// Leaves entries for the next turn once the batch has visited too much, unless it `absorbs` a
+    /// shard, which is prepared for this turn.
     fn apply_entries(
         &mut self,
         entries: &[Entry],
+        absorbs: bool,
         turn: &mut TurnContext,
     ) -> Result<(), MachineError> {
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
@@ -377,7 +389,11 @@ impl Replica {
             if entry.kind == EntryKind::Membership {
                 records::put_membership(&mut turn.applied, self.descriptor.shard, &entry.payload);
             }
+            if batch.has_visited_enough() && !absorbs {
+                break;
+            }
         }
+        let applied = batch.applied();
         let Applied { writes, events, effects, splits } = batch.finish()?;
         let is_reshaped = state_machine.shape_index() > self.applied;
         self.leases.hold(effects);
@@ -404,9 +420,7 @@ impl Replica {
         for split in splits {
             self.on_split(split, turn)?;
         }
-        if let Some(last) = entries.last() {
-            self.applied = last.index;
-        }
+        self.applied = applied;
         Ok(())
     }
 
@@ -427,12 +441,19 @@ impl Replica {
         self.follow_leases(turn);
         self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
+        let has_more = self.serve_state(turn);
+        self.check_leader_contact(turn);
+        has_more
+    }
+
+    fn serve_state(&mut self, turn: &mut TurnContext) -> bool {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
         let has_released =
             self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
-        self.reads.serve(self.applied, state_machine, &mut self.leases, turn);
+        let has_reads = self.reads.serve(self.applied, state_machine, &mut self.leases, turn)
+            || self.leases.deliveries.has_more();
         match self.watches.serve(state_machine, turn) {
-            Ok(more) => more || has_released || self.can_validate(),
+            Ok(more) => more || has_released || has_reads || self.can_validate(),
             Err(e) => {
                 self.damaged(format!("history can't be read: {e}"), turn);
                 false
@@ -510,10 +531,12 @@ impl Replica {
             self.reshaping.retry_at,
             incoming,
             watches,
+            self.leader_contact.give_up_at.filter(|_| !self.watches.is_empty()),
             leases,
             self.key_expiry.wake_at,
             self.unfinished.next_deadline(),
             self.writes.next_deadline(),
+            self.reservations.next_deadline(),
         ])
     }
 
@@ -597,6 +620,7 @@ impl Replica {
         }
         self.members.refuse_all(&gone, turn);
         self.writes.leadership_lost(None, turn);
+        self.reservations.clear(turn);
         self.reads.stop(turn);
         self.leases.stop(turn);
         self.watches.end_all(turn);

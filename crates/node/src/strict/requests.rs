@@ -63,20 +63,7 @@ impl Replica {
 
     fn dispatch(&mut self, caller: PendingRequest, body: RequestBody, turn: &mut TurnContext) {
         match body {
-            RequestBody::Command(mut command) => {
-                if let Op::Lease(
-                    LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
-                ) = &mut command.op
-                {
-                    *id = Some(new_lease_id(&caller, turn));
-                }
-                self.note_delete(&command.op, turn);
-                self.upgrade_rules(turn);
-                match self.shard() {
-                    ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
-                    _ => self.writes.push(caller, command),
-                }
-            }
+            RequestBody::Command(command) => self.queue_command(caller, command, turn),
             RequestBody::Get { key, at, consistency } => {
                 self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
             }
@@ -110,6 +97,7 @@ impl Replica {
             RequestBody::Revision { range } => {
                 self.reads.push(caller, ReadOp::Revision { range, writers: None });
             }
+            RequestBody::Reserve(keys) => self.reservations.reserve(caller, *keys, turn),
             RequestBody::AwaitResolved => self.reads.push(caller, ReadOp::Resolved(None)),
             RequestBody::DelayWrites { time } => match self.writes.delay.set(time, turn.now) {
                 Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
@@ -120,20 +108,50 @@ impl Replica {
             RequestBody::Status
             | RequestBody::WatchCredit { .. }
             | RequestBody::Report
+            | RequestBody::NodeHealth
             | RequestBody::Scrub(_)
             | RequestBody::Leaderless(_) => {}
         }
     }
 
-    /// Proposes the rules of format 3, ahead of a command that is about to be queued.
+    fn queue_command(
+        &mut self,
+        caller: PendingRequest,
+        mut command: Command,
+        turn: &mut TurnContext,
+    ) {
+        if self.reservations.turn_away(&command) {
+            atoll_base::cov_mark!("a command met the reservation of an older transaction");
+            let is_logged = !atoll_base::injected_bug!(CommitRefusedUnlogged);
+            let Some(abort) = abort_of(&command).filter(|_| is_logged) else {
+                let text = "an older transaction has reserved a key";
+                return turn.refuse(caller, Failure::new(Code::Conflict, text));
+            };
+            // An earlier copy of a commit may still be applied, so only the log can refuse it. If the
+            // abort is not proposed, the commit merely keeps its turn.
+            let _ = self.propose_op(abort, turn);
+        }
+        if let Op::Lease(
+            LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
+        ) = &mut command.op
+        {
+            *id = Some(new_lease_id(&caller, turn));
+        }
+        self.note_delete(&command.op, turn);
+        self.upgrade_rules(turn);
+        match self.shard() {
+            ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
+            _ => self.writes.push(caller, command),
+        }
+    }
+
+    /// Proposes the rules of the cluster's format, ahead of a command that is about to be queued.
     fn upgrade_rules(&mut self, turn: &mut TurnContext) {
-        if turn.format >= ClusterFormat::V3
-            && self.state_machine().is_some_and(|state| !state.has_upgraded_rules())
-            && self.shard() != ShardId::SYSTEM
+        if let Some(op) = self.state_machine().and_then(|it| it.rules_to_propose(turn.format))
             && !self.is_pending(self.upgrade_proposed)
         {
             // A rejected proposal is repeated with the next command.
-            self.upgrade_proposed = self.propose_op(Op::UpgradeRules, turn).ok();
+            self.upgrade_proposed = self.propose_op(op, turn).ok();
         }
     }
 
@@ -208,6 +226,9 @@ impl Replica {
             RequestBody::Revision { range } | RequestBody::KeepHistory { range, .. } => {
                 self.check_range(&range.start, &range.key_end())
             }
+            RequestBody::Reserve(_) if self.shard() == ShardId::SYSTEM => {
+                Err(Failure::new(Code::Unsupported, "keyspace system takes no reservations"))
+            }
             RequestBody::Stream(query) => {
                 query.stream().map_or(Ok(()), |stream| self.check_stream(stream))
             }
@@ -268,6 +289,10 @@ impl Replica {
     fn check_target(&self, command: &Description<'_>, turn: &TurnContext) -> Result<(), Failure> {
         let conditional = command.conditional_messages.iter().map(|it| &it.message);
         command.messages.iter().chain(conditional).try_for_each(|message| message.check_key())?;
+        for guard in command.guards {
+            let max = turn.config.limits.state_machine.key_bytes_max;
+            limit("lock name of a guard", "bytes", guard.lock.len() as u64, max, "all lock names")?;
+        }
         match command.target {
             Target::Shard => Ok(()),
             Target::Put(put) => self.check_put(put, turn),
@@ -374,6 +399,10 @@ impl Replica {
                 self.reads.push(caller, what);
                 return;
             }
+            if turn.has_read_enough() {
+                let text = "stale read refused: the lane is busy with large reads";
+                return turn.refuse(caller, Failure::new(Code::Overloaded, text));
+            }
             let age = age.unwrap_or(Duration::MAX);
             read(caller, state_machine, &mut self.leases, what, age, turn);
         }
@@ -407,6 +436,16 @@ impl Replica {
             progress: progress.collect(),
         }
     }
+}
+
+/// The step that aborts the transaction whose commit this is, as recovery does.
+fn abort_of(command: &Command) -> Option<Op> {
+    let anchor = match &command.op {
+        Op::Intent(IntentOp::Commit { anchor, .. }) => anchor,
+        Op::CommitOnce(commit) => &commit.anchor,
+        _ => return None,
+    };
+    Some(Op::Intent(IntentOp::Outcome { txn: command.id?.into(), key: anchor.key.clone() }))
 }
 
 fn send_state(state: SendState) -> &'static str {

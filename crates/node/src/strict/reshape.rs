@@ -108,7 +108,7 @@ impl Replica {
         if refusal.code != Code::StaleEpoch || !has_many_keys {
             return None;
         }
-        Some(match self.state_machine()?.stored_reply(id)? {
+        Some(match op.reply_to_retry(self.state_machine()?.stored_reply(id)?) {
             Reply::Failed(failure) => Err(failure),
             reply => Ok(ResponseBody::Command(reply)),
         })

@@ -34,6 +34,17 @@ impl Members {
     }
 }
 
+/// Whether a replica still follows a leader.
+#[derive(Default)]
+pub(crate) struct LeaderContact {
+    /// When the replica ends its watches, unless it hears from a leader before.
+    pub(crate) give_up_at: Option<Time>,
+    /// The end of the durable log at the last check.
+    pub(crate) durable: LogIndex,
+    /// Whether the replica led at the last check.
+    pub(crate) is_leader: bool,
+}
+
 /// The expiry timer of a leader.
 #[derive(Default)]
 pub(crate) struct KeyExpiry {

@@ -210,6 +210,9 @@ impl Watches {
             self.parked.remove(&id);
             self.poll(id, state_machine, turn)?;
             budget = budget.saturating_sub(1);
+            if turn.has_read_enough() {
+                return Ok(true);
+            }
         }
         while budget > 0 {
             let Some(id) = self.hub.next_ready() else {
@@ -218,7 +221,7 @@ impl Watches {
                 return Ok(false);
             };
             self.poll(id, state_machine, turn)?;
-            budget -= 1;
+            budget = if turn.has_read_enough() { 0 } else { budget - 1 };
         }
         Ok(true)
     }
@@ -240,6 +243,10 @@ impl Watches {
             Poll::Batch(mut batch) => {
                 if watcher.values == Include::No {
                     batch.events.iter_mut().for_each(drop_value);
+                }
+                turn.bytes_read += batch.events.iter().map(Event::cost).sum::<u64>();
+                if !self.hub.is_caught_up(id) {
+                    turn.count_scan();
                 }
                 // An empty batch is not sent, so `through` stays until the next progress
                 // notification.
@@ -303,9 +310,14 @@ impl Watches {
 
     /// Ends all watches, so that clients resume at another replica.
     pub(crate) fn end_all(&mut self, turn: &mut TurnContext) {
+        let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
+        self.fail_all(&gone, turn);
+    }
+
+    /// Ends all watches with this failure.
+    pub(crate) fn fail_all(&mut self, failure: &Failure, turn: &mut TurnContext) {
         while let Some((&id, watcher)) = self.watchers.first_key_value() {
-            let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
-            turn.refuse(watcher.caller, gone);
+            turn.refuse(watcher.caller, failure.clone());
             self.forget(id);
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::harness::{Cluster, eventually};
 
 /// Waits for a report with all these texts, and checks that its exit code matches its levels.
-async fn expect(cluster: &Cluster, flags: &[&str], texts: &[&str]) {
+pub(crate) async fn expect(cluster: &Cluster, flags: &[&str], texts: &[&str]) {
     eventually(&format!("doctor reports {texts:?}"), Duration::from_secs(60), async || {
         let (code, report) = cluster.run(&[&["doctor"], flags].concat()).await;
         let is_bad = report.lines().any(|line| line.starts_with("bad "));

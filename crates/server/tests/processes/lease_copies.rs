@@ -101,8 +101,10 @@ async fn grants_continue_while_shards_split_and_merge() {
     let client = cluster.client(LONG).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &["f"]).await;
     let leases = orders.leases();
-    let of_first_shard = leases.grant(LONG).await.unwrap();
-    assert_eq!(attach(&orders, of_first_shard.id()).await, Err(Code::NotFound));
+    let of_all_shards = leases.grant(LONG).await.unwrap();
+    assert_eq!(attach(&orders, of_all_shards.id()).await, Ok(()));
+    let (of_first_shard, _) = leases.grant_only(Some(LeaseId(5000)), LONG).await.unwrap();
+    assert_eq!(attach(&orders, of_first_shard).await, Err(Code::NotFound));
     client.split("orders", "t").await.unwrap();
     let is_done = Cell::new(false);
     let reshape = async {
@@ -121,7 +123,7 @@ async fn grants_continue_while_shards_split_and_merge() {
     };
     let ((), generated, chosen) =
         tokio::join!(reshape, grant(|_| None), grant(|n| Some(LeaseId(n))));
-    assert_eq!(leases.list().await.unwrap().len(), 1 + generated.len() + chosen.len());
+    assert_eq!(leases.list().await.unwrap().len(), 2 + generated.len() + chosen.len());
     for id in generated.into_iter().chain(chosen) {
         attach(&orders, id).await.unwrap();
         assert_eq!(leases.renew(id).await, Ok(Some(5 * LONG)));

@@ -64,6 +64,7 @@ mod quiet;
 mod readiness;
 mod s3;
 mod scan;
+mod serving;
 mod split;
 mod start;
 mod streams;

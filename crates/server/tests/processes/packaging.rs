@@ -106,9 +106,11 @@ async fn dashboard_alerts_and_probes_match_a_node() {
     let certs = tempfile::tempdir().unwrap();
     run(command(certs.path()).args(["certs", "create", ".", "--node=localhost"]));
     let tls = format!("--tls-dir={}/localhost", certs.path().display());
-    let cluster = Cluster::start(1, &[&tls, "--insecure-listen"]).await;
+    let mut cluster = Cluster::start(1, &[&tls, "--insecure-listen"]).await;
     done(&cluster, &["stream", "create", "mail"]).await;
     let client = cluster.client(Duration::from_secs(60)).await;
+    // Some metrics are about peers.
+    cluster.join_node(&client).await;
     let _consumer = client.stream("mail").consumer("sender").start().await.unwrap();
     let (dashboard, alerts) = (read(packaging("grafana.json")), read(packaging("alerts.yaml")));
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_';

@@ -125,3 +125,17 @@ async fn jobs_and_restores_keep_to_the_allowed_regions() {
     atoll(&other, &format!("backup restore {folder} --ignore-regions")).await;
     assert_eq!(atoll(&other, "get -k users a").await.trim(), "secret");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_of_etcd_is_written_only_in_the_allowed_regions() {
+    let cluster = start(&["us", "eu"]).await;
+    atoll(&cluster, "keyspace create etcd --replicas 1 --only eu").await;
+    let first_part = async |node| {
+        let store = crate::etcd::store::Store::connect_lazily(&cluster.client_address(node));
+        let request = atoll_wire::etcd::etcdserverpb::SnapshotRequest {};
+        store.maintenance().snapshot(request).await?.into_inner().message().await
+    };
+    let refusal = first_part(1).await.expect_err("a refusal");
+    assert!(refusal.message().contains("ask a node in those regions"), "{refusal}");
+    assert!(first_part(2).await.expect("a snapshot").is_some());
+}

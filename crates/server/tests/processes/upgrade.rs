@@ -1,6 +1,7 @@
 //! Data and nodes of the releases.
 
 mod format_3;
+mod stopped_shard;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -199,6 +200,9 @@ async fn rolling_upgrade_under_load_loses_nothing() {
         let (_, format) = RELEASES.into_iter().find(|it| it.0 == commit).expect("a release");
         println!("from {commit}");
         rolling_upgrade(release(commit), format).await;
+        if format == 3 {
+            stopped_shard::recovers(&release(commit)).await;
+        }
     }
 }
 

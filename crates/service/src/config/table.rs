@@ -20,6 +20,7 @@ pub(crate) struct NodeConfig {
     pub(crate) listen: String,
     pub(crate) peer_listen: String,
     pub(crate) http_listen: String,
+    pub(crate) unconfirmed_writes: bool,
     pub(crate) metrics_role: String,
     pub(crate) nats_listen: String,
     pub(crate) nats_advertise: String,
@@ -185,6 +186,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "host:port, or :port for loopback",
         "Address to listen on for health checks, metrics and the web console.",
         |c, v| value::address(v).map(|it| c.http_listen = it),
+    ),
+    setting(
+        "unconfirmed_writes",
+        Some("false"),
+        "true or false",
+        "After a start, lets users write to leaderless keyspaces and use subjects before the node \
+         has reached the catalog. A user who was deleted meanwhile can then still write.",
+        |c, v| value::switch(v).map(|on| c.unconfirmed_writes = on),
     ),
     setting(
         "metrics_role",

@@ -30,7 +30,7 @@ pub(crate) struct Readiness {
     pub(crate) has_leader: bool,
     /// This node is a voter with data in shard 1, according to its own view.
     pub(crate) is_member: bool,
-    /// The catalog is watched through other nodes.
+    /// The catalog is watched through other nodes, and its leader has just confirmed it.
     pub(crate) is_followed: bool,
     /// The cluster format in the catalog.
     pub(crate) format: ClusterFormat,
@@ -149,12 +149,13 @@ impl CatalogView {
             state.catalog = catalog;
             self.notify_lanes(state, changed, links, lanes);
         }
-        self.readiness.send_if_modified(|r| !std::mem::replace(&mut r.is_followed, true));
     }
 
-    /// Records that the catalog is no longer watched through other nodes.
-    pub(crate) fn stop_following(&self) {
-        self.readiness.send_if_modified(|r| std::mem::replace(&mut r.is_followed, false));
+    /// Records whether the catalog is watched through other nodes, and its leader responds.
+    pub(crate) fn set_followed(&self, is_followed: bool) {
+        self.readiness.send_if_modified(|r| {
+            std::mem::replace(&mut r.is_followed, is_followed) != is_followed
+        });
     }
 
     fn notify_lanes(

@@ -52,8 +52,13 @@ impl NodeContext {
         let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout)
             .with_tls(config.tls.clone())
             .with_credentials(credentials);
+        // Until the client has its own catalog.
+        let members = config.bootstrap.members.iter();
+        let mut nodes: Vec<_> = members.map(|it| it.record(self.founding())).collect();
+        nodes.extend(self.catalog.with(|it| it.reachable_nodes().cloned().collect::<Vec<_>>()));
+        links.set_nodes(nodes.iter());
         let builder = Client::builder().region(config.region.clone()).on_node(node);
-        builder.tls(config.tls.clone()).links(Arc::new(links))
+        builder.tls(config.tls.clone()).network(links)
     }
 
     /// Refuses a call from a node of another cluster (FOUND-1).

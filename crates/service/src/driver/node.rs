@@ -17,6 +17,7 @@ use atoll_transport::link::{self, LinkSettings, Links, Peer, Receiver};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tonic::service::Routes;
 
 use super::bootstrap_catalog::bootstrap_catalog;
 use super::bootstrap_check::{check_bootstrap, is_new};
@@ -110,7 +111,7 @@ impl Node {
     /// metrics registry. Blocks on file reads. Connections run on the current tokio runtime.
     pub(crate) async fn start(
         config: &NodeConfig,
-        peers: TcpListener,
+        (peers, peer_routes): (TcpListener, Routes),
     ) -> Result<(Self, Registry), StartError> {
         let folder = Arc::new(DataFolder::open(&config.data)?);
         let Identified { identity, is_verified } = identity(config, &folder).await?;
@@ -161,7 +162,7 @@ impl Node {
             .map(|(id, lane)| threads::lane::start(lane, id, ctx.clone()))
             .collect::<Result<Vec<_>, _>>()
             .map_err(StartError::Thread)?;
-        let peer_server = serve_peers(&ctx, peers);
+        let peer_server = serve_peers(&ctx, peers, peer_routes);
         let founding =
             begin(config.clone(), ctx.clone(), folder.clone(), identity, initial_members);
         let founding = spawn(Scope::Shared("the bootstrap task"), founding);
@@ -227,10 +228,15 @@ impl Node {
     }
 }
 
-/// Accepts the links of other nodes.
-fn serve_peers(ctx: &Arc<NodeContext>, listener: TcpListener) -> tokio::task::JoinHandle<()> {
+/// Accepts the links and calls of other nodes.
+fn serve_peers(
+    ctx: &Arc<NodeContext>,
+    listener: TcpListener,
+    routes: Routes,
+) -> tokio::task::JoinHandle<()> {
     let receiver = Receiver::new(ctx.links.clone()).with_node_token(ctx.node_token.clone());
-    spawn(Scope::Shared("the peer server"), receiver.telling(is_new(ctx)).serve(listener))
+    let receiver = receiver.with_routes(routes).telling(is_new(ctx));
+    spawn(Scope::Shared("the peer server"), receiver.serve(listener))
 }
 
 /// This node's identity at startup.

@@ -188,11 +188,12 @@ impl NodeContext {
     ///
     /// # Errors
     /// `Overloaded` or `ShuttingDown`; nothing happened.
-    pub(crate) fn submit(&self, requests: Vec<ShardRequest>) -> Result<(), Failure> {
+    pub(crate) fn submit(&self, mut requests: Vec<ShardRequest>) -> Result<(), Failure> {
         let count = requests.len() as u64;
         let result = if self.is_stopping() {
             Err(Failure::new(Code::ShuttingDown, format!("node {} is stopping", self.node)))
         } else {
+            self.answer_health(&mut requests);
             self.lanes.submit(requests)
         };
         match &result {

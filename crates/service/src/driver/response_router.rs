@@ -12,25 +12,29 @@ use std::time::Instant;
 use atoll_cluster::{CallerId, ShardResponse};
 use tokio::sync::mpsc;
 
+use super::response_memory::CallerBytes;
+use super::response_memory::ResponseMemory;
+
 /// Responses for one caller.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) answers: Vec<ShardResponse>,
     /// When they left their lane.
     pub(crate) left_at: Instant,
+    pub(crate) memory: ResponseMemory,
 }
 
 impl Batch {
     /// Stamps the batch with the current time.
     pub(crate) fn now(answers: Vec<ShardResponse>) -> Self {
-        Self { answers, left_at: Instant::now() }
+        Self { answers, left_at: Instant::now(), memory: ResponseMemory::default() }
     }
 }
 
 /// The registered callers.
 #[derive(Debug)]
 pub(crate) struct ResponseRouter {
-    queues: RwLock<HashMap<CallerId, mpsc::Sender<Batch>>>,
+    queues: RwLock<HashMap<CallerId, (mpsc::Sender<Batch>, CallerBytes)>>,
     next: AtomicU64,
     batches_max: usize,
 }
@@ -53,7 +57,7 @@ impl ResponseRouter {
         let origin = CallerId(self.next.fetch_add(1, Relaxed));
         let (sender, answers) = mpsc::channel(self.batches_max);
         let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
-        queues.insert(origin, sender.clone());
+        queues.insert(origin, (sender.clone(), CallerBytes::default()));
         Attached { origin, sender, answers }
     }
 
@@ -80,10 +84,11 @@ impl ResponseRouter {
         let left_at = Instant::now();
         {
             let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
-            let mut send = |origin: CallerId, batch: Vec<ShardResponse>| {
-                let Some(queue) = queues.get(&origin) else { return };
+            let mut send = |origin: CallerId, mut batch: Vec<ShardResponse>| {
+                let Some((queue, held)) = queues.get(&origin) else { return };
+                let memory = ResponseMemory::admit(&mut batch, held);
                 if let Err(mpsc::error::TrySendError::Full(_)) =
-                    queue.try_send(Batch { answers: batch, left_at })
+                    queue.try_send(Batch { answers: batch, left_at, memory })
                 {
                     slow.push(origin);
                 }

@@ -18,7 +18,6 @@ use axum::routing::get;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use super::http::why_not_ready;
 use crate::driver::NodeContext;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +43,7 @@ async fn caught_up(State(probe): State<Arc<Mutex<Probe>>>) -> (StatusCode, Json<
 
 impl Probe {
     async fn check_node(&mut self) -> Result<(), String> {
-        if let Some(reason) = why_not_ready(&self.ctx) {
+        if let Some(reason) = self.ctx.why_not_ready() {
             return Err(reason.to_owned());
         }
         self.unreachable.clear();

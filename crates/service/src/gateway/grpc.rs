@@ -30,6 +30,7 @@ use crate::job::results_folder;
 use crate::rpc::access::Access;
 use crate::rpc::etcd::handled::HandledCalls;
 use crate::rpc::in_flight::InFlight;
+use crate::rpc::peer_port::PeerPort;
 use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
@@ -50,7 +51,7 @@ const SERVICES: [&str; 8] = [
 pub(super) fn serve(
     config: NodeConfig,
     access: Arc<Access>,
-    listener: TcpListener,
+    (listener, peer_port): (TcpListener, PeerPort),
     (monitoring, handled): (axum::Router, HandledCalls),
     flight: InFlight,
     stop: watch::Receiver<bool>,
@@ -117,6 +118,8 @@ pub(super) fn serve(
     let routes = router.fallback(super::etcd::http::not_found).into();
     let service =
         Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
+    let service = Arc::new(service);
+    peer_port.open(&service);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
     crate::rpc::serving::serve(limits, incoming, service, stop)

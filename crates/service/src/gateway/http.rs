@@ -117,24 +117,10 @@ async fn health(State(site): State<Arc<Site>>) -> Json<serde_json::Value> {
 
 /// Readiness: the node has the catalog and shard 1 has a leader.
 async fn ready(State(site): State<Arc<Site>>) -> Response {
-    let missing = why_not_ready(&site.ctx);
+    let missing = site.ctx.why_not_ready();
     let status = if missing.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let body = serde_json::json!({ "ready": missing.is_none(), "missing": missing });
     (status, Json(body)).into_response()
-}
-
-/// Why clients should not be sent to this node; `None` when it is ready.
-pub(crate) fn why_not_ready(ctx: &NodeContext) -> Option<&'static str> {
-    let ready = *ctx.catalog.readiness().borrow();
-    if ctx.is_stopping() {
-        Some("this node is stopping")
-    } else if !ready.is_bootstrapped {
-        Some("the cluster is not bootstrapped yet: a majority of the initial members must be up")
-    } else if !ready.is_ready() {
-        Some("shard 1 has no leader that this node knows of")
-    } else {
-        None
-    }
 }
 
 /// OpenMetrics, or the text format of Prometheus for scrapers that accept only that.

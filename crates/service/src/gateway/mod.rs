@@ -8,6 +8,7 @@ mod certificates;
 pub(crate) mod console;
 mod etcd;
 mod grpc;
+mod health_metrics;
 pub(crate) mod http;
 mod in_process_endpoint;
 pub(crate) mod metrics;
@@ -28,6 +29,7 @@ pub(crate) use crate::rpc::in_flight::InFlight;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 use crate::rpc::etcd::handled::HandledCalls;
+use crate::rpc::peer_port::PeerPort;
 use crate::spawn::{Scope, spawn};
 use crate::tasks::Tasks;
 
@@ -51,7 +53,7 @@ impl Gateways {
         ctx: Arc<NodeContext>,
         own: Client,
         mut registry: Registry,
-        (client, http, nats): (TcpListener, TcpListener, Option<TcpListener>),
+        (client, http, nats): ((TcpListener, PeerPort), TcpListener, Option<TcpListener>),
         tasks: &mut Tasks,
     ) -> Self {
         let stop = watch::Sender::new(false);
@@ -71,6 +73,7 @@ impl Gateways {
         tasks.spawn("node registration", announce);
         let access =
             crate::rpc::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
+        health_metrics::start(&ctx, own.clone(), &mut registry, tasks);
         let handled = HandledCalls::new();
         let registries = [registry, etcd::metrics::registry(config, &ctx, handled.clone())];
         let monitoring =

@@ -20,6 +20,7 @@ pub(crate) mod fast_path;
 pub(crate) mod frames;
 mod gzip;
 pub(crate) mod in_flight;
+pub(crate) mod peer_port;
 pub(crate) mod response;
 pub(crate) mod service;
 pub(crate) mod serving;

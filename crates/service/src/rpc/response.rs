@@ -13,6 +13,7 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Response, Status};
 
 use super::frames::framed;
+use crate::driver::ResponseMemory;
 
 /// What the handler of a gRPC method returns.
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
@@ -101,7 +102,7 @@ impl Whole {
     }
 
     pub(crate) fn new(message: &impl Message) -> Self {
-        Self { message: Some(framed(message)), is_over: false }
+        Self { message: Some(ResponseMemory::track(framed(message))), is_over: false }
     }
 
     fn next(&mut self) -> Option<Frame<Bytes>> {

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use atoll_transport::{Accepted, TlsIdentity};
+use atoll_transport::{ConnectInfo, TlsIdentity};
 use bytes::Bytes;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Incoming};
@@ -75,9 +75,8 @@ impl Service {
     }
 
     /// Returns the services for one connection.
-    pub(super) fn for_connection(&self, accepted: &Accepted) -> Self {
-        let (access, identity) = (self.remote.access.clone(), accepted.identity().clone());
-        Self { remote: Remote::new(access, accepted.remote_address(), identity), ..self.clone() }
+    pub(super) fn for_caller(&self, (address, identity): ConnectInfo) -> Self {
+        Self { remote: Remote::new(self.remote.access.clone(), address, identity), ..self.clone() }
     }
 
     /// Serves a call in a new task, which drops `held` when the call ends.
@@ -118,7 +117,7 @@ impl Service {
     }
 
     /// Responds to a call, whose messages count against the node's budget.
-    fn answer_grpc<B>(
+    pub(super) fn answer_grpc<B>(
         &self,
         mut request: http::Request<B>,
     ) -> impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>

@@ -11,6 +11,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt};
+use tonic::transport::server::Connected as _;
 
 use super::connection;
 use super::service::Service;
@@ -24,7 +25,7 @@ const HTTP1_IDLE_MAX: Duration = Duration::from_secs(55);
 pub(crate) async fn serve(
     limits: WireLimits,
     incoming: impl Stream<Item = io::Result<Accepted>>,
-    service: Service,
+    service: Arc<Service>,
     stop: watch::Receiver<bool>,
 ) {
     let limits = Arc::new(limits);
@@ -41,7 +42,7 @@ pub(crate) async fn serve(
         // The acceptor has logged the error.
         let Ok(accepted) = accepted else { continue };
         let (service, limits, stop) =
-            (service.for_connection(&accepted), limits.clone(), stop.clone());
+            (service.for_caller(accepted.connect_info()), limits.clone(), stop.clone());
         spawn_in(&mut connections, Scope::Isolated, async move {
             match accepted.protocol() {
                 Protocol::Get => serve_http1(accepted, service, stop).await,

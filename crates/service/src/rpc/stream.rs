@@ -13,6 +13,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use tonic::codegen::http;
 
 use super::response::OutgoingBody;
+use crate::driver::ResponseMemory;
 
 /// A request with its response handle.
 pub(crate) struct IncomingCall {
@@ -66,7 +67,7 @@ async fn send_body(
         };
         match frame.into_data() {
             Ok(data) => {
-                let is_last = body.is_end_stream();
+                let (data, is_last) = (ResponseMemory::track(data), body.is_end_stream());
                 if !data.is_empty() {
                     send_capacity(&mut stream).await?;
                 }

@@ -5,7 +5,7 @@
 //! [`machines`], [`cut`], [`bounds`], [`ranges`], [`splits`]). History checkers compare the
 //! responses that clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`],
 //! [`bank`], [`holding`], [`importing`], [`lists`], [`streams`], [`pulling`], [`subjects`],
-//! [`liveness`]).
+//! [`liveness`], [`progress`]).
 
 use std::fmt;
 
@@ -28,6 +28,7 @@ pub mod logs;
 pub mod machines;
 pub mod order;
 pub(crate) mod placement;
+pub mod progress;
 pub mod pulling;
 pub mod ranges;
 pub mod reads;

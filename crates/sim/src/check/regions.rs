@@ -114,6 +114,8 @@ impl Expectations {
                     *seen = if revision > seen.0 { (revision, now) } else { *seen };
                     now.since(seen.1) <= PAUSE_MAX
                 }
+                // It has a checker of its own.
+                Expected::Progress(_) => true,
                 Expected::PoliciesHold => {
                     let mut all = catalog.keyspaces().map(|it| (it, Placement::of(catalog, it.id)));
                     if let Some((keyspace, found)) = all.find(|it| !it.1.holds()) {

@@ -2,9 +2,9 @@
 //!
 //! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
-//! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`worker`]
-//! (streams), [`puller`] (pull consumers) and [`leaderless_user`]. The [`operator`] asks for
-//! changes of the cluster, and the [`controller`] carries them out.
+//! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`reserver`],
+//! [`worker`] (streams), [`puller`] (pull consumers) and [`leaderless_user`]. The [`operator`] asks
+//! for changes of the cluster, and the [`controller`] carries them out.
 
 pub(crate) mod account_group;
 mod account_lists;
@@ -26,6 +26,7 @@ pub(crate) mod range_user;
 pub(crate) mod range_watcher;
 pub(crate) mod record;
 pub(crate) mod request_slots;
+pub(crate) mod reserver;
 pub(crate) mod retrying_call;
 pub(crate) mod trader;
 mod watch_stream;

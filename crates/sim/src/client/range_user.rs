@@ -211,9 +211,13 @@ impl RangeUser {
             self.task = Some((self.choose(ctx)?, now));
             self.name.1 = self.name.1.next();
         }
-        let (task, _) = self.task.as_ref()?;
+        let (task, began) = self.task.as_ref()?;
         let (key, body) = self.request(task, keyspace, ctx);
         let shard = locate(&key, ctx)?;
+        ctx.record.progress.begin_call(&self.key, || format!("{task:?}"), *began);
+        if shard.merge.is_some() {
+            ctx.record.progress.meet_merge(&self.key);
+        }
         let mut retrying = RetryingCall::new(shard.shard, body, TIMEOUT).with_id(self.name);
         if matches!(task, Task::Grant | Task::Renew(_)) {
             retrying.epoch = shard.epoch;
@@ -227,7 +231,7 @@ impl RangeUser {
         &mut self,
         start: Bytes,
         body: ResponseBody,
-        ctx: &ClientContext<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> Result<(), Violation> {
         if let ResponseBody::Command(reply) = &body {
             match self.first_reply.take() {
@@ -263,6 +267,7 @@ impl RangeUser {
         };
         match (task, reply, &mut self.session) {
             (Task::Put, Reply::Put { revision, previous }, _) => {
+                ctx.record.progress.put(&self.key, revision, ctx.fabric.now());
                 self.known.put(previous.map_or(0, |kv| kv.version), revision)?
             }
             (_, Reply::Stream(StreamReply::Published(all)), _) => {
@@ -350,6 +355,9 @@ impl Caller for RangeUser {
             SlotOutcome::Free(_) | SlotOutcome::Ended { .. } => Ok(()),
         };
         ctx.record.note(checked);
+        if self.task.is_none() {
+            ctx.record.progress.end_call(&self.key);
+        }
         self.start(ctx);
     }
 }

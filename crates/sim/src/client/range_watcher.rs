@@ -11,6 +11,7 @@ use super::range_user::locate;
 use super::watch_stream::WatchStream;
 use crate::check::continuity::ensure;
 use crate::fabric::Token;
+use crate::regions::Expected;
 
 pub(crate) struct RangeWatcher {
     stream: WatchStream,
@@ -29,11 +30,14 @@ impl RangeWatcher {
 impl Agent for RangeWatcher {
     /// Connects to another replica after a while.
     fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.stream.set_timer((50, 2_000), ctx);
+        self.stream.set_timer(if is_patient(ctx) { (5, 50) } else { (50, 2_000) }, ctx);
     }
 
     fn on_timer(&mut self, _: Token, ctx: &mut ClientContext<'_>) {
         self.start(ctx);
+        if is_patient(ctx) && self.stream.is_open() {
+            return;
+        }
         let Some(shard) = locate(&self.key, ctx) else { return };
         self.stream.open(shard.shard, (self.key.clone(), KeyEnd::Single), Some(self.from), ctx);
     }
@@ -45,6 +49,11 @@ impl Agent for RangeWatcher {
     fn on_answer(&mut self, answer: ShardResponse, ctx: &mut ClientContext<'_>) {
         if !self.stream.expects(&answer) {
             return;
+        }
+        let goes_on =
+            matches!(answer.body, Ok(ResponseBody::Watch(_) | ResponseBody::WatchStarted { .. }));
+        if !goes_on && is_patient(ctx) {
+            self.stream.on_end(answer.origin);
         }
         match answer.body {
             Ok(ResponseBody::Watch(batch)) => {
@@ -58,6 +67,7 @@ impl Agent for RangeWatcher {
                     ctx.record.note(ensure(last.is_none_or(|last| version == last + 1), what));
                 }
                 self.from = self.from.max(batch.through.next());
+                ctx.record.progress.delivered(&self.key, batch.through);
                 self.stream.give_credit(ctx);
             }
             Ok(ResponseBody::WatchCompacted { compacted }) if compacted > self.from => {
@@ -66,4 +76,9 @@ impl Agent for RangeWatcher {
             _ => {}
         }
     }
+}
+
+/// Whether the watcher stays with a replica until that ends the watch, as the client library does.
+fn is_patient(ctx: &ClientContext<'_>) -> bool {
+    ctx.shell.mix.regions.expected.iter().any(|(_, it)| matches!(it, Expected::Progress(_)))
 }

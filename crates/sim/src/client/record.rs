@@ -11,6 +11,7 @@ use crate::check::Violation;
 use crate::check::bank::Bank;
 use crate::check::holding::Holding;
 use crate::check::order::ObservedRevision;
+use crate::check::progress::Progress;
 use crate::check::reads::Row;
 use crate::history::{History, KeyNumber, Stamp, Value};
 use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
@@ -45,6 +46,8 @@ pub(crate) struct Record {
     pub(crate) closed: BTreeMap<ShardId, (Revision, Vec<Pair>)>,
     /// The history of the lock holders.
     pub(crate) holding: Holding,
+    /// What the users of the keyspace that splits and merges wait for.
+    pub(crate) progress: Progress,
     last_value: Value,
 }
 

@@ -65,6 +65,10 @@ impl WatchStream {
         self.send(WATCH, RequestBody::Watch(spec), ctx);
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.call.is_some()
+    }
+
     /// Acknowledges a batch, so that the node sends more.
     pub(super) fn give_credit(&self, ctx: &mut ClientContext<'_>) {
         self.send(WATCH + 1, RequestBody::WatchCredit { watch: WATCH }, ctx);

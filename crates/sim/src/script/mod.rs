@@ -38,7 +38,8 @@
 //!   of the operator's keyspaces and of `default`, which has shards 2 and 3.
 //! * `at T cut region NAME for T` cuts its nodes off from the others; `lose` turns them off.
 //! * `expect from T to T WHAT`: `shard S led in NAME`, `shard S keeps its term`, `shard S serves`
-//!   (a write in every second), or `policies hold`.
+//!   (a write in every second), `policies hold`, or `progress within T`: with `set reshapes 1`, each
+//!   write, lock, message and event arrives within T.
 //! * `reach MARK`: at least one of the runs takes this branch.
 //!
 //! Faults: `crash WHO [losing bit\|stretch\|engine]`,
@@ -84,6 +85,7 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("reshapes", 0..=1, |shape, _, on| shape.reshapes = on == 1),
     ("expiry", 0..=1, |shape, _, on| shape.has_expiry = on == 1),
     ("transfers", 0..=1, |shape, _, on| shape.has_transfers = on == 1),
+    ("reservations", 0..=1, |shape, _, on| shape.has_reservations = on == 1),
     ("think-ms", 1..=1_000, |shape, _, ms| shape.think = millis(ms)),
     ("duration-ms", 100..=90_000, |shape, _, ms| shape.duration = millis(ms)),
     ("persist-ms", 1..=1_000, |shape, _, ms| shape.persist = millis(ms)),

@@ -78,6 +78,9 @@ fn expected(regions: &Regions, words: &mut Words<'_>) -> Read<Expected> {
     if words.may("policies") {
         return words.expect("hold").map(|()| Expected::PoliciesHold);
     }
+    if words.may("progress") {
+        return words.expect("within").and_then(|()| words.duration()).map(Expected::Progress);
+    }
     let shard = words.shard()?;
     match words.next("`led in`, `keeps its term` or `serves`")? {
         "led" => {

@@ -16,6 +16,7 @@ use crate::client::operator::Operator;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
+use crate::client::reserver::Reserver;
 use crate::client::trader::Trader;
 use crate::client::watcher::SimWatcher;
 use crate::client::worker::StreamUsers;
@@ -96,6 +97,9 @@ impl Agents {
             && let Some(shard) = rng.pick(shards)
         {
             others.push(Box::new(Puller::new(number(), *shard, rng.fork())));
+        }
+        if shape.has_transfers && shape.has_reservations {
+            others.push(Box::new(Reserver::new(number(), Group::all(shape, shards), rng.fork())));
         }
         Self { clients, closers, watchers, trader, leaderless_user, load: None, others }
     }

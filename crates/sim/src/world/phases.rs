@@ -14,6 +14,7 @@ use crate::client::jobs::{Job, Then};
 use crate::client::range_user::SCRATCH;
 use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
+use crate::regions::Expected;
 
 impl World {
     /// Ends all faults.
@@ -134,10 +135,15 @@ impl World {
         if regions.expected.is_empty() {
             return Ok(());
         }
+        let now = self.fabric.now();
+        for (_, expected) in regions.expected.iter().filter(|(times, _)| times.contains(&now)) {
+            if let Expected::Progress(bound) = expected {
+                self.record.progress.check(now, *bound)?;
+            }
+        }
         let lanes = self.nodes.iter().flat_map(SimNode::lanes);
         let replicas: Vec<_> = lanes.flat_map(|lane| lane.statuses()).collect();
-        let at = (regions, self.fabric.now());
-        let checked = observer.expectations.check(at, &observer.catalog, &replicas);
+        let checked = observer.expectations.check((regions, now), &observer.catalog, &replicas);
         checked.map_err(|what| Violation::new("regions", what))
     }
 

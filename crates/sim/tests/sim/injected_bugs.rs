@@ -465,3 +465,16 @@ fn intents_dropped_without_asking_are_caught() {
 fn snapshots_of_one_round_are_caught() {
     is_caught_by_transfers(InjectedBug::OneRound);
 }
+
+#[test]
+fn watch_that_stays_with_a_cut_off_replica_is_caught() {
+    for name in ["progress_while_a_node_is_cut_off.txt", "progress_of_primary_backup.txt"] {
+        is_caught_by_script(name, InjectedBug::WatchStaysCutOff, &["progress"]);
+    }
+}
+
+#[test]
+fn commit_that_is_refused_without_the_log_is_caught() {
+    let (name, bug) = ("transactions_meet_reservations.txt", InjectedBug::CommitRefusedUnlogged);
+    is_caught_by_script(name, bug, &["transfers", "serializability"]);
+}

@@ -55,6 +55,7 @@ use crate::error::MachineError;
 use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
+use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::session::Admission;
 use crate::state_machine::{StateMachine, damaged};
 
@@ -383,15 +384,39 @@ impl StateMachine {
         engine: &dyn Engine,
         compares: &[Compare],
     ) -> Result<bool, Failure> {
+        self.metered_compares(engine, compares).0
+    }
+
+    /// As [`StateMachine::check_compares`], and also returns the bytes that they have visited.
+    pub fn metered_compares(
+        &self,
+        engine: &dyn Engine,
+        compares: &[Compare],
+    ) -> (Result<bool, Failure>, u64) {
+        let meter = Meter::new(VISITED_BYTES_MAX);
+        (self.compares_hold(engine, compares, &meter), meter.bytes())
+    }
+
+    fn compares_hold(
+        &self,
+        engine: &dyn Engine,
+        compares: &[Compare],
+        meter: &Meter,
+    ) -> Result<bool, Failure> {
         for compare in compares {
+            meter.check()?;
             check_covers(&self.scope, &compare.key, &compare.end)?;
             let holds = if compare.end == KeyEnd::Single {
-                compare.holds_for(self.get(engine, &compare.key, None)?.as_ref())
+                let found = self.get(engine, &compare.key, None)?;
+                meter.add(&compare.key, found.as_ref().map_or(&[], |kv| &kv.value));
+                compare.holds_for(found.as_ref())
             } else {
                 let (view, limit) = (engine.view(), self.limits.scan_keys_max);
-                holds_in_range(&&*view, &self.scope, limit, compare).map_err(|stop| match stop {
-                    Stop::Refused(failure) => failure,
-                    Stop::Broken(error) => damaged(&error),
+                holds_in_range(&meter.on(&&*view), &self.scope, limit, compare).map_err(|stop| {
+                    match stop {
+                        Stop::Refused(failure) => failure,
+                        Stop::Broken(error) => damaged(&error),
+                    }
                 })?
             };
             if !holds {

@@ -39,7 +39,7 @@ impl KvBatch<'_> {
     pub(crate) fn collect(&mut self, changes: usize) -> Result<(), MachineError> {
         let more = match self.counters.rules {
             FormatRules::Format2 => 0,
-            FormatRules::Format3 => 2 * changes as u64,
+            FormatRules::Format3 | FormatRules::Format4 => 2 * changes as u64,
         };
         self.collect_up_to(self.limits.collect_per_entry.saturating_add(more))
     }

@@ -20,6 +20,7 @@
 //! values, so that a watch may start at C. Collection does a bounded amount of work per entry,
 //! never per batch (APPLY-1).
 
+mod budget;
 mod change;
 mod collect;
 mod preview;
@@ -34,6 +35,7 @@ use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
+pub(crate) use budget::ENTRY_BYTES_MAX;
 pub(crate) use change::{Change, ChangeKind, ChangeWriter};
 pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
 pub(crate) use txn::holds_in_range;

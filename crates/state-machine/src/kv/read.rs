@@ -125,7 +125,7 @@ pub(crate) fn read_expiring_range(
     let mut visited = 0;
     let mut see = |key: Bytes, record: Option<Expiring>| {
         visited += 1;
-        if visited > limits.page_visits_max {
+        if visited > limits.page_visits_max || visited > 1 && reads.check_budget().is_err() {
             page.stop(key);
             return false;
         }

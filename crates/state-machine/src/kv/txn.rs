@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::command_codec::DEPTH_MAX;
 use atoll_api::compare::satisfied;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
@@ -103,6 +104,11 @@ impl KvBatch<'_> {
         if parts > limit {
             return refuse(Code::TooLarge, format!("txn has {parts} parts, limit is {limit}"));
         }
+        // Only an older build has logged such a transaction, and none of its replicas applied it.
+        if depth(txn) > DEPTH_MAX {
+            let text = format!("transaction refused: it is nested deeper than {DEPTH_MAX} levels");
+            return refuse(Code::InvalidArgument, text);
+        }
         for steps in [&txn.then, &txn.otherwise] {
             // One step alone touches nothing twice, unless it is a transaction itself.
             // Neither do puts in key order, as those of a batch.
@@ -111,12 +117,13 @@ impl KvBatch<'_> {
                 touched(steps)?;
             }
         }
-        Ok(())
+        self.check_budget(txn)
     }
 
     /// Returns the stream steps of the chosen branches, in order.
     pub(crate) fn chosen_stream_steps(&self, txn: &TxnOp) -> Result<Vec<StreamStep>, Stop> {
         let mut all = Vec::new();
+        self.check_budget(txn)?;
         self.choose(txn, &mut LookedUp::default())?.for_each(&mut |step| {
             if let TxnStep::Stream(step) = step {
                 all.push(step.clone());
@@ -258,6 +265,7 @@ pub(crate) fn holds_in_range(
     let mut seen = 0_u64;
     for pair in scan_current(reads, scope, (&compare.key, &compare.end), Direction::Forward) {
         let (_, found) = pair?;
+        reads.check_budget()?;
         seen += 1;
         if seen > limit {
             return refuse(Code::TooLarge, format!("compare covers over {limit} keys"));
@@ -271,6 +279,14 @@ pub(crate) fn holds_in_range(
         CompareTarget::Count(count) => compare.relation.holds(seen.cmp(&count)),
         _ => seen > 0 || satisfied(compare, None),
     })
+}
+
+fn depth(txn: &TxnOp) -> u32 {
+    let inner = txn.then.iter().chain(&txn.otherwise).map(|step| match step {
+        TxnStep::Txn(inner) => depth(inner),
+        _ => 0,
+    });
+    1 + inner.max().unwrap_or(0)
 }
 
 fn count_parts(txn: &TxnOp) -> u64 {

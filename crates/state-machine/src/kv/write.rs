@@ -21,6 +21,7 @@ use crate::keys::{Scope, history_key, parse_attached_key, write_history_key};
 use crate::lease::{LeaseTable, attached_cost};
 use crate::limits::MachineLimits;
 use crate::lock::SeenTokens;
+use crate::metered::PAIR_BYTES;
 use crate::overlay::{Overlay, Reads};
 use crate::shape::Shape;
 use crate::state::State;
@@ -160,6 +161,7 @@ impl<'a> KvBatch<'a> {
         let span = self.scope.attached_span(lease, None);
         let malformed = || self.scope.inconsistent("attached key has a malformed record key");
         let records = self.scope.scan(&self.overlay, Tree::Meta, &span);
+        let records = records.inspect(|_| self.overlay.charge(PAIR_BYTES));
         records.map(|pair| parse_attached_key(&pair?.0).ok_or_else(malformed)).collect()
     }
 
@@ -207,6 +209,7 @@ impl<'a> KvBatch<'a> {
     pub(crate) fn current(&self, key: &[u8]) -> Result<Option<Found>, MachineError> {
         let found = self.overlay.get(self.scope.current(), key);
         let Some(bytes) = found.map_err(|e| self.scope.engine(e))? else { return Ok(None) };
+        self.overlay.charge(bytes.len() as u64);
         let record = decode_current(&self.scope, bytes.clone())?;
         Ok(Some(Found { bytes, record }))
     }
@@ -314,6 +317,7 @@ impl<'a> KvBatch<'a> {
         for pair in scan_current(&self.overlay, &self.scope, range, Direction::Forward) {
             let (key, found) = pair?;
             bytes += (key.len() + found.bytes.len()) as u64;
+            self.overlay.charge(PAIR_BYTES + found.bytes.len() as u64);
             to_delete.push((key, found));
             if to_delete.len() as u64 > limit {
                 return refuse(Code::TooLarge, format!("delete covers over {limit} keys"));

@@ -10,6 +10,7 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use crate::counters::Counters;
+use crate::counters::FormatRules;
 use crate::keys::{self, Scope};
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
@@ -204,7 +205,18 @@ impl LeaseTable {
     }
 
     /// Takes over the leases of the next shard. Their keys are counted when the table is loaded.
-    pub(crate) fn absorb(&mut self, right: &Self) {
+    pub(crate) fn absorb(&mut self, right: &Self, rules: FormatRules) {
+        // A merge checks the ids before it begins, but clients may choose one for both shards after
+        // that. Then both holders lose the lease, instead of renewing and revoking each other's.
+        let is_unrelated = |id: &LeaseId, lease: &Lease| {
+            right
+                .leases
+                .get(id)
+                .is_some_and(|other| !(lease.has_copy_after && other.has_copy_before))
+        };
+        if rules >= FormatRules::Format4 {
+            self.leases.iter_mut().for_each(|(id, lease)| lease.is_lost |= is_unrelated(id, lease));
+        }
         for (id, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.has_copy_after) {
             lease.is_lost |= !right.leases.contains_key(id);
             lease.has_copy_after = false;

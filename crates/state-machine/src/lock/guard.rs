@@ -10,6 +10,7 @@ use atoll_api::{Guard, KeyEnd, Token};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
 use atoll_storage::Tree;
+use atoll_storage::engine::KEY_BYTES_MAX;
 use bytes::Bytes;
 
 use super::TokenMinimums;
@@ -17,6 +18,7 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{Scope, parse_mark_key};
 use crate::limits::MachineLimits;
+use crate::metered::PAIR_BYTES;
 use crate::overlay::{Overlay, Reads};
 
 /// A key or range that a guarded command may write.
@@ -53,6 +55,18 @@ impl SeenTokens<'_, '_> {
             let text = format!("shard {shard} remembers {marks} fencing tokens, limit is {max}");
             return Ok(Some(Failure::new(Code::Overloaded, text)));
         }
+        // Only an older build has logged such a guard, and none of its replicas could store it.
+        let marks = touched.iter().filter_map(|one| match one {
+            Touched::Put(key) => Some(self.scope.mark_key(key, guard)),
+            Touched::Delete(..) => None,
+        });
+        let mut records = marks.chain([self.scope.floor_key(guard)]);
+        if guard.lock.len() as u64 > self.limits.key_bytes_max
+            && records.any(|it| it.len() > KEY_BYTES_MAX)
+        {
+            let text = format!("guard refused: its lock name has {} bytes", guard.lock.len());
+            return Ok(Some(Failure::new(Code::TooLarge, text)));
+        }
         let minimum = TokenMinimums::look_up(self.scope, self.overlay, guard)?;
         if let Some(minimum) = minimum.filter(|minimum| guard.token < *minimum) {
             return Ok(Some(stale(guard, &format!("tokens below {minimum} were released"))));
@@ -87,6 +101,7 @@ impl SeenTokens<'_, '_> {
         let span = self.scope.mark_span(start, end);
         for pair in self.scope.scan(self.overlay, Tree::Meta, &span) {
             let (key, value) = pair?;
+            self.overlay.charge(PAIR_BYTES);
             if self.parse(&key)? == (guard.keyspace.0, &guard.lock[..]) {
                 let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
                 largest = largest.max(Some(token));

@@ -69,7 +69,7 @@ impl ApplyBatch<'_> {
         self.absorb_counters(&right);
         let kv = &mut self.kv;
         kv.scope.range.end.clone_from(&op.range.end);
-        kv.leases.absorb(&right.leases);
+        kv.leases.absorb(&right.leases, kv.counters.rules);
         if !injected_bug!(SessionsNotMerged) {
             self.sessions.absorb(right.sessions, &kv.limits, &mut kv.state.forgotten_next);
         }

@@ -108,7 +108,7 @@ impl StreamTable {
         if self.streams.is_empty() {
             return Ok(());
         }
-        if step.counters.rules == FormatRules::Format3
+        if step.counters.rules >= FormatRules::Format3
             && std::mem::replace(&mut self.clock, step.clock) > step.clock
         {
             // The clock went back, so delays may have to restart.
@@ -181,7 +181,7 @@ impl StreamTable {
     /// Whether a consumer has more messages to open, or has just skipped the first one.
     fn has_more_to_do(&self, name: &Bytes, step: &Step<'_, '_>) -> bool {
         let rules = step.counters.rules;
-        let stream = self.streams.get(name).filter(|_| rules == FormatRules::Format3);
+        let stream = self.streams.get(name).filter(|_| rules >= FormatRules::Format3);
         stream.is_some_and(|stream| {
             stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
                 || stream.removes_settled(step) && stream.floor() > Some(stream.first)
@@ -210,7 +210,7 @@ impl StreamTable {
             while *budget > 0 && found.advance_delay(now, end)? {
                 *budget -= 1;
             }
-            if rules == FormatRules::Format3 && found.wants_more(stream.next, rules) {
+            if rules >= FormatRules::Format3 && found.wants_more(stream.next, rules) {
                 *budget = budget.saturating_sub(TAKING_COST);
             }
             if *budget < before {

@@ -352,7 +352,7 @@ impl Consumer {
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
     fn can_take(&self, end: u64, rules: FormatRules) -> bool {
-        let blocked = match self.by_key && rules == FormatRules::Format3 {
+        let blocked = match self.by_key && rules >= FormatRules::Format3 {
             true => self.open.len() - self.keys.len(),
             false => 0,
         };
@@ -402,7 +402,7 @@ impl Consumer {
 
     /// The pause gives a worker time to stop before another one gets the next message of the key.
     fn pauses_after_last_try(&self, rules: FormatRules) -> bool {
-        self.by_key && rules == FormatRules::Format3
+        self.by_key && rules >= FormatRules::Format3
     }
 
     /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
@@ -430,7 +430,7 @@ impl Consumer {
                         self.insert(offset, open);
                     }
                 }
-                if rules == FormatRules::Format3 && self.deliverable.is_empty() {
+                if rules >= FormatRules::Format3 && self.deliverable.is_empty() {
                     *passed += 1;
                     if *passed >= PASSED_PER_ENTRY {
                         break;

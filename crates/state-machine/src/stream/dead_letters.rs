@@ -41,7 +41,7 @@ pub(super) fn for_all_consumers<'m>(
     step: &Step<'_, '_>,
 ) -> Cow<'m, NewMessage> {
     let mut message = Cow::Borrowed(message);
-    if step.counters.rules == FormatRules::Format3 && redriven_for(&message.headers).is_some() {
+    if step.counters.rules >= FormatRules::Format3 && redriven_for(&message.headers).is_some() {
         message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
     }
     message

@@ -23,7 +23,7 @@ impl Delay {
         let since = self.sent.min(now);
         let due = Timestamp(since.0.saturating_add(self.length_ms));
         match due > now {
-            true => State::Delayed { due, since: (rules == FormatRules::Format3).then_some(since) },
+            true => State::Delayed { due, since: (rules >= FormatRules::Format3).then_some(since) },
             false => State::Ready,
         }
     }

@@ -19,7 +19,7 @@ impl StreamState {
     }
 
     pub(super) fn removes_settled(&self, step: &Step<'_, '_>) -> bool {
-        step.counters.rules == FormatRules::Format3 && self.options.retention == Retention::Work
+        step.counters.rules >= FormatRules::Format3 && self.options.retention == Retention::Work
     }
 
     /// Removes a stored message if all consumers have settled it. Those below the floor are left to

@@ -60,7 +60,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         let stream = self.live(name)?;
-        let (next, is_upgraded) = (stream.next, step.counters.rules == FormatRules::Format3);
+        let (next, is_upgraded) = (stream.next, step.counters.rules >= FormatRules::Format3);
         match PullLoad::of(&messages).filter(|_| is_upgraded) {
             Some(Ok(load)) => return self.load_addition(name, load, step),
             Some(Err(error)) => return invalid(name, &error.to_string()),
@@ -139,7 +139,7 @@ impl StreamTable {
         if !stream.consumers.is_empty() {
             return Ok(());
         }
-        let is_upgraded = step.counters.rules == FormatRules::Format3;
+        let is_upgraded = step.counters.rules >= FormatRules::Format3;
         let limit = CONSUMERS_MAX + if is_upgraded { PULL_CONSUMERS_MAX } else { 0 };
         if positions.len() > limit {
             let count = positions.len();
@@ -229,7 +229,7 @@ fn consumer_at(
     check_length("consumer name", &position.name)?;
     let is_ordered = open.iter().chain([cursor]).is_sorted_by(|a, b| a < b);
     let rules = step.counters.rules;
-    let blocked_max = if rules == FormatRules::Format3 { BLOCKED_MAX } else { 0 };
+    let blocked_max = if rules >= FormatRules::Format3 { BLOCKED_MAX } else { 0 };
     if *cursor > next || !is_ordered || open.len() > OPEN_MAX + DELAYED_MAX + blocked_max {
         let consumer = text(&position.name);
         return invalid(name, &format!("consumer {consumer} does not fit offsets below {next}"));

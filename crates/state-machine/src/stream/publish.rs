@@ -109,7 +109,7 @@ impl StreamTable {
             stream.delayed_until = stream.delayed_until.max(due);
         }
         stream.oldest.get_or_insert(stamp);
-        if step.counters.rules == FormatRules::Format3 {
+        if step.counters.rules >= FormatRules::Format3 {
             stream.added.newest = Some(stamp);
         }
         let indexed = stream.extended.as_ref().map(|_| record.clone());

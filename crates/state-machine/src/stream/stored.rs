@@ -126,7 +126,7 @@ impl StreamTable {
             }
             for (consumer, found) in &stream.consumers {
                 let mut valid = found.validate(stream.first, stream.next);
-                let continues = rules == FormatRules::Format3 && self.removable.contains(name);
+                let continues = rules >= FormatRules::Format3 && self.removable.contains(name);
                 if found.wants_more(stream.next, rules) && !continues {
                     let cursor = found.cursor;
                     valid =

@@ -248,7 +248,7 @@ impl StreamTable {
         let birth = step.counters.next_serial();
         self.changed.insert(name.clone());
         let mut stream = StreamState::new(options, birth);
-        if step.counters.rules == FormatRules::Format3 {
+        if step.counters.rules >= FormatRules::Format3 {
             stream.added.sweep_from = None;
         }
         self.streams.insert(name, stream);

@@ -344,7 +344,7 @@ impl StreamTable {
         let given =
             found.deliver((end, rules), (&mut step.counters.fence, &mut self.passed), take)?;
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
-        if rules == FormatRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
+        if rules >= FormatRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
             self.removable.insert(name.clone());
         }
         skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;

@@ -41,6 +41,7 @@ pub use state::{Lifecycle, VersionState};
 use crate::error::MachineError;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
+use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
 use state::state_key;
 
 /// Stamps count parts of a millisecond, so that updates in one millisecond differ.
@@ -128,7 +129,8 @@ impl VersionStore {
         self.decode_row(found.map_err(|e| self.engine(e))?)
     }
 
-    /// Reads one page of a range, with the winning version of each key at the time `now`.
+    /// Reads one page of a range, with the winning version of each key at the time `now`. Adds the
+    /// bytes that it visits to `visited_bytes`.
     ///
     /// # Errors
     /// [`MachineError`] when the engine can't be read.
@@ -137,21 +139,22 @@ impl VersionStore {
         view: &dyn ReadView,
         query: &RangeQuery,
         now: Timestamp,
+        visited_bytes: &mut u64,
     ) -> Result<(RangePage, Expiries), MachineError> {
-        let mut expired = 0;
+        let (mut visited, meter) = (0, Meter::new(PAGE_VISITED_BYTES_MAX));
         let mut page = PageBuilder::new(query, &self.limits, Revision::ZERO);
         let (from, to) = self.span(Kind::Value, &query.start, &query.end);
         for pair in view.scan(self.tree(), bounds(&from, &to), query.direction) {
             let (name, bytes) = pair.map_err(|e| self.engine(e))?;
             let key = name.slice(SHARD_BYTES + 1..);
-            if expired > self.limits.page_visits_max {
+            if visited > self.limits.page_visits_max || meter.check().is_err() {
                 page.stop(key);
                 break;
             }
+            visited += 1;
+            meter.add(&key, &bytes);
             let row = self.decode_row(Some(bytes))?.visible_at(now);
-            let version = row.first();
-            expired += u64::from(version.is_none());
-            let Some(version) = version else { continue };
+            let Some(version) = row.first() else { continue };
             let record = Record {
                 mod_revision: Revision::ZERO,
                 create_revision: Revision::ZERO,
@@ -163,6 +166,7 @@ impl VersionStore {
                 break;
             }
         }
+        *visited_bytes += meter.bytes();
         Ok(page.finish())
     }
 

@@ -3,6 +3,7 @@
 
 mod support;
 
+mod budgets;
 mod change_records;
 mod expiry;
 mod golden;

@@ -210,3 +210,15 @@ fn decisions_follow_their_anchor_keys() {
     left.reopen();
     assert_eq!([a, c].map(|op| run(&mut left, op)), [committed.clone(), committed]);
 }
+
+#[test]
+fn unrelated_leases_of_one_id_are_both_lost_in_a_merge() {
+    let (mut left, id) = (new(), LeaseId(1));
+    run(&mut left, Op::UseFormat4Rules);
+    let mut right = split(&mut left);
+    for half in [&mut left, &mut right] {
+        run(half, Op::Lease(LeaseOp::Grant { id: Some(id), ttl_ms: 5000, lock_delay_ms: 0 }));
+    }
+    merge(&mut left, &mut right, 0);
+    assert!(left.state_machine.lease(id).unwrap().is_lost);
+}

@@ -157,3 +157,16 @@ fn idle_sessions_expire_by_log_time() {
     assert_eq!(reply, Reply::Put { revision: Revision(4), previous: None });
     replica.state_machine.check(&replica.engine).unwrap();
 }
+
+#[test]
+fn another_command_under_a_known_id_gets_no_pairs() {
+    let mut replica = Replica::new(MachineLimits::default());
+    replica.run(0, Command::anonymous(put("secret")));
+    let swap =
+        |key: &'static str| Op::Put(PutOp { key: key.into(), prev_kv: true, ..PutOp::default() });
+    let first = replica.run(1, identified(1, 1, 1, swap("k")));
+    assert!(matches!(first, Reply::Put { previous: Some(_), .. }), "{first:?}");
+    assert_eq!(replica.run(2, identified(1, 1, 1, swap("k"))), first);
+    let other = replica.run(3, identified(1, 1, 1, swap("other")));
+    assert_eq!(failure(&other).code, Code::ReplyForgotten);
+}

@@ -83,6 +83,11 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::Checked(holds) => Body::Check(pb::CheckResponse { holds }),
         ResponseBody::Revision(revision) => Body::Revision(encode_at(revision)),
         ResponseBody::HistoryKept { from } => Body::KeepHistory(encode_at(from)),
+        ResponseBody::NodeHealth(health) => Body::NodeHealth(pb::NodeHealthResponse {
+            reached: health.reached.iter().map(|node| node.0).collect(),
+            not_ready: health.not_ready.unwrap_or_default(),
+        }),
+        ResponseBody::Reserved => Body::Reserve(pb::ReserveResponse {}),
         ResponseBody::WritesDelayed => Body::DelayWrites(pb::DelayWritesResponse {}),
         ResponseBody::Leaderless(response) => Body::Leaderless(encode_response(response)),
     })
@@ -155,6 +160,11 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::Check(check) => ResponseBody::Checked(check.holds),
         Body::Revision(at) => ResponseBody::Revision(Revision(at.revision)),
         Body::KeepHistory(at) => ResponseBody::HistoryKept { from: Revision(at.revision) },
+        Body::NodeHealth(health) => ResponseBody::NodeHealth(atoll_cluster::request::NodeHealth {
+            reached: health.reached.into_iter().map(atoll_base::NodeId).collect(),
+            not_ready: Some(health.not_ready).filter(|why| !why.is_empty()),
+        }),
+        Body::Reserve(pb::ReserveResponse {}) => ResponseBody::Reserved,
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,
         Body::EncodedReply(bytes) => ResponseBody::Command(super::encoded::decode_reply(bytes)?),
         Body::Stream(reply) => stream::decode_reply(reply)?,

@@ -31,8 +31,8 @@ use super::read::{
     at_revision, consistency, decode_range, encode_consistency, encode_range, millis,
 };
 use super::snapshot::{
-    decode_check, decode_delay_writes, decode_keep_history, decode_revision, encode_check,
-    encode_delay_writes, encode_keep_history, encode_revision,
+    decode_check, decode_delay_writes, decode_keep_history, decode_reserve, decode_revision,
+    encode_check, encode_delay_writes, encode_keep_history, encode_reserve, encode_revision,
 };
 use super::watch::{decode_watch, encode_watch};
 use super::{encoded, malformed, stream};
@@ -126,6 +126,8 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::Revision(revision) => decode_revision(revision),
         Body::KeepHistory(keep) => decode_keep_history(keep),
         Body::AwaitResolved(pb::AwaitResolvedRequest {}) => RequestBody::AwaitResolved,
+        Body::NodeHealth(pb::NodeHealthRequest {}) => RequestBody::NodeHealth,
+        Body::Reserve(reserve) => decode_reserve(reserve),
         Body::DelayWrites(delay) => decode_delay_writes(&delay),
         Body::Stream(pb::StreamCall { id, command: wire }) => {
             command(id, Op::Stream(stream::decode_command(wire.unwrap_or_default())?))
@@ -262,6 +264,8 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::Revision { range } => encode_revision(range),
         RequestBody::KeepHistory { range, from } => encode_keep_history(range, from),
         RequestBody::AwaitResolved => Body::AwaitResolved(pb::AwaitResolvedRequest {}),
+        RequestBody::NodeHealth => Body::NodeHealth(pb::NodeHealthRequest {}),
+        RequestBody::Reserve(reservation) => encode_reserve(&reservation),
         RequestBody::DelayWrites { time } => encode_delay_writes(time),
         RequestBody::Leaderless(request) => Body::Leaderless(encode_request(request)),
     })

@@ -1,10 +1,11 @@
-//! Encoding and decoding of cross-shard snapshot queries and read-only condition checks.
+//! Encoding and decoding of cross-shard snapshot queries, condition checks and reservations.
 
 use std::time::Duration;
 
-use atoll_api::{Compare, KeyRange};
-use atoll_base::{Failure, Revision};
+use atoll_api::{Compare, KeyRange, TxnId};
+use atoll_base::{ClientId, Failure, Revision, Sequence, Timestamp};
 use atoll_cluster::RequestBody;
+use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 
@@ -45,6 +46,28 @@ pub(super) fn decode_delay_writes(wire: &pb::DelayWritesRequest) -> RequestBody 
 pub(super) fn encode_delay_writes(time: Duration) -> CallBody {
     let time_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
     CallBody::DelayWrites(pb::DelayWritesRequest { time_ms })
+}
+
+pub(super) fn decode_reserve(wire: pb::ReserveRequest) -> RequestBody {
+    let (client, sequence) = (ClientId(wire.attempt_client), Sequence(wire.attempt_sequence));
+    let ranges = wire.ranges.into_iter().map(|it| KeyRange { start: it.start, end: it.end });
+    RequestBody::Reserve(Box::new(Reservation {
+        seniority: Seniority { began: Timestamp(wire.began_ms), number: wire.number },
+        attempt: (sequence.0 > 0).then_some(TxnId { client, sequence }),
+        keys: ReservedKeys::new(ranges.collect()),
+    }))
+}
+
+pub(super) fn encode_reserve(reservation: &Reservation) -> CallBody {
+    let Reservation { seniority, attempt, keys } = reservation;
+    let range = |KeyRange { start, end }| pb::reserve_request::Range { start, end };
+    CallBody::Reserve(pb::ReserveRequest {
+        began_ms: seniority.began.0,
+        number: seniority.number,
+        attempt_client: attempt.map_or(0, |it| it.client.0),
+        attempt_sequence: attempt.map_or(0, |it| it.sequence.0),
+        ranges: keys.ranges().iter().cloned().map(range).collect(),
+    })
 }
 
 pub(super) fn encode_at(revision: Revision) -> pb::RevisionResponse {

@@ -5,6 +5,7 @@ use atoll_base::{
     ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
     Sequence, ShardId, Term, Time,
 };
+use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{
     CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, ReplicaStatus,
     RequestBody, ResponseBody, ShardRequest, ShardResponse, WatchEvents, WatchSpec,
@@ -110,6 +111,11 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::KeepHistory { range: KeyRange::ALL, from: Revision(8) },
         RequestBody::AwaitResolved,
         RequestBody::DelayWrites { time: Duration::from_millis(20) },
+        RequestBody::Reserve(Box::new(Reservation {
+            seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },
+            attempt: Some(atoll_api::TxnId { client: ClientId(7), sequence: Sequence(8) }),
+            keys: ReservedKeys::new(vec![atoll_api::KeyRange { start: "a".into(), end: None }]),
+        })),
     ]
     .into_iter()
     .chain(coordination())
@@ -381,6 +387,7 @@ fn answers() -> Vec<ResponseBody> {
         ResponseBody::Revision(Revision(8)),
         ResponseBody::HistoryKept { from: Revision(7) },
         ResponseBody::WritesDelayed,
+        ResponseBody::Reserved,
     ]
     .into_iter()
     .chain(coordinated())

@@ -329,6 +329,15 @@ struct Directions {
     reported: bool,
 }
 
+impl Links {
+    /// Whether both directions of the link to `node` are up (LINK-4).
+    #[must_use]
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        let peers = self.alive.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.get(&node).is_some_and(|directions| directions.reported)
+    }
+}
+
 impl Liveness {
     fn outbound(&self, node: NodeId, stands: bool) {
         self.change(node, |d| d.outbound = stands);

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::founding::IsNew;
@@ -50,19 +51,26 @@ pub struct Receiver {
     links: Arc<Links>,
     is_new: Option<IsNew>,
     node_token: Secret,
+    routes: Routes,
 }
 
 impl Receiver {
     /// Creates the receiver for the node that owns `links`.
     #[must_use]
     pub fn new(links: Arc<Links>) -> Self {
-        Self { links, is_new: None, node_token: Secret::default() }
+        Self { links, is_new: None, node_token: Secret::default(), routes: Routes::default() }
     }
 
     /// Sets the token returned to peers that request one.
     #[must_use]
     pub fn with_node_token(self, node_token: Secret) -> Self {
         Self { node_token, ..self }
+    }
+
+    /// Sets what serves the gRPC calls that are not part of the service `Peer`.
+    #[must_use]
+    pub fn with_routes(self, routes: Routes) -> Self {
+        Self { routes, ..self }
     }
 
     /// Responds to the bootstrap checks of initial members with the result of `is_new`.
@@ -79,7 +87,8 @@ impl Receiver {
         let tls = self.links.tls.clone().map(|tls| (tls, Callers::Nodes));
         let mut incoming = std::pin::pin!(accept(listener, limits, tls));
         let (calls, called) = mpsc::channel(1);
-        let server = WireLimits::default().server().add_service(PeerServer::new(self.clone()));
+        let routes = self.routes.clone().add_service(PeerServer::new(self.clone()));
+        let server = WireLimits::default().server().add_routes(routes);
         let mut links = JoinSet::new();
         links.spawn(crate::fatal::supervised("the gRPC server for peers", async move {
             if let Err(error) = server.serve_with_incoming(ReceiverStream::new(called)).await {

@@ -217,7 +217,8 @@ fn values(
     Stored { state, engine }: &Stored<VersionStore>,
     start: Bytes,
 ) -> Result<Page, MachineError> {
-    let (page, _) = state.range(&*engine.view(), &query(start, KeyEnd::ToEnd), Timestamp(0))?;
+    let (page, _) =
+        state.range(&*engine.view(), &query(start, KeyEnd::ToEnd), Timestamp(0), &mut 0)?;
     let mut pairs = Vec::new();
     for kv in page.kvs {
         let row = state.get(&**engine, &kv.key)?;

@@ -73,7 +73,8 @@ impl MoveFeed {
         }
     }
 
-    pub(crate) async fn poll(&mut self) -> Vec<MoveStatus> {
+    #[doc(hidden)]
+    pub async fn poll(&mut self) -> Vec<MoveStatus> {
         self.client.catalog_change(self.revision, POLL_INTERVAL).await;
         let map = self.client.inner().map.load_full();
         let mut current = progress(&map.catalog, &Reports::new());

@@ -1,26 +1,35 @@
 //! A link over the network: one bidirectional gRPC stream of request and response frames.
+//!
+//! If a node's client address can't be reached, another node tries its peer address. Then any client
+//! asks the nodes that it is connected to for a relayed session, and uses that until the direct way
+//! works again.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, Time};
-use atoll_cluster::{CallerId, ShardRequest};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, NodeId, Time};
+use atoll_cluster::catalog::NodeRecord;
+use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_transport::call::{decode_answer, encode_call};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, WireLimits};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, WireLimits};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
 use atoll_transport::{Tls, connect};
 use atoll_wire::v1::{ClientFrame, ClusterStatusRequest, ServerFrame};
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::credentials::root_cause;
+use super::directory::Directory;
 use super::{
     AnswerSource, BoxFuture, Call, CallSink, Connection, Connector, Credentials, Link, NodeInfo,
     Reply,
@@ -34,12 +43,18 @@ const FRAMES_QUEUED: usize = 2;
 const FRAME_BYTES: usize = 1 << 20;
 /// Framing overhead per call, in bytes.
 const CALL_OVERHEAD: usize = 16;
+/// How long a connection attempt has before the next way is tried beside it (as in RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+/// How often the direct way is tried while a session is relayed.
+const DIRECT_RETRY: Duration = Duration::from_secs(10);
 
 /// Connects to nodes by `host:port`.
+#[derive(Clone)]
 pub struct RemoteLinks {
     limits: WireLimits,
     tls: Option<Tls>,
     credentials: Credentials,
+    directory: Arc<Directory>,
 }
 
 impl RemoteLinks {
@@ -47,7 +62,7 @@ impl RemoteLinks {
     #[must_use]
     pub fn new(message_bytes_max: usize, connect_timeout: Duration) -> Self {
         let limits = WireLimits { message_bytes_max, connect_timeout, ..WireLimits::default() };
-        Self { limits, tls: None, credentials: Credentials::default() }
+        Self { limits, tls: None, credentials: Credentials::default(), directory: Arc::default() }
     }
 
     /// Sends these credentials with all calls.
@@ -62,6 +77,48 @@ impl RemoteLinks {
         self.tls = tls;
         self
     }
+
+    /// Sets the cluster's nodes, so that a node can be reached at its peer port or through a relay.
+    #[doc(hidden)]
+    pub fn set_nodes<'a>(&self, mut nodes: impl Iterator<Item = &'a NodeRecord>) {
+        self.directory.set_nodes(&mut nodes);
+    }
+
+    /// Connects to the node with this client address. The error is the cause.
+    async fn connect(&self, address: &str) -> Result<Channel, String> {
+        let at = async |address: &str| {
+            let endpoint = self.limits.endpoint(address).map_err(|error| root_cause(&error))?;
+            connect(&endpoint, self.tls.as_ref()).await.map_err(|error| root_cause(&error))
+        };
+        let node = self.directory.node(address).filter(|_| self.credentials.is_node());
+        let peer_port = async { at(&node?.1).await.ok() };
+        first_of(at(address), HEAD_START, peer_port).await
+    }
+}
+
+/// Runs `preferred`, and also `other` once that has failed or has taken `head_start`. Returns the
+/// first success, or else the error of `preferred`.
+async fn first_of<T, E>(
+    preferred: impl Future<Output = Result<T, E>>,
+    head_start: Duration,
+    other: impl Future<Output = Option<T>>,
+) -> Result<T, E> {
+    let (mut preferred, mut other) = (pin!(preferred), pin!(other));
+    let result = match tokio::time::timeout(head_start, &mut preferred).await {
+        Ok(result) => result,
+        Err(_) => tokio::select! {
+            biased;
+            result = &mut preferred => result,
+            found = &mut other => return match found {
+                Some(found) => Ok(found),
+                None => preferred.await,
+            },
+        },
+    };
+    match result {
+        Ok(found) => Ok(found),
+        Err(error) => other.await.ok_or(error),
+    }
 }
 
 impl Connector for RemoteLinks {
@@ -73,13 +130,9 @@ impl Connector for RemoteLinks {
         if !has_port(address) {
             return Err(refused(&"it has no port from 1 to 65535"));
         }
-        let endpoint = self.limits.endpoint(address).map_err(|error| refused(&error))?;
-        Ok(Arc::new(RemoteLink {
-            endpoint,
-            limits: self.limits,
-            tls: self.tls.clone(),
-            credentials: self.credentials(),
-        }))
+        self.limits.endpoint(address).map_err(|error| refused(&error))?;
+        let (links, address) = (self.clone(), address.to_owned());
+        Ok(Arc::new(RemoteLink { links, address, direct: Arc::default() }))
     }
 
     fn credentials(&self) -> Credentials {
@@ -88,21 +141,16 @@ impl Connector for RemoteLinks {
 
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
         Box::pin(async move {
-            let unreachable = |error: tonic::transport::Error| {
-                let text = format!("connect to {address} failed: {}", root_cause(&error));
-                Failure::new(Code::Unreachable, text)
-            };
-            let endpoint = self.limits.endpoint(address).map_err(unreachable)?;
-            connect(&endpoint, self.tls.as_ref()).await.map_err(unreachable)
+            self.connect(address).await.map_err(|cause| {
+                Failure::new(Code::Unreachable, format!("connect to {address} failed: {cause}"))
+            })
         })
     }
 
     fn facts<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeInfo, Failure>> {
         Box::pin(async move {
-            let unreachable =
-                |e: tonic::transport::Error| Failure::new(Code::Unreachable, root_cause(&e));
-            let endpoint = self.limits.endpoint(address).map_err(unreachable)?;
-            let channel = connect(&endpoint, self.tls.as_ref()).await.map_err(unreachable)?;
+            let unreachable = |cause| Failure::new(Code::Unreachable, cause);
+            let channel = self.connect(address).await.map_err(unreachable)?;
             let admin = AdminClient::new(channel.clone());
             let call = self.credentials.call(&channel, |token| async {
                 let (sent_ms, request) =
@@ -140,51 +188,111 @@ fn clock_offset_ms(clock_ms: i64, sent_ms: i64, received_ms: i64) -> Option<i64>
 }
 
 /// Calls one node over the network.
+#[derive(Clone)]
 pub struct RemoteLink {
-    endpoint: Endpoint,
-    limits: WireLimits,
-    tls: Option<Tls>,
-    credentials: Credentials,
+    links: RemoteLinks,
+    address: String,
+    /// The direct session that has ended a relayed one, for the next connection.
+    direct: Arc<Mutex<Option<Connection>>>,
 }
 
 impl Link for RemoteLink {
     fn connect(&self) -> BoxFuture<'_, Result<Connection, Failure>> {
         Box::pin(async {
-            let start = std::time::Instant::now();
-            let refusal = || self.tls.as_ref()?.refusal_since(start);
-            let channel = connect(&self.endpoint, self.tls.as_ref()).await.map_err(|error| {
-                let cause = refusal().unwrap_or_else(|| root_cause(&error));
-                Failure::new(Code::Unreachable, format!("connect failed: {cause}"))
-            })?;
-            let bytes_max = self.limits.message_bytes_max;
-            let client = SessionClient::new(channel.clone())
-                .max_decoding_message_size(bytes_max)
-                .max_encoding_message_size(bytes_max);
-            let call = self.credentials.call(&channel, |token| async {
-                let (frames, receiver) = mpsc::channel(FRAMES_QUEUED);
-                let mut request = token.request(ReceiverStream::new(receiver));
-                request.metadata_mut().insert(FOLLOWS_SPLITS, 1_u16.into());
-                Ok((frames, client.clone().open(request).await?))
-            });
-            let (frames, opened) = call.await.map_err(|mut failure| {
-                if let Some(reason) = refusal() {
-                    failure.message = reason;
-                } else if self.tls.is_none() && failure.happened == Happened::Maybe {
-                    failure.message += " (a node with TLS closes plain connections)";
-                }
-                failure
-            })?;
-            let theirs = opened.metadata().get(MESSAGE_BYTES_MAX).and_then(|v| v.to_str().ok());
-            let theirs = theirs.and_then(|v| v.parse().ok()).unwrap_or(usize::MAX);
-            let stream = opened.into_inner();
-            let bytes_max = bytes_max.min(theirs);
-            let calls = RemoteCalls { frames, bytes_max, started: Instant::now() };
-            Ok(Connection { calls: Box::new(calls), answers: Box::new(RemoteResponses { stream }) })
+            let opened = self.direct.lock().unwrap_or_else(PoisonError::into_inner).take();
+            match opened {
+                Some(connection) => Ok(connection),
+                None => first_of(self.connect_directly(), HEAD_START * 2, self.find_relay()).await,
+            }
         })
     }
 }
 
+impl RemoteLink {
+    /// Only an open session shows that the way works: a proxy may accept any connection.
+    async fn connect_directly(&self) -> Result<Connection, Failure> {
+        let start = std::time::Instant::now();
+        let refusal = || self.links.tls.as_ref()?.refusal_since(start);
+        let channel = self.links.connect(&self.address).await.map_err(|cause| {
+            let cause = refusal().unwrap_or(cause);
+            Failure::new(Code::Unreachable, format!("connect failed: {cause}"))
+        })?;
+        let (calls, stream) = self.open(&channel, None).await.map_err(|mut failure| {
+            if let Some(reason) = refusal() {
+                failure.message = reason;
+            } else if self.links.tls.is_none() && failure.happened == Happened::Maybe {
+                failure.message += " (a node with TLS closes plain connections)";
+            }
+            failure
+        })?;
+        let _channel = self.links.directory.on_connected(&self.address, channel);
+        let answers = RemoteResponses { stream, _channel };
+        Ok(Connection { calls: Box::new(calls), answers: Box::new(answers) })
+    }
+
+    async fn find_relay(&self) -> Option<Connection> {
+        let (node, _) = self.links.directory.node(&self.address)?;
+        let relays = self.links.directory.relays(&self.address);
+        if relays.is_empty() {
+            return None;
+        }
+        let attempts = relays.iter().map(|relay| Box::pin(self.open(relay, Some(node))));
+        let ((mut calls, stream), _) = select_ok(attempts).await.ok()?;
+        tracing::debug!(address = self.address, "the session is relayed");
+        let unrepeatable = calls.unrepeatable.insert(Arc::default()).clone();
+        let direct = Box::pin(self.clone().await_direct(unrepeatable.clone()));
+        let answers = RelayedResponses { stream, direct, unrepeatable };
+        Some(Connection { calls: Box::new(calls), answers: Box::new(answers) })
+    }
+
+    /// Completes when a direct session is open, and the relayed one can end without harm.
+    async fn await_direct(self, unrepeatable: Arc<Unrepeatable>) {
+        loop {
+            tokio::time::sleep(DIRECT_RETRY).await;
+            if let Ok(connection) = self.connect_directly().await
+                && unrepeatable.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+            {
+                *self.direct.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
+                return;
+            }
+        }
+    }
+
+    /// Opens a session with the node of `channel`, or through it with the node `relay_to`.
+    async fn open(
+        &self,
+        channel: &Channel,
+        relay_to: Option<NodeId>,
+    ) -> Result<(RemoteCalls, Streaming<ServerFrame>), Failure> {
+        let bytes_max = self.links.limits.message_bytes_max;
+        let client = SessionClient::new(channel.clone())
+            .max_decoding_message_size(bytes_max)
+            .max_encoding_message_size(bytes_max);
+        let call = self.links.credentials.call(channel, |token| async {
+            let (frames, receiver) = mpsc::channel(FRAMES_QUEUED);
+            let mut request = token.request(ReceiverStream::new(receiver));
+            request.metadata_mut().insert(FOLLOWS_SPLITS, 1_u16.into());
+            if let Some(node) = relay_to {
+                request.metadata_mut().insert(RELAY_TO, node.0.into());
+            }
+            Ok((frames, client.clone().open(request).await?))
+        });
+        let (frames, opened) = call.await?;
+        if relay_to.is_some() && !opened.metadata().contains_key(RELAY_TO) {
+            return Err(Failure::new(Code::Unsupported, "the node's build relays no sessions"));
+        }
+        let theirs = opened.metadata().get(MESSAGE_BYTES_MAX).and_then(|v| v.to_str().ok());
+        let bytes_max = bytes_max.min(theirs.and_then(|v| v.parse().ok()).unwrap_or(usize::MAX));
+        let calls = RemoteCalls { frames, bytes_max, started: Instant::now(), unrepeatable: None };
+        Ok((calls, opened.into_inner()))
+    }
+}
+
+/// The ids of the open calls of a relayed session whose outcome would be unknown if it ended.
+type Unrepeatable = Mutex<BTreeSet<u64>>;
+
 struct RemoteCalls {
+    unrepeatable: Option<Arc<Unrepeatable>>,
     frames: mpsc::Sender<ClientFrame>,
     bytes_max: usize,
     /// Zero of the clock on which deadlines are encoded.
@@ -230,7 +338,8 @@ impl CallSink for RemoteCalls {
             let frame_max = FRAME_BYTES.min(self.bytes_max);
             let (mut frame, mut size) = (Vec::with_capacity(calls.len()), 0);
             for call in calls.drain(..) {
-                let id = call.id;
+                let (id, is_leaderless) =
+                    (call.id, matches!(call.body, RequestBody::Leaderless(_)));
                 let wire = match self.encode(call, now) {
                     Ok(wire) => wire,
                     Err(failure) => {
@@ -238,6 +347,9 @@ impl CallSink for RemoteCalls {
                         continue;
                     }
                 };
+                if let Some(open) = self.unrepeatable.as_ref().filter(|_| is_leaderless) {
+                    open.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
+                }
                 let bytes = wire.len() + CALL_OVERHEAD;
                 if size + bytes > frame_max && !frame.is_empty() {
                     self.send_frame(std::mem::take(&mut frame)).await?;
@@ -256,15 +368,44 @@ impl CallSink for RemoteCalls {
 
 struct RemoteResponses {
     stream: Streaming<ServerFrame>,
+    /// Keeps the connection in the directory.
+    _channel: Arc<Channel>,
 }
 
 impl AnswerSource for RemoteResponses {
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(receive(&mut self.stream, out))
+    }
+}
+
+struct RelayedResponses {
+    stream: Streaming<ServerFrame>,
+    /// Completes when the relay is no longer needed.
+    direct: BoxFuture<'static, ()>,
+    unrepeatable: Arc<Unrepeatable>,
+}
+
+impl AnswerSource for RelayedResponses {
+    fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let frame = self.stream.message().await.map_err(|status| from_status(&status))?;
-            let closed = || Failure::new(Code::Indeterminate, "the node closed the connection");
-            out.extend(frame.ok_or_else(closed)?.answers.into_iter().map(decode_answer));
-            Ok(())
+            tokio::select! {
+                received = receive(&mut self.stream, out) => {
+                    let mut open = self.unrepeatable.lock().unwrap_or_else(PoisonError::into_inner);
+                    out.iter().for_each(|(id, _)| _ = open.remove(id));
+                    received
+                }
+                () = &mut self.direct => {
+                    self.direct = Box::pin(std::future::pending());
+                    Err(Failure::new(Code::Indeterminate, "a direct connection replaces the relay"))
+                }
+            }
         })
     }
+}
+
+async fn receive(stream: &mut Streaming<ServerFrame>, out: &mut Vec<Reply>) -> Result<(), Failure> {
+    let frame = stream.message().await.map_err(|status| from_status(&status))?;
+    let closed = || Failure::new(Code::Indeterminate, "the node closed the connection");
+    out.extend(frame.ok_or_else(closed)?.answers.into_iter().map(decode_answer));
+    Ok(())
 }

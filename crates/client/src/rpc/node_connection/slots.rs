@@ -150,6 +150,16 @@ impl Slots {
         }
     }
 
+    /// The buffers and shards of the watches, except that of the catalog, which every client has.
+    pub(super) fn watches(&self) -> impl Iterator<Item = (&WatchFeed, ShardId)> {
+        self.entries.iter().filter_map(|entry| match &entry.slot {
+            Some(Slot::Watch { feed, shard }) if *shard != ShardId::SYSTEM => {
+                Some((&**feed, *shard))
+            }
+            _ => None,
+        })
+    }
+
     pub(super) fn take_all(&mut self) -> Vec<Slot> {
         self.take_if(|_| true)
     }

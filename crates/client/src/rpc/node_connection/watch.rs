@@ -40,6 +40,8 @@ pub(crate) enum WatchItem {
 pub(super) struct WatchFeed {
     buffer: Mutex<Buffer>,
     arrived: Notify,
+    /// Signals that the node does not respond.
+    pub(super) silence: Notify,
     bytes_max: u64,
 }
 
@@ -52,7 +54,8 @@ struct Buffer {
 impl WatchFeed {
     /// A buffer of at most `bytes_max` bytes of events.
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { buffer: Mutex::default(), arrived: Notify::new(), bytes_max: bytes_max as u64 }
+        let (buffer, arrived, silence) = Default::default();
+        Self { buffer, arrived, silence, bytes_max: bytes_max as u64 }
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffer> {
@@ -98,13 +101,18 @@ impl WatchStream {
     /// The next item. [`WatchItem::Lagging`] and [`WatchItem::Ended`] are final.
     ///
     /// Cancel safe: yes.
-    pub(crate) async fn next(&mut self) -> WatchItem {
+    pub(crate) async fn next(&self) -> WatchItem {
         loop {
             if let Some(item) = self.take() {
                 return item;
             }
             self.feed.arrived.notified().await;
         }
+    }
+
+    /// Completes when the node has left a probe of the connection unanswered.
+    pub(crate) async fn silence(&self) {
+        self.feed.silence.notified().await;
     }
 
     fn take(&self) -> Option<WatchItem> {

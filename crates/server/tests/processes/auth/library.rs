@@ -172,3 +172,42 @@ async fn subject_feeds_a_stream_only_for_its_writers() {
         assert_denied(client.stream("app/orders").set_subjects(&["more"]).await);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_node_takes_no_writes_before_its_users_are_confirmed() {
+    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
+    expect(&cluster, "keyspace create prices --protocol=leaderless --shards=1", 0, "").await;
+    let root = enable(&cluster).await;
+    root.keyspace("prices").put("tea", "10").await.unwrap();
+    eventually("node 3 has stored the users", LONG, async || {
+        std::fs::read(cluster.data(3).join("auth-revision")).map_err(|e| e.to_string())
+    })
+    .await;
+    // The others could have deleted any user while node 3 was down.
+    cluster.send(3, crate::harness::Signal::Terminate);
+    assert_eq!(cluster.node(3).exit_code(LONG).await, 0);
+    cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_node(3);
+    std::fs::write(cluster.folder().join("password"), super::PASSWORD).unwrap();
+    let flags = "-k prices --copies=one --user=root --password-file=password --timeout=3";
+    let run = async |cluster: &Cluster, line: &str| {
+        cluster.run(&format!("{line} {flags}").split(' ').collect::<Vec<_>>()).await
+    };
+    eventually("it serves reads", LONG, async || match run(&cluster, "get tea").await {
+        (0 | 1, _) => Ok(()),
+        (_, said) => Err(said),
+    })
+    .await;
+    assert_ne!(run(&cluster, "put tea 0").await.0, 0);
+
+    cluster.kill_node(3);
+    cluster.set_variables(3, vec![("ATOLL_UNCONFIRMED_WRITES".into(), "true".into())]);
+    cluster.start_node(3);
+    eventually("the setting allows writes", LONG, async || {
+        match run(&cluster, "put tea 0").await {
+            (0, _) => Ok(()),
+            (_, said) => Err(said),
+        }
+    })
+    .await;
+}

@@ -25,6 +25,19 @@ pub(crate) const PASSWORD: &str = "correct-horse";
 /// Enables users and returns a client of `root`. User `app` may read and write `app/` and read
 /// `shared/` in the keyspaces `default` and `etcd`; user `guest` has no role.
 pub(crate) async fn enable(cluster: &Cluster) -> Client {
+    let root = add_users(cluster).await;
+    eventually("all nodes enforce users", LONG, async || {
+        match root.set_auth_mode(AuthMode::On).await {
+            Ok(done) if done.pending.is_empty() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    root
+}
+
+/// Adds the users of [`enable`].
+pub(crate) async fn add_users(cluster: &Cluster) -> Client {
     let root = log_in(cluster, "root").await;
     let mut changes = vec![AuthChange::AddRole { role: "app".into() }];
     for keyspace in ["default", "etcd"] {
@@ -42,13 +55,6 @@ pub(crate) async fn enable(cluster: &Cluster) -> Client {
     for change in changes {
         root.change_auth(&change).await.expect("a valid change");
     }
-    eventually("all nodes enforce users", LONG, async || {
-        match root.set_auth_mode(AuthMode::On).await {
-            Ok(done) if done.pending.is_empty() => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await;
     root
 }
 

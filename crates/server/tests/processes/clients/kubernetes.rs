@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::etcd::{Peer, program};
 use crate::harness::{Cluster, Ports, ProcessGroup, done, eventually, leader};
+use crate::serving::{links_of, start_behind_proxies};
 
 const LONG: Duration = Duration::from_secs(120);
 const MAPS: &str = "/api/v1/namespaces/moved/configmaps";
@@ -97,7 +98,8 @@ impl ApiServer {
 async fn kubernetes_moves_from_etcd_and_survives_the_leader() {
     let Some(etcd) = program("etcd", "ETCD_BIN") else { return };
     let Some(etcdctl) = program("etcdctl", "ETCDCTL_BIN") else { return };
-    let (etcd, mut cluster) = tokio::join!(Peer::start(&etcd), Cluster::start(3, &[]));
+    let mut cluster = Cluster::prepare(3, &[]);
+    let (etcd, links) = tokio::join!(Peer::start(&etcd), start_behind_proxies(&mut cluster));
     let folder = cluster.folder().to_owned();
     let maps = (0..60).map(|n| {
         format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"c{n}"}}}}"#)
@@ -119,16 +121,33 @@ async fn kubernetes_moves_from_etcd_and_survives_the_leader() {
     done(&cluster, &["backup", "restore", &snapshot]).await;
     let server = ApiServer::start(&folder, &cluster.endpoints()).await;
     assert_eq!(server.objects(), objects);
-    let refusal = server.watch_from(old_revision);
+    let (refusal, restored) = (server.watch_from(old_revision), server.revision());
     assert!(refusal.contains("too old resource version"), "{refusal}");
 
-    let (client, revision) = (cluster.client(LONG).await, server.revision());
+    let client = cluster.client(LONG).await;
     let shard = client.describe_keyspace("etcd").await.expect("the keyspace").shards[0].shard;
+    // kube-apiserver serves watches from a cache, which its own old watch of the store feeds.
+    let change_is_watched = async |label: &str| {
+        let revision = eventually("a write succeeds", LONG, async || {
+            let before =
+                server.kubectl("get configmap c7 -o jsonpath={.metadata.resourceVersion}")?;
+            server.kubectl(&format!("label --overwrite configmap c7 changed={label}"))?;
+            Ok(before.parse::<u64>().expect("a number").max(restored))
+        })
+        .await;
+        eventually("the watch shows the change", LONG, async || {
+            let seen = server.watch_from(revision);
+            if seen.contains("MODIFIED") && seen.contains(label) { Ok(()) } else { Err(seen) }
+        })
+        .await;
+    };
+    // One of the nodes serves that watch, so each of them leads and is cut off in turn.
+    for node in cluster.all() {
+        cluster.lead(&client, node, shard).await;
+        links.cut(&links_of(&cluster, node));
+        change_is_watched(&format!("without-{node}")).await;
+        links.mend(&links_of(&cluster, node));
+    }
     cluster.kill_node(leader(&client, shard).await);
-    eventually("a write succeeds", LONG, async || {
-        server.kubectl("label --overwrite configmap c7 changed=again")
-    })
-    .await;
-    let seen = server.watch_from(revision);
-    assert!(seen.contains("MODIFIED") && seen.contains("again"), "{seen}");
+    change_is_watched("again").await;
 }

@@ -40,7 +40,7 @@ async fn get(console: &str, path: &str, headers: &str) -> String {
 }
 
 /// The newest state of the cluster.
-pub(super) async fn sample(console: &str) -> Value {
+pub(crate) async fn sample(console: &str) -> Value {
     let head = format!("GET /api/cluster HTTP/1.1\r\nhost: {console}\r\n{OWN}");
     let answer = ask(console, &head, "", "}\n").await;
     let json = answer.split_once("\r\n{").expect("a line of JSON").1;

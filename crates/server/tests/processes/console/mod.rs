@@ -1,6 +1,6 @@
 //! The console: its API, and its page in headless Chromium.
 
-mod api;
+pub(crate) mod api;
 mod browser;
 mod login;
 mod page;

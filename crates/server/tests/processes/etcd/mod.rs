@@ -19,7 +19,7 @@ mod random;
 mod restore;
 mod scale;
 mod sleeper;
-mod store;
+pub(crate) mod store;
 mod ties;
 
 pub(crate) use peer::{Peer, program};

@@ -16,12 +16,12 @@ use crate::harness::within;
 /// Timeout of one response.
 pub(super) const SOON: Duration = Duration::from_secs(30);
 
-pub(super) type Kv = stub::kv_client::KvClient<Channel>;
-pub(super) type Lease = stub::lease_client::LeaseClient<Channel>;
+pub(crate) type Kv = stub::kv_client::KvClient<Channel>;
+pub(crate) type Lease = stub::lease_client::LeaseClient<Channel>;
 
 /// The clients of one endpoint.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(crate) struct Store {
     channel: Channel,
 }
 
@@ -32,24 +32,24 @@ impl Store {
     }
 
     /// Connects on first use, so the server may be down.
-    pub(super) fn connect_lazily(address: &str) -> Self {
+    pub(crate) fn connect_lazily(address: &str) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
         Self { channel: endpoint.connect_lazy() }
     }
 
-    pub(super) fn kv(&self) -> Kv {
+    pub(crate) fn kv(&self) -> Kv {
         stub::kv_client::KvClient::new(self.channel.clone())
     }
 
-    pub(super) fn lease(&self) -> Lease {
+    pub(crate) fn lease(&self) -> Lease {
         stub::lease_client::LeaseClient::new(self.channel.clone())
     }
 
-    pub(super) fn maintenance(&self) -> stub::maintenance_client::MaintenanceClient<Channel> {
+    pub(crate) fn maintenance(&self) -> stub::maintenance_client::MaintenanceClient<Channel> {
         stub::maintenance_client::MaintenanceClient::new(self.channel.clone())
     }
 
-    pub(super) fn lock(&self) -> v3lockpb::lock_client::LockClient<Channel> {
+    pub(crate) fn lock(&self) -> v3lockpb::lock_client::LockClient<Channel> {
         v3lockpb::lock_client::LockClient::new(self.channel.clone())
     }
 
@@ -62,7 +62,7 @@ impl Store {
     }
 
     /// A stream of watches.
-    pub(super) fn watches(&self) -> Watches {
+    pub(crate) fn watches(&self) -> Watches {
         let (sender, requests) = mpsc::channel(16);
         let mut client = self.watch();
         // etcd sends its response headers only after the first request.
@@ -75,7 +75,7 @@ impl Store {
 }
 
 /// A stream of watches.
-pub(super) struct Watches {
+pub(crate) struct Watches {
     sender: mpsc::Sender<pb::WatchRequest>,
     opening: Option<JoinHandle<Result<Streaming<pb::WatchResponse>, Status>>>,
     answers: Option<Streaming<pb::WatchResponse>>,
@@ -88,7 +88,7 @@ impl Watches {
         let _ = self.sender.send(request).await;
     }
 
-    pub(super) async fn create(&self, request: pb::WatchCreateRequest) {
+    pub(crate) async fn create(&self, request: pb::WatchCreateRequest) {
         self.say(pb::watch_request::RequestUnion::CreateRequest(request)).await;
     }
 
@@ -104,7 +104,7 @@ impl Watches {
     }
 
     /// The next response, or how the stream ended.
-    pub(super) async fn try_receive(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
+    pub(crate) async fn try_receive(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         if let Some(opening) = &mut self.opening {
             let opened = opening.await.expect("no panic");
             self.opening = None;
@@ -114,13 +114,13 @@ impl Watches {
     }
 }
 
-pub(super) fn put(key: &str, value: &str) -> pb::PutRequest {
+pub(crate) fn put(key: &str, value: &str) -> pb::PutRequest {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
     pb::PutRequest { key, value, ..Default::default() }
 }
 
 /// A range over the prefix `key`; all keys if it is empty.
-pub(super) fn prefix(key: &str) -> pb::RangeRequest {
+pub(crate) fn prefix(key: &str) -> pb::RangeRequest {
     let mut end = key.as_bytes().to_vec();
     match end.last_mut() {
         Some(last) => *last += 1,

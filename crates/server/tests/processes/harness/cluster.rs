@@ -42,6 +42,8 @@ struct Addresses {
     http: u16,
     /// The advertised peer port, if it differs from the listen port.
     advertised_peer: Option<u16>,
+    /// Likewise for the client port.
+    advertised_client: Option<u16>,
     /// Environment variables.
     variables: Vec<(String, String)>,
 }
@@ -49,7 +51,14 @@ struct Addresses {
 impl Addresses {
     fn reserve(ports: &mut Ports) -> Self {
         let (client, peer, http) = (ports.reserve(), ports.reserve(), ports.reserve());
-        Self { client, peer, http, advertised_peer: None, variables: Vec::new() }
+        Self {
+            client,
+            peer,
+            http,
+            advertised_peer: None,
+            advertised_client: None,
+            variables: Vec::new(),
+        }
     }
 }
 
@@ -107,6 +116,12 @@ impl Cluster {
         self.addresses[node - 1].advertised_peer = Some(port);
     }
 
+    /// Advertises another port than the one on which `node` serves clients. Call it before starting
+    /// any node.
+    pub(crate) fn tell_client_port(&mut self, node: usize, port: u16) {
+        self.addresses[node - 1].advertised_client = Some(port);
+    }
+
     /// Sets the environment for later starts of `node`.
     pub(crate) fn set_variables(&mut self, node: usize, variables: Vec<(String, String)>) {
         self.addresses[node - 1].variables = variables;
@@ -128,7 +143,8 @@ impl Cluster {
         let member = |id: usize| {
             let at = &self.addresses[id - 1];
             let peer = at.advertised_peer.unwrap_or(at.peer);
-            format!("{id}=127.0.0.1:{}/{peer}/{}", at.client, at.http)
+            let client = at.advertised_client.unwrap_or(at.client);
+            format!("{id}=127.0.0.1:{client}/{peer}/{}", at.http)
         };
         let list: Vec<String> = (1..=self.initial_members).map(member).collect();
         let mut args = vec![

@@ -18,7 +18,7 @@ pub(crate) struct Received {
     pub(super) reply: String,
     /// Without `NATS/1.0` and the last line break; lines are joined by `|`.
     pub(super) headers: String,
-    pub(super) body: String,
+    pub(crate) body: String,
 }
 
 /// Each subscription has its subject as its id, except `reply`.
@@ -35,7 +35,7 @@ pub(crate) struct Nats {
 
 impl Received {
     /// The status of a message that has one.
-    pub(super) fn status(&self) -> Option<&str> {
+    pub(crate) fn status(&self) -> Option<&str> {
         self.headers.strip_prefix(' ').and_then(|it| it.get(..3))
     }
 
@@ -49,7 +49,7 @@ impl Received {
 
 impl Nats {
     /// `user` is empty for none.
-    pub(super) async fn connect(address: &str, user: &str) -> Self {
+    pub(crate) async fn connect(address: &str, user: &str) -> Self {
         let stream = TcpStream::connect(address).await.expect("the port is open");
         stream.set_nodelay(true).expect("a socket");
         let inbox = format!("reply{}", stream.local_addr().expect("a socket").port());
@@ -61,7 +61,7 @@ impl Nats {
             errors: Vec::new(),
             info: String::new(),
         };
-        this.info = this.line().await;
+        this.info = this.line().await.expect("an INFO");
         let mut options = json!({ "verbose": false, "headers": true, "no_responders": true });
         if !user.is_empty() {
             (options["user"], options["pass"]) = (user.into(), PASSWORD.into());
@@ -70,25 +70,30 @@ impl Nats {
         this
     }
 
-    pub(super) async fn send(&mut self, lines: &str) {
+    pub(crate) async fn send(&mut self, lines: &str) {
         self.stream.write_all(format!("{lines}\r\n").as_bytes()).await.expect("a connection");
     }
 
-    async fn line(&mut self) -> String {
+    async fn line(&mut self) -> Option<String> {
         let mut line = String::new();
         let read = within("a line from the server", LONG, self.stream.read_line(&mut line)).await;
-        assert!(read.expect("a connection") > 0, "the connection ended: {:?}", self.errors);
-        line
+        read.is_ok_and(|bytes| bytes > 0).then_some(line)
     }
 
     /// Returns the next message of a subscription.
     pub(super) async fn next(&mut self, sid: &str) -> Received {
+        let next = self.try_next(sid).await;
+        next.unwrap_or_else(|| panic!("the connection ended: {:?}", self.errors))
+    }
+
+    /// The same, or `None` once the server has closed the connection.
+    pub(crate) async fn try_next(&mut self, sid: &str) -> Option<Received> {
         loop {
             let at = self.received.iter().position(|it| it.sid == sid);
             if let Some(found) = at.and_then(|at| self.received.remove(at)) {
-                return found;
+                return Some(found);
             }
-            let line = self.line().await;
+            let line = self.line().await?;
             let words: Vec<_> = line.split_whitespace().collect();
             let (subject, sid, reply, headers, total) = match words[..] {
                 ["MSG", subject, sid, ref reply @ .., total] => (subject, sid, reply, "0", total),
@@ -122,7 +127,7 @@ impl Nats {
     }
 
     /// `headers` are lines joined by `|`.
-    pub(super) async fn publish(&mut self, subject: &str, reply: &str, headers: &str, body: &str) {
+    pub(crate) async fn publish(&mut self, subject: &str, reply: &str, headers: &str, body: &str) {
         let head = format!("NATS/1.0\r\n{}\r\n\r\n", headers.replace('|', "\r\n"));
         let (size, total) = (head.len(), head.len() + body.len());
         match headers {
@@ -172,11 +177,11 @@ impl Nats {
         self.call(&format!("CONSUMER.DURABLE.CREATE.{names}"), request).await
     }
 
-    pub(super) async fn add_stream(&mut self, name: &str, config: Value) -> Value {
+    pub(crate) async fn add_stream(&mut self, name: &str, config: Value) -> Value {
         succeeded(name, self.try_add_stream(name, config).await)
     }
 
-    pub(super) async fn add_consumer(&mut self, names: &str, config: Value) -> Value {
+    pub(crate) async fn add_consumer(&mut self, names: &str, config: Value) -> Value {
         succeeded(names, self.try_add_consumer(names, config).await)
     }
 

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use atoll_client::Client;
 
-use self::client::Nats;
-pub(crate) use self::client::bodies;
+pub(crate) use self::client::{Nats, bodies};
 pub(crate) use self::peer::Peer;
 use crate::harness::{Cluster, Ports, leader};
 
@@ -31,15 +30,21 @@ impl Nodes {
         Self::start_prepared(Cluster::prepare(nodes, &[])).await
     }
 
-    pub(crate) async fn start_prepared(mut cluster: Cluster) -> Self {
+    pub(crate) async fn start_prepared(cluster: Cluster) -> Self {
+        let mut this = Self::prepare(cluster);
+        this.cluster.start_all();
+        this.cluster.ready().await;
+        this
+    }
+
+    /// Gives the nodes their NATS ports, without starting them.
+    pub(crate) fn prepare(mut cluster: Cluster) -> Self {
         let mut ports = Ports::new();
         let addresses: Vec<_> =
             cluster.all().map(|_| format!("127.0.0.1:{}", ports.reserve())).collect();
         for (node, address) in cluster.all().zip(&addresses) {
             cluster.set_variables(node, vec![("ATOLL_NATS_LISTEN".into(), address.clone())]);
         }
-        cluster.start_all();
-        cluster.ready().await;
         Self { cluster, addresses, _ports: ports }
     }
 

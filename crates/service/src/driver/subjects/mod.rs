@@ -39,6 +39,8 @@ pub(crate) use self::subscription::{Subscriber, Subscription};
 
 /// How long a flush waits for peers.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node has no link to any peer before it sends its clients to other nodes.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(1);
 /// Interests in one frame.
 const INTERESTS_PER_FRAME: usize = 1000;
 
@@ -56,6 +58,8 @@ pub(crate) struct Subjects {
     pub(crate) lookups: lookups::Lookups,
     /// The peers to which a link is open.
     pub(crate) linked: watch::Sender<BTreeSet<NodeId>>,
+    /// The peers that are reachable. A link may stay open long after its peer has fallen silent.
+    alive: watch::Sender<BTreeSet<NodeId>>,
     /// Replaced after each change of users and of the subjects of streams.
     protected: watch::Sender<Arc<ProtectedSubjects>>,
     pub(crate) counters: Counters,
@@ -197,9 +201,27 @@ impl Subjects {
         }
     }
 
+    /// Waits until this node loses its last link, in a cluster whose other nodes may be a majority.
+    /// A connection then ends, so that its client tries another node. One that is made while the
+    /// node is cut off stays, since its client may reach no other. Cancel safe: yes.
+    pub(crate) async fn cut_off(&self) {
+        let mut alive = self.alive.subscribe();
+        loop {
+            // The sender is in `self`, so these waits don't fail.
+            drop(alive.wait_for(|peers| !peers.is_empty()).await);
+            drop(alive.wait_for(BTreeSet::is_empty).await);
+            let is_back = timeout(CUT_OFF_AFTER, alive.wait_for(|it| !it.is_empty())).await.is_ok();
+            if !is_back && self.peers().len() >= 2 {
+                return;
+            }
+        }
+    }
+
     /// Records whether a peer is reachable.
     pub(crate) fn peer_alive(&self, peer: NodeId, is_alive: bool) {
         self.write().peer_alive(peer, is_alive);
+        self.alive
+            .send_if_modified(|all| if is_alive { all.insert(peer) } else { all.remove(&peer) });
         self.confirmed.notify_waiters();
     }
 }

@@ -363,6 +363,17 @@ impl admin_server::Admin for Services {
         Ok(Response::new(encode_placement(placement.map_err(refused)?)))
     }
 
+    async fn set_replicas(
+        &self,
+        request: Request<pb::SetReplicasRequest>,
+    ) -> RpcResult<pb::SetReplicasResponse> {
+        let pb::SetReplicasRequest { keyspace, replicas } = request.into_inner();
+        self.client.set_replicas(&keyspace, replicas).await.map_err(refused)?;
+        let shards = self.client.shards_off_goal(&keyspace).await.map_err(refused)?;
+        let remaining_shards = shards.iter().map(|shard| shard.0).collect();
+        Ok(Response::new(pb::SetReplicasResponse { remaining_shards }))
+    }
+
     async fn round_trips(
         &self,
         request: Request<pb::RoundTripsRequest>,

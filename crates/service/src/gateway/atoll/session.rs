@@ -11,6 +11,7 @@
 //! stops, when its calls in flight are answered. Its watches end with it.
 
 mod deferred;
+mod relay;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -31,7 +32,7 @@ use atoll_state_machine::{
     TxnResult,
 };
 use atoll_transport::call::{decode_call, encode_answer};
-use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::session_server;
 use atoll_wire::v1::{Call, ClientFrame, ServerFrame};
@@ -44,12 +45,13 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deferred::Deferred;
 use super::Services;
 use super::old_clients::OldClients;
-use crate::driver::{Batch, NodeContext, Pool, Reservation, WatchCredit, observe};
+use crate::driver::{Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, observe};
 use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
 use crate::rpc::in_flight::InFlightGuard;
 use crate::rpc::response::RpcResult;
+use crate::rpc::streaming::Answers;
 use crate::spawn::{OnPanic, Scope, spawn};
 
 /// Limit on response batches per frame.
@@ -102,12 +104,24 @@ impl Drop for Session {
 
 #[tonic::async_trait]
 impl session_server::Session for Services {
-    type OpenStream = ServerFrames;
+    type OpenStream = Answers<ServerFrame>;
 
-    async fn open(&self, request: Request<Streaming<ClientFrame>>) -> RpcResult<ServerFrames> {
+    async fn open(&self, request: Request<Streaming<ClientFrame>>) -> RpcResult<Self::OpenStream> {
         if self.ctx.is_stopping() {
             let text = format!("session refused: node {} is stopping", self.ctx.node);
             return Err(to_status(&Failure::new(Code::ShuttingDown, text)));
+        }
+        let mut login = login_of(&request)?;
+        let relay_to = request.metadata().get(RELAY_TO).cloned();
+        // A client may reach this node under another address than the catalog has.
+        if let Some(to) = relay_to.clone().filter(|to| *to != self.ctx.node.0.to_string()) {
+            let relayed = Box::pin(self.relay(to, login, request.into_inner())).await;
+            return relayed.map_err(|failure| to_status(&failure));
+        }
+        let relayed_user = request.metadata().get_bin(RELAYED_USER).cloned();
+        if let Some(name) = &relayed_user {
+            let name = name.to_bytes().unwrap_or_default();
+            login = login.relayed(&String::from_utf8_lossy(&name)).map_err(|it| to_status(&it))?;
         }
         let attached = self.ctx.attach();
         let is_old = !request.metadata().contains_key(FOLLOWS_SPLITS);
@@ -122,19 +136,26 @@ impl session_server::Session for Services {
             long: Mutex::default(),
             reservations: Mutex::default(),
         });
-        let (login, frames) = (login_of(&request)?, request.into_inner());
+        let frames = request.into_inner();
         spawn(
             Scope::Isolated,
             read_requests(session.clone(), login, frames, attached.sender, self.stop.clone()),
         );
-        let mut opened = Response::new(ServerFrames {
+        let mut opened = Response::new(Box::pin(ServerFrames {
             session,
             _flight_guard: self.flight.begin(),
             answers: attached.answers,
             batches: Vec::new(),
             waiting: VecDeque::new(),
+            memory: Vec::new(),
             frame_bytes_max: self.message_bytes_max - self.message_bytes_max / 8,
-        });
+        }) as Self::OpenStream);
+        if let Some(to) = relay_to {
+            opened.metadata_mut().insert(RELAY_TO, to);
+        }
+        if let Some(name) = relayed_user {
+            opened.metadata_mut().insert_bin(RELAYED_USER, name);
+        }
         opened
             .metadata_mut()
             .insert(MESSAGE_BYTES_MAX, MetadataValue::from(self.message_bytes_max));
@@ -361,13 +382,15 @@ impl Session {
 }
 
 /// The response stream of a session.
-pub(crate) struct ServerFrames {
+struct ServerFrames {
     session: Arc<Session>,
     _flight_guard: InFlightGuard,
     answers: mpsc::Receiver<Batch>,
     batches: Vec<Batch>,
     /// Responses that did not fit into the previous frame.
     waiting: VecDeque<ShardResponse>,
+    /// Counts `waiting`.
+    memory: Vec<ResponseMemory>,
     frame_bytes_max: usize,
 }
 
@@ -389,7 +412,10 @@ impl Stream for ServerFrames {
             if let Some(first) = this.batches.first() {
                 observe(&this.session.ctx.metrics.reply, first.left_at.elapsed());
             }
-            this.waiting.extend(this.batches.drain(..).flat_map(|batch| batch.answers));
+            for batch in this.batches.drain(..) {
+                this.waiting.extend(batch.answers);
+                this.memory.push(batch.memory);
+            }
             let mut reservations = lock(&this.session.reservations);
             for answer in &this.waiting {
                 reservations.remove(&answer.id);
@@ -417,6 +443,9 @@ impl ServerFrames {
             bytes += size;
             done += usize::from(self.session.on_response(&answer, &mut credits));
             answers.push(encode_answer(answer));
+        }
+        if self.waiting.is_empty() {
+            self.memory.clear();
         }
         self.session.in_flight.fetch_sub(done, Ordering::SeqCst);
         self.session.ctx.credit(credits);

@@ -222,8 +222,13 @@ impl Reader {
         let subscriber = self.subscriber.clone();
         let panicked = || Err(Status::internal("the call panicked; see the node's log"));
         let _guard = OnPanic(|| subscriber.change(|state| state.end = Some(panicked())));
+        let subjects = self.ctx.subjects.clone();
         let end = tokio::select! {
             end = self.take_all(&mut requests) => end,
+            () = subjects.cut_off() => {
+                let text = format!("node {} reaches no other node, connect to one", self.ctx.node);
+                Err(to_status(&Failure::new(Code::Unreachable, text)))
+            }
             () = crate::rpc::deadline::stopped(stop) => {
                 let text = format!("node {} is stopping, connect to another one", self.ctx.node);
                 Err(to_status(&Failure::new(Code::ShuttingDown, text)))

@@ -8,6 +8,7 @@ use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
 use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement, Traffic};
 use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
+use atoll_text::finding::Level;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -137,10 +138,11 @@ impl Live {
     }
 
     async fn sample(&self) -> Value {
-        let all =
-            async { tokio::join!(self.client.cluster_status(), self.client.usage_and_traffic()) };
-        let (mut cluster, measured) = match tokio::time::timeout(SAMPLE_TIMEOUT, all).await {
-            Ok((Ok(status), measured)) => (status_json(&status), measured),
+        let all = async { tokio::join!(self.client.health(), self.client.usage_and_traffic()) };
+        let (mut cluster, findings, measured) = match tokio::time::timeout(SAMPLE_TIMEOUT, all)
+            .await
+        {
+            Ok((Ok((status, findings)), measured)) => (status_json(&status), findings, measured),
             Ok((Err(failure), _)) => return json!({ "error": failure.message }),
             Err(_) => return json!({ "error": "no node reported the state of the cluster" }),
         };
@@ -153,7 +155,11 @@ impl Live {
             keyspaces.iter().map(|it| keyspace_json(it, &usage, &catalog)).collect();
         let seconds = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
         let traffic = traffic_json(&traffic, seconds / TRAFFIC_INTERVAL_SECONDS);
+        let problems = findings.iter().filter(|it| it.level != Level::Ok);
+        let problems =
+            problems.map(|it| json!({ "level": it.level.name(), "message": it.message }));
         json!({
+            "problems": problems.collect::<Value>(),
             "cluster": cluster,
             "keyspaces": keyspaces,
             "traffic": traffic,

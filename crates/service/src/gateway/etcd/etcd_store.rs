@@ -5,14 +5,15 @@
 //! nodes, and the leader's lane stays free for writes. If the local replica fails, reads go to the
 //! leader for a while.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_base::{Failure, Revision, ShardId, Time};
+use atoll_client::Keyspace;
 use atoll_cluster::routing::avoid_for;
-use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use crate::driver::{Caller, NodeContext};
@@ -34,6 +35,8 @@ pub(super) struct EtcdStore {
     term: AtomicU64,
     /// The node that leads the shard; 0 for none known.
     leader: AtomicU64,
+    /// For a node without a replica: whether it has reached the leader at the last check.
+    reaches_leader: AtomicBool,
     /// Until then, on the node's clock, reads go to the leader.
     use_leader_until: AtomicU64,
 }
@@ -42,7 +45,15 @@ impl EtcdStore {
     pub(super) fn new(ctx: Arc<NodeContext>, shard: ShardId) -> Self {
         let number = AtomicU64::default;
         let (newest, term, leader) = (AtomicU64::new(1), number(), number());
-        Self { ctx, shard, newest, term, leader, use_leader_until: number() }
+        Self {
+            ctx,
+            shard,
+            newest,
+            term,
+            leader,
+            reaches_leader: true.into(),
+            use_leader_until: number(),
+        }
     }
 
     /// Whether its keyspace was dropped, or replaced by a restore.
@@ -95,9 +106,10 @@ impl EtcdStore {
         let answer = caller.call(self.shard, RequestBody::Status, STATUS_TIMEOUT).await;
         let status = match answer.body {
             Ok(ResponseBody::Status(status)) if status.state != "witness" => status,
-            // A node without data forwards its requests, so it assumes that there is a leader.
+            // A node without data forwards its requests, and names itself as the leader.
             _ => {
-                self.leader.store(self.ctx.node.0, Relaxed);
+                let leader = if self.reaches_leader.load(Relaxed) { self.ctx.node.0 } else { 0 };
+                self.leader.store(leader, Relaxed);
                 return None;
             }
         };
@@ -109,7 +121,8 @@ impl EtcdStore {
 }
 
 /// Keeps term and leader up to date for as long as the store is known.
-pub(super) fn follow(store: &Arc<EtcdStore>) {
+pub(super) fn follow(store: &Arc<EtcdStore>, keyspace: Keyspace) {
+    let keyspace = keyspace.with_timeout(LOCAL_READ_TIMEOUT);
     let store: Weak<EtcdStore> = Arc::downgrade(store);
     spawn(Scope::Shared("the leader check of an etcd store"), async move {
         loop {
@@ -118,7 +131,20 @@ pub(super) fn follow(store: &Arc<EtcdStore>) {
             if store.ctx.is_stopping() {
                 return;
             }
-            store.refresh_status().await;
+            let has_leader =
+                store.refresh_status().await.is_some() || reaches_leader(&keyspace).await;
+            store.reaches_leader.store(has_leader, Relaxed);
         }
     });
+}
+
+async fn reaches_leader(keyspace: &Keyspace) -> bool {
+    // A status does not wake an idle shard. A read also finds the leader if another node is it.
+    if let Ok(ResponseBody::Status(status)) = keyspace.ask(RequestBody::Status).await
+        && status.state == "leader"
+    {
+        return true;
+    }
+    let (key, consistency) = (bytes::Bytes::from_static(&[0]), Consistency::Linearizable);
+    keyspace.ask(RequestBody::Get { key, at: None, consistency }).await.is_ok()
 }

@@ -54,8 +54,7 @@ async fn health(State(ctx): State<Arc<NodeContext>>, uri: Uri) -> Response {
 }
 
 async fn readyz(State(ctx): State<Arc<NodeContext>>) -> Response {
-    let is_ready = !ctx.is_stopping() && ctx.catalog.readiness().borrow().is_ready();
-    match is_ready {
+    match ctx.why_not_ready().is_none() {
         true => "ok".into_response(),
         false => (StatusCode::SERVICE_UNAVAILABLE, "no leader").into_response(),
     }

@@ -40,6 +40,12 @@ impl Call {
     pub(super) async fn compacted(&self) -> Revision {
         // A linearizable read first brings the local replica up to date.
         let _ = self.revision_now().await;
+        if self.is_replaced() {
+            return match self.keyspace.ask(RequestBody::Status).await {
+                Ok(ResponseBody::Status(status)) => status.compacted,
+                _ => Revision::ZERO,
+            };
+        }
         self.status().await.map_or(Revision::ZERO, |status| status.compacted)
     }
 

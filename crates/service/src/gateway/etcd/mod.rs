@@ -77,7 +77,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Allowance for gRPC overhead above the request size limit.
 const OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Implements all of etcd's services.
+/// Implements all of etcd's services. Clones share the stores.
+#[derive(Clone)]
 pub(super) struct Etcd {
     ctx: Arc<NodeContext>,
     client: Client,
@@ -89,7 +90,7 @@ pub(super) struct Etcd {
     scheme: &'static str,
     stop: signal::Receiver<bool>,
     /// The open stores. `open` sets the timeout of each call.
-    stores: Mutex<BTreeMap<String, Call>>,
+    stores: Arc<Mutex<BTreeMap<String, Call>>>,
 }
 
 /// The context of one call: its store with the shared watch feed and lock queues, and its timeout.
@@ -122,7 +123,7 @@ impl Etcd {
             limits,
             scheme: if config.tls.is_some() { "https" } else { "http" },
             stop,
-            stores: Mutex::default(),
+            stores: Arc::default(),
         })
     }
 
@@ -221,9 +222,9 @@ impl Etcd {
         let store = Arc::new(EtcdStore::new(self.ctx.clone(), shard.shard));
         finds_leader(&store).await;
         let mut stores = lock(&self.stores);
-        stores.retain(|_, known| !known.store.is_dropped());
+        stores.retain(|_, known| !known.is_replaced());
         let known = stores.entry(name.to_owned()).or_insert_with(|| {
-            etcd_store::follow(&store);
+            etcd_store::follow(&store, client.keyspace(name));
             let (feed, lock_queues) = (Arc::default(), Arc::default());
             let (client, keyspace) = (client.clone(), client.keyspace(name));
             Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT }
@@ -249,6 +250,12 @@ impl Call {
     fn header(&self, revision: atoll_base::Revision) -> Option<pb::ResponseHeader> {
         self.store.observe_revision(revision);
         Some(self.store.header(revision))
+    }
+
+    /// Whether the store's keyspace was dropped, or replaced by a restore. The internal client may
+    /// learn of that before the node does.
+    fn is_replaced(&self) -> bool {
+        self.store.is_dropped() || self.client.catalog().live_shard(self.store.shard).is_none()
     }
 
     fn with_timeout(self, timeout: Duration) -> Self {

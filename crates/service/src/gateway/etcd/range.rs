@@ -12,11 +12,15 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
 
+use tokio::sync::Semaphore;
+
 use super::Call;
 use crate::rpc::etcd::translate::{key_value, range_end, revision};
 
 /// Size limit of a response. A page in key order ends there, other ranges are refused.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+/// Each range of several pages holds up to that size, so only a few are read at a time.
+static LARGE_READS: Semaphore = Semaphore::const_new(2);
 /// A read restarts if history is compacted between its pages.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -126,8 +130,19 @@ impl Plan {
         if self.is_one_key() {
             return self.read_one(call).await;
         }
-        let (newest, page) = ask(call, self.query.clone(), self.consistency).await?;
-        let at = page.revision;
+        let (mut newest, mut page) = ask(call, self.query.clone(), self.consistency).await?;
+        let is_full = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
+        let mut turn = None;
+        if page.more.is_some() && !is_full && !self.query.count_only {
+            turn = LARGE_READS.try_acquire().ok();
+            if turn.is_none() {
+                // Waits without the page, which may have megabytes.
+                drop(page);
+                turn = LARGE_READS.acquire().await.ok();
+                (newest, page) = ask(call, self.query.clone(), self.consistency).await?;
+            }
+        }
+        let (at, _turn) = (page.revision, turn);
         let mut bytes: u64 = page.kvs.iter().map(KeyValue::cost).sum();
         let mut found = Found { kvs: page.kvs, count: page.count, is_cut: false };
         let mut next = page.more;

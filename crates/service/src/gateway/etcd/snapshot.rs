@@ -53,6 +53,7 @@ impl Call {
         folder: PathBuf,
         sender: Sender,
     ) -> Result<(), Status> {
+        self.check_region()?;
         let _permit = IN_PROGRESS.acquire().await;
         let file = tempfile::tempfile_in(&folder)?;
         let mut spool = Spool { file, bytes: 0, positions: Vec::new() };
@@ -74,6 +75,24 @@ impl Call {
         let header = self.store.header(revision);
         blocking(move || send(spool.into_database(&folder, revision, &leases)?, header, &sender))
             .await
+    }
+
+    /// A snapshot passes through files, which a node outside the store's regions must not write.
+    fn check_region(&self) -> Result<(), Status> {
+        let ctx = &self.store.ctx;
+        ctx.catalog.with(|catalog| {
+            let shard = catalog.live_shard(self.store.shard);
+            let policy = shard.and_then(|shard| catalog.region_policy(shard.keyspace));
+            let Some(policy) = policy.filter(|policy| !policy.only.is_empty()) else { return Ok(()) };
+            if catalog.balance().region(ctx.node).is_some_and(|own| policy.only.contains(own)) {
+                return Ok(());
+            }
+            Err(Status::failed_precondition(format!(
+                "etcdserver: snapshot refused: the store is \"{policy}\", and node {} would write it \
+                 to a disk elsewhere; ask a node in those regions",
+                ctx.node
+            )))
+        })
     }
 
     async fn stored_lease(&self, id: LeaseId) -> Result<StoredLease, Status> {

@@ -60,6 +60,8 @@ pub(super) enum Ended {
     Stale,
     #[error("the client reads too slowly")]
     TooSlow,
+    #[error("this node reaches no other node")]
+    CutOff,
     #[error(transparent)]
     Broken(#[from] io::Error),
 }
@@ -67,7 +69,7 @@ pub(super) enum Ended {
 impl Ended {
     /// Whether the reason is sent as `-ERR`. Clients match these texts.
     fn is_reported(&self) -> bool {
-        !matches!(self, Self::Unchecked(_) | Self::TooSlow | Self::Broken(_))
+        !matches!(self, Self::Unchecked(_) | Self::TooSlow | Self::CutOff | Self::Broken(_))
     }
 }
 
@@ -161,8 +163,10 @@ impl Connection {
     pub(super) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<(), Ended> {
         let (stream, client, pings) =
             (self.stream.clone(), self.client.clone(), self.pings.clone());
+        let subjects = self.subjects.clone();
         let ended = tokio::select! {
             ended = self.read() => ended,
+            () = subjects.cut_off() => Err(Ended::CutOff),
             error = client.outbox.carry() => Err(error.into()),
             () = client.is_too_slow.notified() => Err(Ended::TooSlow),
             () = ping(&client, &pings) => Err(Ended::Stale),

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision, ShardId};
-use atoll_cluster::auth::MODE_KEY;
+use atoll_cluster::auth::{AuthMode, MODE_KEY};
 use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody, ShardRequest};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
@@ -26,7 +26,10 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(20);
 pub(crate) enum Stage {
     /// Its status and its copy of the catalog.
     Starting,
-    /// Shard 1 does not respond: also stale reads, leaderless keyspaces and subjects.
+    /// Shard 1 does not respond: also stale reads, and reads of leaderless keyspaces.
+    ReadOnly,
+    /// Likewise, if the cluster had no users or `unconfirmed_writes` is set: also writes to
+    /// leaderless keyspaces, and subjects.
     Unconfirmed,
     /// Everything.
     Confirmed,
@@ -45,12 +48,17 @@ impl Stage {
         let is_leaderless =
             catalog.live_shard(request.shard).is_some_and(|it| it.protocol.is_hashed());
         match request.body {
-            RequestBody::Status | RequestBody::Report | RequestBody::CancelWatch { .. } => {
-                Self::Starting
-            }
+            RequestBody::Status
+            | RequestBody::NodeHealth
+            | RequestBody::Report
+            | RequestBody::CancelWatch { .. } => Self::Starting,
             RequestBody::Watch(_) if is_catalog => Self::Starting,
             _ if is_stale && is_catalog => Self::Starting,
-            _ if is_stale || is_leaderless => Self::Unconfirmed,
+            RequestBody::Command(_) if is_leaderless => Self::Unconfirmed,
+            RequestBody::Leaderless(ref it) if is_leaderless && it.op.is_write() => {
+                Self::Unconfirmed
+            }
+            _ if is_stale || is_leaderless => Self::ReadOnly,
             _ => Self::Confirmed,
         }
     }
@@ -74,7 +82,11 @@ impl Stage {
         let (is_stale, name) = read.unwrap_or_default();
         let is_leaderless =
             catalog.keyspace(&name).is_some_and(|at| at.record.protocol.is_hashed());
-        if is_stale || is_leaderless { Self::Unconfirmed } else { Self::Confirmed }
+        match path {
+            "/atoll.v1.Kv/Put" | "/atoll.v1.Kv/Delete" if is_leaderless => Self::Unconfirmed,
+            _ if is_stale || is_leaderless => Self::ReadOnly,
+            _ => Self::Confirmed,
+        }
     }
 }
 
@@ -96,7 +108,12 @@ impl Access {
         let newest = match tokio::time::timeout(GRACE, &mut read).await {
             Ok(newest) => newest,
             Err(_) => {
-                self.stage.send_replace(Stage::Unconfirmed);
+                let may_write = self.unconfirmed_writes || self.mode() == AuthMode::Off;
+                self.stage.send_replace(if may_write {
+                    Stage::Unconfirmed
+                } else {
+                    Stage::ReadOnly
+                });
                 read.await
             }
         };

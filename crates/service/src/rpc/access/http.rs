@@ -92,7 +92,7 @@ async fn check_role(
     basic: Option<(String, Secret)>,
     role: &str,
 ) -> Result<(), Failure> {
-    login.await_stage(Stage::Unconfirmed).await?;
+    login.await_stage(Stage::ReadOnly).await?;
     let auth = login.access().auth()?;
     if auth.mode == AuthMode::Off {
         return Ok(());

@@ -60,6 +60,12 @@ pub(super) struct Caller {
     pub(super) mode: AuthMode,
 }
 
+impl Caller {
+    fn is_node(&self) -> bool {
+        *self.rights == Rights::of_level(Level::Node)
+    }
+}
+
 impl Remote {
     pub(crate) fn new(
         access: Arc<Access>,
@@ -106,7 +112,7 @@ impl Remote {
         let auth = self.access.auth()?;
         if token == Some(NODE_CLAIM.as_bytes())
             && self.identity == TlsIdentity::Plain
-            && self.access.stage() == Stage::Unconfirmed
+            && matches!(self.access.stage(), Stage::ReadOnly | Stage::Unconfirmed)
         {
             // A node then fetches the real token, with which it is served in full.
             let text = "call refused: this node can't tell whether users are enabled";
@@ -215,6 +221,32 @@ impl Login {
     pub(crate) fn with_token(&self, token: &Secret) -> Self {
         let token = token.expose().parse().unwrap_or(HeaderValue::from_static("malformed"));
         Self { remote: self.remote.clone(), token: Some(token) }
+    }
+
+    /// What a relay tells the other node about this caller: the user's name, which is empty for an
+    /// anonymous caller, or `None` for a node.
+    pub(crate) fn name_for_relay(&self) -> Result<Option<String>, Failure> {
+        if self.stage() < Stage::Confirmed {
+            return Err(self.access().unconfirmed());
+        }
+        let caller = self.caller()?;
+        Ok((!caller.is_node()).then(|| caller.user.clone().unwrap_or_default()))
+    }
+
+    /// Returns the credentials of the user for whom this caller, a node, relays a session.
+    pub(crate) fn relayed(&self, name: &str) -> Result<Self, Failure> {
+        if !self.caller()?.is_node() {
+            return Err(Failure::new(Code::PermissionDenied, "only a node may relay a session"));
+        }
+        let identity = match name {
+            "" => TlsIdentity::Plain,
+            name => TlsIdentity::Named(name.to_owned()),
+        };
+        let (access, address) = (self.remote.access.clone(), self.remote.address.clone());
+        let remote = Arc::new(Remote { access, address, identity, last: Mutex::default() });
+        let relayed = Self { remote, token: None };
+        relayed.caller()?;
+        Ok(relayed)
     }
 
     /// Verifies a password and returns a token.

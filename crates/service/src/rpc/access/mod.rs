@@ -62,6 +62,7 @@ pub(crate) struct Access {
     pub(crate) client: Client,
     peer_address: String,
     etcd_keyspace: String,
+    unconfirmed_writes: bool,
     /// No service accepts a larger message.
     message_bytes_max: usize,
     floor: Floor,
@@ -95,6 +96,7 @@ impl Access {
             ctx,
             client,
             peer_address: own.map_or(&config.peer_listen, |own| &own.peer).clone(),
+            unconfirmed_writes: config.unconfirmed_writes,
             etcd_keyspace: config.etcd_keyspace.clone(),
             message_bytes_max: config.message_bytes_max.max(config.etcd_request_bytes_max),
             floor: Floor::read(&config.data),

@@ -130,7 +130,7 @@ fn admin(method: &str) -> Option<Need> {
         "ChangePassword" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
-        "CancelOperation" | "Usage" | "PlaceKeyspace" => ROOT,
+        "CancelOperation" | "Usage" | "PlaceKeyspace" | "SetReplicas" => ROOT,
         "RoundTrips" => USER,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,

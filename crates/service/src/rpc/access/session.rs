@@ -8,9 +8,11 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, LeaseId, ShardId};
-use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
-use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
-use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
+use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::{
+    Catalog, RequestBody, ResponseBody, ShardRequest, StreamQuery, StreamQueryResponse,
+};
+use atoll_state_machine::{Command, Description, IntentOp, KeyEnd, Op, Target, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
@@ -35,8 +37,8 @@ pub(crate) enum Verdict {
     Allowed,
     /// `SessionAccess::check_lease` decides.
     DependsOnLease(LeaseCheck),
-    /// Allowed, but `SessionAccess::retain_readable` must filter this keyspace's list of streams.
-    ListsStreams(String),
+    /// Allowed, but `SessionAccess::filter` must see the response, which is of this keyspace.
+    Filtered(String),
 }
 
 impl SessionAccess {
@@ -86,11 +88,9 @@ impl SessionAccess {
                 return Ok(Verdict::DependsOnLease(rest));
             }
             self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
-            if matches!(request.body, RequestBody::Stream(StreamQuery::List))
-                && caller.rights.level() == Level::User
-            {
+            if shows_unnamed_keys(&request.body) && caller.rights.level() == Level::User {
                 let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
-                return Ok(Verdict::ListsStreams(keyspace.unwrap_or_default()));
+                return Ok(Verdict::Filtered(keyspace.unwrap_or_default()));
             }
         }
         if request.shard == ShardId::SYSTEM
@@ -141,12 +141,29 @@ impl SessionAccess {
         self.login.decide(caller, &call, checked, rule)
     }
 
-    pub(crate) fn retain_readable(
+    /// Removes from a response what the caller may not read.
+    pub(crate) fn filter(
         &self,
         keyspace: &str,
-        streams: &mut Vec<Bytes>,
+        response: &mut ResponseBody,
     ) -> Result<(), Failure> {
-        self.login.retain_readable(keyspace, streams)
+        match response {
+            ResponseBody::Stream(StreamQueryResponse::Names(names)) => {
+                self.login.retain_readable(keyspace, names)?;
+            }
+            ResponseBody::Command(reply) => {
+                let caller = self.login.caller()?;
+                let (rights, mut may_read) = (&caller.rights, true);
+                reply.for_each_pair(&mut |pair| {
+                    may_read &= rights.allows(Action::Read, keyspace, &pair.key, &KeyEnd::Single);
+                });
+                if !may_read && caller.mode == AuthMode::On {
+                    reply.remove_pairs();
+                }
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Logs the records of users that a command on the catalog writes.
@@ -170,6 +187,18 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
     // An unknown keyspace is treated as one of Atoll's own.
     let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
+}
+
+/// A list of streams, or the stored reply to a transaction, which anyone with its ticket may ask for.
+fn shows_unnamed_keys(body: &RequestBody) -> bool {
+    matches!(
+        body,
+        RequestBody::Stream(StreamQuery::List)
+            | RequestBody::Command(Command {
+                id: Some(_),
+                op: Op::Intent(IntentOp::Outcome { .. })
+            })
+    )
 }
 
 fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {

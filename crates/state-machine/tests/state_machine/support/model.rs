@@ -79,7 +79,9 @@ impl Model {
             Op::Intent(_) | Op::CommitOnce(_) => panic!("the model is of one shard"),
             Op::Lease(op) => self.lease(op),
             Op::Lock(op) => self.locks.lock(op).map(Reply::Lock),
-            Op::Stream(_) | Op::UpgradeRules => panic!("streams have a model of their own"),
+            Op::Stream(_) | Op::UpgradeRules | Op::UseFormat4Rules => {
+                panic!("streams have a model of their own")
+            }
             Op::Guarded(guarded) => {
                 let holds = |guard: &Guard| self.locks.holds(&guard.lock, guard.token);
                 match guarded.guards.iter().all(holds) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use atoll_base::{Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{LeaseCheck, LeaseUse};
-use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse};
+use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -37,10 +37,10 @@ impl Deferred {
         let (session, answers) = (self.session.clone(), self.answers.clone());
         match verdict {
             Verdict::Allowed => drop(spawn(Scope::Isolated, forward(session, request, answers))),
-            Verdict::ListsStreams(keyspace) => {
+            Verdict::Filtered(keyspace) => {
                 spawn(
                     Scope::Isolated,
-                    list_streams(session, access.clone(), (request, keyspace), answers),
+                    filter_response(session, access.clone(), (request, keyspace), answers),
                 );
             }
             Verdict::DependsOnLease(rest) => {
@@ -115,8 +115,8 @@ async fn call(session: &Session, request: ShardRequest) -> Result<ResponseBody, 
     Caller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await.body
 }
 
-/// Responds with those streams of a shard that the caller may read.
-async fn list_streams(
+/// Responds with those parts of the response that the caller may read.
+async fn filter_response(
     session: Arc<Session>,
     access: SessionAccess,
     (request, keyspace): (ShardRequest, String),
@@ -124,9 +124,7 @@ async fn list_streams(
 ) {
     let (origin, id) = (request.origin, request.id);
     let body = call(&session, request).await.and_then(|mut body| {
-        if let ResponseBody::Stream(StreamQueryResponse::Names(names)) = &mut body {
-            access.retain_readable(&keyspace, names)?;
-        }
+        access.filter(&keyspace, &mut body)?;
         Ok(body)
     });
     let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;

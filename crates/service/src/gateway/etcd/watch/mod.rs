@@ -63,6 +63,7 @@ impl watch_server::Watch for Etcd {
         let outbox = Arc::<Outbox>::default();
         let responses = Responses::new(outbox.clone(), call.store.clone());
         let watches = Watches {
+            etcd: self.clone(),
             login: login_of(&request)?,
             keyspace: self.keyspace_name(&request),
             advanced: call.feed.advanced(),
@@ -84,6 +85,7 @@ type Keys = (Bytes, KeyEnd);
 
 /// The watches of one stream.
 struct Watches {
+    etcd: Etcd,
     login: Login,
     keyspace: String,
     call: Arc<Call>,
@@ -251,8 +253,9 @@ impl Watches {
     async fn send_progress(&mut self) -> Result<(), StreamClosed> {
         while let Some(wanted) = self.progress_requests.front().copied() {
             self.open.retain(|_, open| !open.is_over());
-            let feed = &self.call.feed;
-            if self.open.values().any(|open| !feed.has_delivered(&open.params.position, wanted)) {
+            let is_behind =
+                |open: &Open| !open.call.feed.has_delivered(&open.params.position, wanted);
+            if self.open.values().any(is_behind) {
                 return Ok(());
             }
             self.progress_requests.pop_front();
@@ -287,6 +290,13 @@ impl Watches {
             Ok(known) => known,
             Err(reason) => return self.refuse(ALL, reason).await,
         };
+        if self.call.is_replaced() {
+            // The stream outlives a restore, and its new watches are those of the new store.
+            match self.etcd.find(&self.keyspace).await {
+                Ok(call) => (self.advanced, self.call) = (call.feed.advanced(), Arc::new(call)),
+                Err(failure) => return self.not_started(id, &failure).await,
+            }
+        }
         let created = pb::WatchResponse { created: true, ..blank(&self.call, id) };
         let mut open = self.opened(id, keys, &request);
         let from = (request.start_revision != 0)

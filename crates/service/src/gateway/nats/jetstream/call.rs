@@ -55,7 +55,9 @@ impl Call<'_> {
 
     /// The copies that every stream has.
     pub(super) fn replicas(&self) -> u32 {
-        self.node.ctx.catalog.with(|it| it.keyspace(KEYSPACE).map_or(1, |it| it.record.replicas))
+        let wanted =
+            self.node.ctx.catalog.with(|it| it.replicas_wanted(it.keyspace(KEYSPACE)?.record.id));
+        wanted.map_or(1, |count| count as u32)
     }
 }
 

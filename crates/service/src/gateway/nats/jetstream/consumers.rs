@@ -77,7 +77,7 @@ pub(super) async fn create(
     }
     let is_work_queue = stream_config.retention == Retention::WorkQueue;
     if is_work_queue {
-        check_work_queue(&stream, &config).await?;
+        check_work_queue(&stream, &config, None).await?;
     }
     let consumer = Consumer::new(stream, &config.name);
     let mut refusal = None;
@@ -100,17 +100,19 @@ pub(super) async fn create(
         };
         match put {
             Ok(()) => {
-                // Another consumer may have been created since the first check.
+                // Another consumer may have been created since the first check. The later one goes.
+                let loaded = consumer.load().await?;
+                let version = Some(loaded.info.version);
                 if is_work_queue
                     && replaces.is_none()
-                    && let Err(error) = check_work_queue(&consumer.stream, &config).await
+                    && let Err(error) = check_work_queue(&consumer.stream, &config, version).await
                 {
                     if error.code == 400 {
                         consumer.stream.delete_consumer(consumer.name).await?;
                     }
                     return Err(error);
                 }
-                let info = describe(call, &consumer, consumer.load().await?).await?;
+                let info = describe(call, &consumer, loaded).await?;
                 return Ok((consumer, config, info));
             }
             Err(failure) if failure.code == Code::PreconditionFailed => {
@@ -187,9 +189,13 @@ async fn check_deliver_subject(call: &Call<'_>, stream: &Stream, subject: &str) 
 }
 
 /// Checks that no message of a work queue goes to two consumers.
-async fn check_work_queue(stream: &Stream, config: &ConsumerConfig) -> ApiResult<()> {
+async fn check_work_queue(
+    stream: &Stream,
+    config: &ConsumerConfig,
+    version: Option<u64>,
+) -> ApiResult<()> {
     let mut others = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
-    others.retain(|it| it.name != config.name);
+    others.retain(|it| it.name != config.name && version.is_none_or(|own| it.version < own));
     let own: Vec<_> = config.filters().filter_map(|it| Pattern::new(it).ok()).collect();
     let overlaps = |filter: &Bytes| {
         let other = Pattern::new(&String::from_utf8_lossy(filter));

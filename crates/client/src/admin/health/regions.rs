@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use atoll_client::{ClusterStatus, NodeId, Placement};
+use atoll_base::NodeId;
 use atoll_cluster::Catalog;
 use atoll_cluster::balance::waiting_drains;
+use atoll_cluster::placement::Placement;
 use atoll_text::finding::{Finding, Level};
+
+use crate::admin::ClusterStatus;
 
 const CHECK: &str = "regions";
 
@@ -28,7 +31,7 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog) -> Vec<Finding> {
             message: format!("{} ({policy}): {problem}; see atoll cluster moves", keyspace.name),
         }));
     }
-    let up = status.nodes.iter().filter(|it| it.facts.is_ok()).map(|it| it.node.id);
+    let up = status.nodes.iter().filter(|it| it.replicas.is_ok()).map(|it| it.node.id);
     let mut waiting = BTreeMap::<(NodeId, &str), usize>::new();
     for (node, shard) in waiting_drains(catalog, &up.collect::<Vec<_>>()) {
         let keyspace = catalog.live_shard(shard).map(|it| catalog.owner(it.keyspace));

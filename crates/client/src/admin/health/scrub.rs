@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_client::{CheckFinding, CheckOutcome, CheckReport};
+use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
 use atoll_text::finding::Finding;
 use indicatif::HumanDuration;
 

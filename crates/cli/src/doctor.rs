@@ -1,26 +1,23 @@
 //! `atoll doctor`: checks a cluster and a host, and suggests a fix for each problem.
 
-mod cluster;
-mod regions;
-mod scrub;
-
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use atoll_client::Code;
+use atoll_client::{ClusterStatus, Code};
 use atoll_text::finding::Level;
 use clap::Args;
 use serde_json::json;
 
-pub use self::cluster::LAG_MAX;
 pub use atoll_text::finding::{Finding, check_free_space};
 
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, note, show};
 
-/// Shards that look bad are checked again after this time, in which an election usually ends.
+/// A replica that is at most this many entries behind its leader counts as caught up.
+pub const LAG_MAX: u64 = ClusterStatus::LAG_MAX;
+/// What looks bad is checked again after this time, in which an election or a reconnect ends.
 const RECHECK_AFTER: Duration = Duration::from_millis(1500);
 
 /// `atoll doctor`.
@@ -70,18 +67,10 @@ impl DoctorArgs {
             .map_err(|error| Problem::local("start of the runtime", &error))?;
         runtime.block_on(async {
             let client = self.connect.client().await?;
-            let check = async || {
-                let status = client.cluster_status().await?;
-                let mut findings = cluster::check(&status, &client.known_keyspaces());
-                findings.extend(regions::check(&status, &client.catalog()));
-                findings.extend(client.catalog().last_check().into_iter().flat_map(scrub::check));
-                Ok::<_, Problem>(findings)
-            };
+            let check = async || Ok::<_, Problem>(client.health().await?.1);
             let findings = check().await?;
-            if !findings
-                .iter()
-                .any(|f| f.level == Level::Bad && matches!(f.check, "shards" | "identity"))
-            {
+            let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
+            if !findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
                 return Ok(findings);
             }
             tokio::time::sleep(RECHECK_AFTER).await;

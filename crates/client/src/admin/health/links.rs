@@ -1,0 +1,60 @@
+//! Checks of the links between nodes, and of what each node says of its own readiness.
+
+use std::collections::BTreeMap;
+
+use atoll_base::NodeId;
+use atoll_cluster::Catalog;
+use atoll_cluster::request::NodeHealth;
+use atoll_text::finding::Finding;
+
+use super::list;
+
+/// The reports of the nodes that responded. Builds before format 4 give none.
+pub(super) struct Links(pub(super) BTreeMap<NodeId, NodeHealth>);
+
+impl Links {
+    /// False if one of the two nodes reports that it does not reach the other.
+    pub(super) fn joins(&self, a: NodeId, b: NodeId) -> bool {
+        let reaches = |from, to| self.0.get(&from).is_none_or(|it| it.reached.contains(&to));
+        a == b || reaches(a, b) && reaches(b, a)
+    }
+
+    /// Whether any node reports that it reaches this one.
+    fn is_reached(&self, node: NodeId) -> bool {
+        self.0.values().any(|report| report.reached.contains(&node))
+    }
+
+    /// Names broken links between nodes that run. A node that is down has its own finding.
+    pub(super) fn check(&self, catalog: &Catalog) -> Vec<Finding> {
+        let is_running = |node: &NodeId| self.0.contains_key(node) || self.is_reached(*node);
+        let running: Vec<NodeId> = catalog.nodes().map(|it| it.id).filter(is_running).collect();
+        let unreached = |a: NodeId| running.iter().copied().filter(move |b| !self.joins(a, *b));
+        let is_alone =
+            |node: NodeId| running.len() > 2 && unreached(node).count() + 1 == running.len();
+        let mut findings = Vec::new();
+        for &node in &running {
+            let address = catalog.node(node).map_or("", |it| &it.peer_address);
+            // Each link is named once, at its lower end.
+            let others: Vec<_> =
+                unreached(node).filter(|it| *it > node && !is_alone(*it)).collect();
+            let text = match is_alone(node) {
+                true => format!("node {node} reaches no other node: check its peer port {address}"),
+                false if others.is_empty() => continue,
+                false => format!(
+                    "the link between node {node} and node {} is down: check their peer ports",
+                    list(&others, ", ")
+                ),
+            };
+            findings.push(Finding::bad("links", text));
+        }
+        if findings.is_empty() && self.0.len() > 1 {
+            let text = format!("the {} running nodes reach each other", running.len());
+            findings.push(Finding::ok("links", text));
+        }
+        findings.extend(self.0.iter().filter_map(|(node, report)| {
+            let why = report.not_ready.as_ref()?;
+            Some(Finding::bad("ready", format!("node {node} is not ready: {why}")))
+        }));
+        findings
+    }
+}

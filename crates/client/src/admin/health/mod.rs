@@ -1,0 +1,65 @@
+//! The checks of a cluster. `atoll doctor`, the console's headline and the metric that the alerts
+//! read all report these, so that they can't disagree.
+
+mod links;
+mod nodes;
+mod regions;
+mod scrub;
+mod shards;
+
+use std::fmt::Display;
+
+use atoll_base::{Failure, ShardId};
+use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_text::finding::Finding;
+use futures_util::future::join_all;
+
+use self::links::Links;
+use super::{ClusterStatus, STATUS_TIMEOUT};
+use crate::client::Client;
+
+/// How many nodes or shards a finding names.
+const NAMED_MAX: usize = 8;
+
+impl Client {
+    /// Asks all nodes, and checks the cluster. It works without any leader.
+    ///
+    /// # Errors
+    /// As [`Client::cluster_status`].
+    #[doc(hidden)]
+    pub async fn health(&self) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
+        self.ready().await?;
+        let catalog = self.catalog();
+        let (status, links) = tokio::join!(self.cluster_status(), self.links());
+        let status = status?;
+        let mut findings = nodes::check(&status);
+        findings.extend(links.check(&catalog));
+        findings.extend(shards::check(&status, &catalog, &links));
+        findings.extend(nodes::check_hosts(&status));
+        findings.extend(regions::check(&status, &catalog));
+        findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
+        Ok((status, findings))
+    }
+
+    async fn links(&self) -> Links {
+        let reports = self.known_nodes().into_iter().map(|node| async move {
+            match self
+                .ask_node(node.id, ShardId::SYSTEM, RequestBody::NodeHealth, STATUS_TIMEOUT)
+                .await
+            {
+                Ok(ResponseBody::NodeHealth(health)) => Some((node.id, health)),
+                _ => None,
+            }
+        });
+        Links(join_all(reports).await.into_iter().flatten().collect())
+    }
+}
+
+/// The first few items, and the number of the others.
+fn list(items: &[impl Display], separator: &str) -> String {
+    let named: Vec<String> = items.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    match items.len() - named.len() {
+        0 => named.join(separator),
+        more => format!("{} and {more} more", named.join(separator)),
+    }
+}

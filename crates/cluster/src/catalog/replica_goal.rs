@@ -1,0 +1,75 @@
+//! How many replicas the shards of a keyspace should have.
+//!
+//! The number in a keyspace's record is a goal: the balancer adds replicas while a shard has fewer.
+//! It removes replicas only if an operator has set the goal, because `cluster add` gives shards more
+//! members than their record says.
+
+use atoll_base::KeyspaceId;
+use bytes::Bytes;
+
+use super::{Catalog, KeyspaceRecord};
+
+/// What `system` and `default` grow to when the cluster has the nodes.
+pub const BUILT_IN_REPLICAS: usize = 3;
+
+/// A bit of the flags that follow the known fields of a keyspace's record since format 4.
+const IS_EXACT: u8 = 1;
+
+/// The replicas that a keyspace should have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplicaGoal {
+    /// An operator has set this number.
+    Exactly(usize),
+    /// The keyspace was created with this number.
+    AtLeast(usize),
+    /// `system` or `default`, which began with this number and grows to [`BUILT_IN_REPLICAS`].
+    BuiltIn(usize),
+}
+
+impl KeyspaceRecord {
+    /// The record with a number of replicas that an operator has chosen.
+    #[must_use]
+    pub(crate) fn with_exact_replicas(&self, replicas: u32) -> Self {
+        let (flags, rest) = self.unknown.split_first().unwrap_or((&0, &[]));
+        let unknown = Bytes::from([&[flags | IS_EXACT], rest].concat());
+        Self { replicas, unknown, ..self.clone() }
+    }
+
+    /// A restore gives `default` another id, and keeps a larger number of replicas.
+    fn is_built_in(&self) -> bool {
+        [KeyspaceId::SYSTEM, KeyspaceId::DEFAULT].contains(&self.id)
+            || self.name == "default" && self.replicas as usize <= BUILT_IN_REPLICAS
+    }
+
+    fn has_exact_replicas(&self) -> bool {
+        self.unknown.first().is_some_and(|flags| flags & IS_EXACT != 0)
+    }
+}
+
+impl Catalog {
+    /// The goal of a keyspace. The partitions of a stream follow the keyspace of the stream.
+    #[must_use]
+    pub fn replica_goal(&self, keyspace: KeyspaceId) -> Option<ReplicaGoal> {
+        let record = |id| Some(&self.keyspace(self.keyspace_name(id)?)?.record);
+        let (own, owner) = (record(keyspace)?, record(self.owner(keyspace)));
+        Some(match owner {
+            Some(owner) if owner.has_exact_replicas() => {
+                ReplicaGoal::Exactly(owner.replicas as usize)
+            }
+            Some(owner) if owner.is_built_in() => ReplicaGoal::BuiltIn(own.replicas as usize),
+            _ => ReplicaGoal::AtLeast(own.replicas as usize),
+        })
+    }
+
+    /// The votes that the shards of a keyspace should have in this cluster.
+    #[must_use]
+    pub fn replicas_wanted(&self, keyspace: KeyspaceId) -> Option<usize> {
+        let has_grown = self.nodes().nth(BUILT_IN_REPLICAS - 1).is_some();
+        Some(match self.replica_goal(keyspace)? {
+            ReplicaGoal::BuiltIn(_) if has_grown => BUILT_IN_REPLICAS,
+            ReplicaGoal::Exactly(count)
+            | ReplicaGoal::AtLeast(count)
+            | ReplicaGoal::BuiltIn(count) => count,
+        })
+    }
+}

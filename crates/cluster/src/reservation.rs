@@ -1,0 +1,150 @@
+//! Priority for transactions that keep losing against others.
+//!
+//! A transaction over many keys may never find all of them free, or unchanged, among smaller ones.
+//! After some conflicts its client *reserves* the keys at their leaders. A leader then turns other
+//! writes to those keys away, as it does for locked keys, until the reservation is released or
+//! [`RESERVED_FOR`] has passed. Of two reservations the older one wins on every shard, so they can't
+//! deadlock (Rosenkrantz, Stearns and Lewis 1978: wound-wait).
+//!
+//! Reservations are not replicated, and they decide only who goes first. Intents and conditions
+//! keep transactions serializable with or without them.
+
+use std::time::Duration;
+
+use atoll_api::access::{Access, accesses, accesses_of};
+use atoll_api::{KeyEnd, KeyRange, Op, Target, TxnId, TxnOp};
+use atoll_base::Timestamp;
+use atoll_base::ordkey::successor;
+use bytes::Bytes;
+
+/// How long a reservation lasts after it is granted.
+pub const RESERVED_FOR: Duration = Duration::from_secs(1);
+/// Ranges of one reservation. A transaction with more reserves one range that covers them.
+pub const RESERVED_RANGES_MAX: usize = 256;
+
+/// Identifies a transaction across its attempts. The smaller one goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Seniority {
+    /// When it began, by its client's clock. A wrong clock only makes the order unfair.
+    pub began: Timestamp,
+    /// A random number.
+    pub number: u64,
+}
+
+/// The keys that a transaction reserves in one shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Reservation {
+    /// The transaction. Its earlier reservation in the shard is replaced.
+    pub seniority: Seniority,
+    /// The attempt whose commands may use the keys.
+    pub attempt: Option<TxnId>,
+    /// The keys; none to release them.
+    pub keys: ReservedKeys,
+}
+
+/// Ranges that ascend and do not touch.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct ReservedKeys(Vec<KeyRange>);
+
+impl ReservedKeys {
+    /// Covers the ranges, which may come in any order and overlap.
+    #[must_use]
+    pub fn new(mut ranges: Vec<KeyRange>) -> Self {
+        ranges.retain(|range| !range.is_empty());
+        ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        ranges.dedup_by(|next, last| {
+            let touches = last.end.as_ref().is_none_or(|end| next.start <= *end);
+            if touches {
+                last.end = last.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
+            }
+            touches
+        });
+        if let [first, .., last] = &ranges[..]
+            && ranges.len() > RESERVED_RANGES_MAX
+        {
+            return Self(vec![KeyRange { start: first.start.clone(), end: last.end.clone() }]);
+        }
+        Self(ranges)
+    }
+
+    /// The keys that a transaction may read or write.
+    #[must_use]
+    pub fn of(txn: &TxnOp) -> Self {
+        let mut ranges = Vec::new();
+        accesses(txn, &mut |_, start, end| ranges.push(range(start, end)));
+        Self::new(ranges)
+    }
+
+    /// The ranges, in order.
+    #[must_use]
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.0
+    }
+
+    /// Whether both have a key.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        other.0.iter().any(|range| self.meets(range))
+    }
+
+    /// Whether the command would change one of the keys, or lock it.
+    #[must_use]
+    pub fn are_taken_by(&self, op: &Op) -> bool {
+        let mut is_taken = false;
+        let mut check = |start: &Bytes, end: &KeyEnd| is_taken |= self.meets(&range(start, end));
+        match op.describe().target {
+            Target::Part(part) => accesses(part, &mut |_, start, end| check(start, end)),
+            _ => accesses_of(op, &mut |access, start, end| {
+                if access == Access::Write {
+                    check(start, end);
+                }
+            }),
+        }
+        is_taken
+    }
+
+    fn meets(&self, other: &KeyRange) -> bool {
+        let is_before = |it: &KeyRange| it.end.as_ref().is_some_and(|end| *end <= other.start);
+        let next = self.0.get(self.0.partition_point(is_before));
+        next.is_some_and(|it| other.end.as_ref().is_none_or(|end| it.start < *end))
+            && !other.is_empty()
+    }
+}
+
+fn range(start: &Bytes, end: &KeyEnd) -> KeyRange {
+    let end = match end {
+        KeyEnd::Single => Some(successor(start)),
+        KeyEnd::Until(end) => Some(end.clone()),
+        KeyEnd::ToEnd => None,
+    };
+    KeyRange { start: start.clone(), end }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::Rng;
+
+    use super::*;
+
+    #[test]
+    fn reserved_keys_overlap_exactly_when_their_ranges_share_a_key() {
+        let mut rng = Rng::new(1);
+        let key = |n: u64| Bytes::from(vec![n as u8]);
+        let mut ranges = || -> Vec<KeyRange> {
+            let count = rng.below(4);
+            let one = |_| {
+                let start = rng.below(30);
+                let end = (!rng.chance(1, 10)).then(|| key(start + rng.below(5)));
+                KeyRange { start: key(start), end }
+            };
+            (0..count).map(one).collect()
+        };
+        for _ in 0..2000 {
+            let (a, b) = (ranges(), ranges());
+            let has = |all: &[KeyRange], n| all.iter().any(|range| range.contains(&key(n)));
+            let expected = (0..40).any(|n| has(&a, n) && has(&b, n));
+            let found = ReservedKeys::new(a.clone()).overlaps(&ReservedKeys::new(b.clone()));
+            assert_eq!(found, expected, "{a:?} and {b:?}");
+        }
+    }
+}

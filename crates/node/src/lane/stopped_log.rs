@@ -1,0 +1,39 @@
+//! Restarts a shard that an older build has stopped at an entry which it could not decode.
+//!
+//! Each replica that reached the entry took its log for damaged and recorded a loss of entries. With
+//! that record on a majority, the group can't elect a leader any more.
+//!
+//! This build decodes the entry, and the state machine refuses its transaction. No replica has
+//! applied anything from that entry on, so none differs. And a log that has the entry has all
+//! entries before it, which are the only ones that a client may have seen: the record can go.
+
+use atoll_base::LogIndex;
+use atoll_state_machine::BatchReader;
+use atoll_storage::{RecoveredShard, ShardLog, StoredLogLoss};
+
+/// How much of the log is read at once.
+const READ_BYTES: usize = 4 << 20;
+
+/// Clears the record of lost entries if such an entry has caused it. The state and the log of the
+/// replica must be intact.
+pub(super) fn clear_false_loss(recovered: &mut RecoveredShard, applied: LogIndex) {
+    if let Some(state) = &mut recovered.hard_state
+        && state.log_loss == StoredLogLoss::Entries
+        && let Some(index) = find_entry(&recovered.log, applied.next())
+    {
+        tracing::warn!(index = index.0, "continuing after an entry that stopped an older build");
+        state.log_loss = StoredLogLoss::None;
+    }
+}
+
+fn find_entry(log: &ShardLog, mut from: LogIndex) -> Option<LogIndex> {
+    while from <= log.last_index() {
+        let mut entries = Vec::new();
+        log.entries(from, log.last_index().next(), READ_BYTES, &mut entries).ok()?;
+        if let Some(entry) = entries.iter().find(|it| BatchReader::stopped_older_builds(it)) {
+            return Some(entry.index);
+        }
+        from = entries.last()?.index.next();
+    }
+    None
+}

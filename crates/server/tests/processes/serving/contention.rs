@@ -1,0 +1,59 @@
+//! Calls that compete for the same keys or names each get their turn, or a true refusal.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use atoll_client::{Failure, Keys};
+use tokio::task::JoinSet;
+
+use super::LONG;
+use crate::harness::{Cluster, eventually};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_transaction_commits_among_small_ones() {
+    const KEYS: [&str; 8] = ["a1", "a2", "b1", "b2", "c1", "c2", "d1", "d2"];
+    let mut cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let (keyspace, _) = cluster.keyspace(&client, "data", &["b", "c", "d"]).await;
+    let (mut writers, written) = (JoinSet::new(), Arc::<AtomicU64>::default());
+    for pair in KEYS.iter().zip(KEYS.iter().cycle().skip(3)) {
+        let (keyspace, written) = (keyspace.clone(), written.clone());
+        writers.spawn(async move {
+            loop {
+                keyspace.txn().put(*pair.0, "small").put(*pair.1, "small").commit().await.unwrap();
+                written.fetch_add(1, Ordering::SeqCst);
+            }
+        });
+    }
+    for round in 0..3 {
+        let before = written.load(Ordering::SeqCst);
+        eventually("the small transactions go on", LONG, async || {
+            let count = written.load(Ordering::SeqCst) - before;
+            if count >= 50 { Ok(()) } else { Err(format!("{count}")) }
+        })
+        .await;
+        // It commits only if no key changes between its read and its commit.
+        let large = client.transaction(|txn| async move {
+            let all = txn.range("data", Keys::all()).await?;
+            all.iter().for_each(|(key, _)| txn.put("data", key.clone(), round.to_string()));
+            Ok::<_, Failure>(all.len())
+        });
+        assert_eq!(large.await.unwrap(), KEYS.len());
+    }
+    assert!(writers.try_join_next().is_none(), "a small transaction has failed");
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_two_streams_of_one_name_is_created() {
+    let cluster = Cluster::start(1, &[]).await;
+    for round in 0..10 {
+        let name = format!("s{round}");
+        let (with, without) =
+            (["stream", "create", &name, "--partitions=2"], ["stream", "create", &name]);
+        let (with, without) = tokio::join!(cluster.run(&with), cluster.run(&without));
+        assert!((with.0 == 0) != (without.0 == 0), "{with:?} and {without:?}");
+        assert_eq!(cluster.run(&["stream", "delete", &name]).await.0, 0);
+        assert_ne!(cluster.run(&["stream", "info", &name]).await.0, 0, "a second stream is left");
+    }
+}

@@ -1,0 +1,197 @@
+//! Bounds what a command may cost, since its size does not: a few bytes can name a large range.
+//!
+//! - **BUDGET-1** The compares and steps of a transaction share one budget each for the pairs that
+//!   they visit, replace and return. A transaction over one of them is refused before it has
+//!   changed anything.
+//! - **BUDGET-2** Once the commands of an entry have cost [`ENTRY_BYTES_MAX`], its remaining client
+//!   commands are refused as overloaded, and their clients send them again.
+//!
+//! Both decide replies, so they apply from [`FormatRules::Format4`] on. A change of these numbers,
+//! or of what is counted, needs new rules.
+
+use std::collections::BTreeMap;
+
+use atoll_api::compare::satisfied;
+use atoll_api::pull_op::PullOp;
+use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
+use atoll_base::Code;
+use atoll_storage::Direction;
+use bytes::Bytes;
+
+use super::read::{Found, read_range, scan_current};
+use super::write::{KvBatch, next_version};
+use super::{Stop, check_covers, holds_in_range, refuse};
+use crate::counters::FormatRules;
+use crate::metered::{Meter, VISITED_BYTES_MAX};
+use crate::overlay::Scratch;
+
+/// Bytes of pairs that one transaction may return. A response of that size fits in a message.
+const RETURNED_BYTES_MAX: u64 = 14 << 20;
+/// See BUDGET-2.
+pub(crate) const ENTRY_BYTES_MAX: u64 = 64 << 20;
+/// A transaction of this many single keys, with one step at most, is within all budgets.
+const KEYS_UNCHECKED: usize = 4;
+
+/// What the steps of one transaction would replace and return, in bytes.
+#[derive(Default)]
+struct Sizes {
+    replaced: u64,
+    returned: u64,
+}
+
+impl KvBatch<'_> {
+    /// Runs a transaction without effect, and refuses it if it exceeds a budget (BUDGET-1). Other
+    /// faults of its steps are left to their own checks.
+    pub(super) fn check_budget(&self, txn: &TxnOp) -> Result<(), Stop> {
+        if self.counters.rules < FormatRules::Format4 || is_small(txn) {
+            return Ok(());
+        }
+        let meter = Meter::new(VISITED_BYTES_MAX);
+        let mut steps = Vec::new();
+        let checked = self.select(txn, &meter, &mut steps);
+        let checked = checked.and_then(|()| self.try_steps(&steps, &meter));
+        self.overlay.charge(meter.bytes());
+        checked
+    }
+
+    /// Adds the steps of the branches that the compares choose.
+    fn select<'t>(
+        &self,
+        txn: &'t TxnOp,
+        meter: &Meter,
+        steps: &mut Vec<&'t TxnStep>,
+    ) -> Result<(), Stop> {
+        let mut succeeded = true;
+        for compare in &txn.compares {
+            succeeded &= self.try_compare(compare, meter)?;
+            meter.check()?;
+        }
+        for step in if succeeded { &txn.then } else { &txn.otherwise } {
+            match step {
+                TxnStep::Txn(inner) => self.select(inner, meter, steps)?,
+                step => steps.push(step),
+            }
+        }
+        Ok(())
+    }
+
+    fn try_compare(&self, compare: &Compare, meter: &Meter) -> Result<bool, Stop> {
+        check_covers(&self.scope, &compare.key, &compare.end)?;
+        if compare.end == KeyEnd::Single {
+            let found = self.visit(&compare.key, meter)?;
+            return Ok(satisfied(compare, found.as_ref().map(|found| &found.record)));
+        }
+        holds_in_range(&meter.on(&self.overlay), &self.scope, self.limits.scan_keys_max, compare)
+    }
+
+    fn visit(&self, key: &[u8], meter: &Meter) -> Result<Option<Found>, Stop> {
+        let found = self.current(key)?;
+        found.iter().for_each(|found| meter.add(key, &found.bytes));
+        Ok(found)
+    }
+
+    fn try_steps(&self, steps: &[&TxnStep], meter: &Meter) -> Result<(), Stop> {
+        // Only ranges see earlier steps: no step writes a key that another one has put.
+        let last_range = steps.iter().rposition(|step| matches!(step, TxnStep::Range(_)));
+        let mut scratch = Scratch { below: &self.overlay, changes: BTreeMap::new() };
+        let mut sizes = Sizes::default();
+        for (place, step) in steps.iter().enumerate() {
+            let changes = (Some(place) < last_range).then_some(&mut scratch.changes);
+            match step {
+                TxnStep::Put(put) => self.try_put(put, meter, &mut sizes, changes)?,
+                TxnStep::Delete(delete) => {
+                    let (reads, mut changes) = (meter.on(&self.overlay), changes);
+                    let keys = (&delete.key, &delete.end);
+                    for pair in scan_current(&reads, &self.scope, keys, Direction::Forward) {
+                        let (key, found) = pair?;
+                        sizes.replace(&key, &found, delete.prev_kv);
+                        changes.iter_mut().for_each(|it| drop(it.insert(key.clone(), None)));
+                        self.check_sizes(&sizes, meter)?;
+                    }
+                }
+                TxnStep::Range(query) => {
+                    let reads = match query.at {
+                        Some(_) => meter.on(&self.overlay),
+                        None => meter.on(&scratch),
+                    };
+                    match read_range(&reads, &self.scope, &self.limits, self.state.revision, query)
+                    {
+                        Ok(page) => {
+                            sizes.returned += page.kvs.iter().map(KeyValue::cost).sum::<u64>()
+                        }
+                        Err(Stop::Refused(_)) => {}
+                        Err(broken) => return Err(broken),
+                    }
+                }
+                TxnStep::Txn(_) | TxnStep::Stream(_) => {}
+            }
+            self.check_sizes(&sizes, meter)?;
+        }
+        Ok(())
+    }
+
+    fn try_put(
+        &self,
+        put: &PutOp,
+        meter: &Meter,
+        sizes: &mut Sizes,
+        changes: Option<&mut BTreeMap<Bytes, Option<Bytes>>>,
+    ) -> Result<(), Stop> {
+        let old = self.visit(&put.key, meter)?;
+        old.iter().for_each(|old| sizes.replace(&put.key, old, put.prev_kv));
+        if let Some(changes) = changes {
+            let old = old.as_ref().map(|old| &old.record);
+            let (key, record) = next_version(put.clone(), old, self.state.revision.next());
+            changes.insert(key, Some(record.encode(Vec::new()).into()));
+        }
+        Ok(())
+    }
+
+    fn check_sizes(&self, sizes: &Sizes, meter: &Meter) -> Result<(), Stop> {
+        let over = |does: &str, limit: u64, remedy: &str| {
+            let text = format!("transaction refused: it {does} over {limit} bytes; {remedy}");
+            refuse(Code::TooLarge, text)
+        };
+        if sizes.returned > RETURNED_BYTES_MAX {
+            return over("would return", RETURNED_BYTES_MAX, "read fewer keys, or set limits");
+        }
+        if sizes.replaced > self.limits.delete_bytes_max {
+            let limit = self.limits.delete_bytes_max;
+            return over("would overwrite or delete", limit, "divide it into smaller ones");
+        }
+        Ok(meter.check()?)
+    }
+
+    /// Charges for a command that scans messages, of which it visits a few megabytes at most.
+    pub(crate) fn charge_stream_scan(&self, op: &Op) {
+        if let Op::Stream(StreamOp::Pull {
+            op: PullOp::Remove { .. } | PullOp::PutConsumer { .. },
+            ..
+        }) = op
+        {
+            self.overlay.charge(ENTRY_BYTES_MAX / 64);
+        }
+    }
+}
+
+impl Sizes {
+    fn replace(&mut self, key: &[u8], old: &Found, is_returned: bool) {
+        let bytes = (key.len() + old.bytes.len()) as u64;
+        self.replaced += bytes;
+        self.returned += if is_returned { bytes } else { 0 };
+    }
+}
+
+/// Most transactions compare one key and then put or get it. They are not run twice.
+fn is_small(txn: &TxnOp) -> bool {
+    let is_one_key = |steps: &[TxnStep]| match steps {
+        [] | [TxnStep::Put(_) | TxnStep::Stream(_)] => true,
+        [TxnStep::Delete(delete)] => delete.end == KeyEnd::Single,
+        [TxnStep::Range(query)] => query.end == KeyEnd::Single,
+        _ => false,
+    };
+    txn.compares.len() <= KEYS_UNCHECKED
+        && txn.compares.iter().all(|compare| compare.end == KeyEnd::Single)
+        && is_one_key(&txn.then)
+        && is_one_key(&txn.otherwise)
+}

@@ -1,0 +1,94 @@
+//! What a command may cost (BUDGET-1, BUDGET-2), and commands that only an older build has logged.
+
+use atoll_base::{Code, KeyspaceId};
+use atoll_state_machine::{
+    Command, Compare, CompareTarget, DeleteOp, Guard, GuardedOp, KeyEnd, MachineLimits, Op, PutOp,
+    RangeQuery, Relation, Reply, Token, TxnOp, TxnStep,
+};
+use bytes::Bytes;
+
+use crate::support::Replica;
+
+/// A shard with three values of 1 MiB.
+fn replica(rules: Op) -> Replica {
+    let mut replica = Replica::new(MachineLimits::default());
+    replica.run(0, Command::anonymous(rules));
+    for key in ["k1", "k2", "k3"] {
+        let put = PutOp { key: key.into(), value: vec![7; 1 << 20].into(), ..PutOp::default() };
+        replica.run(0, Command::anonymous(Op::Put(put)));
+    }
+    replica
+}
+
+/// A transaction that writes a key, and then takes these steps.
+fn write_and(steps: Vec<TxnStep>) -> TxnOp {
+    let put = TxnStep::Put(PutOp { key: "written".into(), ..PutOp::default() });
+    TxnOp { then: [vec![put], steps].concat(), ..TxnOp::default() }
+}
+
+fn read_all() -> TxnStep {
+    TxnStep::Range(RangeQuery::new(Bytes::from("k"), KeyEnd::of_prefix(b"k")))
+}
+
+fn code(reply: &Reply) -> Option<Code> {
+    if let Reply::Failed(failure) = reply { Some(failure.code) } else { None }
+}
+
+#[test]
+fn transaction_over_a_budget_is_refused_without_effect() {
+    let (key, end) = (Bytes::from("k"), KeyEnd::of_prefix(b"k"));
+    let (target, relation) = (CompareTarget::Version(0), Relation::Greater);
+    let compares = vec![Compare { key: key.clone(), end: end.clone(), target, relation }; 100];
+    let delete = TxnStep::Delete(DeleteOp { key, end, prev_kv: true });
+    for (txn, expected) in [
+        (write_and(vec![read_all(); 4]), None),
+        (write_and(vec![read_all(); 5]), Some(Code::TooLarge)),
+        (write_and([vec![read_all(); 4], vec![delete.clone()]].concat()), Some(Code::TooLarge)),
+        // Later steps see the deletion.
+        (write_and([vec![delete], vec![read_all(); 20]].concat()), None),
+        (TxnOp { compares, ..write_and(Vec::new()) }, Some(Code::TooLarge)),
+    ] {
+        let mut replica = replica(Op::UseFormat4Rules);
+        let revision = replica.state_machine.revision();
+        let reply = replica.run(1, Command::anonymous(Op::Txn(txn)));
+        assert_eq!(code(&reply), expected);
+        assert_eq!(replica.state_machine.revision() == revision, expected.is_some());
+    }
+}
+
+#[test]
+fn budgets_change_no_reply_before_format_4() {
+    let command = Command::anonymous(Op::Txn(write_and(vec![read_all(); 5])));
+    assert_eq!(code(&replica(Op::UpgradeRules).run(1, command)), None);
+}
+
+#[test]
+fn entry_over_its_budget_refuses_the_rest_for_now() {
+    let mut replica = replica(Op::UseFormat4Rules);
+    let command = Command::anonymous(Op::Txn(write_and(vec![read_all(); 4])));
+    let entry = replica.entry(1, &vec![command.clone(); 6]);
+    let codes: Vec<_> = replica.apply(&[entry]).0.iter().map(code).collect();
+    assert_eq!(codes, [[None; 3], [Some(Code::Overloaded); 3]].concat());
+    assert_eq!(code(&replica.run(2, command)), None);
+}
+
+#[test]
+fn logged_transaction_that_is_nested_too_deeply_is_refused() {
+    let nest = |inner| TxnOp { then: vec![TxnStep::Txn(inner)], ..TxnOp::default() };
+    for (levels, expected) in
+        [(8, None), (9, Some(Code::InvalidArgument)), (50, Some(Code::InvalidArgument))]
+    {
+        let txn = (1..levels).fold(write_and(Vec::new()), |inner, _| nest(inner));
+        let command = Command::anonymous(Op::Txn(txn));
+        assert_eq!(command.check_encoding().is_ok(), expected.is_none());
+        assert_eq!(code(&Replica::new(MachineLimits::default()).run(1, command)), expected);
+    }
+}
+
+#[test]
+fn logged_guard_whose_name_no_engine_can_store_is_refused() {
+    let guard = Guard { keyspace: KeyspaceId(9), lock: vec![b'l'; 70_000].into(), token: Token(1) };
+    let op = Box::new(Op::Put(PutOp { key: "k".into(), ..PutOp::default() }));
+    let command = Command::anonymous(Op::Guarded(GuardedOp { guards: vec![guard], op }));
+    assert_eq!(code(&Replica::new(MachineLimits::default()).run(1, command)), Some(Code::TooLarge));
+}
