@@ -20,7 +20,7 @@ use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::merged::merge_scans;
 use super::tables::{FjallOptions, Tables, TablesView};
-use super::tree::{KEY_BYTES_MAX, KeyRange, Tree};
+use super::tree::{KeyRange, Tree, can_exist};
 use super::verify::{FileVerifier, TableVerifier};
 use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
@@ -177,22 +177,6 @@ impl Engine for FjallEngine {
     }
 }
 
-/// A request may name a key that is too long to be stored. The library would panic on it.
-fn can_exist(key: &[u8]) -> bool {
-    key.len() <= KEY_BYTES_MAX
-}
-
-/// The same stored keys, between bounds that the library takes.
-fn with_short_bounds(range: KeyRange<'_>) -> KeyRange<'_> {
-    let cut = |bound| match bound {
-        Bound::Included(key) | Bound::Excluded(key) if !can_exist(key) => {
-            Some(&key[..KEY_BYTES_MAX])
-        }
-        _ => None,
-    };
-    (cut(range.0).map_or(range.0, Bound::Excluded), cut(range.1).map_or(range.1, Bound::Included))
-}
-
 /// A consistent view of the memtables and the tables.
 struct FjallView {
     /// Newest first.
@@ -212,7 +196,6 @@ impl ReadView for FjallView {
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        let range = with_short_bounds(range);
         let tables = self.tables.scan(tree, range, direction);
         let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
         // The newest memtable goes on top.

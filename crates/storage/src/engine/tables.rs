@@ -35,7 +35,7 @@ use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
 use super::table_scan::TableScan;
-use super::tree::{KeyRange, Tree, is_empty_range};
+use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
 
@@ -505,6 +505,10 @@ impl TablesView {
         range: KeyRange<'_>,
         direction: Direction,
     ) -> Scan<'a> {
+        let range = with_short_bounds(range);
+        if is_empty_range(&range) {
+            return Box::new(std::iter::empty());
+        }
         let range = (range.0.map(<[u8]>::to_vec), range.1.map(<[u8]>::to_vec));
         let found = self.snapshot.range::<Vec<u8>, _>(handle, range);
         match direction {

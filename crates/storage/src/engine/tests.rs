@@ -151,22 +151,30 @@ fn engines_conform() {
 
 #[test]
 fn reads_take_keys_that_are_too_long_to_be_stored() {
-    let (bench, tree) = (FjallBench::new(), Tree::Meta);
-    let too_long = vec![b'k'; KEY_BYTES_MAX + 1];
-    let mut batch = WriteBatch::default();
-    for key in [&b"a"[..], &too_long[..1000], b"z"] {
-        batch.put(tree, key.to_vec(), b("v"));
+    use atoll_base::Direction::{Backward, Forward};
+    let bench = FjallBench::new();
+    let (engine, long) = (bench.engine(), vec![b'k'; KEY_BYTES_MAX + 2]);
+    for tree in [Tree::Meta, Tree::Current(atoll_base::KeyspaceId::DEFAULT)] {
+        let mut batch = WriteBatch::default();
+        for key in [&b"a"[..], &long[..1000], b"z"] {
+            batch.put(tree, key.to_vec(), b("v"));
+        }
+        engine.write(batch).unwrap();
+        engine.persist().unwrap();
+        for key in (KEY_BYTES_MAX..=long.len()).map(|length| &long[..length]) {
+            engine.prefetch(tree, &[b"a", key]);
+            assert_eq!(engine.get(tree, key).unwrap(), None);
+            assert_eq!(engine.view().get(tree, key).unwrap(), None);
+            for direction in [Forward, Backward] {
+                let count = |range| engine.view().scan(tree, range, direction).count();
+                for bound in [Bound::Included(key), Bound::Excluded(key)] {
+                    assert_eq!(count((bound, Bound::Unbounded)), 1);
+                    assert_eq!(count((Bound::Unbounded, bound)), 2);
+                    assert_eq!(count((bound, Bound::Included(&long))), 0);
+                }
+            }
+        }
     }
-    let engine = bench.engine();
-    engine.write(batch).unwrap();
-    engine.persist().unwrap();
-    engine.prefetch(tree, &[b"a", &too_long]);
-    assert_eq!(engine.get(tree, &too_long).unwrap(), None);
-    assert_eq!(engine.view().get(tree, &too_long).unwrap(), None);
-    let count = |range| engine.view().scan(tree, range, atoll_base::Direction::Forward).count();
-    assert_eq!(count((Bound::Included(&too_long), Bound::Unbounded)), 1);
-    assert_eq!(count((Bound::Unbounded, Bound::Excluded(&too_long))), 2);
-    assert_eq!(count((Bound::Included(&too_long), Bound::Included(&too_long))), 0);
 }
 
 fn random_key(rng: &mut Rng) -> Vec<u8> {

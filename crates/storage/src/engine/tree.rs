@@ -52,3 +52,19 @@ pub fn is_empty_range(range: &KeyRange<'_>) -> bool {
 pub fn borrowed((from, to): &(Bound<Bytes>, Bound<Bytes>)) -> KeyRange<'_> {
     (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]))
 }
+
+/// A request may name a key that is too long to be stored. The library would panic on it.
+pub(super) fn can_exist(key: &[u8]) -> bool {
+    key.len() <= KEY_BYTES_MAX
+}
+
+/// The same stored keys, between bounds that the library takes.
+pub(super) fn with_short_bounds<'a>(range: KeyRange<'a>) -> KeyRange<'a> {
+    let cut = |bound: Bound<&'a [u8]>| match bound {
+        Bound::Included(key) | Bound::Excluded(key) if !can_exist(key) => {
+            Some(&key[..KEY_BYTES_MAX])
+        }
+        _ => None,
+    };
+    (cut(range.0).map_or(range.0, Bound::Excluded), cut(range.1).map_or(range.1, Bound::Included))
+}
