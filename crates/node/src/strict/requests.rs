@@ -485,9 +485,10 @@ fn check_id(id: &CommandId) -> Result<(), Failure> {
 /// Returns a random id, so that a client of a previous cluster at the same address can't renew an
 /// unrelated lease.
 fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
-    let place = caller.origin.0.rotate_left(32) ^ caller.id;
-    let seed = turn.config.seed ^ turn.wall.0.rotate_left(8) ^ turn.now.0;
-    LeaseId((Rng::new(seed ^ place).next_u64() >> 1).max(1))
+    // Each number is mixed in by itself: a small step in time could cancel one in the request id.
+    let numbers = [turn.wall.0, turn.now.0, caller.origin.0, caller.id];
+    let mixed = numbers.iter().fold(turn.config.seed, |mixed, it| Rng::new(mixed ^ it).next_u64());
+    LeaseId((mixed >> 1).max(1))
 }
 
 /// Compares and steps of a transaction, nested ones included.
