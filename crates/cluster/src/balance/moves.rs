@@ -233,7 +233,7 @@ impl Round<'_> {
             }
             let (from, to) = match votes(shard) < wanted {
                 true => (None, self.new_replica(shard, wanted)),
-                false => (is_exact.then(|| self.surplus_replica(shard, wanted)).flatten(), None),
+                false => (is_exact.then(|| self.surplus_replica(shard)).flatten(), None),
             };
             if from.or(to).is_some() {
                 self.start_move(shard, Move { from, to, reason: MoveReason::Repair });
@@ -252,7 +252,7 @@ impl Round<'_> {
 
     /// The vote to remove next. One that is not ready or not in sync goes first, so the majority
     /// stays. But a leaderless replica must be ready, since it may have writes that no other has.
-    fn surplus_replica(&self, shard: &Descriptor, wanted: usize) -> Option<NodeId> {
+    fn surplus_replica(&self, shard: &Descriptor) -> Option<NodeId> {
         let (view, catalog) = (&self.view, self.view.catalog);
         let voting = || shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
         let is_ready = |node| {
@@ -260,21 +260,17 @@ impl Round<'_> {
                 && catalog.in_sync(shard.shard).is_none_or(|it| it.nodes.contains(&node))
         };
         let all_are_ready = voting().all(is_ready);
-        // On the way from five votes to three, four survive the loss of only some regions.
-        let is_in_large_region = |node| {
-            let region = |node| catalog.balance().region(node);
-            2 * voting().filter(|other| region(*other) == region(node)).count() >= wanted
-        };
         let can_go = |node: &NodeId| {
             (all_are_ready || !is_ready(*node) && shard.protocol != Protocol::Leaderless)
-                && (view.is_spare(shard, *node) || is_in_large_region(*node))
                 && members::remove(catalog, shard.shard, *node).is_ok()
         };
         voting().filter(can_go).max_by_key(|node| {
             let leads = view.replica(shard, *node).is_some_and(|it| it.is_leader);
             let held = view.nodes.get(node).map(|it| it.replicas.total);
             let peers = view.zone_peers(shard, *node, Some(*node));
-            (view.is_spare(shard, *node), peers, !leads, held, *node)
+            // The best choice may still have defects: four votes can't survive each of three regions.
+            let defects = view.rules(shard).map(|it| it.after(shard, Some(*node), None));
+            (std::cmp::Reverse(defects), peers, !leads, held, *node)
         })
     }
 }

@@ -7,7 +7,7 @@ use crate::catalog::check::check_change;
 use crate::catalog::region::{Region, RegionPolicy};
 use crate::job::JobRegions;
 use crate::placement::Placement;
-use crate::plan::region::{create_keyspace, place, set_region};
+use crate::plan::region::{create_keyspace, place, set_region, set_replicas};
 
 const NINE: &str = "eu eu eu us us us ap ap ap";
 
@@ -193,6 +193,22 @@ fn only_outranks_repair_and_drains() {
     model.locate(6, "eu");
     model.settle();
     assert_eq!((model.held_by(1), model.problems("a").len(), model.problems("b").len()), (0, 0, 0));
+}
+
+#[test]
+fn fewer_replicas_keep_one_in_each_region() {
+    let mut model = Model::in_regions("eu eu us us ap");
+    let spec = KeyspaceSpec { replicas: Some(5), shards: Some(4), ..KeyspaceSpec::new("a") };
+    model.try_create(&spec, "home=eu survive").unwrap();
+    model.apply(|c| set_replicas(c, "a", 3));
+    for _ in 0..40 {
+        model.rounds(1);
+        let layouts = model.layouts("a");
+        let has_all = |it: &String| ["eu", "us", "ap"].iter().all(|region| it.contains(region));
+        assert!(layouts.iter().all(has_all), "{layouts:?}");
+    }
+    model.settle();
+    assert_eq!(model.layouts("a"), ["eu ap us"]);
 }
 
 #[test]
