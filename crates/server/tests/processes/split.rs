@@ -77,6 +77,8 @@ async fn no_client_sees_an_error_while_a_shard_splits() {
     assert!(!granted.contains("only keys"), "{granted}");
     done(&cluster, &["keyspace", "create", "divided", "--split=m"]).await;
     let granted = done(&cluster, &["lease", "grant", "-k", "divided", "5"]).await;
+    assert!(!granted.contains("only keys"), "{granted}");
+    let granted = done(&cluster, &["lease", "grant", "-k", "divided", "5", "--id=7"]).await;
     assert!(granted.contains("only keys before m"), "{granted}");
     let (code, said) = cluster.run(&["keyspace", "split", "system", "--at", "x"]).await;
     assert_eq!(code, 3, "{said}");

@@ -239,8 +239,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
     setting(
         "join",
         Some(""),
-        "HOST:CLIENT_PORT, separated by commas",
-        "Client addresses of an existing cluster to join; the balancer then moves shards to this \
+        "HOST:PORT, separated by commas",
+        "Client or peer addresses of a cluster to join; the balancer then moves shards to this \
          node. If set, bootstrap may list only this node, to advertise its addresses.",
         |c, v| {
             let addresses = v.split(',').map(str::trim).filter(|a| !a.is_empty());

@@ -106,7 +106,8 @@ fn reading_before_applying_is_caught() {
 fn follower_read_without_a_read_index_is_caught() {
     // Followers that lag.
     let faults = [FaultKind::Isolate, FaultKind::Pause];
-    let checkers = ["linearizability", "revision order", "reads"];
+    // The importer reads its records back, and misses some in a stale read.
+    let checkers = ["linearizability", "revision order", "reads", "imports"];
     is_caught_among(&faults, InjectedBug::ReadIndexSkipped, &checkers);
 }
 

@@ -141,7 +141,8 @@ fn check_next_failure(
         let mut leaders = left().filter(|node| shard.role_of(*node) == Some(Role::Voter));
         leaders.any(|leader| left().filter(|node| links.joins(leader, *node)).count() >= needed)
     };
-    let fatal: Vec<_> = usable.iter().filter(|node| !serves_without(**node)).collect();
+    let mut fatal: Vec<_> = usable.iter().filter(|node| !serves_without(**node)).collect();
+    fatal.sort();
     let remedy = match catalog.replicas_wanted(shard.keyspace) {
         Some(1) if fatal.len() == 1 => ": run atoll keyspace set-replicas",
         _ => "",
