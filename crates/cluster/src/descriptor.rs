@@ -201,7 +201,8 @@ pub(crate) fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
     shard.members.iter().filter(|m| m.role == Role::Voter).map(|m| m.node)
 }
 
-/// Voters and witnesses.
-pub(crate) fn votes(shard: &Descriptor) -> usize {
+/// The number of voters and witnesses.
+#[must_use]
+pub fn votes(shard: &Descriptor) -> usize {
     shard.members.iter().filter(|m| m.role.votes()).count()
 }

@@ -26,6 +26,7 @@ pub mod catalog;
 mod copysets;
 pub mod descriptor;
 pub mod job;
+mod key_ranges;
 pub mod leaderless;
 pub mod lease_walk;
 pub mod operation;

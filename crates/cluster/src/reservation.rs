@@ -17,6 +17,8 @@ use atoll_base::Timestamp;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
+use crate::key_ranges::coalesce;
+
 /// How long a reservation lasts after it is granted.
 pub const RESERVED_FOR: Duration = Duration::from_secs(1);
 /// Ranges of one reservation. A transaction with more reserves one range that covers them.
@@ -51,14 +53,7 @@ impl ReservedKeys {
     #[must_use]
     pub fn new(mut ranges: Vec<KeyRange>) -> Self {
         ranges.retain(|range| !range.is_empty());
-        ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-        ranges.dedup_by(|next, last| {
-            let touches = last.end.as_ref().is_none_or(|end| next.start <= *end);
-            if touches {
-                last.end = last.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
-            }
-            touches
-        });
+        coalesce(&mut ranges);
         if let [first, .., last] = &ranges[..]
             && ranges.len() > RESERVED_RANGES_MAX
         {

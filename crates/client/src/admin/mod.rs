@@ -22,6 +22,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
+use atoll_cluster::descriptor::votes;
 use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Descriptor, ReplicaStatus};
 use futures_util::StreamExt;
@@ -264,7 +265,7 @@ fn shards_of(catalog: &Catalog, node: NodeId) -> Vec<ShardId> {
 fn info(catalog: &Catalog, keyspace: &KeyspaceRecord) -> KeyspaceInfo {
     let shards: Vec<_> = catalog.shards_in(keyspace.id, b"", None).cloned().collect();
     // The record has the goal, which a small cluster has not reached.
-    let votes = |shard: &Descriptor| shard.members.iter().filter(|m| m.role.votes()).count() as u32;
-    let replicas = shards.iter().map(votes).max().unwrap_or(u32::MAX).min(keyspace.replicas);
+    let replicas =
+        shards.iter().map(votes).max().map_or(u32::MAX, |it| it as u32).min(keyspace.replicas);
     KeyspaceInfo { keyspace: KeyspaceRecord { replicas, ..keyspace.clone() }, shards }
 }

@@ -1,6 +1,7 @@
 //! Changes the number of a keyspace's replicas.
 
 use atoll_base::{Failure, ShardId};
+use atoll_cluster::descriptor::votes;
 use atoll_cluster::plan::region::set_replicas;
 use atoll_cluster::{Catalog, Descriptor};
 
@@ -37,8 +38,7 @@ impl Client {
         let catalog = self.newest_catalog().await?;
         let id = catalog.require_keyspace(keyspace)?.record.id;
         let is_off = |shard: &&Descriptor| {
-            let votes = shard.members.iter().filter(|member| member.role.votes()).count();
-            catalog.replicas_wanted(shard.keyspace) != Some(votes)
+            catalog.replicas_wanted(shard.keyspace) != Some(votes(shard))
                 || catalog
                     .balance()
                     .move_of(shard.shard)

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use atoll_base::ordkey::successor;
 use atoll_cluster::Catalog;
-use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::replica_goal::ReplicaGoal;
+use atoll_cluster::descriptor::votes;
 
 use super::destination::Destination;
 use super::error::BackupError;
@@ -298,7 +298,6 @@ async fn shard_revision(keyspace: &Keyspace, keys: Option<Keys>) -> Option<Revis
 
 /// The keyspace's goal, or what its shards have if an operator has added members to them all.
 fn replicas_to_save(info: &KeyspaceInfo, catalog: &Catalog) -> u32 {
-    let votes = |shard: &Descriptor| shard.members.iter().filter(|m| m.role.votes()).count();
     let id = info.keyspace.id;
     let saved = match catalog.replica_goal(id) {
         Some(ReplicaGoal::Exactly(count)) => Some(count),

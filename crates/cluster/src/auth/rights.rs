@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::{KeyEnd, KeyRange};
 
 use super::{Action, MODE_KEY, PREFIX_END, Permission};
+use crate::key_ranges::coalesce;
 use crate::subjects::Pattern;
 
 /// The keyspace of the catalog.
@@ -131,17 +132,6 @@ fn range_of(permission: &Permission) -> KeyRange {
         KeyEnd::ToEnd => None,
     };
     KeyRange { start, end }
-}
-
-fn coalesce(ranges: &mut Vec<KeyRange>) {
-    ranges.sort_by(|a, b| a.start.cmp(&b.start));
-    ranges.dedup_by(|next, kept| {
-        let touches = kept.end.as_ref().is_none_or(|end| next.start <= *end);
-        if touches {
-            kept.end = kept.end.take().zip(next.end.take()).map(|(a, b)| a.max(b));
-        }
-        touches
-    });
 }
 
 fn covers(ranges: &[KeyRange], start: &[u8], end: &KeyEnd) -> bool {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{InSyncRecord, NodeId, Role, ShardId};
+use atoll_cluster::descriptor::votes;
 use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus};
 use atoll_text::finding::{Finding, Level};
 
@@ -50,9 +51,8 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
 
 fn check_availability(shard: &Descriptor, replicas: &[&ReplicaStatus]) -> Option<(Level, String)> {
     let protocol = shard.protocol;
-    let members = shard.members.iter().filter(|member| member.role != Role::Learner);
-    let total = members.clone().count();
-    let up = members.filter(|m| replicas.iter().any(|replica| replica.node == m.node)).count();
+    let total = votes(shard);
+    let up = voters(shard).filter(|node| replicas.iter().any(|it| it.node == *node)).count();
     let counts = format!("{up} of {total} replicas are up");
     if up == 0 || (protocol == Protocol::Raft && up <= total / 2) {
         Some((Level::Bad, format!("no quorum, {counts}: start the other nodes")))
@@ -134,7 +134,7 @@ fn check_next_failure(
         intact.contains(node) && in_sync.is_none_or(|record| record.nodes.contains(node))
     };
     let usable: Vec<NodeId> = voters(shard).filter(is_usable).collect();
-    let needed = in_sync.map_or(voters(shard).count() / 2 + 1, |it| it.min_in_sync as usize);
+    let needed = in_sync.map_or(votes(shard) / 2 + 1, |it| it.min_in_sync as usize);
     // A leader needs links to enough of the others, which need none among themselves.
     let serves_without = |lost: NodeId| {
         let left = || usable.iter().copied().filter(move |node| *node != lost);
