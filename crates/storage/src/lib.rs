@@ -6,7 +6,7 @@
 //!   simulator's, with lost writes, torn writes and bit flips.
 //! - [`log`]: one log for all shards of a node, with group commit: one fsync for all writes of a
 //!   turn. The format is `docs/formats/log.md`.
-//! - [`engine`]: ordered keys with atomic batches and read views. [`FjallEngine`] is on disk;
+//! - [`engine`]: ordered keys with atomic batches and read views. [`LsmEngine`] is on disk;
 //!   [`MemEngine`] is in memory and can simulate the loss of unpersisted batches.
 //! - [`objects`]: the interface of an object store, which nodes use only for jobs.
 //!
@@ -29,8 +29,7 @@ pub use disk::{Disk, DiskFile, MemDisk, OpenMode, RealDisk};
 pub use engine::EngineError;
 pub use engine::Tree;
 pub use engine::{
-    Compression, Digest, Engine, EngineOp, FjallEngine, FjallOptions, MemEngine, ReadView,
-    WriteBatch,
+    Compression, Digest, Engine, EngineOp, LsmEngine, LsmOptions, MemEngine, ReadView, WriteBatch,
 };
 pub use log::{
     Location, LogBatch, LogError, LogHardState, LogOptions, LogReaderHandle, LogRecord, LogWriter,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_client::{Code, Happened, Keys, Keyspace};
 use atoll_storage::{
-    Disk as _, Engine as _, EngineError, FjallEngine, FjallOptions, RealDisk, Tree, WriteBatch,
+    Disk as _, Engine as _, EngineError, LsmEngine, LsmOptions, RealDisk, Tree, WriteBatch,
 };
 
 use crate::damage::{flip, places};
@@ -363,7 +363,7 @@ async fn engine_recovers_from_a_compaction_larger_than_free_space() {
     let Ok(disk) = SmallDisk::mount(folder.path(), "256m") else {
         return not_checked("a small disk can't be mounted");
     };
-    let engine = FjallEngine::open(&disk.0.join("engine"), FjallOptions::default()).expect("open");
+    let engine = LsmEngine::open(&disk.0.join("engine"), LsmOptions::default()).expect("open");
     let random_value = |n| {
         let mut rng = atoll_base::Rng::new(n);
         (0..4096).flat_map(|_| rng.below(u64::MAX).to_le_bytes()).collect::<Vec<u8>>()

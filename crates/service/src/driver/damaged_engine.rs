@@ -11,7 +11,7 @@ use std::path::Path;
 
 use atoll_base::ShardId;
 use atoll_node::records::{self, LostReplica, RecordsError};
-use atoll_storage::{EngineError, FjallEngine, FjallOptions};
+use atoll_storage::{EngineError, LsmEngine, LsmOptions};
 
 use super::records_file::copy_of;
 
@@ -37,11 +37,7 @@ pub(super) fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
 }
 
 /// Sets the engine aside and puts its intact replicas in its place.
-pub(super) fn replace(
-    folder: &Path,
-    options: &FjallOptions,
-    cause: &EngineError,
-) -> io::Result<()> {
+pub(super) fn replace(folder: &Path, options: &LsmOptions, cause: &EngineError) -> io::Result<()> {
     let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| folder.join(it));
     if engine.try_exists()? {
         remove_earlier(&aside)?;
@@ -61,7 +57,7 @@ pub(super) fn replace(
     } else if !new.try_exists()? {
         return Err(refused(&format!("{SALVAGED} is missing")));
     }
-    match FjallEngine::open(&aside, options.clone()).and_then(|old| copy_of(&old).map(|_| old)) {
+    match LsmEngine::open(&aside, options.clone()).and_then(|old| copy_of(&old).map(|_| old)) {
         Ok(old) => {
             let lost = move_replicas(&old, folder, options, copied).map_err(|error| {
                 refused(&format!("{error:?}; that needs free space for the largest replica"))
@@ -113,12 +109,12 @@ fn remove_earlier(aside: &Path) -> io::Result<()> {
 }
 
 fn move_replicas(
-    old: &FjallEngine,
+    old: &LsmEngine,
     folder: &Path,
-    options: &FjallOptions,
+    options: &LsmOptions,
     copied: BTreeSet<ShardId>,
 ) -> Result<Vec<LostReplica>, RecordsError> {
-    let new = FjallEngine::open(&folder.join(SALVAGED), options.clone())?;
+    let new = LsmEngine::open(&folder.join(SALVAGED), options.clone())?;
     records::salvage(old, &new, copied, &|copied, kept| {
         let written = write_shards(&folder.join(SET_ASIDE), COPIED, copied.iter());
         written.map_err(|e| EngineError::Failed { during: "salvage", source: e.into() })?;

@@ -25,7 +25,7 @@ use atoll_base::{ClusterFormat, KeyspaceId};
 use atoll_node::records::RecordsCopy;
 use atoll_storage::engine::{FileVerifier, KeyRange, Scan};
 use atoll_storage::{
-    Direction, Engine, EngineError, FjallEngine, FjallOptions, ReadView, Tree, WriteBatch,
+    Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
 };
 use atoll_transport::fatal::abort;
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(crate) enum Peers {
 
 /// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
-    inner: FjallEngine,
+    inner: LsmEngine,
     records: RecordsFile,
     guard: Arc<Guard>,
 }
@@ -59,7 +59,7 @@ impl GuardedEngine {
     /// If the engine cannot be opened. Damage is an error only on a node without peers.
     pub(crate) fn open(
         folder: &Path,
-        options: &FjallOptions,
+        options: &LsmOptions,
         peers: Peers,
         format: ClusterFormat,
     ) -> Result<Self, EngineError> {
@@ -80,7 +80,7 @@ impl GuardedEngine {
                     "the engine is damaged and was set aside; damaged replicas are rebuilt from \
                      the log and the other nodes; remove the folder when they are");
                 damaged_engine::replace(folder, options, &error).map_err(failed)?;
-                FjallEngine::open(&folder.join(ENGINE), options.clone())?
+                LsmEngine::open(&folder.join(ENGINE), options.clone())?
             }
             Err(error) => return Err(error),
         };
@@ -95,15 +95,15 @@ impl GuardedEngine {
 
 fn open_checked(
     path: &Path,
-    options: &FjallOptions,
+    options: &LsmOptions,
     note: Option<&str>,
-) -> Result<FjallEngine, EngineError> {
+) -> Result<LsmEngine, EngineError> {
     if let Some(note) = note
         && note.starts_with(PROVEN)
     {
         return Err(EngineError::Damaged { during: "earlier run", reason: note.to_owned() });
     }
-    let engine = FjallEngine::open(path, options.clone())?;
+    let engine = LsmEngine::open(path, options.clone())?;
     if let Some(note) = note {
         tracing::warn!(note, "the engine failed in an earlier run: reading all of it");
         engine.check()?;
@@ -230,7 +230,7 @@ mod tests {
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
     fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
-        GuardedEngine::open(folder, &FjallOptions::default(), peers, ClusterFormat::NEWEST)
+        GuardedEngine::open(folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
     }
 
     fn write_one(folder: &Path) {
@@ -285,7 +285,7 @@ mod tests {
         let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| dir.path().join(it));
         write_one(dir.path());
         std::fs::rename(&engine, dir.path().join("elsewhere")).unwrap();
-        drop(FjallEngine::open(&aside, FjallOptions::default()).unwrap());
+        drop(LsmEngine::open(&aside, LsmOptions::default()).unwrap());
         std::fs::write(aside.join("COPIED"), "7\n").unwrap();
         damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
         let error = value(dir.path(), Peers::Some).unwrap_err();

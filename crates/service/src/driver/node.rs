@@ -11,7 +11,7 @@ use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
 use atoll_node::{Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, RaftSettings};
 use atoll_storage::{
-    Engine, EngineError, FjallOptions, LogError, LogOptions, LogWriter, RealDisk, Recovered,
+    Engine, EngineError, LogError, LogOptions, LogWriter, LsmOptions, RealDisk, Recovered,
 };
 use atoll_transport::link::{self, LinkSettings, Links, Peer, Receiver};
 use prometheus_client::registry::Registry;
@@ -325,11 +325,11 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     if is_log_lost && !has_files(&engine_path) {
         return Err(StartError::LostLog { path: log_path.display().to_string() });
     }
-    let options = FjallOptions {
+    let options = LsmOptions {
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
-        ..FjallOptions::default()
+        ..LsmOptions::default()
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;
     let peers = if has_peers { Peers::Some } else { Peers::None };

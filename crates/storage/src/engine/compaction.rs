@@ -14,8 +14,8 @@ use lsm_tree::compaction::{CompactionStrategy, PullDown};
 use lsm_tree::{AbstractTree, Result, TableId};
 
 use super::error::EngineError;
-use super::fjall_errors::{error, failed};
 use super::free_space::is_abandoned;
+use super::lsm_errors::{error, failed};
 use super::reclaim::{Examined, Rewrite};
 use super::tables::{RUNS_MAX, Tables};
 use super::tree::Tree;
@@ -246,12 +246,12 @@ fn delete_partial_tables(
 mod tests {
     use super::*;
     use crate::engine::memtable::Memtable;
-    use crate::engine::{FjallOptions, WriteBatch};
+    use crate::engine::{LsmOptions, WriteBatch};
 
     #[test]
     fn large_meta_tree_gathers_more_runs_before_a_compaction() {
         let dir = tempfile::tempdir().unwrap();
-        let tables = Tables::open(dir.path(), &FjallOptions::default()).unwrap();
+        let tables = Tables::open(dir.path(), &LsmOptions::default()).unwrap();
         let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
         let mut progress = TreeProgress::default();
         let mut runs_after_flush = |bytes| {
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn space_is_freed_without_a_compaction_once_no_view_needs_it() {
         let dir = tempfile::tempdir().unwrap();
-        let options = FjallOptions { compaction_free_bytes_min: 1 << 60, ..Default::default() };
+        let options = LsmOptions { compaction_free_bytes_min: 1 << 60, ..Default::default() };
         let tables = Tables::open(dir.path(), &options).unwrap();
         let flush = |fill: &dyn Fn(&mut WriteBatch)| {
             let (memtable, mut batch) = (Memtable::default(), WriteBatch::new());

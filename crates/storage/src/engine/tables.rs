@@ -27,8 +27,8 @@ use rustix::process::{Resource, getrlimit};
 
 use super::compaction::Compactions;
 use super::error::{EngineError, Scan};
-use super::fjall_errors::{error, failed, io_error};
 use super::free_space::FreeSpace;
+use super::lsm_errors::{error, failed, io_error};
 use super::memtable::{Memtable, Run};
 use super::persisted::PersistedMark;
 use super::range_cache::{self, RangeCache};
@@ -67,9 +67,9 @@ pub enum Compression {
     Lz4,
 }
 
-/// Settings of a [`FjallEngine`](super::FjallEngine).
+/// Settings of a [`LsmEngine`](super::LsmEngine).
 #[derive(Clone, Debug)]
-pub struct FjallOptions {
+pub struct LsmOptions {
     /// Total cache size in bytes: an eighth for the row cache, a quarter for the range cache, the
     /// rest for the block cache.
     pub cache_bytes: u64,
@@ -83,7 +83,7 @@ pub struct FjallOptions {
     pub compaction_free_bytes_min: u64,
 }
 
-impl Default for FjallOptions {
+impl Default for LsmOptions {
     fn default() -> Self {
         Self {
             cache_bytes: 64 << 20,
@@ -145,7 +145,7 @@ pub(super) struct Tables {
 
 impl Tables {
     /// Opens the tables in `dir` and completes an interrupted flush.
-    pub(super) fn open(dir: &Path, options: &FjallOptions) -> Result<Self, EngineError> {
+    pub(super) fn open(dir: &Path, options: &LsmOptions) -> Result<Self, EngineError> {
         RealDisk.create_dir_all(dir).map_err(|e| failed("open", e))?;
         let persisted = PersistedMark::open(&RealDisk, dir).map_err(|e| failed("open", e))?;
         let (rows_bytes, range_cache_bytes) = (options.cache_bytes / 8, options.cache_bytes / 4);

@@ -28,36 +28,36 @@ impl Bench for MemBench {
     }
 }
 
-struct FjallBench {
+struct LsmBench {
     dir: tempfile::TempDir,
-    engine: Option<FjallEngine>,
+    engine: Option<LsmEngine>,
 }
 
-fn tiny() -> FjallOptions {
-    FjallOptions {
+fn tiny() -> LsmOptions {
+    LsmOptions {
         cache_bytes: 1 << 20,
         memtable_bytes: 16 << 10,
         worker_threads: 1,
-        ..FjallOptions::default()
+        ..LsmOptions::default()
     }
 }
 
-impl FjallBench {
+impl LsmBench {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let engine = Some(FjallEngine::open(dir.path(), tiny()).unwrap());
+        let engine = Some(LsmEngine::open(dir.path(), tiny()).unwrap());
         Self { dir, engine }
     }
 }
 
-impl Bench for FjallBench {
+impl Bench for LsmBench {
     fn engine(&self) -> &dyn Engine {
         self.engine.as_ref().unwrap()
     }
 
     fn reopen(&mut self) {
         self.engine = None;
-        self.engine = Some(FjallEngine::open(self.dir.path(), tiny()).unwrap());
+        self.engine = Some(LsmEngine::open(self.dir.path(), tiny()).unwrap());
     }
 }
 
@@ -146,13 +146,13 @@ fn conforms(bench: &mut dyn Bench) {
 #[test]
 fn engines_conform() {
     conforms(&mut MemBench(MemEngine::new()));
-    conforms(&mut FjallBench::new());
+    conforms(&mut LsmBench::new());
 }
 
 #[test]
 fn reads_take_keys_that_are_too_long_to_be_stored() {
     use atoll_base::Direction::{Backward, Forward};
-    let bench = FjallBench::new();
+    let bench = LsmBench::new();
     let (engine, long) = (bench.engine(), vec![b'k'; KEY_BYTES_MAX + 2]);
     for tree in [Tree::Meta, Tree::Current(atoll_base::KeyspaceId::DEFAULT)] {
         let mut batch = WriteBatch::default();
@@ -288,7 +288,7 @@ fn engines_match_a_map() {
         live(&mut MemBench(MemEngine::new()), seed, 150);
     }
     for seed in 0..2 {
-        live(&mut FjallBench::new(), seed, 90);
+        live(&mut LsmBench::new(), seed, 90);
     }
 }
 
@@ -339,7 +339,7 @@ fn full_memory_engine_refuses_writes() {
 #[test]
 fn fjall_that_lost_a_persist_is_damaged() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     for n in 0..20_u8 {
         engine.write(WriteBatch::new().put(Tree::Meta, vec![n], vec![n; 100]).clone()).unwrap();
         engine.persist().unwrap();
@@ -353,7 +353,7 @@ fn fjall_that_lost_a_persist_is_damaged() {
     let mut bytes = std::fs::read(&journal).unwrap();
     bytes[700] ^= 4;
     std::fs::write(&journal, bytes).unwrap();
-    let damaged = FjallEngine::open(dir.path(), tiny()).err();
+    let damaged = LsmEngine::open(dir.path(), tiny()).err();
     assert!(matches!(damaged, Some(EngineError::Damaged { .. })), "{damaged:?}");
 }
 
@@ -361,7 +361,7 @@ fn fjall_that_lost_a_persist_is_damaged() {
 fn table_bit_flip_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let tree = Tree::Current(KeyspaceId(1));
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     let tables = dir.path().join("fjall/keyspaces");
     let is_table = |path: &std::path::PathBuf| {
         path.parent().unwrap().ends_with("tables")
@@ -380,7 +380,7 @@ fn table_bit_flip_is_reported_as_damage() {
         bytes[5000] ^= 1;
         std::fs::write(path, bytes).unwrap();
     }
-    match FjallEngine::open(dir.path(), tiny()) {
+    match LsmEngine::open(dir.path(), tiny()) {
         Err(error) => assert!(matches!(error, EngineError::Damaged { .. }), "{error}"),
         Ok(engine) => {
             let checked = engine.check();
@@ -405,7 +405,7 @@ fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
 
 /// What a crash leaves of a flush that had written its redo file.
 fn interrupted_flush(dir: &std::path::Path) -> super::memtable::Memtable {
-    let engine = FjallEngine::open(dir, tiny()).unwrap();
+    let engine = LsmEngine::open(dir, tiny()).unwrap();
     let both = |value: &str| {
         let mut batch = WriteBatch::new();
         batch.put(Tree::Meta, b("m"), b(value)).put(TREES[1], b("k"), b(value));
@@ -423,7 +423,7 @@ fn interrupted_flush(dir: &std::path::Path) -> super::memtable::Memtable {
     memtable
 }
 
-fn values(engine: &FjallEngine) -> String {
+fn values(engine: &LsmEngine) -> String {
     let view = engine.view();
     TREES.map(|tree| text(&all(&*view, tree))).join("; ")
 }
@@ -436,7 +436,7 @@ fn interrupted_flush_is_completed_on_open() {
     let dir = tempfile::tempdir().unwrap();
     interrupted_flush(dir.path());
     for _ in 0..2 {
-        assert_eq!(values(&FjallEngine::open(dir.path(), tiny()).unwrap()), AFTER);
+        assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), AFTER);
         assert!(!dir.path().join("redo").exists());
     }
 }
@@ -487,7 +487,7 @@ fn partial_flush_is_completed_on_open() {
     run.write(&b"k"[..], &b"2"[..]).unwrap();
     run.finish().unwrap();
     drop((tree, db));
-    assert_eq!(values(&FjallEngine::open(dir.path(), tiny()).unwrap()), AFTER);
+    assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), AFTER);
 }
 
 #[test]
@@ -496,7 +496,7 @@ fn incomplete_redo_file_is_ignored() {
     interrupted_flush(dir.path());
     let (whole, unfinished) = (dir.path().join("redo"), dir.path().join("redo.unfinished"));
     std::fs::rename(&whole, &unfinished).unwrap();
-    assert_eq!(values(&FjallEngine::open(dir.path(), tiny()).unwrap()), BEFORE);
+    assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), BEFORE);
     assert!(!unfinished.exists());
 }
 
@@ -504,9 +504,9 @@ fn incomplete_redo_file_is_ignored() {
 fn finished_redo_file_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let memtable = interrupted_flush(dir.path());
-    drop(FjallEngine::open(dir.path(), tiny()).unwrap());
+    drop(LsmEngine::open(dir.path(), tiny()).unwrap());
     super::redo::RedoFile::new(dir.path()).write(2, &memtable.runs()).unwrap();
-    assert_eq!(values(&FjallEngine::open(dir.path(), tiny()).unwrap()), AFTER);
+    assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), AFTER);
     assert!(!dir.path().join("redo").exists());
 }
 
@@ -518,7 +518,7 @@ fn any_redo_bit_flip_is_detected() {
     let whole = std::fs::read(&path).unwrap();
     let damage = |bytes: &[u8], what: &str| {
         std::fs::write(&path, bytes).unwrap();
-        match FjallEngine::open(dir.path(), tiny()).map(|engine| values(&engine)) {
+        match LsmEngine::open(dir.path(), tiny()).map(|engine| values(&engine)) {
             Err(EngineError::Damaged { .. }) => {}
             other => panic!("{what}: {other:?}"),
         }
@@ -532,13 +532,13 @@ fn any_redo_bit_flip_is_detected() {
         damage(&whole[..len], &format!("cut to {len} bytes"));
     }
     std::fs::write(&path, &whole).unwrap();
-    assert_eq!(values(&FjallEngine::open(dir.path(), tiny()).unwrap()), AFTER);
+    assert_eq!(values(&LsmEngine::open(dir.path(), tiny()).unwrap()), AFTER);
 }
 
 #[test]
 fn flush_runs_concurrently_with_scans() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     let put = |n: u32, round: u32| {
         let key = (n % 500).to_be_bytes().to_vec();
         let value = vec![round as u8; 100];
@@ -569,7 +569,7 @@ fn flush_runs_concurrently_with_scans() {
 #[test]
 fn point_reads_beside_flushes_see_the_newest_write() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     let key = |n: u32| n.to_be_bytes();
     let round_of = |n: u32| {
         let value = engine.get(TREES[1], &key(n)).unwrap();
@@ -608,7 +608,7 @@ fn point_reads_beside_flushes_see_the_newest_write() {
 #[test]
 fn trees_made_after_a_drop_and_a_crash_stay() {
     let dir = tempfile::tempdir().unwrap();
-    let keep = |engine: &FjallEngine, n: u32| {
+    let keep = |engine: &LsmEngine, n: u32| {
         let tree = Tree::Current(KeyspaceId(n));
         let history = Tree::History(KeyspaceId(n));
         let mut batch = WriteBatch::new();
@@ -618,7 +618,7 @@ fn trees_made_after_a_drop_and_a_crash_stay() {
     };
     let mut kept = Vec::new();
     for round in 0..6 {
-        let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+        let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
         for n in &kept {
             let found = engine.get(Tree::Current(KeyspaceId(*n)), b"k").unwrap();
             assert_eq!(found, Some(b("1")), "round {round}: keyspace {n} is gone");
@@ -639,7 +639,7 @@ fn trees_made_after_a_drop_and_a_crash_stay() {
 #[test]
 fn persist_ends_while_others_write_without_pause() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     let stop = std::sync::atomic::AtomicBool::new(false);
     let is_stopped = || stop.load(std::sync::atomic::Ordering::Relaxed);
     std::thread::scope(|scope| {
@@ -668,7 +668,7 @@ fn persist_ends_while_others_write_without_pause() {
 fn scans_beside_flushes_see_their_view() {
     const KEYS: u32 = 300;
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), tiny()).unwrap();
+    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
     // All keys change in one batch: a view has the same value everywhere.
     let write = |round: u8| {
         let mut batch = WriteBatch::new();

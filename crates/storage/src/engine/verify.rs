@@ -92,12 +92,12 @@ fn files(tree: &Keyspace) -> Vec<TableFile> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Engine, FjallEngine, FjallOptions, WriteBatch};
+    use crate::{Engine, LsmEngine, LsmOptions, WriteBatch};
 
     #[test]
     fn only_changed_files_are_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
+        let engine = LsmEngine::open(dir.path(), LsmOptions::default()).unwrap();
         let damaged = || {
             let steps = engine.verify_files().map(Result::unwrap);
             steps.filter(|step| matches!(step, Verified::Damaged(..))).count()

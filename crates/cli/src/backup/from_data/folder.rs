@@ -8,7 +8,7 @@ use std::sync::Arc;
 use atoll_client::backup::files::blocks::failed;
 use atoll_client::{ClusterFormat, NodeId};
 use atoll_node::offline::OfflineCluster;
-use atoll_storage::{FjallEngine, FjallOptions, LogOptions, LogWriter, RealDisk};
+use atoll_storage::{LogOptions, LogWriter, LsmEngine, LsmOptions, RealDisk};
 
 use crate::exit::Problem;
 
@@ -61,8 +61,7 @@ impl StoppedNode {
         let unreadable = |error: &dyn std::error::Error| {
             Problem::local(format!("read of {}", self.path.display()), error)
         };
-        let engine =
-            FjallEngine::open(&engine, FjallOptions::default()).map_err(|e| unreadable(&e))?;
+        let engine = LsmEngine::open(&engine, LsmOptions::default()).map_err(|e| unreadable(&e))?;
         let opened = LogWriter::open(Arc::new(RealDisk), &log, LogOptions::default());
         let (_writer, recovered) = opened.map_err(|e| unreadable(&e))?;
         cluster.add(self.node, Arc::new(engine), recovered).map_err(|e| unreadable(&e))

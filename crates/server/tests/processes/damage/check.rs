@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use atoll_client::{CheckOutcome, Client, Copies, Descriptor};
-use atoll_storage::{Direction, Engine, FjallEngine, FjallOptions, Tree, WriteBatch};
+use atoll_storage::{Direction, Engine, LsmEngine, LsmOptions, Tree, WriteBatch};
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1::CheckClusterRequest;
 use tokio::task::JoinSet;
@@ -52,7 +52,7 @@ async fn alter(cluster: &mut Cluster, client: &Client, node: usize, names: &[&st
     cluster.send(node, Signal::Terminate);
     cluster.node(node).exit_code(LONG).await;
     cluster.kill_node(node);
-    let engine = FjallEngine::open(&cluster.data(node).join("engine"), FjallOptions::default());
+    let engine = LsmEngine::open(&cluster.data(node).join("engine"), LsmOptions::default());
     let (engine, mut batch) = (engine.expect("an engine"), WriteBatch::new());
     for name in names {
         let (tree, view) = (Tree::Current(shard_of(client, name).await.keyspace), engine.view());

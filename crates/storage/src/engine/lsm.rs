@@ -16,25 +16,25 @@ use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
 use super::error::{EngineError, Scan};
-use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
+use super::lsm_errors::error;
 use super::merged::merge_scans;
-use super::tables::{FjallOptions, Tables, TablesView};
+use super::tables::{LsmOptions, Tables, TablesView};
 use super::tree::{KeyRange, Tree, can_exist};
 use super::verify::{FileVerifier, TableVerifier};
 use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Ordered keys on disk.
-pub struct FjallEngine {
+pub struct LsmEngine {
     store: LsmStore,
 }
 
-impl FjallEngine {
+impl LsmEngine {
     /// Opens or creates the engine in `dir`.
     ///
     /// # Errors
     /// [`EngineError::Damaged`] when the stored data is corrupt, else [`EngineError::Failed`].
-    pub fn open(dir: &Path, options: FjallOptions) -> Result<Self, EngineError> {
+    pub fn open(dir: &Path, options: LsmOptions) -> Result<Self, EngineError> {
         // On a separate thread: fjall's threads inherit its priority, and some kinds of corruption
         // make fjall panic.
         let opened = std::thread::scope(|scope| {
@@ -122,7 +122,7 @@ impl FjallEngine {
     }
 }
 
-impl Engine for FjallEngine {
+impl Engine for LsmEngine {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         if can_exist(key) { self.store.get(tree, key) } else { Ok(None) }
     }
@@ -135,7 +135,7 @@ impl Engine for FjallEngine {
 
     fn view(&self) -> Box<dyn ReadView> {
         let (memtables, tables) = self.store.view();
-        Box::new(FjallView { memtables, tables })
+        Box::new(LsmView { memtables, tables })
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
@@ -178,13 +178,13 @@ impl Engine for FjallEngine {
 }
 
 /// A consistent view of the memtables and the tables.
-struct FjallView {
+struct LsmView {
     /// Newest first.
     memtables: Vec<MemtableView>,
     tables: TablesView,
 }
 
-impl ReadView for FjallView {
+impl ReadView for LsmView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let above =
             self.memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
