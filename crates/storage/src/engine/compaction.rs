@@ -1,24 +1,29 @@
 //! The compaction thread.
 //!
-//! fjall's own workers stop the database when a compaction fails, so they can't give one up. This
-//! thread runs the same strategy. When a compaction does not fit on the disk, it deletes the partial
-//! output and frees the space of deleted keys table by table (`engine::reclaim`).
+//! It runs the steps of `engine::policy`, which follow the flushes. Those would never reach the
+//! deleted values of a tree that gets few writes. So when a quarter of a tree is garbage, the thread
+//! merges all of it, or rewrites a large tree table by table (`engine::reclaim`).
+//!
+//! When a compaction does not fit on the disk, the thread deletes its partial output and rewrites
+//! single tables too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use fjall::Keyspace;
-use lsm_tree::compaction::{CompactionStrategy, PullDown};
-use lsm_tree::{AbstractTree, Result, TableId};
+use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::{AbstractTree, KeyRange, Result, SeqNo, TableId};
 
 use super::error::EngineError;
 use super::free_space::is_abandoned;
 use super::lsm_errors::{error, failed};
-use super::reclaim::{Examined, Rewrite};
+use super::policy::{LEVEL_RATIOS, Levels, Step};
+use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
 use super::tables::{RUNS_MAX, Tables};
 use super::tree::Tree;
+use super::tree_list::StoredTree;
 
 /// How often an idle thread deletes the files that views have released.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,10 +31,18 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_LIFE: Duration = Duration::from_secs(5);
 /// An abandoned compaction is tried again after this long, or with a quarter more space.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-/// With fewer runs in level 0, the strategy compacts only the other levels.
-const STRATEGY_RUNS: usize = 4;
-/// A `Meta` tree above this size is compacted less often.
-const LARGE_META_BYTES: u64 = 8 << 20;
+/// Garbage is left to the ordinary compactions for this long. Under load they remove it anyway.
+const GARBAGE_DELAY: Duration = Duration::from_secs(4);
+/// Less garbage than this is left alone.
+const GARBAGE_BYTES_MIN: u64 = 256 << 10;
+/// A tree is merged as a whole if about this much is left afterwards, or less. No other compaction
+/// runs meanwhile.
+const WHOLE_BYTES_MAX: u64 = 512 << 20;
+const TABLE_BYTES: u64 = 64 << 20;
+/// The share of a table that a rewrite may copy in order to remove garbage.
+const LIVE_PERCENT_OF_GARBAGE: u64 = 75;
+/// Small tables are rewritten whatever they hold.
+const LIVE_PERCENT_OF_FRAGMENTS: u64 = 10_000;
 /// The share of a table that a rewrite may copy while the disk is full, and afterwards.
 const LIVE_PERCENT_WHEN_FULL: u64 = 90;
 const LIVE_PERCENT_AFTERWARDS: u64 = 25;
@@ -46,6 +59,8 @@ struct State {
     has_work: bool,
     is_stopping: bool,
     space_requested_at: Option<Instant>,
+    /// How many defragmentations were requested, and how many of them are complete.
+    defragmentations: (u64, u64),
     /// What ended the thread.
     failure: Option<EngineError>,
 }
@@ -57,7 +72,7 @@ impl Compactions {
 
     pub(super) fn wake(&self) {
         self.state().has_work = true;
-        self.changed.notify_one();
+        self.changed.notify_all();
     }
 
     pub(super) fn stop(&self) {
@@ -68,6 +83,21 @@ impl Compactions {
     pub(super) fn request_space(&self) {
         self.state().space_requested_at = Some(Instant::now());
         self.wake();
+    }
+
+    /// Returns when the garbage of all trees is removed, or the thread has ended.
+    pub(super) fn defragment(&self) {
+        let mut state = self.state();
+        state.defragmentations.0 += 1;
+        state.has_work = true;
+        self.changed.notify_all();
+        let own = state.defragmentations.0;
+        drop(self.changed.wait_while(state, |state| state.defragmentations.1 < own));
+    }
+
+    fn complete_defragmentations(&self, count: u64) {
+        self.state().defragmentations.1 = count;
+        self.changed.notify_all();
     }
 
     pub(super) fn is_space_requested(&self) -> bool {
@@ -95,6 +125,12 @@ struct TreeProgress {
     settled: Option<u64>,
     /// After an abandoned compaction, the free bytes or the time from which it is tried again.
     retry_from: Option<(u64, Instant)>,
+    /// Since when the tree has too much garbage.
+    garbage_since: Option<Instant>,
+    /// The number of the last defragmentation that was begun; `None` before the first step.
+    defragmented: Option<u64>,
+    /// The key ranges that are yet to be rewritten, and the share of each that may be live.
+    rewrites: Vec<(KeyRange, u64)>,
     examined: Examined,
     /// Tables whose rewrite could not run. They are tried again after all others.
     postponed: Vec<TableId>,
@@ -112,7 +148,7 @@ impl Compactor<'_> {
     /// Works until it is stopped or fails. The next flush reports a failure.
     pub(super) fn run(&self) {
         let failure = match catch_unwind(AssertUnwindSafe(|| self.work())) {
-            Ok(ended) => ended.err().map(|e| match error("compaction", e.into()) {
+            Ok(ended) => ended.err().map(|e| match error("compaction", e) {
                 // Only a restart can tell which of its files belong to the tree.
                 full @ EngineError::DiskFull { .. } => failed("compaction", full),
                 other => other,
@@ -124,75 +160,172 @@ impl Compactor<'_> {
             }
         };
         self.tables.compactions.state().failure = failure;
+        self.tables.compactions.complete_defragmentations(u64::MAX);
     }
 
     fn work(&self) -> Result<()> {
-        let mut progress = BTreeMap::<Tree, TreeProgress>::new();
-        while self.tables.compactions.wait() {
-            if self.tables.is_library_compacting() {
-                continue;
-            }
-            let trees = self.tables.trees();
+        let (compactions, mut progress) =
+            (&self.tables.compactions, BTreeMap::<Tree, TreeProgress>::new());
+        while compactions.wait() {
+            let (trees, (requested, complete)) =
+                (self.tables.trees(), compactions.state().defragmentations);
             progress.retain(|tree, _| trees.contains_key(tree));
             for (tree, handle) in &*trees {
                 // Even a step that writes no table writes a manifest.
                 if self.tables.space.has(0)
-                    && self.step(*tree, handle, progress.entry(*tree).or_default())?
+                    && self.step(handle, progress.entry(*tree).or_default(), requested)?
                 {
-                    self.tables.compactions.wake();
+                    compactions.wake();
                 }
                 self.tables.delete_unused_files(handle)?;
             }
-            self.tables.delete_dropped_tables()?;
+            let is_rewriting = progress.values().any(|it| !it.rewrites.is_empty());
+            if requested > complete && !(is_rewriting && self.tables.space.has(0)) {
+                compactions.complete_defragmentations(requested);
+            }
         }
         Ok(())
     }
 
-    /// Runs at most one rewrite and one compaction. Returns whether there may be more to do.
-    fn step(&self, tree: Tree, handle: &Keyspace, progress: &mut TreeProgress) -> Result<bool> {
-        let has_more = self.reclaim(handle, progress)?;
-        let (version, free) = (handle.tree.current_version().id(), self.tables.space.bytes());
-        // Each flush of `Meta` spans the keys of all active shards, so a compaction rewrites their
-        // whole history for a few changes.
-        let can_wait = tree == Tree::Meta
-            && handle.tree.disk_space() > LARGE_META_BYTES
-            && (STRATEGY_RUNS..RUNS_MAX / 2).contains(&handle.tree.l0_run_count())
-            && !self.tables.compactions.is_space_requested();
-        if (progress.settled == Some(version) || can_wait) && progress.retry_from.is_none() {
-            return Ok(has_more);
-        }
-        let first_new = handle.tree.next_table_id();
-        if progress.retry_from.is_none_or(|(bytes, at)| free >= bytes || Instant::now() >= at) {
-            let fitted = self.compact(handle, handle.config.compaction_strategy.clone())?;
-            progress.retry_from =
-                (!fitted).then(|| (free.saturating_add(free / 4), Instant::now() + RETRY_AFTER));
-            if !fitted {
-                delete_partial_tables(handle, first_new, &self.exclude_flushes())?;
+    /// Runs a few rewrites and compactions at most. Returns whether there may be more to do.
+    fn step(
+        &self,
+        tree: &StoredTree,
+        progress: &mut TreeProgress,
+        defragmentations: u64,
+    ) -> Result<bool> {
+        let mut has_more = self.reclaim(tree, progress)?;
+        let version = tree.current_version().id();
+        let may_retry = |(bytes, at)| self.tables.space.bytes() >= bytes || Instant::now() >= at;
+        if progress.retry_from.is_none_or(may_retry) {
+            let is_retry = progress.retry_from.take().is_some();
+            has_more |= self.remove_garbage(tree, progress, defragmentations)?;
+            if is_retry || progress.settled != Some(version) {
+                self.follow_policy(tree, progress)?;
             }
-        } else if handle.tree.l0_run_count() >= RUNS_MAX / 2 && progress.settled != Some(version) {
+        } else if tree.l0_run_count() >= RUNS_MAX / 2 && progress.settled != Some(version) {
             // Merging level 0 within itself needs less space, and keeps flushes going.
-            let no_flush = self.exclude_flushes();
-            if !self.compact(handle, Arc::new(PullDown(0, 0)))? {
-                delete_partial_tables(handle, first_new, &no_flush)?;
+            let (no_flush, first_new) = (self.exclude_flushes(), tree.next_table_id());
+            match tree.compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
+                Err(error) if is_abandoned(&error) => {
+                    self.tables.compactions.request_space();
+                    delete_partial_tables(tree, first_new, &no_flush)?;
+                }
+                ended => ended?,
             }
         }
         progress.settled = Some(version);
-        Ok(has_more || handle.tree.current_version().id() != version)
+        Ok(has_more || tree.current_version().id() != version)
     }
 
-    /// Returns false if the compaction was abandoned.
-    fn compact(&self, handle: &Keyspace, strategy: Arc<dyn CompactionStrategy>) -> Result<bool> {
-        match handle.tree.compact(strategy, self.tables.oldest_in_use()) {
+    /// Runs the first step of the policy that changes the tree.
+    fn follow_policy(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<()> {
+        let version = tree.current_version().id();
+        for step in Levels::of(tree).steps() {
+            let strategy: Arc<dyn CompactionStrategy> = match step {
+                Step::Merge(from, to) => Arc::new(PullDown(from as u8, to as u8)),
+                Step::Move(from, to) => Arc::new(MoveDown(from as u8, to as u8)),
+                Step::Leveled => {
+                    Arc::new(Leveled::default().with_level_ratio_policy(LEVEL_RATIOS.into()))
+                }
+            };
+            let has_fitted =
+                self.compact(tree, progress, |oldest| tree.compact(strategy, oldest))?;
+            if !has_fitted || tree.current_version().id() != version {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a compaction. Returns false if it did not fit on the disk.
+    fn compact(
+        &self,
+        tree: &StoredTree,
+        progress: &mut TreeProgress,
+        run: impl FnOnce(SeqNo) -> Result<()>,
+    ) -> Result<bool> {
+        let (free, first_new) = (self.tables.space.bytes(), tree.next_table_id());
+        match run(self.tables.oldest_in_use()) {
             Err(error) if is_abandoned(&error) => {
                 self.tables.compactions.request_space();
+                progress.retry_from =
+                    Some((free.saturating_add(free / 4), Instant::now() + RETRY_AFTER));
+                progress.rewrites.clear();
+                delete_partial_tables(tree, first_new, &self.exclude_flushes())?;
                 Ok(false)
             }
             ended => ended.map(|()| true),
         }
     }
 
+    /// Removes deleted values if that is due, and at first the small tables of a released build.
+    /// Returns whether rewrites are left.
+    fn remove_garbage(
+        &self,
+        tree: &StoredTree,
+        progress: &mut TreeProgress,
+        defragmentations: u64,
+    ) -> Result<bool> {
+        if let Some((range, live_percent)) = progress.rewrites.pop() {
+            // Each rewrite adds to level 0, so the policy must keep up.
+            match tree.l0_run_count() < RUNS_MAX / 2 {
+                true => drop(self.rewrite(tree, range, live_percent)?),
+                false => progress.rewrites.push((range, live_percent)),
+            }
+            return Ok(true);
+        }
+        let before = progress.defragmented.replace(defragmentations);
+        let fragments = before.map_or_else(|| Levels::of(tree).fragmented_ranges(), |_| Vec::new());
+        let deleted = tree.deleted_bytes.load(Relaxed);
+        let has_garbage = deleted > 0 && tree.tombstone_count() > 0;
+        if !has_garbage {
+            tree.deleted_bytes.fetch_sub(deleted, Relaxed);
+        }
+        let is_much = has_garbage && deleted >= GARBAGE_BYTES_MIN.max(tree.disk_space() / 4);
+        progress.garbage_since =
+            is_much.then(|| progress.garbage_since.unwrap_or_else(Instant::now));
+        let is_requested = before.unwrap_or(0) < defragmentations && tree.tombstone_count() > 0;
+        // A compaction would keep the values that a view can read.
+        let is_in_use = tree.get_highest_persisted_seqno() >= Some(self.tables.oldest_in_use());
+        let is_due = !is_in_use && progress.garbage_since.is_some_and(|it| it.elapsed() >= GARBAGE_DELAY);
+        if !is_due && !is_requested && fragments.is_empty() {
+            return Ok(false);
+        }
+        if tree.disk_space().saturating_sub(deleted) > WHOLE_BYTES_MAX
+            || tree.disk_space() > 8 * WHOLE_BYTES_MAX
+        {
+            let garbage = ranges_with_garbage(tree).into_iter();
+            progress.rewrites.extend(garbage.map(|range| (range, LIVE_PERCENT_OF_GARBAGE)));
+            progress
+                .rewrites
+                .extend(fragments.into_iter().map(|it| (it, LIVE_PERCENT_OF_FRAGMENTS)));
+        } else if !self.compact(tree, progress, |oldest| tree.major_compact(TABLE_BYTES, oldest))? {
+            return Ok(false);
+        }
+        tree.deleted_bytes.fetch_sub(if is_in_use { 0 } else { deleted }, Relaxed);
+        progress.garbage_since = None;
+        Ok(!progress.rewrites.is_empty())
+    }
+
+    /// Rewrites the tables within `range`, if at most `live_percent` of them is needed. Returns
+    /// `None` if more is, and otherwise whether the rewrite could run.
+    fn rewrite(
+        &self,
+        tree: &StoredTree,
+        range: KeyRange,
+        live_percent: u64,
+    ) -> Result<Option<bool>> {
+        let Some(rewrite) = Rewrite::plan(tree, range, live_percent)? else { return Ok(None) };
+        let _no_flush = self.exclude_flushes();
+        let fits = self.tables.has_room(tree) && self.tables.space.has(rewrite.bytes);
+        let has_run = (fits || rewrite.bytes == 0) && rewrite.run(tree)?;
+        self.tables.delete_unused_files(tree)?;
+        Ok(Some(has_run))
+    }
+
     /// Examines one table if space is needed. Returns whether to go on with the next.
-    fn reclaim(&self, handle: &Keyspace, progress: &mut TreeProgress) -> Result<bool> {
+    fn reclaim(&self, handle: &StoredTree, progress: &mut TreeProgress) -> Result<bool> {
         let was_reclaiming = std::mem::take(&mut progress.is_reclaiming);
         let live_percent = match self.tables.compactions.is_space_requested() {
             true => LIVE_PERCENT_WHEN_FULL,
@@ -202,20 +335,12 @@ impl Compactor<'_> {
                 return Ok(false);
             }
         };
-        let Some((table, range)) = progress.examined.next(&handle.tree) else {
+        let Some((table, range)) = progress.examined.next(handle) else {
             progress.examined.forget(progress.postponed.drain(..));
             return Ok(false);
         };
-        let Some(rewrite) = Rewrite::plan(&handle.tree, range, live_percent)? else {
-            return Ok(true);
-        };
-        let _no_flush = self.exclude_flushes();
-        if self.tables.has_room(handle) && self.tables.space.has(rewrite.bytes)
-            || rewrite.bytes == 0
-        {
-            progress.is_reclaiming = rewrite.run(&handle.tree)?;
-            self.tables.delete_unused_files(handle)?;
-        }
+        let Some(has_run) = self.rewrite(handle, range, live_percent)? else { return Ok(true) };
+        progress.is_reclaiming = has_run;
         if !progress.is_reclaiming {
             progress.postponed.push(table);
         }
@@ -229,14 +354,14 @@ impl Compactor<'_> {
 
 /// Deletes the files of tables from `first` on that never became part of the tree.
 fn delete_partial_tables(
-    handle: &Keyspace,
+    handle: &StoredTree,
     first: TableId,
     _no_flush: &MutexGuard<'_, ()>,
 ) -> Result<()> {
-    let version = handle.tree.current_version();
+    let version = handle.current_version();
     let used: BTreeSet<TableId> = version.iter_tables().map(|table| table.id()).collect();
     let folder = handle.path().join(lsm_tree::file::TABLES_FOLDER);
-    for id in (first..handle.tree.next_table_id()).filter(|id| !used.contains(id)) {
+    for id in (first..handle.next_table_id()).filter(|id| !used.contains(id)) {
         super::redo::remove_if_there(&folder.join(id.to_string()))?;
     }
     Ok(())
@@ -247,26 +372,6 @@ mod tests {
     use super::*;
     use crate::engine::memtable::Memtable;
     use crate::engine::{LsmOptions, WriteBatch};
-
-    #[test]
-    fn large_meta_tree_gathers_more_runs_before_a_compaction() {
-        let dir = tempfile::tempdir().unwrap();
-        let tables = Tables::open(dir.path(), &LsmOptions::default()).unwrap();
-        let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
-        let mut progress = TreeProgress::default();
-        let mut runs_after_flush = |bytes| {
-            let (memtable, mut batch) = (Memtable::default(), WriteBatch::new());
-            batch.put(Tree::Meta, "a", "1").put(Tree::Meta, format!("b{bytes}"), vec![0; bytes]);
-            memtable.write(batch);
-            tables.flush(&memtable).unwrap();
-            let handle = tables.trees()[&Tree::Meta].clone();
-            while compactor.step(Tree::Meta, &handle, &mut progress).unwrap() {}
-            handle.tree.l0_run_count()
-        };
-        assert_eq!((0..12).map(|_| runs_after_flush(1)).max(), Some(3));
-        runs_after_flush(2 * LARGE_META_BYTES as usize);
-        assert_eq!((0..24).map(|_| runs_after_flush(1)).max(), Some(RUNS_MAX / 2 - 1));
-    }
 
     #[test]
     fn space_is_freed_without_a_compaction_once_no_view_needs_it() {
@@ -287,7 +392,7 @@ mod tests {
             || handle.path().join(lsm_tree::file::TABLES_FOLDER).read_dir().unwrap().count();
         let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
         let mut progress = TreeProgress::default();
-        while compactor.step(Tree::Meta, &handle, &mut progress).unwrap() {}
+        while compactor.step(&handle, &mut progress, 0).unwrap() {}
         assert!(progress.retry_from.is_some(), "the compaction was abandoned");
         assert_eq!(files(), 5);
 
@@ -300,6 +405,9 @@ mod tests {
         drop(view);
         tables.delete_unused_files(&handle).unwrap();
         assert_eq!(files(), 1);
-        assert_eq!((handle.get("a").unwrap(), handle.get("b").unwrap()), (Some("1".into()), None));
+        assert_eq!(
+            ["a", "b"].map(|key| handle.get(key, SeqNo::MAX).unwrap()),
+            [Some("1".into()), None]
+        );
     }
 }

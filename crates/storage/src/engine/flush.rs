@@ -35,9 +35,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// could still store must be applied, or their replicas would stop until a restart.
 const DISK_FULL_OVERFLOW_BYTES: u64 = 512 << 20;
 
-/// Lowers the priority of this thread and those that it starts, in favor of threads that serve
+/// Lowers the priority of this thread, in favor of threads that serve
 /// requests. Best effort.
-pub(super) fn lower_priority() {
+fn lower_priority() {
     // Other systems would lower the whole process.
     if cfg!(target_os = "linux") {
         let _ = rustix::process::nice(5);

@@ -1,14 +1,14 @@
 //! Keeps flushes and compactions from running out of disk space.
 //!
-//! fjall keeps the partial tables of a failed ingestion until a restart, and a compaction can be
+//! The library keeps the partial tables of a failed ingestion until a restart, and a compaction can be
 //! larger than any reserve. So a flush starts only if it fits, and a compaction is abandoned when
 //! space gets low: it runs through a filter that keeps every item and checks the disk as it goes.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use fjall::compaction::filter::{
-    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+use lsm_tree::compaction::filter::{
+    CompactionFilter, Context, Factory, ItemAccessor, Verdict,
 };
 
 use super::memtable::Run;
@@ -18,7 +18,7 @@ use crate::disk::{Disk, RealDisk};
 const CHECK_EVERY_BYTES: usize = 256 << 10;
 /// An upper estimate of what a table needs per item for its header, index and filter.
 const ITEM_OVERHEAD_BYTES: usize = 32;
-/// Space for buffered blocks, manifests and the journal.
+/// Space for buffered blocks and manifests.
 const MARGIN_BYTES: u64 = 4 << 20;
 
 /// The free space of an engine's disk.
@@ -54,8 +54,8 @@ impl FreeSpace {
 #[error("too little disk space for a compaction")]
 struct Abandoned;
 
-pub(super) fn is_abandoned(error: &fjall::LsmError) -> bool {
-    matches!(error, fjall::LsmError::Io(io) if io.get_ref().is_some_and(|e| e.is::<Abandoned>()))
+pub(super) fn is_abandoned(error: &lsm_tree::Error) -> bool {
+    matches!(error, lsm_tree::Error::Io(io) if io.get_ref().is_some_and(|e| e.is::<Abandoned>()))
 }
 
 pub(super) fn item_bytes(key: &[u8], value: &[u8]) -> usize {
@@ -78,7 +78,7 @@ struct AbandonWhenFull {
 }
 
 impl CompactionFilter for AbandonWhenFull {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
         self.unchecked_bytes += item_bytes(item.key(), &item.value()?);
         if self.unchecked_bytes >= CHECK_EVERY_BYTES {
             let needed = std::mem::take(&mut self.unchecked_bytes) as u64;

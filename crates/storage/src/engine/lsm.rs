@@ -1,11 +1,11 @@
-//! The engine on disk: recent writes in memory over the tables of fjall, a log-structured merge
-//! tree in Rust.
+//! The engine on disk: recent writes in memory over the log-structured merge trees of the library
+//! `lsm-tree`.
 //!
 //! Writes go to a memtable; after a crash the write-ahead log replays them. A background thread
 //! flushes a full memtable to tables atomically (`engine::flush`, `engine::tables`,
-//! `engine::redo`). So a hot key reaches the disk once per memtable, fjall's own journal and
-//! memtables stay empty, and a crash leaves the state of some flush: a prefix of the batches
-//! (ENGINE-2).
+//! `engine::redo`). So a hot key reaches the disk once per memtable, and a crash leaves the state
+//! of some flush: a prefix of the batches (ENGINE-2). Another thread merges the tables
+//! (`engine::compaction`, `engine::policy`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
 use super::error::{EngineError, Scan};
-use super::flush::{LsmStore, MemtableView, lower_priority};
+use super::flush::{LsmStore, MemtableView};
 use super::lsm_errors::error;
 use super::merged::merge_scans;
 use super::tables::{LsmOptions, Tables, TablesView};
@@ -35,15 +35,8 @@ impl LsmEngine {
     /// # Errors
     /// [`EngineError::Damaged`] when the stored data is corrupt, else [`EngineError::Failed`].
     pub fn open(dir: &Path, options: LsmOptions) -> Result<Self, EngineError> {
-        // On a separate thread: fjall's threads inherit its priority, and some kinds of corruption
-        // make fjall panic.
-        let opened = std::thread::scope(|scope| {
-            let open = || {
-                lower_priority();
-                Tables::open(dir, &options)
-            };
-            scope.spawn(open).join()
-        });
+        // Some kinds of corruption make the library panic.
+        let opened = std::panic::catch_unwind(|| Tables::open(dir, &options));
         let tables = opened.unwrap_or_else(|_| {
             let reason = "the library panicked while opening".to_owned();
             Err(EngineError::Damaged { during: "open", reason })
@@ -65,7 +58,6 @@ impl LsmEngine {
                 kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
             };
             let mut unused: Vec<_> = handle
-                .tree
                 .current_version()
                 .iter_tables()
                 .map(|it| it.metadata.key_range.clone())
@@ -73,11 +65,9 @@ impl LsmEngine {
             unused.retain(|keys| !is_kept(keys));
             unused
                 .iter()
-                .try_for_each(|keys| {
-                    handle.tree.drop_range(keys.min().clone()..=keys.max().clone())
-                })
+                .try_for_each(|keys| handle.drop_range(keys.min().clone()..=keys.max().clone()))
                 .and_then(|()| tables.delete_unused_files(handle))
-                .map_err(|e| error("drop", e.into()))?;
+                .map_err(|e| error("drop", e))?;
         }
         Ok(())
     }
@@ -153,7 +143,11 @@ impl Engine for LsmEngine {
     }
 
     fn disk_bytes(&self) -> Result<u64, EngineError> {
-        self.store.tables().disk_bytes()
+        Ok(self.store.tables().trees().values().map(|tree| tree.disk_space()).sum())
+    }
+
+    fn table_count(&self) -> u64 {
+        self.store.tables().trees().values().map(|tree| tree.table_count() as u64).sum()
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -166,6 +160,12 @@ impl Engine for LsmEngine {
 
     fn reclaim_space(&self) {
         self.store.tables().compactions.request_space();
+    }
+
+    fn defragment(&self) -> Result<(), EngineError> {
+        self.persist()?;
+        self.store.tables().compactions.defragment();
+        Ok(())
     }
 
     fn verify_files(&self) -> FileVerifier {

@@ -1,9 +1,9 @@
-//! Converts the errors of fjall and of the engine's own files.
+//! Converts the errors of the library and of the engine's own files.
 
 use super::error::EngineError;
 use crate::disk::is_disk_full;
 
-/// Converts an IO error from a file outside fjall.
+/// Converts an IO error from a file outside the library.
 pub(super) fn io_error(during: &'static str, source: std::io::Error) -> EngineError {
     if is_disk_full(&source) { EngineError::DiskFull { during } } else { failed(during, source) }
 }
@@ -16,19 +16,13 @@ pub(super) fn failed(
 }
 
 /// Sorts the library's errors into damage, full disks and the rest.
-pub(super) fn error(during: &'static str, source: fjall::Error) -> EngineError {
-    use fjall::{Error, LsmError};
-    match &source {
-        Error::Io(io) | Error::Storage(LsmError::Io(io)) => match io.kind() {
-            _ if is_disk_full(io) => EngineError::DiskFull { during },
-            // Tables and journals have known lengths, so an early end means truncation.
-            std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::InvalidData => {
-                EngineError::Damaged { during, reason: source.to_string() }
-            }
-            _ => failed(during, source),
-        },
-        Error::Poisoned => EngineError::Poisoned { during },
-        Error::KeyspaceDeleted | Error::Locked => failed(during, source),
-        _ => EngineError::Damaged { during, reason: source.to_string() },
+pub(super) fn error(during: &'static str, source: lsm_tree::Error) -> EngineError {
+    use std::io::ErrorKind::{InvalidData, UnexpectedEof};
+    match source {
+        // Tables have known lengths, so an early end means truncation.
+        lsm_tree::Error::Io(io) if !matches!(io.kind(), UnexpectedEof | InvalidData) => {
+            io_error(during, io)
+        }
+        source => EngineError::Damaged { during, reason: source.to_string() },
     }
 }

@@ -13,6 +13,8 @@
 //! - ENGINE-4 A view never changes; a dropped keyspace may vanish from it.
 //! - ENGINE-5 Bytes that fail their checksum are an error, never a missing key.
 
+#[cfg(test)]
+mod age_tests;
 mod arena;
 pub mod batch;
 mod chunked;
@@ -27,6 +29,7 @@ pub mod mem;
 mod memtable;
 mod merged;
 mod persisted;
+mod policy;
 mod range_cache;
 mod reclaim;
 mod redo;
@@ -37,6 +40,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod tree_list;
 mod verify;
 mod watermark;
 
@@ -127,6 +131,11 @@ pub trait Engine: Send + Sync {
     /// [`EngineError::Failed`] when files can't be listed.
     fn disk_bytes(&self) -> Result<u64, EngineError>;
 
+    /// The number of table files.
+    fn table_count(&self) -> u64 {
+        0
+    }
+
     /// Bytes of memory held by caches and write buffers.
     fn memory_bytes(&self) -> u64;
 
@@ -138,6 +147,15 @@ pub trait Engine: Send + Sync {
     /// Starts to free the disk space of deleted keys, in the background. Meant to be repeated every
     /// few seconds while the disk is full.
     fn reclaim_space(&self) {}
+
+    /// Persists, and returns once the disk space of deleted keys is free. The engine does that by
+    /// itself when they are a quarter of a tree. Space that a view still reads stays in use.
+    ///
+    /// # Errors
+    /// As [`Engine::write`].
+    fn defragment(&self) -> Result<(), EngineError> {
+        self.persist()
+    }
 
     /// Reads every pair of every tree to verify all checksums. Linear in the size of the data.
     ///

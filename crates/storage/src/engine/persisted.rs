@@ -1,7 +1,7 @@
 //! A small file that counts persists, to detect an engine that lost one.
 //!
-//! Two slots of 512 bytes, used in turn, so that a torn write spares the one before: `ATOLLPER`,
-//! the count (8 bytes, little endian), CRC32C of the 16 bytes before (4), zeros.
+//! Two slots of 512 bytes, used in turn, so that a torn write spares the one before. The format is
+//! in `docs/formats/engine.md`.
 
 use std::io;
 use std::path::Path;
@@ -18,6 +18,7 @@ const SLOT_BYTES: usize = 512;
 pub(crate) struct PersistedMark {
     file: Box<dyn DiskFile>,
     count: u64,
+    meta_version: u64,
 }
 
 impl PersistedMark {
@@ -27,7 +28,7 @@ impl PersistedMark {
             let file = disk.open(&path, OpenMode::CreateNew)?;
             file.allocate_zeroed(2 * SLOT_BYTES as u64)?;
             disk.sync_dir(dir)?;
-            return Ok(Self { file, count: 0 });
+            return Ok(Self { file, count: 0, meta_version: 0 });
         }
         let file = disk.open(&path, OpenMode::Write)?;
         if file.len()? != 2 * SLOT_BYTES as u64 {
@@ -36,8 +37,9 @@ impl PersistedMark {
         }
         let mut slots = [0; 2 * SLOT_BYTES];
         file.read_at(0, &mut slots)?;
-        let count = slots.chunks(SLOT_BYTES).filter_map(decode).max().unwrap_or(0);
-        Ok(Self { file, count })
+        let newest = slots.chunks(SLOT_BYTES).filter_map(decode).max();
+        let (count, meta_version) = newest.unwrap_or_default();
+        Ok(Self { file, count, meta_version })
     }
 
     /// How many persists were acknowledged, at least.
@@ -45,24 +47,35 @@ impl PersistedMark {
         self.count
     }
 
+    /// The number of the manifest that the tree `Meta` had at that persist; 0 if it is unknown.
+    pub(crate) fn meta_version(&self) -> u64 {
+        self.meta_version
+    }
+
     /// Durably records that persist `count` is complete.
-    pub(crate) fn record(&mut self, count: u64) -> io::Result<()> {
+    pub(crate) fn record(&mut self, count: u64, meta_version: u64) -> io::Result<()> {
         let mut slot = [0; SLOT_BYTES];
         slot[..8].copy_from_slice(MAGIC);
         slot[8..16].copy_from_slice(&count.to_le_bytes());
-        let crc = crc32c(&slot[..16]);
-        slot[16..20].copy_from_slice(&crc.to_le_bytes());
+        slot[20..28].copy_from_slice(&meta_version.to_le_bytes());
+        for end in [16, 28] {
+            let crc = crc32c(&slot[..end]);
+            slot[end..end + 4].copy_from_slice(&crc.to_le_bytes());
+        }
         self.file.write_at(count % 2 * SLOT_BYTES as u64, &slot)?;
         self.file.sync()?;
-        self.count = count;
+        (self.count, self.meta_version) = (count, meta_version);
         Ok(())
     }
 }
 
-fn decode(slot: &[u8]) -> Option<u64> {
-    let count = u64::from_le_bytes(*slot[8..].first_chunk()?);
-    let crc = u32::from_le_bytes(*slot[16..].first_chunk()?);
-    (&slot[..8] == MAGIC && crc == crc32c(&slot[..16])).then_some(count)
+/// Returns the count and the version of `Meta`, which released builds do not write.
+fn decode(slot: &[u8]) -> Option<(u64, u64)> {
+    let number_before = |end: usize| {
+        let crc = u32::from_le_bytes(*slot[end..].first_chunk()?);
+        (crc == crc32c(&slot[..end])).then_some(u64::from_le_bytes(*slot[..end].last_chunk()?))
+    };
+    Some((number_before(16).filter(|_| &slot[..8] == MAGIC)?, number_before(28).unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -79,7 +92,7 @@ mod tests {
             let mut mark = PersistedMark::open(&disk, dir).unwrap();
             assert_eq!(mark.count(), 0);
             for count in 1..=5 {
-                mark.record(count).unwrap();
+                mark.record(count, 2 * count).unwrap();
             }
             assert_eq!(PersistedMark::open(&disk, dir).unwrap().count(), 5);
             disk.overwrite(&dir.join(FILE_NAME), 0, &[0xaa; 20]).unwrap();

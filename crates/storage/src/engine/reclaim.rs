@@ -1,4 +1,5 @@
-//! Frees the space of deleted keys on a disk that is too full for a compaction.
+//! Frees the space of deleted keys in a tree that is too large to be merged as a whole, or on a
+//! disk that is too full for that.
 //!
 //! A compaction needs space for all its output before it frees any input, and reaches a deleted
 //! value only when the levels above it overflow. A *rewrite* takes one table instead, with the
@@ -12,12 +13,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use lsm_tree::{AbstractTree, AnyTree, KeyRange, Result, SeqNo, Table, TableId, UserKey};
 
 use super::free_space::item_bytes;
+use super::memtable::Run;
 use super::tree::KEY_BYTES_MAX;
 
 /// Bytes that one rewrite copies at most. Flushes wait for it.
 const REWRITE_BYTES_MAX: u64 = 96 << 20;
 /// Bytes per new table, well below the size at which the library starts a second one.
 const TABLE_BYTES: usize = 32 << 20;
+
+/// Estimates the bytes that the tombstones of `run` make garbage, before it is added to `tree`.
+pub(super) fn estimate_deleted_bytes(tree: &AnyTree, run: &Run) -> Result<u64> {
+    const SAMPLES_MAX: usize = 16;
+    let tombstones = || run.iter().filter(|(_, value)| value.is_none());
+    let count = tombstones().count();
+    let (mut samples, mut bytes) = (0_usize, 0);
+    for (key, _) in tombstones().step_by(count.div_ceil(SAMPLES_MAX).max(1)) {
+        samples += 1;
+        bytes += item_bytes(key, &tree.get(key, SeqNo::MAX)?.unwrap_or_else(UserKey::empty));
+    }
+    Ok((bytes / samples.max(1) * count) as u64)
+}
+
+/// The key ranges of the tables that have or lie under tombstones, the oldest table last.
+pub(super) fn ranges_with_garbage(tree: &AnyTree) -> Vec<KeyRange> {
+    let version = tree.current_version();
+    let (mut with_tombstones, mut ranges) = (Vec::<&KeyRange>::new(), Vec::new());
+    for table in version.iter_tables() {
+        let range = &table.metadata.key_range;
+        with_tombstones.extend((table.tombstone_count() > 0).then_some(range));
+        if with_tombstones.iter().any(|it| it.overlaps_with_key_range(range)) {
+            ranges.push(range.clone());
+        }
+    }
+    ranges
+}
 
 /// The tables of a tree that were examined, with the number of tombstones above each at the time.
 #[derive(Default)]
@@ -38,7 +67,7 @@ impl Examined {
             let tombstones: u64 = overlap.map(|it| it.tombstone_count()).sum();
             if before.get(&table.id()) == Some(&tombstones) {
                 self.0.insert(table.id(), tombstones);
-            } else if tombstones > 0 && range.max().len() < KEY_BYTES_MAX {
+            } else if tombstones > 0 {
                 candidates.push((table, tombstones));
             }
         }
@@ -71,6 +100,9 @@ impl Rewrite {
     /// Plans to rewrite the tables within `range`, if at most `live_percent` of them is needed.
     pub(super) fn plan(tree: &AnyTree, range: KeyRange, live_percent: u64) -> Result<Option<Self>> {
         let (within, mut others) = partition(tree, &range);
+        if within.is_empty() || range.max().len() >= KEY_BYTES_MAX {
+            return Ok(None);
+        }
         others.retain(|it| it.metadata.key_range.overlaps_with_key_range(&range));
         let stored: u64 = within.iter().map(|it| it.metadata.file_size).sum();
         let bytes_max = REWRITE_BYTES_MAX.min(stored * live_percent / 100);

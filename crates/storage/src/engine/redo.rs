@@ -1,6 +1,6 @@
 //! The redo file: a durable copy of a memtable, written before its flush changes any table.
 //!
-//! fjall cannot ingest into several trees atomically. So a flush first writes its whole memtable
+//! The library cannot ingest into several trees atomically. So a flush first writes its whole memtable
 //! here, and recovery ingests the file again, which is idempotent. The file is synced under a
 //! temporary name and then renamed, so an incomplete file with the final name is corrupt.
 //!

@@ -1,27 +1,23 @@
-//! The on-disk tables, stored by fjall.
+//! The on-disk tables: one tree of the library `lsm-tree` for each [`Tree`], created at its first
+//! flush.
 //!
-//! Each [`Tree`] is a fjall keyspace, created at its first flush. A memtable is ingested as one
-//! sorted run per tree ([`Tables::flush`]), bypassing fjall's journal and memtables, since the
-//! write-ahead log has the data. The redo file makes a flush atomic across trees.
-//!
-//! Each flush is counted in fjall and, after fjall has synced, in a separate file. Tables with a
-//! lower count than that file have lost data.
+//! A memtable is ingested as one sorted run per tree ([`Tables::flush`]). The library's memtables
+//! stay empty. The redo file makes a flush atomic across trees.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
-use fjall::compaction::filter::Factory;
-use fjall::config::{CompressionPolicy, FilterPolicy};
-use fjall::{
-    AbstractTree, CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode,
-    Readable, SeqNo, Snapshot,
+use lsm_tree::config::{CompressionPolicy, FilterPolicy, PinningPolicy};
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, Guard, IterGuardImpl, SeqNo,
+    SequenceNumberCounter,
 };
 use rustix::process::{Resource, getrlimit};
 
@@ -31,20 +27,16 @@ use super::free_space::FreeSpace;
 use super::lsm_errors::{error, failed, io_error};
 use super::memtable::{Memtable, Run};
 use super::persisted::PersistedMark;
+use super::policy::LEVELS;
 use super::range_cache::{self, RangeCache};
+use super::reclaim::estimate_deleted_bytes;
 use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
 use super::table_scan::TableScan;
 use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
+use super::tree_list::{Configure, StoredTree, TreeList, Trees};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
-
-/// The fjall keyspace that holds the engine's own records.
-const OWN_KEYSPACE: &str = "engine";
-const PERSISTED_KEY: &[u8] = b"persisted";
-
-/// More changes than one run of the process makes; the library's counter holds 2^63.
-const RUN_CHANGES_MAX: u64 = 1 << 32;
 
 /// A flush waits for compaction while level 0 of a tree has this many runs.
 pub(super) const RUNS_MAX: usize = 24;
@@ -54,16 +46,12 @@ const RUNS_POLL: Duration = Duration::from_millis(20);
 /// The library's manifest counts the runs of a level in one byte.
 const RUNS_LIMIT: usize = 240;
 
-/// The library's worker recycles its journal. It also compacts each tree once after opening, which
-/// can't be abandoned, so it is started only with free space for the largest compaction.
-const WORKER_FREE_BYTES_MIN: u64 = 4 << 30;
-
 /// How table blocks are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Compression {
     /// Uncompressed.
     None,
-    /// LZ4 from the third level on, where most of the data lies.
+    /// LZ4 below the first 256 MiB of a tree.
     Lz4,
 }
 
@@ -75,9 +63,7 @@ pub struct LsmOptions {
     pub cache_bytes: u64,
     /// The size at which a memtable is flushed. During a flush the next one may grow to twice that.
     pub memtable_bytes: u64,
-    /// Has no effect: one thread runs all compactions.
-    pub worker_threads: usize,
-    /// How new trees store their blocks.
+    /// How new tables store their blocks.
     pub compression: Compression,
     /// A compaction is abandoned when less than this is free on the disk.
     pub compaction_free_bytes_min: u64,
@@ -88,14 +74,11 @@ impl Default for LsmOptions {
         Self {
             cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
-            worker_threads: 1,
             compression: Compression::Lz4,
             compaction_free_bytes_min: 0,
         }
     }
 }
-
-pub(super) type Trees = BTreeMap<Tree, Keyspace>;
 
 /// The count of completed flushes and the progress of the next, which resumes after a full disk.
 struct Flushes {
@@ -112,8 +95,8 @@ impl Flushes {
         self.persisted.count() + 1
     }
 
-    fn end(&mut self) -> std::io::Result<()> {
-        self.persisted.record(self.next())?;
+    fn end(&mut self, trees: &Trees) -> std::io::Result<()> {
+        self.persisted.record(self.next(), meta_version(trees))?;
         self.has_redo = false;
         self.taken.clear();
         Ok(())
@@ -125,22 +108,16 @@ pub(super) struct Tables {
     pub(super) space: FreeSpace,
     pub(super) compactions: Compactions,
     watermark: Watermark,
-    /// Whether the library runs a worker thread.
-    has_worker: bool,
-    /// Dropped trees whose tables are yet to be deleted. Without a worker the library keeps handles
-    /// in its queue, and with them the files.
-    dropped: Mutex<Vec<Keyspace>>,
-    db: Database,
-    own: Keyspace,
-    compression: Compression,
+    /// Views read the tables as of this number.
+    visible_seqno: SequenceNumberCounter,
+    list: TreeList,
+    blocks: Arc<Cache>,
     /// Replaced, never changed, so that a view keeps the trees it began with.
     trees: RwLock<Arc<Trees>>,
     rows: RowCache,
     range_cache: Arc<RangeCache>,
     flushes: Mutex<Flushes>,
     redo: RedoFile,
-    /// The library's folder of trees.
-    trees_dir: PathBuf,
 }
 
 impl Tables {
@@ -150,61 +127,35 @@ impl Tables {
         let persisted = PersistedMark::open(&RealDisk, dir).map_err(|e| failed("open", e))?;
         let (rows_bytes, range_cache_bytes) = (options.cache_bytes / 8, options.cache_bytes / 4);
         let space = FreeSpace::new(dir, options.compaction_free_bytes_min);
-        let filter: Arc<dyn Factory> = Arc::new(space.clone());
-        let has_worker =
-            space.has(WORKER_FREE_BYTES_MIN.saturating_add(options.compaction_free_bytes_min));
-        let db = Database::builder(dir.join("fjall"))
-            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
-            .cache_size(options.cache_bytes - rows_bytes - range_cache_bytes)
-            .worker_threads_unchecked(usize::from(has_worker))
-            .max_cached_files(Some(cached_files_max(getrlimit(Resource::Nofile).current) as usize))
-            .manual_journal_persist(true)
-            .open()
-            .map_err(|e| error("open", e))?;
-        let mut trees = Trees::new();
-        for name in db.list_keyspace_names() {
-            if let Some(tree) = tree_named(&name) {
-                let handle =
-                    open_tree(&db, options.compression, tree).map_err(|e| error("open", e))?;
-                trees.insert(tree, handle);
-            }
+        let blocks = options.cache_bytes - rows_bytes - range_cache_bytes;
+        let blocks = Arc::new(Cache::with_capacity_bytes(blocks));
+        let (root, count) = (dir.join("fjall"), persisted.count());
+        let lost = |what: &str| {
+            let reason = format!("{what}, but persist {count} was acknowledged");
+            Err(EngineError::Damaged { during: "open", reason })
+        };
+        if count > 0 && !TreeList::exists(&root).map_err(|e| failed("open", e))? {
+            return lost("the list of trees is missing");
         }
-        let own = db
-            .keyspace(OWN_KEYSPACE, KeyspaceCreateOptions::default)
+        let visible_seqno = SequenceNumberCounter::default();
+        let configure = configure(options.compression, space.clone(), Arc::clone(&blocks));
+        let (list, trees) = TreeList::open(&root, visible_seqno.clone(), configure)
             .map_err(|e| error("open", e))?;
-        let found = own.get(PERSISTED_KEY).map_err(|e| error("open", e))?;
-        let found = found.and_then(|v| v.first_chunk().copied()).map_or(0, u64::from_le_bytes);
-        if found < persisted.count() {
-            let count = persisted.count();
-            let reason =
-                format!("tables end at persist {found}, but persist {count} was acknowledged");
-            return Err(EngineError::Damaged { during: "open", reason });
-        }
-        // fjall recovers its sequence number from existing trees only, although drops advance it
-        // too and tree ids are reused: a new tree could look older than the drop of its
-        // predecessor. So each start skips far past the previous run's numbers, and persists that.
-        db.supervisor.seqno.fetch_max(db.seqno() + RUN_CHANGES_MAX);
-        own.insert(PERSISTED_KEY, found.to_le_bytes()).map_err(|e| error("open", e))?;
-        db.persist(PersistMode::SyncData).map_err(|e| error("open", e))?;
-        if has_worker {
-            // For `is_library_compacting`.
-            own.rotate_memtable().map_err(|e| error("open", e))?;
+        if meta_version(&trees) < persisted.meta_version() {
+            return lost("the tables are in an earlier state");
         }
         let tables = Self {
             space,
             compactions: Compactions::default(),
             watermark: Watermark::new(),
-            has_worker,
-            dropped: Mutex::default(),
-            db,
-            own,
-            compression: options.compression,
+            visible_seqno,
+            list,
+            blocks,
             trees: RwLock::new(Arc::new(trees)),
             rows: RowCache::new(rows_bytes),
             range_cache: Arc::new(RangeCache::new(range_cache_bytes)),
             flushes: Mutex::new(Flushes { persisted, has_redo: false, taken: BTreeSet::new() }),
             redo: RedoFile::new(dir),
-            trees_dir: dir.join("fjall/keyspaces"),
         };
         tables.finish_flush()?;
         Ok(tables)
@@ -248,8 +199,6 @@ impl Tables {
 
     fn ingest(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
         self.compactions.check()?;
-        // Fails early if one of fjall's threads had an error.
-        self.db.persist(PersistMode::Buffer).map_err(|e| error("flush", e))?;
         self.range_cache.flush_begins();
         for (tree, run) in runs {
             if flushes.taken.contains(&tree) {
@@ -263,34 +212,31 @@ impl Tables {
             self.rows.renew(tree, &run);
             self.range_cache.renew(tree, &run);
             let handle = self.tree_for_write(tree)?;
-            // Not `start_ingestion`, which would hand a compaction to the library's worker.
-            let mut table = handle.tree.ingestion().map_err(|e| error("flush", e.into()))?;
+            let deleted = estimate_deleted_bytes(&handle, &run).map_err(|e| error("flush", e))?;
+            let mut table = handle.ingestion().map_err(|e| error("flush", e))?;
             run.into_iter()
                 .try_for_each(|(key, value)| match value {
                     Some(value) => table.write(key, value),
                     None => table.write_tombstone(key),
                 })
                 .and_then(|()| table.finish())
-                .map_err(|e| error("flush", e.into()))?;
+                .map_err(|e| error("flush", e))?;
+            handle.deleted_bytes.fetch_add(deleted, Relaxed);
             flushes.taken.insert(tree);
         }
         self.range_cache.flush_ended();
-        // Fails if one of fjall's threads met an error.
-        let number = flushes.next().to_le_bytes();
-        self.own.insert(PERSISTED_KEY, number).map_err(|e| error("flush", e))?;
-        self.db.persist(PersistMode::SyncData).map_err(|e| error("flush", e))?;
-        flushes.end().map_err(|e| io_error("flush", e))
+        flushes.end(&self.trees()).map_err(|e| io_error("flush", e))
     }
 
     /// Whether level 0 of a tree can take another run.
-    pub(super) fn has_room(&self, handle: &Keyspace) -> bool {
-        handle.tree.l0_run_count() < RUNS_LIMIT
+    pub(super) fn has_room(&self, handle: &AnyTree) -> bool {
+        handle.l0_run_count() < RUNS_LIMIT
     }
 
     /// Lets compaction catch up for a while if a tree has many runs, unless it lacks the space.
     pub(super) fn wait_for_compaction(&self) {
         let until = Instant::now() + RUNS_WAIT_MAX;
-        while self.trees().values().any(|it| it.tree.l0_run_count() >= RUNS_MAX)
+        while self.trees().values().any(|it| it.l0_run_count() >= RUNS_MAX)
             && !self.compactions.is_space_requested()
             && Instant::now() < until
         {
@@ -298,33 +244,15 @@ impl Tables {
         }
     }
 
-    /// Whether the compactions that the library starts at opening may still run. Its worker takes
-    /// tasks in order, and the flush of `own` was queued after them.
-    pub(super) fn is_library_compacting(&self) -> bool {
-        self.has_worker && self.own.sealed_memtable_count() > 0
-    }
-
     /// A sequence number that no view is below.
     pub(super) fn oldest_in_use(&self) -> SeqNo {
-        self.watermark.advance(self.db.supervisor.snapshot_tracker.get())
+        self.watermark.advance(self.visible_seqno.get())
     }
 
     /// Deletes the replaced tables of a tree that no view reads.
-    pub(super) fn delete_unused_files(&self, handle: &Keyspace) -> lsm_tree::Result<()> {
+    pub(super) fn delete_unused_files(&self, handle: &StoredTree) -> lsm_tree::Result<()> {
         let oldest = self.oldest_in_use();
-        handle.tree.get_version_history_lock().maintenance(handle.path(), oldest)
-    }
-
-    pub(super) fn delete_dropped_tables(&self) -> lsm_tree::Result<()> {
-        let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
-        for handle in &*dropped {
-            if handle.table_count() > 0 && self.space.has(0) {
-                handle.tree.drop_range::<&[u8], _>(..)?;
-            }
-            self.delete_unused_files(handle)?;
-        }
-        dropped.retain(|it| it.table_count() + it.tree.version_free_list_len() > 0);
-        Ok(())
+        handle.get_version_history_lock().maintenance(handle.path(), oldest)
     }
 
     fn flushes(&self) -> MutexGuard<'_, Flushes> {
@@ -337,15 +265,12 @@ impl Tables {
 
     /// The handle of a tree, which is made where it is missing. Making one syncs files; readers
     /// don't wait for it. Trees change only while a flush or a drop is in progress, one at a time.
-    fn tree_for_write(&self, tree: Tree) -> Result<Keyspace, EngineError> {
+    fn tree_for_write(&self, tree: Tree) -> Result<Arc<StoredTree>, EngineError> {
         let trees = self.trees();
         if let Some(handle) = trees.get(&tree) {
             return Ok(handle.clone());
         }
-        let handle = open_tree(&self.db, self.compression, tree).map_err(|e| error("flush", e))?;
-        File::open(&self.trees_dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(|e| io_error("flush", e))?;
+        let handle = Arc::new(self.list.create(tree).map_err(|e| error("flush", e))?);
         let mut next = Trees::clone(&trees);
         next.insert(tree, handle.clone());
         self.set_trees(next);
@@ -377,7 +302,7 @@ impl Tables {
         }
         let trees = self.trees();
         let Some(handle) = trees.get(&tree) else { return Ok(None) };
-        let value = handle.get(key).map_err(|e| error("get", e))?;
+        let value = handle.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
         let Some(value) = value else { return Ok(None) };
         let value = Bytes::copy_from_slice(&value);
         self.rows.keep(tree, key, &value, stamp);
@@ -397,9 +322,9 @@ impl Tables {
         sealed: Option<&Arc<Memtable>>,
     ) -> TablesView {
         let _hold = self.watermark.hold();
-        let (snapshot, trees) = (self.db.snapshot(), self.trees());
+        let (seqno, trees) = (self.visible_seqno.get(), self.trees());
         let stamp = self.range_cache.settle(stamp, sealed);
-        TablesView { snapshot, _hold, trees, range_cache: Arc::clone(&self.range_cache), stamp }
+        TablesView { seqno, _hold, trees, range_cache: Arc::clone(&self.range_cache), stamp }
     }
 
     /// Drops a keyspace's trees. Must not run during a flush.
@@ -407,10 +332,7 @@ impl Tables {
         let mut next = Trees::clone(&self.trees());
         for tree in Tree::of_keyspace(keyspace) {
             if let Some(handle) = next.remove(&tree) {
-                self.db.delete_keyspace(handle.clone()).map_err(|e| error("drop", e))?;
-                if !self.has_worker {
-                    self.dropped.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
-                }
+                self.list.remove(&handle).map_err(|e| error("drop", e))?;
                 self.set_trees(next.clone());
             }
         }
@@ -429,13 +351,8 @@ impl Tables {
         self.redo.write(flushes.next(), &memtable.runs()).map_err(|e| io_error("drop", e))
     }
 
-    pub(super) fn disk_bytes(&self) -> Result<u64, EngineError> {
-        self.db.disk_space().map_err(|e| error("measure", e))
-    }
-
     pub(super) fn memory_bytes(&self) -> u64 {
-        let kept = self.rows.bytes() + self.range_cache.bytes();
-        self.db.cache_size() + self.db.write_buffer_size() + kept
+        self.blocks.size() + self.rows.bytes() + self.range_cache.bytes()
     }
 
     /// The size of the range cache in bytes.
@@ -447,7 +364,7 @@ impl Tables {
 
 /// A consistent view of the tables.
 pub(super) struct TablesView {
-    snapshot: Snapshot,
+    seqno: SeqNo,
     _hold: Arc<SeqNo>,
     trees: Arc<Trees>,
     range_cache: Arc<RangeCache>,
@@ -457,7 +374,7 @@ pub(super) struct TablesView {
 impl TablesView {
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
-        let value = self.snapshot.get(handle, key).map_err(|e| error("get", e))?;
+        let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
         Ok(value.map(Bytes::from))
     }
 
@@ -501,7 +418,7 @@ impl TablesView {
 
     fn read<'a>(
         &'a self,
-        handle: &'a Keyspace,
+        handle: &'a AnyTree,
         range: KeyRange<'_>,
         direction: Direction,
     ) -> Scan<'a> {
@@ -509,8 +426,7 @@ impl TablesView {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
         }
-        let range = (range.0.map(<[u8]>::to_vec), range.1.map(<[u8]>::to_vec));
-        let found = self.snapshot.range::<Vec<u8>, _>(handle, range);
+        let found = handle.range::<&[u8], _>(range, self.seqno, None);
         match direction {
             Direction::Forward => until_error(found),
             Direction::Backward => until_error(found.rev()),
@@ -519,7 +435,7 @@ impl TablesView {
 }
 
 /// The pairs of `found`, ending after the first error.
-fn until_error<'a>(found: impl Iterator<Item = Guard> + 'a) -> Scan<'a> {
+fn until_error<'a>(found: impl Iterator<Item = IterGuardImpl> + 'a) -> Scan<'a> {
     let mut rest = Some(found);
     Box::new(std::iter::from_fn(move || {
         let pair = rest.as_mut()?.next().map(Guard::into_inner);
@@ -530,24 +446,9 @@ fn until_error<'a>(found: impl Iterator<Item = Guard> + 'a) -> Scan<'a> {
     }))
 }
 
-fn tree_name(tree: Tree) -> String {
-    match tree {
-        Tree::Meta => "meta".to_owned(),
-        Tree::Current(keyspace) => format!("current-{keyspace}"),
-        Tree::History(keyspace) => format!("history-{keyspace}"),
-        Tree::Messages(keyspace) => format!("messages-{keyspace}"),
-    }
-}
-
-fn tree_named(name: &str) -> Option<Tree> {
-    let keyspace = |number: &str| number.parse().ok().map(KeyspaceId);
-    match name.split_once('-') {
-        None if name == "meta" => Some(Tree::Meta),
-        Some(("current", number)) => keyspace(number).map(Tree::Current),
-        Some(("history", number)) => keyspace(number).map(Tree::History),
-        Some(("messages", number)) => keyspace(number).map(Tree::Messages),
-        _ => None,
-    }
+/// The number of the newest manifest of the tree `Meta`. It never goes down.
+fn meta_version(trees: &Trees) -> u64 {
+    trees.get(&Tree::Meta).map_or(0, |tree| tree.current_version().id())
 }
 
 /// How many table files an engine keeps open in a process with this limit of open files.
@@ -556,25 +457,28 @@ pub fn cached_files_max(limit: Option<u64>) -> u64 {
     limit.map_or(u64::MAX, |limit| limit / 8).clamp(10, 900)
 }
 
-fn open_tree(db: &Database, compression: Compression, tree: Tree) -> fjall::Result<Keyspace> {
-    db.keyspace(&tree_name(tree), || {
-        let compression = match compression {
-            Compression::None => CompressionPolicy::disabled(),
-            Compression::Lz4 => CompressionPolicy::new([
-                CompressionType::None,
-                CompressionType::None,
-                CompressionType::Lz4,
-            ]),
-        };
-        let options = KeyspaceCreateOptions::default()
-            .manual_journal_persist(true)
-            .data_block_compression_policy(compression);
+fn configure(compression: Compression, space: FreeSpace, blocks: Arc<Cache>) -> Configure {
+    let files_max = cached_files_max(getrlimit(Resource::Nofile).current);
+    let files = Arc::new(DescriptorTable::new(files_max as usize));
+    // The leveled strategy counts levels from its base, as 1. Merges of whole levels count as 6.
+    let is_deep = |level| (2..=5).contains(&level);
+    let compression: [_; LEVELS] = std::array::from_fn(|level| match compression {
+        Compression::Lz4 if is_deep(level) => CompressionType::Lz4,
+        _ => CompressionType::None,
+    });
+    let partitions: [_; LEVELS] = std::array::from_fn(|level| is_deep(level) && level > 2);
+    Box::new(move |config, tree| {
+        let config = config
+            .use_cache(Arc::clone(&blocks))
+            .use_descriptor_table(Some(Arc::clone(&files)))
+            .with_compaction_filter_factory(Some(Arc::new(space.clone())))
+            .data_block_compression_policy(CompressionPolicy::new(compression))
+            .index_block_partitioning_policy(PinningPolicy::new(partitions))
+            .filter_block_partitioning_policy(PinningPolicy::new(partitions));
         match tree {
-            Tree::Current(_) => options,
+            Tree::Current(_) | Tree::Messages(_) => config,
             // Filters serve lookups of single keys that may not be there, which are rare in these.
-            Tree::History(_) | Tree::Messages(_) | Tree::Meta => {
-                options.filter_policy(FilterPolicy::disabled())
-            }
+            Tree::History(_) | Tree::Meta => config.filter_policy(FilterPolicy::disabled()),
         }
     })
 }

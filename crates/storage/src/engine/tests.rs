@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_base::Rng;
+use lsm_tree::AbstractTree;
 
 use std::ops::Bound;
 
@@ -34,12 +35,7 @@ struct LsmBench {
 }
 
 fn tiny() -> LsmOptions {
-    LsmOptions {
-        cache_bytes: 1 << 20,
-        memtable_bytes: 16 << 10,
-        worker_threads: 1,
-        ..LsmOptions::default()
-    }
+    LsmOptions { cache_bytes: 1 << 20, memtable_bytes: 16 << 10, ..LsmOptions::default() }
 }
 
 impl LsmBench {
@@ -337,24 +333,28 @@ fn full_memory_engine_refuses_writes() {
 }
 
 #[test]
-fn fjall_that_lost_a_persist_is_damaged() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
-    for n in 0..20_u8 {
-        engine.write(WriteBatch::new().put(Tree::Meta, vec![n], vec![n; 100]).clone()).unwrap();
-        engine.persist().unwrap();
+fn engine_that_lost_a_persist_is_damaged() {
+    let remove = |path: &str| {
+        let path = path.to_owned();
+        move |dir: &std::path::Path| std::fs::remove_dir_all(dir.join(&path)).unwrap()
+    };
+    let go_back = |dir: &std::path::Path| {
+        let mut mark = super::persisted::PersistedMark::open(&crate::RealDisk, dir).unwrap();
+        mark.record(mark.count() + 1, mark.meta_version() + 100).unwrap();
+    };
+    let losses: [&dyn Fn(&std::path::Path); 4] =
+        [&remove("fjall"), &remove("fjall/keyspaces/0"), &remove("fjall/keyspaces/3"), &go_back];
+    for lose in losses {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = LsmEngine::open(dir.path(), tiny()).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(Tree::Meta, b("k"), b("v")).put(TREES[1], b("k"), b("v"));
+        engine.write(batch).unwrap();
+        drop(engine);
+        lose(dir.path());
+        let damaged = LsmEngine::open(dir.path(), tiny()).err();
+        assert!(matches!(damaged, Some(EngineError::Damaged { .. })), "{damaged:?}");
     }
-    drop(engine);
-    let journals = std::fs::read_dir(dir.path().join("fjall")).unwrap();
-    let journal = journals
-        .map(|entry| entry.unwrap().path())
-        .find(|path| path.extension().is_some_and(|e| e == "jnl"))
-        .unwrap();
-    let mut bytes = std::fs::read(&journal).unwrap();
-    bytes[700] ^= 4;
-    std::fs::write(&journal, bytes).unwrap();
-    let damaged = LsmEngine::open(dir.path(), tiny()).err();
-    assert!(matches!(damaged, Some(EngineError::Damaged { .. })), "{damaged:?}");
 }
 
 #[test]
@@ -389,7 +389,7 @@ fn table_bit_flip_is_reported_as_damage() {
     }
 }
 
-fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
+pub(super) fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
     let mut found = Vec::new();
     // Files come and go while the engine compacts.
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {

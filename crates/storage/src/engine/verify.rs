@@ -1,4 +1,4 @@
-//! Compares table files with the checksums that fjall recorded when it wrote them.
+//! Compares table files with the checksums that the library recorded when it wrote them.
 //!
 //! A scan would not do: it is served from the caches, and skips filters and indexes.
 
@@ -7,13 +7,13 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use fjall::{AbstractTree, Keyspace};
+use lsm_tree::{AbstractTree, AnyTree};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::EngineError;
-use super::tables::Trees;
 use super::tree::Tree;
+use super::tree_list::Trees;
 
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -84,8 +84,8 @@ impl Iterator for TableVerifier {
     }
 }
 
-fn files(tree: &Keyspace) -> Vec<TableFile> {
-    let version = tree.tree.current_version();
+fn files(tree: &AnyTree) -> Vec<TableFile> {
+    let version = tree.current_version();
     version.iter_tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128())).collect()
 }
 

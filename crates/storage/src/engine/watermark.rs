@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fjall::SeqNo;
+use lsm_tree::SeqNo;
 
 /// Sequence numbers in rising order. A view shares the one that was last when it began.
 pub(super) struct Watermark(Mutex<VecDeque<Arc<SeqNo>>>);

@@ -1,0 +1,320 @@
+//! The folders of the engine's trees, and the list that names them.
+//!
+//! The layout is that of the library fjall, which the released builds open: a node must be able to
+//! go back to one of them until its cluster is upgraded. The list is a tree itself, in folder 0.
+//! See `docs/formats/engine.md`.
+//!
+//! A tree's folder is complete before the list names it, and is deleted only after the list has
+//! ceased to. So a folder without a name is garbage, and a name without a folder is damage.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use atoll_base::KeyspaceId;
+use lsm_tree::{AbstractTree, AnyTree, Config, Guard, Result, SeqNo, SequenceNumberCounter};
+
+use super::tree::Tree;
+use crate::disk::own_entries;
+
+const LIST_NUMBER: u64 = 0;
+/// The list is merged into one table when it has more.
+const LIST_TABLES_MAX: usize = 4;
+const TABLE_BYTES: u64 = 64 << 20;
+
+/// The tree in which released builds count their flushes. They refuse a count that is too small.
+const COUNT_TREE: &str = "engine";
+const COUNT_KEY: &str = "persisted";
+/// They keep that count in a journal too, and can't open a folder that has none.
+const JOURNAL: &str = "0.jnl";
+
+/// The settings that released builds read for each tree. This build ignores them.
+const RELEASED_SETTINGS: [(&str, &[u8]); 20] = [
+    ("compaction_strategy", b"LeveledCompaction"),
+    ("data_block_compression_policy", &[3, 0, 0, 1]),
+    ("data_block_hash_ratio_policy", &[1, 0, 0, 0, 0]),
+    ("data_block_restart_interval_policy", &[2, 10, 16]),
+    ("data_block_size_policy", &[1, 0, 16, 0, 0]),
+    ("expect_point_read_hits", &[0]),
+    ("filter_block_partitioning_policy", &[4, 0, 0, 0, 1]),
+    ("filter_block_pinning_policy", &[2, 1, 0]),
+    ("filter_policy", &[1, 1, 0, 0, 0, 32, 65]),
+    ("index_block_compression_policy", &[1, 0]),
+    ("index_block_partitioning_policy", &[4, 0, 0, 0, 1]),
+    ("index_block_pinning_policy", &[3, 1, 1, 0]),
+    ("index_block_restart_interval_policy", &[1, 1]),
+    ("level_count", &[7]),
+    ("leveled_l0_threshold", &[4]),
+    ("leveled_level_ratio_policy", &[1, 0, 0, 32, 65]),
+    ("leveled_target_size", &TABLE_BYTES.to_le_bytes()),
+    ("manual_journal_persist", &[1]),
+    ("max_memtable_size", &TABLE_BYTES.to_le_bytes()),
+    ("version", &[3]),
+];
+
+pub(super) type Trees = BTreeMap<Tree, Arc<StoredTree>>;
+
+/// Completes the settings of a tree.
+pub(super) type Configure = Box<dyn Fn(Config, Tree) -> Config + Send + Sync>;
+
+/// An open tree. Once it is dropped from the list, its last handle deletes its files.
+pub(super) struct StoredTree {
+    tree: AnyTree,
+    number: u64,
+    /// An estimate of the bytes that tombstones have made garbage, since that was last removed.
+    pub(super) deleted_bytes: AtomicU64,
+    folder: TreeFolder,
+}
+
+struct TreeFolder {
+    path: PathBuf,
+    is_dropped: AtomicBool,
+}
+
+impl StoredTree {
+    pub(super) fn path(&self) -> &Path {
+        &self.folder.path
+    }
+}
+
+impl Deref for StoredTree {
+    type Target = AnyTree;
+
+    fn deref(&self) -> &AnyTree {
+        &self.tree
+    }
+}
+
+impl Drop for StoredTree {
+    fn drop(&mut self) {
+        if self.folder.is_dropped.load(Relaxed) {
+            // Otherwise the cache of open files would keep their space in use.
+            let version = self.tree.current_version();
+            version.iter_tables().for_each(|table| table.is_deleted.store(true, Relaxed));
+        }
+    }
+}
+
+impl Drop for TreeFolder {
+    fn drop(&mut self) {
+        if self.is_dropped.load(Relaxed) {
+            // The next start deletes what is left.
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+}
+
+/// Creates, opens and drops trees.
+pub(super) struct TreeList {
+    root: PathBuf,
+    list: AnyTree,
+    next_number: AtomicU64,
+    /// All trees share their sequence numbers, so that one number is a view of all.
+    next_seqno: SequenceNumberCounter,
+    visible_seqno: SequenceNumberCounter,
+    configure: Configure,
+}
+
+impl TreeList {
+    /// Whether `root` has a list.
+    pub(super) fn exists(root: &Path) -> io::Result<bool> {
+        is_tree(&folder_of(root, LIST_NUMBER))
+    }
+
+    /// Opens or creates the list in `root`, and opens its trees.
+    pub(super) fn open(
+        root: &Path,
+        visible_seqno: SequenceNumberCounter,
+        configure: Configure,
+    ) -> Result<(Self, Trees)> {
+        fs::create_dir_all(root)?;
+        let next_seqno = SequenceNumberCounter::default();
+        let list =
+            Config::new(folder_of(root, LIST_NUMBER), next_seqno.clone(), visible_seqno.clone());
+        let (root, list, next_number) = (root.to_owned(), list.open()?, AtomicU64::new(1));
+        let this = Self { root, list, next_number, next_seqno, visible_seqno, configure };
+        this.skip_seqnos_of(&this.list);
+
+        let journals = this.journals()?;
+        let is_own = matches!(&journals[..], [(_, 0)]);
+        let (mut trees, mut count_tree, mut lost) = (Trees::new(), None, Vec::new());
+        let names = this.names()?;
+        for (&number, name) in &names {
+            this.next_number.fetch_max(number + 1, Relaxed);
+            if !is_tree(&folder_of(&this.root, number))? {
+                // Released builds leave such a name after a crash, and write the tree again.
+                lost.push(number);
+            } else if let Some(tree) = tree_named(name) {
+                trees.insert(tree, Arc::new(this.open_tree(number, tree)?));
+            } else if name == COUNT_TREE && !is_own {
+                count_tree = Some(this.open_tree(number, Tree::Meta)?);
+            }
+        }
+        if let Some(number) = lost.first().filter(|_| is_own) {
+            let text = format!("the folder of tree {number} is missing");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text).into());
+        }
+        this.delete_unlisted(&names)?;
+        if !is_own {
+            lost.iter().try_for_each(|number| this.write_entry(*number, None))?;
+            this.take_over(count_tree, journals)?;
+        }
+        Ok((this, trees))
+    }
+
+    /// Makes a new folder, or one that a released build has written, one that both builds open.
+    fn take_over(
+        &self,
+        count_tree: Option<StoredTree>,
+        journals: Vec<(PathBuf, u64)>,
+    ) -> Result<()> {
+        let count_tree =
+            count_tree.map_or_else(|| self.create_named(COUNT_TREE, Tree::Meta), Ok)?;
+        let mut table = count_tree.ingestion()?;
+        table.write(COUNT_KEY, u64::MAX.to_le_bytes())?;
+        table.finish()?;
+        for tree in [&*count_tree, &self.list] {
+            merge_into_one_table(tree)?;
+        }
+        File::create(self.root.join("lock"))?;
+        let mut version = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(self.root.join("version"))?;
+        version.write_all(b"FJL\x03")?;
+        version.sync_all()?;
+        File::open(&self.root)?.sync_all()?;
+        // One empty journal marks the end of all this.
+        File::create(self.root.join(JOURNAL))?.sync_all()?;
+        for (path, _) in journals.iter().filter(|(path, _)| !path.ends_with(JOURNAL)) {
+            fs::remove_file(path)?;
+        }
+        for folder in self.root.ancestors().take(2) {
+            File::open(folder)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// The journals of released builds, and their lengths.
+    fn journals(&self) -> io::Result<Vec<(PathBuf, u64)>> {
+        let paths = own_entries(&self.root)?.into_iter().map(|entry| entry.path());
+        let journals = paths.filter(|path| path.extension().is_some_and(|it| it == "jnl"));
+        journals.map(|path| Ok((path.clone(), path.metadata()?.len()))).collect()
+    }
+
+    fn names(&self) -> Result<BTreeMap<u64, String>> {
+        let mut names = BTreeMap::new();
+        for entry in self.list.prefix("n", SeqNo::MAX, None) {
+            let (key, name) = entry.into_inner()?;
+            let number = key.last_chunk().ok_or(lsm_tree::Error::Unrecoverable)?;
+            names.insert(u64::from_be_bytes(*number), String::from_utf8_lossy(&name).into_owned());
+        }
+        Ok(names)
+    }
+
+    fn delete_unlisted(&self, names: &BTreeMap<u64, String>) -> io::Result<()> {
+        for entry in own_entries(&self.root.join("keyspaces"))? {
+            let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            if let Some(number) = number.filter(|it| *it != LIST_NUMBER && !names.contains_key(it))
+            {
+                self.next_number.fetch_max(number + 1, Relaxed);
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn open_tree(&self, number: u64, tree: Tree) -> Result<StoredTree> {
+        let path = folder_of(&self.root, number);
+        let config = Config::new(&path, self.next_seqno.clone(), self.visible_seqno.clone());
+        let tree = (self.configure)(config, tree).open()?;
+        self.skip_seqnos_of(&tree);
+        // Without a better estimate, each tombstone hides a value of the average size.
+        let (tombstones, items) = (tree.tombstone_count(), tree.approximate_len() as u64);
+        let deleted_bytes = tree.disk_space() / (items - tombstones).max(1) * tombstones;
+        let folder = TreeFolder { path, is_dropped: false.into() };
+        Ok(StoredTree { tree, number, deleted_bytes: deleted_bytes.into(), folder })
+    }
+
+    fn skip_seqnos_of(&self, tree: &AnyTree) {
+        let next = tree.get_highest_persisted_seqno().unwrap_or(0) + 1;
+        self.next_seqno.fetch_max(next);
+        self.visible_seqno.fetch_max(next);
+    }
+
+    /// Creates an empty tree, durably.
+    pub(super) fn create(&self, tree: Tree) -> Result<StoredTree> {
+        self.create_named(&tree_name(tree), tree)
+    }
+
+    fn create_named(&self, name: &str, tree: Tree) -> Result<StoredTree> {
+        let created = self.open_tree(self.next_number.fetch_add(1, Relaxed), tree)?;
+        File::open(self.root.join("keyspaces"))?.sync_all()?;
+        self.write_entry(created.number, Some(name))?;
+        Ok(created)
+    }
+
+    /// Drops a tree from the list, durably.
+    pub(super) fn remove(&self, tree: &StoredTree) -> Result<()> {
+        self.write_entry(tree.number, None)?;
+        tree.folder.is_dropped.store(true, Relaxed);
+        Ok(())
+    }
+
+    /// Sets or deletes the name and the settings of a tree. After an error the list is as before.
+    fn write_entry(&self, number: u64, name: Option<&str>) -> Result<()> {
+        if self.list.table_count() >= LIST_TABLES_MAX {
+            merge_into_one_table(&self.list)?;
+        }
+        let key = |kind: &[u8], name: &str| [kind, &number.to_be_bytes(), name.as_bytes()].concat();
+        let settings = RELEASED_SETTINGS.map(|(setting, value)| (key(b"c", setting), value));
+        let mut table = self.list.ingestion()?;
+        for (key, value) in
+            settings.into_iter().chain([(key(b"n", ""), name.unwrap_or("").as_bytes())])
+        {
+            match name {
+                Some(_) => table.write(key, value)?,
+                None => table.write_tombstone(key)?,
+            }
+        }
+        table.finish()
+    }
+}
+
+/// For a tree that has no views.
+fn merge_into_one_table(tree: &AnyTree) -> Result<()> {
+    if tree.table_count() > 1 { tree.major_compact(TABLE_BYTES, SeqNo::MAX) } else { Ok(()) }
+}
+
+fn folder_of(root: &Path, number: u64) -> PathBuf {
+    root.join("keyspaces").join(number.to_string())
+}
+
+fn is_tree(folder: &Path) -> io::Result<bool> {
+    folder.join(lsm_tree::file::CURRENT_VERSION_FILE).try_exists()
+}
+
+fn tree_name(tree: Tree) -> String {
+    match tree {
+        Tree::Meta => "meta".to_owned(),
+        Tree::Current(keyspace) => format!("current-{keyspace}"),
+        Tree::History(keyspace) => format!("history-{keyspace}"),
+        Tree::Messages(keyspace) => format!("messages-{keyspace}"),
+    }
+}
+
+fn tree_named(name: &str) -> Option<Tree> {
+    let keyspace = |number: &str| number.parse().ok().map(KeyspaceId);
+    match name.split_once('-') {
+        None if name == "meta" => Some(Tree::Meta),
+        Some(("current", number)) => keyspace(number).map(Tree::Current),
+        Some(("history", number)) => keyspace(number).map(Tree::History),
+        Some(("messages", number)) => keyspace(number).map(Tree::Messages),
+        _ => None,
+    }
+}
