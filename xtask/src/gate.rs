@@ -50,6 +50,7 @@ pub(crate) const UPGRADE_OLDER: Step =
 pub(crate) const INSTALL_CLIENTS: Step = ("installation of applications", clients::install);
 pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test);
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
+pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
 pub(crate) const DIST: Step = ("distribution build", |root| {
     ensure!(dist::run(root)?, "a build or the training failed");
     Ok(())

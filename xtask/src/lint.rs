@@ -76,7 +76,7 @@ pub(crate) fn clippy(root: &Path) -> Result<()> {
 pub(crate) fn minimal_client(root: &Path) -> Result<()> {
     const CLIENT: &str = "--quiet --locked -p atoll-client --no-default-features";
     const PACKAGES_MAX: usize = 140;
-    const LEFT_OUT: [&str; 4] = ["fjall ", "atoll-raft ", "atoll-state-machine ", "ruzstd "];
+    const LEFT_OUT: [&str; 4] = ["lsm-tree ", "atoll-raft ", "atoll-state-machine ", "ruzstd "];
     let tree = cargo(root, &format!("tree {CLIENT} --edges no-dev --prefix none")).output()?;
     let tree = String::from_utf8_lossy(&tree.stdout);
     let packages: BTreeSet<_> = tree.lines().map(|it| it.trim_end_matches(" (*)")).collect();

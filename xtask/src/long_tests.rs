@@ -22,7 +22,7 @@ const PEERS: &str = "etcd etcdctl nats-server chromedriver dpkg-deb fakeroot sys
 pub(crate) fn build(root: &Path) -> Result<()> {
     require(&mut cargo(
         root,
-        &format!("build --quiet --profile ci {BUILD} {TARGETS} --example walk"),
+        &format!("build --quiet --profile ci {BUILD} {TARGETS} --example walk --example aging"),
     ))
 }
 
@@ -93,6 +93,13 @@ pub(crate) fn walk_fixed_seeds(_root: &Path) -> Result<()> {
 /// repeats it.
 pub(crate) fn walk() -> Result<Command> {
     Ok(Command::new(target_folder()?.join("ci/examples/walk")))
+}
+
+/// Ages an engine by 100,000 flushes, which must not make it a quarter slower or larger. On a disk
+/// their syncs alone would take the time of a soak.
+pub(crate) fn age_engine(_root: &Path) -> Result<()> {
+    let in_memory = Some("/dev/shm").filter(|it| Path::new(it).is_dir());
+    require(Command::new(target_folder()?.join("ci/examples/aging")).arg("100000").args(in_memory))
 }
 
 #[cfg(test)]

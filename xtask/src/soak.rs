@@ -22,8 +22,12 @@ const PREPARATION: &[Step] = &[
 ];
 
 /// Suites of a fixed length, and the tasks of `cargo x` that replay them.
-const SUITES: &[(Step, &str)] =
-    &[(gate::UPGRADE_OLDER, "upgrade-older"), (gate::CLIENTS, "clients"), (gate::SPARK, "spark")];
+const SUITES: &[(Step, &str)] = &[
+    (gate::UPGRADE_OLDER, "upgrade-older"),
+    (gate::CLIENTS, "clients"),
+    (gate::SPARK, "spark"),
+    (gate::AGING, "aging"),
+];
 
 /// Tries new seeds for some time. The error of a failure is the command that replays it.
 type Search = fn(&Path, u64, Duration) -> Result<()>;

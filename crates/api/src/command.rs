@@ -6,9 +6,11 @@ use atoll_base::{ClientId, LeaseId, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
 use crate::expiry::Expiry;
+use crate::history_op::HistoryOp;
 use crate::lease_op::LeaseOp;
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
+use crate::mark_op::MarkOp;
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
@@ -92,6 +94,10 @@ pub enum Op {
     UpgradeRules,
     /// As `UpgradeRules`, and from here on commands and entries have a budget. Leader only.
     UseFormat4Rules,
+    /// A command on the history. Since format 4.
+    History(HistoryOp),
+    /// A command on the fencing marks. Since format 4.
+    Marks(MarkOp),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

@@ -14,10 +14,12 @@ use crate::command::{
     PutOp, Relation, TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
+use crate::history_op::{HistoryOp, LIMIT, MOVE_CHANGES};
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
+use crate::mark_op::{MarkOp, RAISE, SWEEP};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
 use crate::stream_codec::{CREATE, DELETE_CONSUMER, LATER_FIRST, LATER_LAST, PULL, UPDATE};
@@ -50,6 +52,7 @@ const OP_EXPIRE_KEYS: u8 = 73;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
+// 83 to 85 are commands on history, 86 and 87 on fencing marks.
 // 96 to 127 are stream commands.
 const STEP_RANGE: u8 = 4;
 
@@ -143,6 +146,8 @@ fn number(op: &Op) -> u8 {
         Op::CommitOnce(_) => OP_COMMIT_ONCE,
         Op::Split(_) => OP_SPLIT,
         Op::Merge(op) => op.number(),
+        Op::History(op) => op.number(),
+        Op::Marks(op) => op.number(),
     }
 }
 
@@ -166,6 +171,8 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::Stream(op) => op.encode(w),
         Op::Split(split) => split.encode(w),
         Op::Merge(op) => op.encode(w),
+        Op::History(op) => op.encode(w),
+        Op::Marks(op) => op.encode(w),
         Op::Guarded(GuardedOp { guards, op }) => {
             encode_op(op, w.list(guards, Guard::encode).u8(number(op)));
         }
@@ -205,6 +212,8 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
         PREPARE..=FORGET => Op::Intent(IntentOp::decode(number, r)?),
+        LIMIT..=MOVE_CHANGES => Op::History(HistoryOp::decode(number, r)?),
+        RAISE..=SWEEP => Op::Marks(MarkOp::decode(number, r)?),
         CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
         CREATE..=DELETE_CONSUMER | UPDATE..=PULL | LATER_FIRST..=LATER_LAST => {
             Op::Stream(StreamOp::decode(number, r)?)

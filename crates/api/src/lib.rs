@@ -11,7 +11,8 @@
 //! - [`description`]: the properties of each command, which all rules about commands read.
 //! - [`refusal`]: the reasons of failures that callers distinguish.
 //! - [`batch`]: the commands of one log entry.
-//! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`]: one kind of command each.
+//! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`], [`history_op`],
+//!   [`mark_op`]: one kind of command each.
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
@@ -24,10 +25,12 @@ pub mod compare;
 pub mod description;
 pub mod event;
 mod expiry;
+pub mod history_op;
 pub mod lease_op;
 pub mod load_op;
 mod lock_codec;
 pub mod lock_op;
+pub mod mark_op;
 mod pull_codec;
 pub mod pull_load;
 pub mod pull_op;
@@ -54,12 +57,14 @@ pub use command::{
 pub use description::{Description, Proposer, Right, Space, Target, Waits};
 pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
+pub use history_op::{HistoryLimits, HistoryOp, ShardHistory};
 pub use lease_op::{LeaseOp, LeaseReply};
 pub use load_op::{ConsumerPosition, LoadData, LoadLeaseOp, LoadOp};
 pub use lock_op::{
     AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,
     LockRequestId, LockRequestState, Mode, Token, Wait,
 };
+pub use mark_op::{MarkOp, Swept, ValidTokens};
 pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
 pub use record::{KeyValue, Record};
 pub use reply::{IntentReply, Reply, TxnResult};

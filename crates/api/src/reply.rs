@@ -7,6 +7,7 @@ use atoll_base::{Code, Failure, Revision};
 
 use crate::lease_op::LeaseReply;
 use crate::lock_op::LockReply;
+use crate::mark_op::Swept;
 use crate::pull_op::PullReply;
 use crate::query::RangePage;
 use crate::record::KeyValue;
@@ -79,6 +80,10 @@ pub enum Reply {
     Stream(StreamReply),
     /// The reply to a command for JetStream's API.
     Pull(PullReply),
+    /// The reply to a sweep of fencing marks.
+    Swept(Swept),
+    /// The reply to a command that returns nothing.
+    Done,
     /// A refusal.
     Failed(Failure),
 }
@@ -140,6 +145,8 @@ impl Reply {
             | Self::Lock(_)
             | Self::Stream(_)
             | Self::Pull(_)
+            | Self::Swept(_)
+            | Self::Done
             | Self::Failed(_) => None,
         }
     }

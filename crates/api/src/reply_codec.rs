@@ -12,6 +12,7 @@ use crate::command_codec::{FORGET, PREPARE};
 use crate::lease_op::{LeaseReply, REPLY_COPY_GRANTED, REPLY_ENDED, REPLY_GRANTED};
 use crate::lock_codec::{REPLY_ACQUIRED, REPLY_DONE};
 use crate::lock_op::LockReply;
+use crate::mark_op::Swept;
 use crate::pull_codec::REPLY_PULL;
 use crate::pull_op::PullReply;
 use crate::query::RangePage;
@@ -30,6 +31,8 @@ const FAILED: u8 = 8;
 const RANGE: u8 = 9;
 const COMMITTED_ONCE: u8 = 53;
 const SPLIT: u8 = 56;
+const DONE: u8 = 83;
+const SWEPT: u8 = 87;
 // Tags 16 and 17: leases; 18 to 21: locks; 33 to 35 and 46: streams; 48 to 52: cross-shard
 // transactions.
 
@@ -61,6 +64,8 @@ impl Reply {
             }
             Self::Stream(reply) => reply.encode(w),
             Self::Pull(reply) => reply.encode(w.u8(REPLY_PULL)),
+            Self::Swept(swept) => swept.encode(w.u8(SWEPT)),
+            Self::Done => drop(w.u8(DONE)),
             Self::Failed(failure) => encode_failure(failure, w.u8(FAILED)),
         }
     }
@@ -92,6 +97,8 @@ impl Reply {
             },
             SESSIONS_EXPIRED => Self::SessionsExpired { count: r.varint("reply count")? },
             SPLIT => Self::Reshaped { revision: Revision(r.varint("reply revision")?) },
+            SWEPT => Self::Swept(Swept::decode(r)?),
+            DONE => Self::Done,
             FAILED => Self::Failed(decode_failure(r)?),
             REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED => {
                 Self::Lease(LeaseReply::decode(tag, r)?)

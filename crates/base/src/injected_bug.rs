@@ -191,6 +191,12 @@ bugs! {
     MergedStillRunning,
     /// The refusal of a command whose keys went to another shard is kept as its reply.
     StaleEpochStored,
+    /// A split does not give the child the segments with the changes of its keys.
+    SegmentsNotSplit,
+    /// A shard without writes does not collect its compacted history.
+    IdleHistoryKept,
+    /// Fencing marks are swept, and nothing refuses their stale tokens any more.
+    MarksSweptWithoutMinimum,
 }
 
 /// True when this bug is injected on this thread; constant `false` in shipped builds.

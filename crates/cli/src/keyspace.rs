@@ -18,6 +18,7 @@ use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
 use super::place::{PlaceArgs, PolicyArgs};
 use super::text::{Encoding, TextArgs};
+use crate::history::HistoryArgs;
 use crate::set_replicas::SetReplicasArgs;
 
 /// `atoll keyspace`.
@@ -48,6 +49,10 @@ enum KeyspaceCommand {
     ///
     /// Repeat the command to wait again.
     SetReplicas(SetReplicasArgs),
+    /// Show or change how much history each shard of a keyspace keeps
+    ///
+    /// The flags replace all limits. The oldest history goes as soon as one limit is exceeded.
+    History(HistoryArgs),
     /// Split a shard online
     Split {
         #[command(flatten)]
@@ -155,6 +160,7 @@ impl KeyspaceArgs {
         match self.command {
             KeyspaceCommand::Create(args) => args.run().await?,
             KeyspaceCommand::Recover(args) => args.run().await?,
+            KeyspaceCommand::History(args) => args.run().await?,
             KeyspaceCommand::List(connect) => list(&connect).await?,
             KeyspaceCommand::Place(args) => {
                 let client = args.connect.client().await?;

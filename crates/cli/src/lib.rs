@@ -23,6 +23,7 @@ mod exit;
 mod expiry;
 mod export;
 mod guard;
+mod history;
 mod import;
 mod input_lines;
 mod job;
@@ -95,6 +96,10 @@ pub enum Command {
     Import(import::ImportArgs),
     /// Export records to a file
     Export(export::ExportArgs),
+    /// Delete the history of a keyspace, and free its disk space
+    ///
+    /// Reads and watches at the deleted revisions fail afterwards.
+    Compact(history::CompactArgs),
     /// Run and manage MapReduce jobs
     Job(job::JobArgs),
     /// Manage keyspaces
@@ -176,6 +181,7 @@ async fn dispatch(command: Command) -> Result<Ended, Problem> {
         Command::Stream(args) => args.run().await,
         Command::Import(args) => args.run().await,
         Command::Export(args) => args.run().await,
+        Command::Compact(args) => args.run().await,
         Command::Job(args) => args.run().await,
         Command::Keyspace(args) => args.run().await,
         Command::Cluster(args) => args.run().await,

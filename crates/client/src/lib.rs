@@ -73,11 +73,11 @@ pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_api::{
     AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
-    DeliveryId, Event, EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp,
-    LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply, LockRequestId,
-    Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation, Retention,
-    StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp,
-    TxnResult, TxnStep, Unsettled, Wait, Write,
+    DeliveryId, Event, EventKind, Guard, Header, HistoryLimits, KeyEnd, KeyRange, KeyValue,
+    Leadership, LeaseOp, LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply,
+    LockRequestId, Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation,
+    Retention, ShardHistory, StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep,
+    StreamUpdate, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait, Write,
 };
 pub use atoll_base::{
     ClusterFormat, Code, Direction, Failure, Happened, InSyncRecord, KeyspaceId, LeaseId, NodeId,

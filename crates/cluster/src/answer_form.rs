@@ -59,14 +59,16 @@ impl LeaderlessOp {
             | RequestBody::LeaseOutside { .. }
             | RequestBody::Leases { .. } => Err("leases"),
             RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
+            RequestBody::History => Err("history"),
             RequestBody::Report | RequestBody::NodeHealth | RequestBody::Scrub(_) => Err("reports"),
             RequestBody::Check { .. } => Err("conditions"),
             RequestBody::DelayWrites { .. }
             | RequestBody::Reserve(_)
             | RequestBody::AwaitResolved => Err("transactions"),
-            RequestBody::Lock { .. } | RequestBody::Locks { .. } | RequestBody::Observe { .. } => {
-                Err("locks")
-            }
+            RequestBody::Lock { .. }
+            | RequestBody::Locks { .. }
+            | RequestBody::Observe { .. }
+            | RequestBody::ValidTokens => Err("locks"),
             RequestBody::Stream(_) => Err("streams"),
             RequestBody::Transfer(_) => Err("leaders"),
             RequestBody::Members(_) | RequestBody::Retire { .. } | RequestBody::Status => {

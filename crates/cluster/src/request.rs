@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_api::{
     Command, Compare, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership, ListedLock,
-    LockInfo, LockOp, Op, RangePage, RangeQuery, Reply, Wait,
+    LockInfo, LockOp, Op, RangePage, RangeQuery, Reply, ShardHistory, ValidTokens, Wait,
 };
 use atoll_base::{
     Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time,
@@ -168,6 +168,10 @@ pub enum RequestBody {
         /// From this revision on; zero: the current one.
         from: Revision,
     },
+    /// The size and the limits of the shard's history. Since format 4.
+    History,
+    /// The smallest fencing tokens that the shard's locks can still have. Since format 4.
+    ValidTokens,
     /// Delays new writes, at most for [`WRITES_DELAYED_MAX`] and a fifth of the time. Zero ends the
     /// delay. Prepared transactions continue.
     DelayWrites {
@@ -392,6 +396,10 @@ pub enum ResponseBody {
         /// From this revision on.
         from: Revision,
     },
+    /// The size and the limits of the shard's history.
+    History(Box<ShardHistory>),
+    /// The smallest fencing tokens that the shard's locks can still have.
+    ValidTokens(Box<ValidTokens>),
     /// The delay of writes has started or ended.
     WritesDelayed,
     /// The keys are reserved, or released.

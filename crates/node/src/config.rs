@@ -84,6 +84,8 @@ pub struct Maintenance {
     pub log_keep_entries: u64,
     /// Revisions of history kept per shard, unless its keyspace overrides this.
     pub history_revisions: u64,
+    /// Bytes of history kept per shard, unless its keyspace has a limit of its own.
+    pub history_bytes: Option<u64>,
     /// How long one request of a snapshot reader protects history from compaction.
     pub history_hold: Duration,
 }
@@ -127,6 +129,7 @@ impl Default for Maintenance {
             persist_interval: Duration::from_secs(10),
             log_keep_entries: 10_000,
             history_revisions: 100_000,
+            history_bytes: Some(64 << 20),
             history_hold: HISTORY_KEPT_FOR,
         }
     }

@@ -77,6 +77,6 @@ mod turn;
 pub use config::{LaneConfig, Limits, Maintenance, RaftSettings};
 pub use input::Input;
 pub use lane::catalog::{LaneStart, OpenError};
-pub use lane::inspect::StreamReport;
+pub use lane::inspect::{StoredCounts, StreamReport};
 pub use lane::{Lane, catalog};
 pub use output::{LogWrite, Output};

@@ -36,6 +36,8 @@ pub struct Output {
     /// Cross-shard transactions that seem abandoned by their coordinators. The node must settle
     /// them; they are reported repeatedly until then.
     pub unsettled: Vec<Unsettled>,
+    /// Shards whose fencing marks the node should sweep. They are reported repeatedly until then.
+    pub marks_to_sweep: Vec<ShardId>,
     /// In-sync records to write to the catalog by compare-and-set. They may be dropped: replicas
     /// repeat them.
     pub in_sync: Vec<(ShardId, InSyncRecord)>,

@@ -356,6 +356,32 @@ pub(crate) fn remove_replica_tombstone(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, TOMBSTONE));
 }
 
+/// Whether this node has a replica of `shard`, or has yet to delete what is left of one.
+///
+/// # Errors
+/// [`RecordsError`] if the records can't be read.
+pub fn has_remains(engine: &dyn Engine, shard: ShardId) -> Result<bool, RecordsError> {
+    Ok(is_described(engine, shard)? || held(engine, shard)?.is_some())
+}
+
+/// Deletes the replica tombstones of the shards of which no descriptor can arrive any more.
+///
+/// # Errors
+/// [`RecordsError`] if the engine fails.
+pub fn delete_tombstones(
+    engine: &dyn Engine,
+    is_forgotten: impl Fn(ShardId) -> bool,
+) -> Result<(), RecordsError> {
+    let mut batch = WriteBatch::new();
+    each(engine.view().as_ref(), TOMBSTONE, |shard, _| {
+        if is_forgotten(shard) {
+            remove_replica_tombstone(&mut batch, shard);
+        }
+        Ok(())
+    })?;
+    if batch.is_empty() { Ok(()) } else { Ok(engine.write(batch)?) }
+}
+
 /// The epoch at which this node left the group of `shard`.
 pub(crate) fn replica_tombstone(
     engine: &dyn Engine,

@@ -36,6 +36,8 @@ pub(crate) struct TurnContext {
     pub(crate) catalog: Vec<Event>,
     /// Transactions over several shards that seem abandoned.
     pub(crate) unsettled: Vec<Unsettled>,
+    /// See `Output::marks_to_sweep`.
+    pub(crate) marks_to_sweep: Vec<ShardId>,
     /// See `Output::described`.
     pub(crate) described: Vec<Descriptor>,
     /// The newest in-sync record of each primary-backup shard that belongs to this lane.
@@ -88,6 +90,7 @@ impl TurnContext {
             replicated: Vec::new(),
             catalog: Vec::new(),
             unsettled: Vec::new(),
+            marks_to_sweep: Vec::new(),
             described: Vec::new(),
             in_sync: BTreeMap::new(),
             in_sync_requests: Vec::new(),

@@ -139,10 +139,10 @@ pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     // Released builds have this crate's modules in the binary `atoll`.
     let directives = config.log_level.replace("atoll::", "atoll_service::");
     let mut filter: tracing_subscriber::filter::Targets = directives.parse()?;
-    if !config.log_level.contains("fjall") {
+    if !["fjall", "lsm_tree"].iter().any(|name| config.log_level.contains(name)) {
         // The engine's library logs every file that it writes.
         let quiet = tracing::level_filters::LevelFilter::WARN;
-        filter = filter.with_targets([("fjall", quiet), ("lsm_tree", quiet)]);
+        filter = filter.with_target("lsm_tree", quiet);
     }
     if !config.log_level.contains("atoll_audit") {
         filter = filter.with_target("atoll_audit", tracing::level_filters::LevelFilter::INFO);

@@ -28,6 +28,8 @@ pub struct Shape {
     pub changes: bool,
     /// Whether the shards of a keyspace split and merge all the time, with clients in it.
     pub reshapes: bool,
+    /// Whether the run ends by deleting all data, and checks the size of the nodes.
+    pub empties: bool,
     /// Whether those clients also write keys with a TTL.
     pub has_expiry: bool,
     /// Whether logs are damaged. Such runs have no witnesses: an entry committed by a damaged
@@ -147,6 +149,7 @@ impl Shape {
             changes,
             damages_logs: false,
             reshapes: false,
+            empties: false,
             has_expiry: false,
             imported: 0,
             has_list: false,
@@ -289,6 +292,7 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         persist_bytes: *rng.pick(&[2 << 10, 32 << 10, 1 << 20]).expect("not empty"),
         persist_interval: Duration::from_millis(rng.range(100, 5_000)),
         log_keep_entries: *rng.pick(&[0, 5, 50, 1_000]).expect("not empty"),
+        history_bytes: Some(1 << 20),
         history_revisions: *rng.pick(&[50, 500, 100_000]).expect("not empty"),
         history_hold: Duration::from_millis(500),
     };

@@ -31,8 +31,6 @@ pub struct ApplyBatch<'a> {
     pub(crate) splits: Vec<AppliedSplit>,
     /// The term of the entry that is being applied.
     pub(crate) term: Term,
-    /// The leader's wall clock in that entry.
-    pub(crate) stamp: Timestamp,
 }
 
 /// The output of a batch.
@@ -63,12 +61,15 @@ impl StateMachine {
             limits: self.limits.clone(),
             state: self.state,
             shape: take(&mut self.shape),
+            retention: take(&mut self.retention),
+            segments: take(&mut self.segments),
             counters: self.counters,
             leases: take(&mut self.leases),
             expiry: take(&mut self.expiry),
             overlay: Overlay::new(engine),
             change_writer: ChangeWriter::default(),
             events: Vec::new(),
+            stamp: Timestamp::default(),
         };
         ApplyBatch {
             kv,
@@ -79,7 +80,6 @@ impl StateMachine {
             effects: Vec::new(),
             splits: Vec::new(),
             term: Term::ZERO,
-            stamp: Timestamp::default(),
             state_machine: self,
         }
     }
@@ -120,7 +120,7 @@ impl ApplyBatch<'_> {
                 if !self.kv.shape.is_closed {
                     self.kv.state.clock = self.kv.state.clock.max(batch.stamp());
                 }
-                self.stamp = batch.stamp();
+                self.kv.stamp = batch.stamp();
                 let (mut commands, cost_max) =
                     (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
                 loop {
@@ -145,7 +145,12 @@ impl ApplyBatch<'_> {
         self.kv.flush_changes();
         // Replicas of a closed shard stop at different entries, and must be equal.
         if !self.kv.shape.is_closed {
-            self.kv.collect(self.kv.events.len() - events_before)?;
+            let changes = self.kv.events.len() - events_before;
+            if changes > 0 {
+                self.kv.note_changed();
+                self.kv.continue_move(changes)?;
+            }
+            self.kv.collect(changes)?;
             self.clean_streams(entry.kind)?;
         }
         self.kv.state.applied = entry.index;
@@ -179,6 +184,8 @@ impl ApplyBatch<'_> {
         state_machine.scope.range = kv.scope.range.clone();
         state_machine.state = kv.state;
         state_machine.shape = kv.shape;
+        state_machine.retention = kv.retention;
+        state_machine.segments = kv.segments;
         state_machine.expiry = kv.expiry;
         state_machine.counters = kv.counters;
         state_machine.sessions = sessions;
@@ -251,7 +258,7 @@ impl ApplyBatch<'_> {
     pub(crate) fn perform(&mut self, op: Op) -> Result<Reply, MachineError> {
         let done = match op {
             Op::Put(put) => self.kv.put(put, None),
-            Op::ExpiringPut(put, expiry) => self.kv.put(put, Some(expiry.time(self.stamp))),
+            Op::ExpiringPut(put, expiry) => self.kv.put(put, Some(expiry.time(self.kv.stamp))),
             Op::ExpireKeys => return self.expire_keys(),
             Op::Delete(delete) => self.kv.delete(&delete),
             Op::Txn(txn) => self.txn(txn),
@@ -274,6 +281,14 @@ impl ApplyBatch<'_> {
             Op::CommitOnce(op) => return self.commit_once(*op, None),
             Op::Split(split) => self.split(split),
             Op::Merge(op) => self.merge(op),
+            Op::History(op) => {
+                self.require_format_4_rules();
+                self.kv.history(op)
+            }
+            Op::Marks(op) => {
+                self.require_format_4_rules();
+                self.kv.marks().apply(op)
+            }
         };
         match done {
             Ok(reply) => Ok(reply),

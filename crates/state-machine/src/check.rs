@@ -14,10 +14,13 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::{ExpiryIndex, is_index_entry};
 use crate::keys::{self, Scope, Span, borrowed, parse_history_key};
-use crate::kv::{ChangeKind, decode_current};
+use crate::kv::{
+    Change, ChangeKind, ChangeLog, Retention, Segments, decode_current, is_segment_key,
+};
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
+use crate::stream::is_id_key;
 
 /// The records of `Current`, sorted by key.
 struct Current(Vec<(Bytes, Record)>);
@@ -149,14 +152,26 @@ impl StateMachine {
         history: &Versions,
     ) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let span = scope.meta_span(keys::CHANGE..keys::CHANGE + 1);
-        let mut accounted = 0;
-        let mut changes = Vec::new();
-        for record in self.scan(view, Tree::Meta, &span)? {
-            changes.append(&mut scope.changes_of(&record)?);
+        if (Retention::load(scope, &view)?, Segments::load(scope, &view)?)
+            != (self.retention.clone(), self.segments.clone())
+        {
+            return Err(scope.inconsistent("retention or segments differ from their records"));
         }
-        if !changes.is_sorted_by(|a, b| a.position() < b.position()) {
-            return Err(scope.inconsistent("change records overlap"));
+        let (mut accounted, mut changes) = (0, Vec::new());
+        for segment in self.segments.list.iter().map(Some).chain([None]) {
+            let own = ChangeLog::new(scope, segment).changes(&view, (Revision::ZERO, 0));
+            let own = own.collect::<Result<Vec<_>, _>>()?;
+            let (keys, collected, last) = match segment {
+                Some(it) => (&it.keys, it.collected, it.last),
+                None => (&scope.range, self.state.collected, self.state.revision),
+            };
+            let fits = |it: &Change| {
+                keys.contains(&it.key) && it.position() >= collected && it.revision <= last
+            };
+            if !own.is_sorted_by(|a, b| a.position() < b.position()) || !own.iter().all(fits) {
+                return Err(scope.inconsistent("change records overlap, or are in the wrong log"));
+            }
+            changes.extend(own);
         }
         for change in changes {
             let place = change.position();
@@ -174,8 +189,7 @@ impl StateMachine {
             };
             let is_before = previous.is_none_or(|r| history.get(r, &change.key).is_some());
             accounted += usize::from(previous.is_some());
-            let is_live = place >= self.state.collected && place.0 <= self.state.revision;
-            if !(is_there && is_before && is_live) {
+            if !(is_there && is_before) {
                 let what = format!("{change:?} does not fit the versions kept");
                 return Err(scope.inconsistent(what));
             }
@@ -272,7 +286,9 @@ impl StateMachine {
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
         self.check_records(view, "records of streams", keys::STREAM..keys::MESSAGE_ID + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;
-        messages.retain(|(key, _)| !is_index_entry(key));
+        messages.retain(|(key, _)| !is_index_entry(key) && !is_segment_key(key));
+        let ids: Vec<_> = messages.extract_if(.., |(key, _)| is_id_key(key)).collect();
+        self.streams.check_ids(scope, &view, &ids)?;
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 

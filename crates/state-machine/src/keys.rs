@@ -56,10 +56,16 @@ pub(crate) const INTENT: u8 = 24;
 pub(crate) const DECISION: u8 = 25;
 /// `(shard, SHAPE)`: the last split or merge.
 pub(crate) const SHAPE: u8 = 28;
-/// `(shard, TOKEN_MINIMUM, lock)`: the smallest valid token of locks that were split off.
+/// `(shard, TOKEN_MINIMUM, lock)`: the smallest valid token of locks in other shards.
 pub(crate) const TOKEN_MINIMUM: u8 = 29;
 /// `(shard, EXPIRY, start)`: a partition of the index of keys by expiry time.
 pub(crate) const EXPIRY: u8 = 26;
+/// `(shard, FOREIGN_MINIMUM, keyspace, lock)`: as `TOKEN_MINIMUM`, for another keyspace.
+pub(crate) const FOREIGN_MINIMUM: u8 = 27;
+/// `(shard, RETENTION)`: the limits, size and age of the history.
+pub(crate) const RETENTION: u8 = 30;
+/// `(shard, SEGMENTS)`: the list of the change records that are stored by key.
+pub(crate) const SEGMENTS: u8 = 31;
 /// Tags from here on are reserved for the node.
 pub(crate) const FOREIGN: u8 = 0x80;
 
@@ -98,19 +104,6 @@ impl Scope {
 
     pub(crate) fn forgotten_key(&self, number: u64) -> Vec<u8> {
         self.meta(FORGOTTEN).u64(number).finish()
-    }
-
-    /// Appends the key of a change record.
-    pub(crate) fn write_change_key(&self, revision: Revision, sub: u32, out: Vec<u8>) -> Vec<u8> {
-        let key = KeyWriter::onto(out).u64(self.shard.0).u8(CHANGE);
-        key.u64(revision.0).u32(sub).finish()
-    }
-
-    /// The records of the changes from `(revision, sub)` on. The first may have earlier ones too.
-    pub(crate) fn change_span(&self, from: (Revision, u32)) -> Span {
-        let (from, to) =
-            (self.write_change_key(from.0, from.1, Vec::new()), self.meta(CHANGE + 1).finish());
-        (Bound::Included(Bytes::from(from)), Bound::Excluded(Bytes::from(to)))
     }
 
     pub(crate) fn lease_key(&self, lease: LeaseId) -> Vec<u8> {
@@ -228,9 +221,8 @@ fn part_of(bytes: &Bytes, part: Cow<'_, [u8]>) -> Bytes {
 
 /// Parses `(revision, sub)` from a change key.
 pub(crate) fn parse_change_key(bytes: &[u8]) -> Option<(Revision, u32)> {
-    let mut r = KeyReader::new(bytes.get(9..)?);
-    let place = (Revision(r.u64()?), r.u32()?);
-    r.tail().is_empty().then_some(place)
+    let mut r = KeyReader::new(bytes.get(9..)?.last_chunk::<12>()?);
+    Some((Revision(r.u64()?), r.u32()?))
 }
 
 /// Parses the user key from an `ATTACHED` key.
@@ -245,10 +237,12 @@ pub(crate) fn parse_claim_key(bytes: &Bytes) -> Option<(Bytes, u64)> {
     r.tail().is_empty().then(|| (part_of(bytes, name), place))
 }
 
-/// Parses the lock's keyspace and name from a `MARK` key.
+/// Parses the lock's keyspace and name from a `MARK` or `FLOOR` key.
 pub(crate) fn parse_mark_key(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let mut r = KeyReader::new(bytes.get(9..)?);
-    r.string()?;
+    if bytes[8] == MARK {
+        r.string()?;
+    }
     let keyspace = r.u32()?;
     Some((keyspace, r.tail()))
 }
@@ -275,7 +269,7 @@ mod tests {
         let scope = Scope { shard, keyspace, range: KeyRange::ALL };
         let samples = [
             history_key(b"k", Revision(1)),
-            scope.write_change_key(Revision(1), 0, Vec::new()),
+            scope.meta(CHANGE).u64(1).u32(0).finish(),
             scope.attached_key(LeaseId(1), b"k"),
             scope.claim_key(b"lock", 1),
             [scope.meta_key(MARK), history_key(b"k", Revision(1))].concat(),

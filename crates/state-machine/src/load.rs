@@ -94,6 +94,7 @@ impl ApplyBatch<'_> {
         let (scope, current) = (&self.kv.scope, self.kv.state.revision);
         let change = scope.records(&self.kv.overlay, keys::CHANGE..keys::CHANGE + 1).next();
         let is_used = change.transpose()?.is_some()
+            || !self.kv.segments.list.is_empty()
             || self.kv.leases.iter().next().is_some()
             || self.kv.expiry.earliest().is_some()
             || self.intents.has_intents();

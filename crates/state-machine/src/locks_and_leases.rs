@@ -2,7 +2,7 @@
 
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
-    LockRequestState, Op, Reply, StreamOp, StreamReply, Target, TxnOp, TxnStep,
+    LockRequestState, Op, Reply, StreamOp, StreamReply, Target, Token, TxnOp, TxnStep, ValidTokens,
 };
 use atoll_base::{
     ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, ShardId, Timestamp, injected_bug,
@@ -27,7 +27,7 @@ impl<'a> ApplyBatch<'a> {
         let kv = &mut self.kv;
         let clock = match kv.counters.rules {
             FormatRules::Format2 => kv.state.clock,
-            FormatRules::Format3 | FormatRules::Format4 => self.stamp,
+            FormatRules::Format3 | FormatRules::Format4 => kv.stamp,
         };
         let step = Step {
             scope: &kv.scope,
@@ -53,7 +53,20 @@ impl<'a> ApplyBatch<'a> {
         streams.apply(op, &mut step)
     }
 
+    /// A command of format 4 switches to its rules, if the leader has not done so before.
+    pub(crate) fn require_format_4_rules(&mut self) {
+        if self.kv.counters.rules < FormatRules::Format4 {
+            self.upgrade_rules(FormatRules::Format4);
+        }
+    }
+
     pub(crate) fn upgrade_rules(&mut self, rules: FormatRules) -> Reply {
+        let kv = &mut self.kv;
+        if kv.counters.rules < rules && rules == FormatRules::Format4 && kv.state.revision.0 > 1 {
+            // Earlier rules do not note holds.
+            kv.retention.has_holds = true;
+            kv.retention.store(&kv.scope, &mut kv.overlay);
+        }
         self.kv.counters.rules = self.kv.counters.rules.max(rules);
         self.streams.check_all();
         Reply::Stream(StreamReply::Done)
@@ -296,6 +309,43 @@ impl StateMachine {
     /// Lists locks in the order of their names, starting at `from`.
     pub fn locks_from(&self, from: Bytes) -> impl Iterator<Item = ListedLock> {
         self.locks.list(from)
+    }
+
+    /// The smallest tokens with which this shard's locks are held, now or later.
+    #[must_use]
+    pub fn valid_tokens(&self) -> ValidTokens {
+        const OLDER_BYTES_MAX: usize = 64 << 10;
+        let mut holders: Vec<_> = self.locks.oldest_holders().collect();
+        holders.sort_unstable_by_key(|(_, token)| *token);
+        let mut bytes = 0;
+        let count = holders.iter().take_while(|(name, _)| {
+            bytes += name.len() + 64;
+            bytes <= OLDER_BYTES_MAX
+        });
+        let (older, others) = holders.split_at(count.count());
+        ValidTokens {
+            names: self.scope.range.clone(),
+            minimum: others.first().map_or(Token(self.counters.fence.saturating_add(1)), |it| it.1),
+            older: older.iter().map(|(name, token)| ((*name).clone(), *token)).collect(),
+        }
+    }
+
+    /// The number of tokens that the shard stores for locks in other shards.
+    #[must_use]
+    pub fn mark_count(&self) -> u64 {
+        self.counters.marks
+    }
+
+    /// The number of leases.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// The number of locks, semaphores and elections.
+    #[must_use]
+    pub fn lock_count(&self) -> usize {
+        self.locks.len()
     }
 
     /// Returns the state of a lock request.

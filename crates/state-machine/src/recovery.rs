@@ -24,5 +24,6 @@ impl ApplyBatch<'_> {
         counters.fence += gap;
         counters.serial += gap;
         self.streams.renew_births(|| counters.next_serial());
+        self.kv.close_span();
     }
 }

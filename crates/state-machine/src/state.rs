@@ -1,10 +1,12 @@
 //! The state machine's counters: one record, written in the same batch as the data (APPLY-6).
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
+/// With the open span of history, by the rules of format 4.
+const VERSION_WITH_SPAN: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
@@ -21,6 +23,9 @@ pub(crate) struct State {
     pub(crate) clock: Timestamp,
     /// The number of the next client that is forgotten.
     pub(crate) forgotten_next: u64,
+    /// The bytes of the newest span of history (`kv::retention`), and the stamp of its last change.
+    pub(crate) open_bytes: u64,
+    pub(crate) changed_at: Timestamp,
 }
 
 impl Default for State {
@@ -33,6 +38,8 @@ impl Default for State {
             collected: (Revision(1), 0),
             clock: Timestamp(0),
             forgotten_next: 0,
+            open_bytes: 0,
+            changed_at: Timestamp(0),
         }
     }
 }
@@ -45,15 +52,26 @@ impl State {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(32);
-        w.u8(VERSION).varint(self.applied.0).varint(self.term.0).varint(self.revision.0);
+        let has_span = (self.open_bytes, self.changed_at.0) != (0, 0);
+        w.u8(if has_span { VERSION_WITH_SPAN } else { VERSION })
+            .varint(self.applied.0)
+            .varint(self.term.0)
+            .varint(self.revision.0);
         w.varint(self.compacted.0).varint(self.collected.0.0);
         w.varint(u64::from(self.collected.1)).varint(self.clock.0).varint(self.forgotten_next);
+        if has_span {
+            w.varint(self.open_bytes).varint(self.changed_at.0);
+        }
         w.finish()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        r.version(VERSION, "state version")?;
+        let has_span = match r.u8("state version")? {
+            VERSION => false,
+            VERSION_WITH_SPAN => true,
+            other => return Err(unknown("state version", other)),
+        };
         let state = Self {
             applied: LogIndex(r.varint("applied index")?),
             term: Term(r.varint("applied term")?),
@@ -62,6 +80,8 @@ impl State {
             collected: (Revision(r.varint("collected revision")?), r.varint_u32("collected sub")?),
             clock: Timestamp(r.varint("clock")?),
             forgotten_next: r.varint("forgotten next")?,
+            open_bytes: if has_span { r.varint("bytes of the span")? } else { 0 },
+            changed_at: Timestamp(if has_span { r.varint("time of the span")? } else { 0 }),
         };
         r.finish("state")?;
         Ok(state)

@@ -21,7 +21,7 @@ use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
-use crate::kv::{self, Stop};
+use crate::kv::{self, Retention, Segments, Stop};
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
@@ -39,6 +39,8 @@ pub struct StateMachine {
     pub(crate) limits: MachineLimits,
     pub(crate) state: State,
     pub(crate) shape: Shape,
+    pub(crate) retention: Retention,
+    pub(crate) segments: Segments,
     pub(crate) sessions: SessionTable,
     pub(crate) counters: Counters,
     pub(crate) leases: LeaseTable,
@@ -97,6 +99,8 @@ impl StateMachine {
         let shape = Shape::load(&scope, view)?;
         let expiry = ExpiryIndex::load(&scope, view)?;
         Ok(Self {
+            retention: Retention::load(&scope, view)?,
+            segments: Segments::load(&scope, view)?,
             scope,
             limits,
             state,
@@ -171,7 +175,7 @@ impl StateMachine {
     }
 
     /// Whether compacted history awaits garbage collection. Every entry collects some; on an idle
-    /// shard the leader may propose empty batches.
+    /// shard the leader proposes empty ones.
     #[must_use]
     pub fn must_collect(&self) -> bool {
         self.state.must_collect()
@@ -249,6 +253,17 @@ impl StateMachine {
         (self.read_page(&meter.on(&view), query), meter.bytes())
     }
 
+    /// As [`StateMachine::metered_range`], for a `view` from before a compaction, in which this
+    /// shard's keys could be read at the query's revision.
+    pub fn metered_range_before_compaction(
+        &self,
+        view: &dyn ReadView,
+        query: &RangeQuery,
+    ) -> (Result<(RangePage, Expiries), Failure>, u64) {
+        let meter = Meter::new(PAGE_VISITED_BYTES_MAX);
+        (self.read_any_page(&meter.on(&view), query), meter.bytes())
+    }
+
     fn read_page(
         &self,
         reads: &impl Reads,
@@ -256,6 +271,14 @@ impl StateMachine {
     ) -> Result<(RangePage, Expiries), Failure> {
         kv::check_covers(&self.scope, &query.start, &query.end)?;
         kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
+        self.read_any_page(reads, query)
+    }
+
+    fn read_any_page(
+        &self,
+        reads: &impl Reads,
+        query: &RangeQuery,
+    ) -> Result<(RangePage, Expiries), Failure> {
         let found =
             kv::read_expiring_range(reads, &self.scope, &self.limits, self.state.revision, query);
         found.map_err(|stop| match stop {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::{Description, Feature, Proposer, Right, Space, Target, Waits};
 use crate::command::{CommitOnceOp, GuardedOp, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
 use crate::expiry::Expiry;
+use crate::history_op::HistoryOp;
 use crate::lease_op::LeaseOp;
 use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
 use crate::lock_op::{AcquireOp, LockOp};
@@ -76,6 +77,24 @@ impl Op {
             Self::UseFormat4Rules => {
                 Description::by_leader("upgrades by a leader", ClusterFormat::V4, LEADER_EXPIRES)
             }
+            Self::History(HistoryOp::Limit(_)) => Description {
+                feature: since(ClusterFormat::V4, "limits of history"),
+                space: Space::Frees,
+                ..Description::new("history", Target::Shard)
+            },
+            Self::History(HistoryOp::NoteHolds(_)) => Description::by_leader(
+                "history",
+                ClusterFormat::V4,
+                Proposer::Leader("notes holds"),
+            ),
+            Self::History(HistoryOp::MoveChanges { .. }) => {
+                Description::by_leader("splits", ClusterFormat::V4, LEADER_RESHAPES)
+            }
+            Self::Marks(_) => Description {
+                feature: since(ClusterFormat::V4, "sweeps of fencing marks"),
+                space: Space::Frees,
+                ..Description::internal_too("guards", Target::Shard)
+            },
             Self::Split(_) => Description::by_leader("splits", ClusterFormat::V2, LEADER_RESHAPES),
             Self::Merge(_) => Description::by_leader("merges", ClusterFormat::V2, LEADER_RESHAPES),
         }

@@ -66,6 +66,15 @@ impl Client {
         .await
     }
 
+    /// As `change_if_needed`, for the background tasks of nodes.
+    #[doc(hidden)]
+    pub async fn change_catalog(
+        &self,
+        plan: impl Fn(&Catalog) -> Option<TxnOp>,
+    ) -> Result<(), Failure> {
+        self.change_if_needed(|catalog| Ok(plan(catalog)), self.default_deadline()).await
+    }
+
     /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
     pub(crate) async fn commit_catalog_txn(
         &self,

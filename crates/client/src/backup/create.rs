@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use atoll_base::ClusterFormat;
 use atoll_base::ordkey::successor;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::replica_goal::ReplicaGoal;
@@ -138,6 +139,11 @@ async fn begin(
     manifest.cluster = client.catalog().unique_id();
     for info in &keyspaces {
         let mut saved = describe(&client.catalog(), info);
+        if strict.contains(&saved.name) && client.catalog().format() >= ClusterFormat::V4 {
+            let shards = client.keyspace(&saved.name).history().await?;
+            let set = shards.iter().find(|(_, history)| !history.is_default);
+            saved.history = set.map(|(_, history)| history.limits.into());
+        }
         saved.streams = streams.finish(&saved.name)?;
         saved.partitioned = streams.finish_partitioned(info.keyspace.id)?;
         saved
@@ -195,6 +201,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         leases: Vec::new(),
         partitioned: Vec::new(),
         regions: catalog.region_policy(record.id).map(super::regions::save),
+        history: None,
     }
 }
 

@@ -87,6 +87,13 @@ pub(super) async fn restore(
                 .note(format!("{}: {expired} keys have expired and are left out", saved.name)),
         }
         fill_partitioned(transfer, saved, &keyspace, revision).await?;
+        match saved.history {
+            Some(limits) if client.catalog().format() >= ClusterFormat::V4 => {
+                keyspace.limit_history(Some(limits.into())).await?;
+            }
+            Some(_) => transfer.note(format!("{}: limits of history need format 4", saved.name)),
+            None => {}
+        }
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
     }

@@ -6,6 +6,7 @@ pub(crate) mod expiry;
 pub(crate) mod expiry_times;
 pub(crate) mod fan_out;
 pub(crate) mod gateway;
+mod history;
 pub(crate) mod keyspace;
 pub(crate) mod large_delete;
 pub(crate) mod leaderless;

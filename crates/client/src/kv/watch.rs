@@ -81,6 +81,13 @@ impl From {
         let Some(first) = shards.first().filter(|shard| !shard.protocol.is_hashed()) else {
             return Ok(each(None));
         };
+        let is_forgotten =
+            |id: &&ShardId| catalog.shard(**id).is_none() && catalog.has_dropped_shard(**id);
+        if let Some(id) = revisions.keys().find(is_forgotten) {
+            // Nothing tells which keys its revision is for (CWATCH-3).
+            let text = format!("the position names shard {id}, which was removed long ago");
+            return Err(Failure::new(Code::Compacted, text));
+        }
         let named = revisions.keys().filter_map(|id| Some(&catalog.shard(*id)?.record.descriptor));
         let named = named.filter(|shard| shard.keyspace == first.keyspace);
         let all = catalog.shards_in(first.keyspace, b"", None).chain(named);

@@ -40,6 +40,7 @@ mod lock;
 pub(crate) mod lock_list;
 mod lock_session;
 pub(crate) mod locks_and_leases;
+mod marks;
 mod semaphore;
 mod tracked_lease;
 pub(crate) mod tracked_session;

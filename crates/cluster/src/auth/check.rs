@@ -102,7 +102,7 @@ impl Check<'_> {
             | RequestBody::Status
             | RequestBody::NodeHealth
             | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic) => Ok(()),
-            RequestBody::Revision { .. } => self.member(),
+            RequestBody::Revision { .. } | RequestBody::History => self.member(),
             // A transaction may lock the same keys, also those that it only reads.
             RequestBody::Reserve(reservation) => self.member().and_then(|()| {
                 let mut ranges = reservation.keys.ranges().iter();
@@ -160,7 +160,7 @@ impl Check<'_> {
             }
             RequestBody::KeepAlive { .. } => self.stream(Action::ReadWrite, stream),
             RequestBody::Status => Ok(()),
-            RequestBody::Revision { .. } => self.member(),
+            RequestBody::Revision { .. } | RequestBody::History => self.member(),
             RequestBody::Reserve(_) => self.part_key(stream),
             _ => self.root(),
         }

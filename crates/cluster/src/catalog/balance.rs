@@ -268,6 +268,7 @@ pub struct BalanceRecords {
     pub(crate) regions: Table<Region>,
     /// A cleared policy keeps its record, so that the balancer removes its learners.
     pub(crate) placements: Table<RegionPolicy>,
+    pub(crate) cleaned: Table<Cleaned>,
 }
 
 impl BalanceRecords {
@@ -377,6 +378,7 @@ impl BalanceRecords {
             Step::KIND => self.steps.set(id, value, at),
             Region::KIND => self.regions.set(id, value, at),
             RegionPolicy::KIND => self.placements.set(id, value, at),
+            Cleaned::KIND => self.cleaned.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })
@@ -386,6 +388,22 @@ impl BalanceRecords {
 fn parse_key(key: &[u8]) -> Option<(&str, u64)> {
     let (kind, id) = str::from_utf8(key.strip_prefix(b"balance/")?).ok()?.split_once('/')?;
     Some((kind, super::record::hex(id)?))
+}
+
+/// A node has nothing left of the shards that were dropped up to this revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Cleaned(pub(crate) Revision);
+
+impl Kind for Cleaned {
+    const KIND: &'static str = "cleaned";
+
+    fn write(&self, w: &mut Writer) {
+        w.varint(self.0.0);
+    }
+
+    fn read(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self(Revision(r.varint("cleaned revision")?)))
+    }
 }
 
 impl Kind for BalanceSettings {

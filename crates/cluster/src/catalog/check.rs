@@ -12,7 +12,7 @@ use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Rol
 use super::region::{Region, list};
 use super::{Catalog, KeyspaceRecord};
 use crate::descriptor::Descriptor;
-use crate::plan::{can_split, validate_name};
+use crate::plan::{can_split, dropped, validate_name};
 use crate::{auth, job};
 
 /// Every record's key begins with one of these.
@@ -199,7 +199,8 @@ fn next_ids(catalog: &Catalog) -> (u32, u64) {
 
 fn check_shards(before: &Catalog, after: &Catalog) -> Checked {
     let mut concerned = after.shards.differences(&before.shards);
-    if let Some(id) = concerned.iter().find(|id| after.shard(***id).is_none()) {
+    let is_needed = |id| before.shard(id).is_some_and(|at| !dropped::is_unneeded(before, at));
+    if let Some(id) = concerned.iter().find(|id| after.shard(***id).is_none() && is_needed(***id)) {
         return Err(format!("the record of shard {id} can't be deleted"));
     }
     concerned.extend(after.in_sync.differences(&before.in_sync));

@@ -382,6 +382,12 @@ impl Catalog {
         self.names.get(&id).map(String::as_str)
     }
 
+    /// Whether a shard with this id has existed, and was dropped or merged. Its record may be gone.
+    #[must_use]
+    pub fn has_dropped_shard(&self, id: ShardId) -> bool {
+        self.live_shard(id).is_none() && self.next_ids().is_some_and(|next| id < next.record.shard)
+    }
+
     /// Whether a keyspace with this id has existed, and was dropped or replaced.
     #[must_use]
     pub fn has_dropped(&self, id: KeyspaceId) -> bool {

@@ -260,6 +260,7 @@ pub(crate) fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
         sweep(&mut txn, &records.steps, is_live);
         sweep(&mut txn, &records.regions, |id| catalog.node(NodeId(id)).is_some());
         sweep(&mut txn, &records.placements, has_name);
+        sweep(&mut txn, &records.cleaned, |id| catalog.node(NodeId(id)).is_some());
     }
     (!txn.then.is_empty()).then_some(txn)
 }

@@ -7,6 +7,7 @@
 pub mod balance;
 mod bootstrap;
 mod change;
+pub mod dropped;
 pub mod in_sync;
 mod keyspace;
 pub mod members;

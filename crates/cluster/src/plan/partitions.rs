@@ -90,8 +90,9 @@ fn check(parent: &KeyspaceRecord, stream: &Bytes, count: u32) -> Result<(), Fail
     Err(Failure::new(code, text))
 }
 
-/// The record of a dropped shard stays, and creating a stream needs only a permission on its name.
-/// So options that the partitions would refuse create nothing, and all records have a limit.
+/// The record of a dropped shard stays while a node is down, and creating a stream needs only a
+/// permission on its name. So options that the partitions would refuse create nothing, and all
+/// records have a limit.
 fn check_new(catalog: &Catalog, options: StreamOptions, count: u32) -> Result<(), Failure> {
     if options.retention == Retention::Work && options.max_age_ms.is_some() {
         let text = "a work stream keeps messages until they are acknowledged: it has no max age";

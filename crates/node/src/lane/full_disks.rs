@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
 use atoll_raft::{Input, Role};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{BatchWriter, Description, Op, Space, Target};
+use atoll_state_machine::{Description, Op, Space, Target};
 
 use crate::lane::Lane;
 use crate::strict::replica::Replica;
@@ -19,8 +19,6 @@ use crate::turn::TurnContext;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A node counts as full for this long after it has said so.
 const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(3);
-/// Empty entries proposed at once to collect compacted history; each collects a fixed amount.
-const COLLECTING_ENTRIES: usize = 64;
 
 impl Lane {
     pub(crate) fn update_full_disks(&mut self) {
@@ -123,18 +121,17 @@ impl Replica {
             return;
         }
         self.deleting_since = self.deleting_since.filter(|_| self.lack_of_space(turn).is_some());
-        let Some(state_machine) = self.state_machine().filter(|it| !it.is_closed()) else { return };
+        if self.state_machine().is_none_or(|it| it.is_closed()) {
+            return;
+        }
         // Holds that only the previous leader knew don't count: after a restart, deletes would
         // fill the disk further for a minute.
         let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
-        if self.deleting_since.is_some_and(|before| self.revision() > before) && holds.is_ok() {
-            if self.propose_cleanup(Op::DropHistory, turn) {
-                self.deleting_since = None;
-            }
-        } else if state_machine.must_collect() && self.applied == self.group.last_index() {
-            let empty = BatchWriter::new(turn.wall).finish();
-            // A rejected proposal is retried in the next turn.
-            let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
+        if self.deleting_since.is_some_and(|before| self.revision() > before)
+            && holds.is_ok()
+            && self.propose_cleanup(Op::DropHistory, turn)
+        {
+            self.deleting_since = None;
         }
     }
 }

@@ -3,7 +3,7 @@
 use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Counters;
-use atoll_state_machine::{KeyRange, StreamInfo, StreamStatus};
+use atoll_state_machine::{KeyRange, StateMachine, StreamInfo, StreamStatus};
 use bytes::Bytes;
 
 use crate::lane::Lane;
@@ -22,7 +22,40 @@ pub struct StreamReport {
     pub messages: u64,
 }
 
+/// What the strict replicas of a lane store besides keys and messages.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct StoredCounts {
+    /// The bytes of history that count against its limits.
+    pub history_bytes: u64,
+    /// Fencing marks.
+    pub marks: u64,
+    /// Sessions of clients, with their stored replies.
+    pub sessions: u64,
+    /// Leases.
+    pub leases: u64,
+    /// Locks, semaphores and elections.
+    pub locks: u64,
+    /// Open watches.
+    pub watches: u64,
+}
+
 impl Lane {
+    /// Sums what the replicas store. Takes time linear in their number.
+    #[must_use]
+    pub fn stored_counts(&self) -> StoredCounts {
+        let mut sum = StoredCounts::default();
+        for replica in self.replicas.values() {
+            let Some(state_machine) = replica.state_machine() else { continue };
+            sum.history_bytes += state_machine.history_bytes();
+            sum.marks += state_machine.mark_count();
+            sum.sessions += state_machine.session_count() as u64;
+            sum.leases += state_machine.lease_count() as u64;
+            sum.locks += state_machine.lock_count() as u64;
+            sum.watches += replica.watches.len() as u64;
+        }
+        sum
+    }
+
     /// Returns the status of every replica of this lane.
     #[must_use]
     pub fn statuses(&self) -> Vec<ReplicaStatus> {
@@ -81,6 +114,12 @@ impl Lane {
     #[must_use]
     pub fn revision(&self, shard: ShardId) -> Option<Revision> {
         Some(self.replicas.get(&shard)?.state_machine()?.revision())
+    }
+
+    /// The state of the replica, if it has one.
+    #[must_use]
+    pub fn state_machine(&self, shard: ShardId) -> Option<&StateMachine> {
+        self.replicas.get(&shard)?.state_machine()
     }
 
     /// Whether the replica here leads its group.

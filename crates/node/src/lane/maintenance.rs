@@ -1,4 +1,4 @@
-//! Background work of a lane: persists the engine, and compacts logs and history.
+//! Background work of a lane: persists the engine, compacts logs and expires sessions.
 //!
 //! A log is compacted only up to the index that the engine has persisted. A leader also retains
 //! entries for followers that lag slightly, and for those that get a snapshot.
@@ -7,7 +7,7 @@ pub(crate) mod scrub;
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, Revision, ShardId, Timestamp, injected_bug};
+use atoll_base::{LogIndex, ShardId, Timestamp, injected_bug};
 use atoll_cluster::ResponseBody;
 use atoll_state_machine::Op;
 
@@ -159,37 +159,8 @@ impl Replica {
         (self.group.first_index() > before).then(|| self.group.first_index())
     }
 
-    fn has_complete_snapshot(&self) -> bool {
+    pub(crate) fn has_complete_snapshot(&self) -> bool {
         self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete)
-    }
-
-    /// As leader, proposes compaction of history when due. Returns whether an incoming snapshot is
-    /// complete.
-    pub(crate) fn run_maintenance(&mut self, turn: &mut TurnContext) -> bool {
-        if self.leads() {
-            self.trim_history(turn);
-        }
-        self.has_complete_snapshot()
-    }
-
-    fn trim_history(&mut self, turn: &mut TurnContext) {
-        let Some(state_machine) = self.state_machine() else { return };
-        let keep = match self.descriptor.options.history_revisions {
-            0 => turn.config.maintenance.history_revisions,
-            n => n,
-        };
-        let (now, oldest) = (state_machine.revision().0, state_machine.compact_revision());
-        if now.saturating_sub(oldest.0) > keep + keep / 4 + 1
-            && self.trimmed_to < Revision(now - keep)
-        {
-            let revision = self.leases.history.limit(Revision(now - keep), turn.now);
-            if revision <= oldest {
-                return;
-            }
-            self.trimmed_to = Revision(now - keep / 2);
-            atoll_base::cov_mark!("a leader trimmed history");
-            self.propose_cleanup(Op::Compact { revision }, turn);
-        }
     }
 
     /// Proposes to expire idle sessions.

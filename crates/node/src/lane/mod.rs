@@ -204,7 +204,7 @@ impl Lane {
         for shard in &touched {
             let served = self.guarded(*shard, |replica, turn| {
                 replica.sweep(turn);
-                (replica.serve(turn), replica.run_maintenance(turn))
+                (replica.serve(turn), replica.has_complete_snapshot())
             });
             let (more, has_snapshot) = served.unwrap_or_default();
             if more {
@@ -292,7 +292,7 @@ impl Lane {
             Input::Written { ticket, entries } => {
                 self.on_written(ticket, &entries);
                 self.finish_drops(ticket, output);
-                self.retirements.durable = self.retirements.durable.max(ticket);
+                self.retirements.on_durable(ticket);
             }
             Input::DiskFull(failure) => self.turn.disk_full = failure,
             Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
@@ -575,6 +575,7 @@ impl Lane {
         output.replicated.append(&mut self.turn.replicated);
         output.catalog.append(&mut self.turn.catalog);
         output.unsettled.append(&mut self.turn.unsettled);
+        output.marks_to_sweep.append(&mut self.turn.marks_to_sweep);
         output.in_sync.append(&mut self.turn.in_sync_requests);
         output.described.append(&mut self.turn.described);
         output.leaders.append(&mut self.maintenance.leaders_changed);

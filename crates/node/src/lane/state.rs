@@ -245,6 +245,12 @@ impl Retirements {
         self.in_progress.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
     }
 
+    /// The log writes up to `ticket` have completed.
+    pub(crate) fn on_durable(&mut self, ticket: LogWriteId) {
+        self.durable = self.durable.max(ticket);
+        self.gone.retain(|_, last| *last > ticket);
+    }
+
     /// Whether a log write belongs to a removed replica.
     pub(crate) fn is_gone(&self, shard: ShardId, ticket: LogWriteId) -> bool {
         self.gone.get(&shard).is_some_and(|last| ticket <= *last)

@@ -1,12 +1,13 @@
 //! Holds that protect history from compaction while snapshot readers need it.
 //!
 //! Holds are local to a leader's term. A new leader learns of them only when they are renewed, so
-//! it trims no history for the duration of one hold.
+//! it trims no history for the duration of one hold, unless the log says that there are none
+//! (`retention`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, ShardId, Time};
+use atoll_base::{Code, Failure, Retry, Revision, ShardId, Time};
 
 /// A leader's active holds.
 #[derive(Default)]
@@ -35,6 +36,22 @@ impl HistoryHolds {
         self.until.insert(from, now.after(time));
     }
 
+    /// The log has shown that previous leaders have left no holds.
+    pub(crate) fn rule_out_unknown(&mut self) {
+        self.unknown_until = None;
+    }
+
+    /// When the first hold ends; `None` if there is none, known or unknown.
+    pub(crate) fn next_end(&mut self, now: Time) -> Option<Time> {
+        self.forget_old(now);
+        self.until.values().copied().chain(self.unknown_until).min()
+    }
+
+    /// Whether this leader has granted a hold that is still active.
+    pub(crate) fn has_known(&self, now: Time) -> bool {
+        self.until.values().any(|until| *until > now)
+    }
+
     fn forget_old(&mut self, now: Time) {
         self.until.retain(|_, until| *until > now);
         self.unknown_until.take_if(|until| *until <= now);
@@ -60,7 +77,8 @@ impl HistoryHolds {
                     "compaction of shard {shard} to revision {to} refused: a snapshot reads \
                      revision {held}, for {seconds} s at least"
                 );
-                Err(Failure::new(Code::Overloaded, text))
+                let retry = Retry::After(Duration::from_secs(1));
+                Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
             }
             _ => Ok(()),
         }

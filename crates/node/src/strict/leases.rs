@@ -408,6 +408,9 @@ impl Leases {
                 self.history.keep(from, turn.now, turn.config.maintenance.history_hold);
                 ResponseBody::HistoryKept { from }
             }
+            RequestBody::ValidTokens => {
+                ResponseBody::ValidTokens(Box::new(state_machine.valid_tokens()))
+            }
             // `Replica::dispatch` queues only those above.
             _ => return Err(Failure::new(Code::Internal, "the request is not a query")),
         })

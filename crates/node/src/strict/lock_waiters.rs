@@ -4,7 +4,9 @@
 //! replicated state, so a retry keeps its position, also at a new leader.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use atoll_base::Retry;
 use atoll_base::{Code, Failure, Happened, Time};
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse, WATCH_CREDIT};
 use atoll_state_machine::{
@@ -111,7 +113,8 @@ impl LockWaiters {
     ) -> Result<(), Failure> {
         if self.observed.len() >= max {
             let text = format!("{max} calls observe elections, which is the limit");
-            return Err(Failure::new(Code::Overloaded, text));
+            let retry = Retry::After(Duration::from_secs(1));
+            return Err(Failure { retry, ..Failure::new(Code::Overloaded, text) });
         }
         if self.observed.insert((caller.origin, caller.id), lock.clone()).is_some() {
             let text = format!("call {} observes an election already", caller.id);

@@ -13,13 +13,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, LogIndex, NodeId, Revision, Time, injected_bug};
-use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, StreamQuery};
+use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, ShardOptions, StreamQuery};
 use atoll_state_machine::{
     Compare, Expiries, KeyEnd, KeyRange, KeyValue, RangeQuery, StateMachine, TxnId, TxnOp,
 };
 use bytes::Bytes;
 
+use super::history_limits::shard_history;
 use super::leases::Leases;
+use super::paged_reads::PagedReads;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
@@ -33,6 +35,8 @@ pub(crate) enum ReadOp {
     ExpiringRange(RangeQuery),
     /// About leases, locks or holds on history.
     Coordination(Box<RequestBody>),
+    /// The size and limits of the history, in a keyspace with these options.
+    History(ShardOptions),
     /// Whether conditions hold.
     Check(Vec<Compare>),
     /// The shard's revision, after the transactions are resolved that had intents in the range when
@@ -74,9 +78,11 @@ impl ReadOp {
                 | StreamQuery::Pull { stream, .. },
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
-            Self::Revision { .. } | Self::Resolved(_) | Self::Coordination(_) | Self::Stream(_) => {
-                false
-            }
+            Self::Revision { .. }
+            | Self::Resolved(_)
+            | Self::Coordination(_)
+            | Self::History(_)
+            | Self::Stream(_) => false,
         }
     }
 
@@ -117,6 +123,8 @@ impl ReadOp {
 struct Group {
     /// When the confirmation was requested.
     asked_at: Time,
+    /// An entry that is applied first, even if the confirmation has an earlier index.
+    after: LogIndex,
     reads: Vec<(PendingRequest, ReadOp)>,
 }
 
@@ -124,6 +132,8 @@ struct Group {
 #[derive(Default)]
 pub(crate) struct Reads {
     queued: Vec<(PendingRequest, ReadOp)>,
+    /// See `Group::after`.
+    queued_after: LogIndex,
     asked: BTreeMap<u64, Group>,
     confirmed: VecDeque<(LogIndex, Group)>,
     /// Reads that are confirmed and applied, but blocked by intents.
@@ -136,6 +146,7 @@ pub(crate) struct Reads {
     wants_refresh: bool,
     /// The local state includes every write acknowledged before this time.
     complete_at: Option<Time>,
+    pub(crate) paged: PagedReads,
 }
 
 impl Reads {
@@ -146,6 +157,19 @@ impl Reads {
     pub(crate) fn push(&mut self, caller: PendingRequest, what: ReadOp) {
         self.count += 1;
         self.queued.push((caller, what));
+    }
+
+    /// Serves the queued reads only after the entry at `index` is applied.
+    pub(crate) fn wait_for(&mut self, index: LogIndex) {
+        self.queued_after = self.queued_after.max(index);
+    }
+
+    /// Whether a request for a hold on history is pending.
+    pub(crate) fn awaits_hold(&self) -> bool {
+        let groups = self.asked.values().chain(self.confirmed.iter().map(|(_, group)| group));
+        groups.flat_map(|group| &group.reads).chain(&self.queued).any(|(_, what)| {
+            matches!(what, ReadOp::Coordination(it) if matches!(**it, RequestBody::KeepHistory { .. }))
+        })
     }
 
     /// An upper bound on the staleness of the local state; `None` before the first confirmation.
@@ -174,7 +198,8 @@ impl Reads {
         }
         self.wants_refresh = false;
         self.context += 1;
-        let group = Group { asked_at: now, reads: std::mem::take(&mut self.queued) };
+        let after = std::mem::take(&mut self.queued_after);
+        let group = Group { asked_at: now, after, reads: std::mem::take(&mut self.queued) };
         self.asked.insert(self.context, group);
         Some(self.context)
     }
@@ -182,7 +207,7 @@ impl Reads {
     /// The reads of `context` may be served once `index` is applied.
     pub(crate) fn confirmed(&mut self, context: u64, index: LogIndex) {
         if let Some(group) = self.asked.remove(&context) {
-            self.confirmed.push_back((index, group));
+            self.confirmed.push_back((index.max(group.after), group));
         }
     }
 
@@ -195,6 +220,7 @@ impl Reads {
     /// Fails the reads that are unconfirmed or blocked by intents.
     pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
         let mut reads = std::mem::take(&mut self.queued);
+        self.queued_after = LogIndex::ZERO;
         reads.append(&mut self.locked);
         reads.extend(std::mem::take(&mut self.asked).into_values().flat_map(|g| g.reads));
         self.refuse_all(reads, leader, turn);
@@ -204,6 +230,7 @@ impl Reads {
     pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
         self.queued.extend(self.confirmed.drain(..).flat_map(|(_, group)| group.reads));
         self.leadership_lost(None, turn);
+        self.paged.clear();
     }
 
     /// The shard's range changed: refuses the reads whose keys are not checked when they are
@@ -309,7 +336,7 @@ impl Reads {
             return;
         }
         self.count -= 1;
-        read(caller, state_machine, leases, what, Duration::ZERO, turn);
+        self.read(caller, state_machine, leases, what, Duration::ZERO, turn);
     }
 
     /// Fails reads past their deadline.
@@ -326,55 +353,62 @@ impl Reads {
             }
         }
     }
-}
 
-/// Serves a read from the current state.
-pub(crate) fn read(
-    caller: PendingRequest,
-    state_machine: &StateMachine,
-    leases: &mut Leases,
-    what: ReadOp,
-    staleness: Duration,
-    turn: &mut TurnContext,
-) {
-    if let Err(failure) = what.check_served(state_machine) {
-        return turn.refuse(caller, failure);
+    /// Serves a read from the current state.
+    pub(crate) fn read(
+        &mut self,
+        caller: PendingRequest,
+        state_machine: &StateMachine,
+        leases: &mut Leases,
+        what: ReadOp,
+        staleness: Duration,
+        turn: &mut TurnContext,
+    ) {
+        if let Err(failure) = what.check_served(state_machine) {
+            return turn.refuse(caller, failure);
+        }
+        let engine = turn.engine.as_ref();
+        let newest = state_machine.revision();
+        let (body, visited) = match what {
+            ReadOp::Get { key, at } => {
+                let found = state_machine.get(engine, &key, at);
+                let visited = found.iter().flatten().map(KeyValue::cost).sum();
+                let revision = at.unwrap_or(newest);
+                (found.map(|kv| ResponseBody::Get { kv, revision, staleness }), visited)
+            }
+            ReadOp::Range(query) => {
+                let (found, visited) = self.paged.read(state_machine, &query, turn);
+                (found.map(|(page, _)| ResponseBody::Range { page, newest, staleness }), visited)
+            }
+            ReadOp::ExpiringRange(query) => {
+                let (found, visited) = self.paged.read(state_machine, &query, turn);
+                let response = |(page, expiries): (_, Expiries)| match expiries.is_empty() {
+                    true => ResponseBody::Range { page, newest, staleness },
+                    false => ResponseBody::ExpiringRange { page, expiries, staleness },
+                };
+                (found.map(response), visited)
+            }
+            ReadOp::Coordination(question) => {
+                let body = leases.answer(caller, *question, state_machine, turn);
+                let size = body.as_ref().map_or(0, ResponseBody::size);
+                (body, size)
+            }
+            ReadOp::History(options) => (
+                Ok(ResponseBody::History(Box::new(shard_history(state_machine, options, turn)))),
+                0,
+            ),
+            ReadOp::Check(compares) => {
+                let (holds, visited) = state_machine.metered_compares(engine, &compares);
+                (holds.map(ResponseBody::Checked), visited)
+            }
+            ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
+                (Ok(ResponseBody::Revision(newest)), 0)
+            }
+            ReadOp::Stream(query) => {
+                return leases.deliveries.on_request(caller, query, state_machine, turn);
+            }
+        };
+        turn.bytes_read += visited;
+        turn.answers.push(caller.answer(body));
     }
-    let engine = turn.engine.as_ref();
-    let newest = state_machine.revision();
-    let (body, visited) = match what {
-        ReadOp::Get { key, at } => {
-            let found = state_machine.get(engine, &key, at);
-            let visited = found.iter().flatten().map(KeyValue::cost).sum();
-            let revision = at.unwrap_or(newest);
-            (found.map(|kv| ResponseBody::Get { kv, revision, staleness }), visited)
-        }
-        ReadOp::Range(query) => {
-            let (found, visited) = state_machine.metered_range(engine.view().as_ref(), &query);
-            (found.map(|(page, _)| ResponseBody::Range { page, newest, staleness }), visited)
-        }
-        ReadOp::ExpiringRange(query) => {
-            let (found, visited) = state_machine.metered_range(engine.view().as_ref(), &query);
-            let response = |(page, expiries): (_, Expiries)| match expiries.is_empty() {
-                true => ResponseBody::Range { page, newest, staleness },
-                false => ResponseBody::ExpiringRange { page, expiries, staleness },
-            };
-            (found.map(response), visited)
-        }
-        ReadOp::Coordination(question) => {
-            let body = leases.answer(caller, *question, state_machine, turn);
-            let size = body.as_ref().map_or(0, ResponseBody::size);
-            (body, size)
-        }
-        ReadOp::Check(compares) => {
-            let (holds, visited) = state_machine.metered_compares(engine, &compares);
-            (holds.map(ResponseBody::Checked), visited)
-        }
-        ReadOp::Revision { .. } | ReadOp::Resolved(_) => (Ok(ResponseBody::Revision(newest)), 0),
-        ReadOp::Stream(query) => {
-            return leases.deliveries.on_request(caller, query, state_machine, turn);
-        }
-    };
-    turn.bytes_read += visited;
-    turn.answers.push(caller.answer(body));
 }

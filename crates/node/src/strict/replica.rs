@@ -20,7 +20,7 @@ use super::reads::Reads;
 use super::reservations::Reservations;
 use super::snapshot::state::{SnapshotReceiver, SnapshotSender};
 use super::state::{
-    FirstCampaigns, KeyExpiry, LeaderContact, Members, Reshaping, Unfinished, is_blank,
+    FirstCampaigns, KeyExpiry, LeaderContact, Members, Reshaping, Retention, Unfinished, is_blank,
 };
 use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
@@ -70,6 +70,7 @@ pub(crate) struct Replica {
     pub(crate) leader_contact: LeaderContact,
     pub(crate) leases: Leases,
     pub(crate) key_expiry: KeyExpiry,
+    pub(crate) retention: Retention,
     pub(crate) unfinished: Unfinished,
     pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
     pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
@@ -102,8 +103,6 @@ pub(crate) struct Replica {
     pub(crate) touched: bool,
     /// Entries through this index pin an old segment and are compacted once persisted.
     pub(crate) pinned_through: LogIndex,
-    /// Limits how often history compaction is proposed: the next target must exceed this.
-    pub(crate) trimmed_to: Revision,
     /// The entry with new rules that it proposed last.
     pub(crate) upgrade_proposed: Option<(Term, LogIndex)>,
     /// The revision before a command that may delete keys while the shard lacks space.
@@ -140,6 +139,7 @@ impl Replica {
             leader_contact: LeaderContact::default(),
             leases: Leases::default(),
             key_expiry: KeyExpiry::default(),
+            retention: Retention::default(),
             unfinished: Unfinished::default(),
             outgoing: BTreeMap::new(),
             log_holds: BTreeMap::new(),
@@ -161,7 +161,6 @@ impl Replica {
             timer: None,
             touched: false,
             pinned_through: LogIndex::ZERO,
-            trimmed_to: Revision::ZERO,
             upgrade_proposed: None,
             deleting_since: None,
         }
@@ -379,7 +378,7 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
         let recoveries = state_machine.applied_term().recoveries();
-        let revision = state_machine.revision();
+        let (revision, oldest) = (state_machine.revision(), state_machine.compact_revision());
         let mut batch = state_machine.begin(engine.as_ref());
         for entry in entries {
             let mut replies = Vec::new();
@@ -396,6 +395,7 @@ impl Replica {
         let applied = batch.applied();
         let Applied { writes, events, effects, splits } = batch.finish()?;
         let is_reshaped = state_machine.shape_index() > self.applied;
+        self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
         self.leases.hold(effects);
         turn.applied.append(writes);
         if let Some(count) = &mut self.size {
@@ -429,6 +429,7 @@ impl Replica {
     pub(crate) fn jump_to(&mut self, index: LogIndex) {
         self.applied = index;
         self.persisted = index;
+        self.reads.paged.clear();
         self.commit = self.commit.min(self.group.core().commit()).max(index);
     }
 
@@ -443,7 +444,8 @@ impl Replica {
         self.report_unsettled(turn);
         let has_more = self.serve_state(turn);
         self.check_leader_contact(turn);
-        has_more
+        self.run_retention(turn);
+        self.has_moved_changes() || has_more
     }
 
     fn serve_state(&mut self, turn: &mut TurnContext) -> bool {
@@ -489,6 +491,7 @@ impl Replica {
 
     /// Fails requests past their deadline.
     pub(crate) fn sweep(&mut self, turn: &mut TurnContext) {
+        self.reads.paged.expire(turn.now);
         let due = self.sweep_at.is_some_and(|at| at <= turn.now);
         if due {
             self.writes.expire(turn);
@@ -534,6 +537,8 @@ impl Replica {
             self.leader_contact.give_up_at.filter(|_| !self.watches.is_empty()),
             leases,
             self.key_expiry.wake_at,
+            self.retention.wake_at,
+            self.reads.paged.next_deadline(),
             self.unfinished.next_deadline(),
             self.writes.next_deadline(),
             self.reservations.next_deadline(),

@@ -22,7 +22,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::reads::{ReadOp, read};
+use super::reads::ReadOp;
 use super::replica::{Replica, ReplicaState, not_leader};
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
@@ -87,8 +87,18 @@ impl Replica {
             | RequestBody::Lock { .. }
             | RequestBody::Locks { .. }
             | RequestBody::Observe { .. }
-            | RequestBody::KeepHistory { .. } => {
+            | RequestBody::ValidTokens => {
                 self.reads.push(caller, ReadOp::Coordination(Box::new(body)))
+            }
+            RequestBody::KeepHistory { .. } => match self.announce_hold(turn) {
+                Ok(announced) => {
+                    self.reads.push(caller, ReadOp::Coordination(Box::new(body)));
+                    self.reads.wait_for(announced);
+                }
+                Err(failure) => turn.refuse(caller, failure),
+            },
+            RequestBody::History => {
+                self.reads.push(caller, ReadOp::History(self.descriptor.options));
             }
             RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
             RequestBody::Transfer(to) => self.transfer(caller, to, turn),
@@ -404,7 +414,7 @@ impl Replica {
                 return turn.refuse(caller, Failure::new(Code::Overloaded, text));
             }
             let age = age.unwrap_or(Duration::MAX);
-            read(caller, state_machine, &mut self.leases, what, age, turn);
+            self.reads.read(caller, state_machine, &mut self.leases, what, age, turn);
         }
     }
 

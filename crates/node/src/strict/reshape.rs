@@ -3,16 +3,18 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, Time, injected_bug};
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, LogIndex, Time, injected_bug};
 use atoll_cluster::balance::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
-use atoll_state_machine::{Command, IntentOp, MergeOp, Op, Reply, Target};
+use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
 
 use super::replica::Replica;
 use crate::turn::TurnContext;
 
 /// A split or merge that waits for transactions refuses new ones for one second in this many.
 const DRAIN_PERIOD_SECS: u64 = 10;
+/// How often a split or merge that waits for transactions moves the new change records.
+const MOVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a replica checks whether the shard that it absorbs has stopped.
 pub(crate) const STOP_POLL: Duration = Duration::from_millis(5);
 /// How long a leader waits between committing and applying a split or a step of a merge.
@@ -28,16 +30,35 @@ impl Replica {
         }
         let merge = self.ordered_merge(state_machine).map(Op::Merge);
         let Some(op) = merge.or_else(|| self.ordered_split().map(Op::Split)) else { return false };
-        if !matches!(op, Op::Merge(MergeOp::Open(_) | MergeOp::Absorb(_))) {
-            let must_wait = state_machine.has_open_transactions();
-            self.reshaping.draining_since = draining_since.or(Some(turn.now));
-            if must_wait {
-                self.members.waits_for = "open transactions, before a split or merge".to_owned();
-                return true;
-            }
+        let leaving = match &op {
+            Op::Split(split) => Some(&split.key),
+            Op::Merge(MergeOp::Close(_)) => Some(&self.held.range.start),
+            _ => None,
+        };
+        // Otherwise the split or merge would move all of the history in one entry.
+        let moves = turn.format >= ClusterFormat::V4 && !state_machine.is_closed();
+        let (moved, epoch) = (leaving.filter(|_| moves).cloned(), self.descriptor.epoch);
+        let must_move =
+            moved.as_ref().is_some_and(|it| !state_machine.has_moved_changes(it, epoch));
+        let must_wait = leaving.is_some() && state_machine.has_open_transactions();
+        if leaving.is_some() {
+            self.reshaping.draining_since = draining_since.or((!must_move).then_some(turn.now));
+        }
+        if let Some(key) = moved
+            && (must_move || must_wait && self.reshaping.move_again_at <= turn.now)
+            && !self.is_pending(self.reshaping.moving)
+            && !self.is_pending(self.reshaping.proposed)
+        {
+            self.reshaping.move_again_at = turn.now.after(MOVE_INTERVAL);
+            let op = Op::History(HistoryOp::MoveChanges { key, epoch });
+            self.reshaping.moving = self.propose_op(op, turn).ok();
+        }
+        if must_wait {
+            self.members.waits_for = "open transactions, before a split or merge".to_owned();
+            return true;
         }
         self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
-        if !self.is_pending(self.reshaping.proposed) {
+        if !must_move && !self.is_pending(self.reshaping.proposed) {
             // A rejected proposal is retried in the next turn.
             self.reshaping.proposed = self.propose_op(op, turn).ok();
             self.reshaping.apply_at = None;
@@ -45,8 +66,13 @@ impl Replica {
         true
     }
 
+    /// Whether change records were moved in this turn, so that the next step is due.
+    pub(crate) fn has_moved_changes(&mut self) -> bool {
+        !self.is_pending(self.reshaping.moving) && self.reshaping.moving.take().is_some()
+    }
+
     /// Whether the leader first lets the commit index of its split or merge reach the followers.
-    /// Applying moves the shard's change records and blocks the lane, which sends nothing meanwhile.
+    /// Applying moves the shard's records and blocks the lane, which sends nothing meanwhile.
     /// Without the delay, followers would start when the leader is done, doubling the pause.
     pub(crate) fn delays_apply(&mut self, commit: LogIndex, now: Time) -> bool {
         let is_next = |(_, index)| self.applied < index && index <= commit;
@@ -118,6 +144,7 @@ impl Replica {
     pub(crate) fn on_reshaped(&mut self, turn: &mut TurnContext) {
         self.members.unsettle();
         self.leases.note_reshaped();
+        self.reads.paged.clear();
         let text = format!("shard {} was split or merged during the request", self.shard());
         self.reads.refuse_keyless(&Failure::new(Code::StaleEpoch, text), turn);
         // The next step waits until this one is on disk.

@@ -52,6 +52,20 @@ pub(crate) struct KeyExpiry {
     pub(crate) last: Option<Batch>,
 }
 
+/// What a leader has done about history and fencing marks.
+#[derive(Default)]
+pub(crate) struct Retention {
+    pub(crate) wake_at: Option<Time>,
+    /// The compaction that it proposed last.
+    pub(crate) trim_proposed: Option<(Term, LogIndex)>,
+    /// The note on holds that it proposed last, and what that says.
+    pub(crate) holds_noted: Option<(Term, LogIndex)>,
+    pub(crate) has_noted_holds: bool,
+    /// The smallest number of fencing marks since it last asked for a sweep.
+    pub(crate) fewest_marks: u64,
+    pub(crate) sweep_marks_at: Time,
+}
+
 /// The batch that was proposed last.
 pub(crate) struct Batch {
     /// `None` if the proposal was rejected.
@@ -66,7 +80,11 @@ pub(crate) struct Batch {
 pub(crate) struct Reshaping {
     /// The entry that it proposed last.
     pub(crate) proposed: Option<(Term, LogIndex)>,
-    /// When to apply that entry; set once it is committed.
+    /// The entry that moves change records beforehand, until it is applied.
+    pub(crate) moving: Option<(Term, LogIndex)>,
+    /// When to move the records that were written since.
+    pub(crate) move_again_at: Time,
+    /// When to apply the split or merge; set once it is committed.
     pub(crate) apply_at: Option<Time>,
     /// Since when it waits for prepared transactions.
     pub(crate) draining_since: Option<Time>,

@@ -72,6 +72,10 @@ impl Watches {
         }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.watchers.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }

@@ -4,6 +4,7 @@ mod lanes;
 
 mod bootstrap;
 mod cluster;
+mod history;
 mod installing;
 mod leases;
 mod lost_engine;

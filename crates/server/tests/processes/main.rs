@@ -11,6 +11,7 @@
 
 mod harness;
 
+mod age;
 mod auth;
 mod backup;
 mod balance;

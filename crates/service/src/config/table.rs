@@ -59,6 +59,7 @@ pub(crate) struct NodeConfig {
     pub(crate) log_keep_entries: u64,
     pub(crate) disk_reserve_bytes: u64,
     pub(crate) history_revisions: u64,
+    pub(crate) history_bytes: Option<u64>,
     pub(crate) shutdown_timeout: Duration,
     pub(crate) etcd_keyspace: String,
     pub(crate) etcd_request_bytes_max: usize,
@@ -490,6 +491,18 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "1 or more",
         "Number of revisions retained per shard, unless its keyspace overrides it.",
         |c, v| value::number(v, 1, u64::MAX).map(|n| c.history_revisions = n),
+    ),
+    setting(
+        "history_bytes",
+        Some("auto"),
+        "`auto`, or 1MiB or more",
+        "Bytes of history retained per shard, unless its keyspace has limits of its own. `auto` is \
+         64MiB, or no limit if `history_revisions` was changed.",
+        |c, v| {
+            let is_auto = v.trim().eq_ignore_ascii_case("auto");
+            c.history_bytes = if is_auto { None } else { Some(sized(v, MIB, u64::MAX)?) };
+            Ok(())
+        },
     ),
     setting(
         "etcd_keyspace",

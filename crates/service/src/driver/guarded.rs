@@ -193,6 +193,15 @@ impl Engine for GuardedEngine {
         self.inner.reclaim_space();
     }
 
+    fn defragment(&self) -> Result<(), EngineError> {
+        self.persist()?;
+        self.guard.watch(self.inner.defragment())
+    }
+
+    fn table_count(&self) -> u64 {
+        self.inner.table_count()
+    }
+
     fn memory_bytes(&self) -> u64 {
         self.inner.memory_bytes()
     }

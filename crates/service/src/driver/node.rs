@@ -386,6 +386,7 @@ pub(super) fn ctx(
         // One request per lane and one drop per keyspace at a time.
         maintenance: Mailbox::new(usize::MAX),
         unsettled: Reports::new(),
+        marks_to_sweep: Default::default(),
         in_sync: Default::default(),
         engine,
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
@@ -467,9 +468,17 @@ fn lane_config(config: &NodeConfig, ctx: &NodeContext, lane: LaneId) -> LaneConf
             persist_interval: config.persist_interval,
             log_keep_entries: config.log_keep_entries,
             history_revisions: config.history_revisions,
+            history_bytes: history_bytes(config),
             ..Maintenance::default()
         },
     }
+}
+
+/// An operator who has chosen a number of revisions gets all of them, unless bytes are limited too.
+fn history_bytes(config: &NodeConfig) -> Option<u64> {
+    let default = Maintenance::default();
+    let has_default_revisions = config.history_revisions == default.history_revisions;
+    config.history_bytes.or(default.history_bytes.filter(|_| has_default_revisions))
 }
 
 fn initial_members(config: &NodeConfig) -> Vec<BootstrapNode> {

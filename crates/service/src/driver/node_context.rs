@@ -1,5 +1,6 @@
 //! State shared by the threads and tasks of one node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -46,6 +47,8 @@ pub(crate) struct NodeContext {
     pub(super) maintenance: Mailbox<MaintenanceJob>,
     /// Abandoned transactions that lanes report.
     pub(super) unsettled: Reports,
+    /// Shards whose leaders have asked for a sweep of their fencing marks.
+    pub(crate) marks_to_sweep: tokio::sync::watch::Sender<BTreeSet<ShardId>>,
     pub(super) in_sync: InSyncRequests,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) origins: ResponseRouter,

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use atoll_base::{LaneId, LogIndex, NodeId, ShardId};
 use atoll_cluster::ReplicaStatus;
+use atoll_node::StoredCounts;
 
 use crate::mutex::lock;
 
@@ -20,6 +21,7 @@ struct Report {
     without_leader: u64,
     quarantined: u64,
     lag_max: u64,
+    stored: StoredCounts,
     shards: BTreeMap<ShardId, RaftState>,
 }
 
@@ -32,8 +34,8 @@ pub(crate) struct RaftState {
 }
 
 impl ReplicaStats {
-    pub(super) fn report(&self, lane: LaneId, replicas: &[ReplicaStatus]) {
-        let mut report = Report::default();
+    pub(super) fn report(&self, lane: LaneId, replicas: &[ReplicaStatus], stored: StoredCounts) {
+        let mut report = Report { stored, ..Report::default() };
         for replica in replicas.iter().filter(|replica| replica.state != "removed") {
             report.replicas += 1;
             if replica.state != "leaderless" {
@@ -64,7 +66,7 @@ impl ReplicaStats {
     }
 
     /// Name, help text and value of each gauge.
-    pub(crate) fn gauges(&self) -> [(&'static str, &'static str, u64); 4] {
+    pub(crate) fn gauges(&self) -> [(&'static str, &'static str, u64); 10] {
         let lanes = lock(&self.lanes);
         let sum = |field: fn(&Report) -> u64| lanes.values().map(field).sum();
         let lag_max = lanes.values().map(|report| report.lag_max).max().unwrap_or(0);
@@ -73,6 +75,12 @@ impl ReplicaStats {
             ("replicas_without_leader", "Replicas that know no leader", sum(|r| r.without_leader)),
             ("replicas_quarantined", "Replicas that failed a check", sum(|r| r.quarantined)),
             ("follower_lag_entries", "Largest lag of a follower of this node", lag_max),
+            ("history_bytes", "Bytes of history in all replicas", sum(|r| r.stored.history_bytes)),
+            ("fencing_marks", "Fencing marks in all replicas", sum(|r| r.stored.marks)),
+            ("stored_sessions", "Client sessions in all replicas", sum(|r| r.stored.sessions)),
+            ("stored_leases", "Leases in all replicas", sum(|r| r.stored.leases)),
+            ("stored_locks", "Locks in all replicas", sum(|r| r.stored.locks)),
+            ("replica_watches", "Watches that the replicas serve", sum(|r| r.stored.watches)),
         ]
     }
 }

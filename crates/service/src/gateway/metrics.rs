@@ -73,6 +73,12 @@ impl Collector for NodeCollector {
                 "Bytes of the engine on disk",
                 ctx.engine.disk_bytes().unwrap_or(0),
             ),
+            ("engine_tables", "Table files of the engine", ctx.engine.table_count()),
+            (
+                "catalog_shard_records",
+                "Records of shards in the catalog, also of dropped ones",
+                ctx.catalog.with(|catalog| catalog.descriptors().count() as u64),
+            ),
             ("engine_memory_bytes", "Bytes of the engine's caches", ctx.engine.memory_bytes()),
             ("process_memory_bytes", "Resident memory", resident_bytes()),
             ("snapshots_delayed", "Snapshots that wait for the move rate", delayed),

@@ -34,6 +34,7 @@ pub mod ranges;
 pub mod reads;
 pub(crate) mod regions;
 pub mod serial;
+pub(crate) mod size;
 pub mod splits;
 pub mod streams;
 pub mod subjects;

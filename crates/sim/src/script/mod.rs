@@ -18,6 +18,7 @@
 //!
 //! * `set NAME NUMBER`: one of [`SETTINGS`]; `nodes`, `shards` and `duration-ms` must be set.
 //!   `backups`, `min-in-sync` and `primary-lease` make the user shards primary-backup shards.
+//!   With `empties`, the run ends by deleting all data, and checks the size of the nodes.
 //! * `network calm`: no loss, no repetition, short delays.
 //! * `keyspace leaderless`: adds such a keyspace, with clients.
 //! * `operator random`: the operator makes random changes, as in a run without a script.
@@ -83,6 +84,7 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("clients", 0..=8, |shape, _, n| shape.clients = n as u32),
     ("holders", 0..=8, |shape, _, n| shape.holders = n as usize),
     ("reshapes", 0..=1, |shape, _, on| shape.reshapes = on == 1),
+    ("empties", 0..=1, |shape, _, on| shape.empties = on == 1),
     ("expiry", 0..=1, |shape, _, on| shape.has_expiry = on == 1),
     ("transfers", 0..=1, |shape, _, on| shape.has_transfers = on == 1),
     ("reservations", 0..=1, |shape, _, on| shape.has_reservations = on == 1),

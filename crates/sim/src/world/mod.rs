@@ -13,6 +13,7 @@
 
 mod agents;
 mod catalog;
+mod emptying;
 mod final_check;
 mod in_sync;
 mod inject;
@@ -86,6 +87,8 @@ enum Phase {
     Finishing,
     /// Every shard is read a last time; replicas and watchers catch up.
     Closing,
+    /// The clients have stopped, and all data is deleted.
+    Emptying,
     /// The final checks are done.
     Over,
 }
@@ -123,6 +126,9 @@ impl World {
         let mut shape = Shape::random(&mut rng, options.nodes, options.duration);
         let mut settings = lane_settings(&mut rng, options.seed);
         let script = options.script.as_deref();
+        // Runs that must catch an injected bug save the time.
+        let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
+        shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
         let scale =
             Scale { nodes: shape.all_nodes(), shards: shape.shards + 1, duration: shape.duration };
@@ -262,6 +268,11 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match event {
+            Event::Client { .. }
+            | Event::Broken { .. }
+            | Event::Arrive { to: Place::Client(_), .. }
+            | Event::Arrive { from: Place::Client(_), .. }
+                if matches!(self.phase, Phase::Emptying) => {}
             Event::Arrive { from, to, packet } => self.arrive(from, to, packet),
             // It belongs to an earlier run of the node's process.
             Event::LogDone { node, life }

@@ -352,6 +352,7 @@ impl SimNode {
         }
         output.leaders.clear();
         output.replicated.clear();
+        output.marks_to_sweep.clear();
         shell.unsettled.append(&mut output.unsettled);
         if let Some((ticket, after)) = reported {
             self.send_all(after, fabric);

@@ -1,6 +1,6 @@
 //! The end of a run: faults stop, every shard must serve, clients finish and replicas catch up.
 
-use atoll_base::{NodeId, ShardId, Time};
+use atoll_base::{ClusterFormat, NodeId, ShardId, Time};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Role;
 
@@ -122,9 +122,19 @@ impl World {
                 None => {
                     self.inspect_nodes(CheckLevel::Check)?;
                     self.final_check()?;
-                    self.phase = Phase::Over;
+                    let has_limits = self.observer.catalog.format() >= ClusterFormat::V4;
+                    let empties = self.shell.shape.empties && has_limits;
+                    self.enter(if empties { Phase::Emptying } else { Phase::Over });
                 }
                 Some(who) => self.expect_end(&who, now)?,
+            },
+            Phase::Emptying => match self.empty_nodes() {
+                None => {
+                    atoll_base::cov_mark!("all nodes became small again");
+                    self.inspect_nodes(CheckLevel::Check)?;
+                    self.phase = Phase::Over;
+                }
+                Some(what) => require(now < self.phase_ends, "size", || what)?,
             },
         }
         Ok(())

@@ -168,6 +168,11 @@ const CALL_CHECKERS: &[&str] =
     &["no lies", "exactly once", "linearizability", "lists", "imports", "streams"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];
 const LATE_COMMITS: &str = "transactions_with_late_commits.txt";
+#[test]
+fn history_that_an_idle_shard_keeps_is_caught() {
+    is_caught_by_script("nodes_become_small_again.txt", InjectedBug::IdleHistoryKept, &["size"]);
+}
+
 const RESHAPES: &str = "shards_split_and_merge.txt";
 
 #[test]

@@ -44,8 +44,11 @@ fn leaderless_checker_catches_injected_bugs() {
         (Bug::EpochsIgnored, &["quorum"]),
     ];
     let is_missed = |(bug, checkers): &(Bug, &[&str])| {
-        let mut failed =
-            (0..1000).filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
+        // Few seeds catch this bug, so the search begins near one that has.
+        let first = if *bug == Bug::IncarnationKept { 500 } else { 0 };
+        let mut failed = (first..1000)
+            .chain(0..first)
+            .filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
         let caught = failed.find(|(_, violation)| checkers.contains(&violation.checker));
         println!("{bug:?}: {:?}", caught.as_ref().map(|(seed, it)| (seed, it.checker)));
         caught.is_none()

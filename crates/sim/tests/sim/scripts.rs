@@ -65,6 +65,7 @@ scripts! {
     log_damaged_before_its_replica_starts,
     log_damaged_twice,
     lost_node_replaced,
+    nodes_become_small_again,
     power_lost_after_first_member_change,
     power_lost_between_snapshot_and_log,
     power_lost_during_merges,

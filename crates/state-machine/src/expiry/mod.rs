@@ -33,7 +33,7 @@ impl ApplyBatch<'_> {
     /// has locked are left for a later command (TXN-3).
     pub(crate) fn expire_keys(&mut self) -> Result<Reply, MachineError> {
         let kv = &mut self.kv;
-        let due = kv.expiry.due(self.stamp, KEYS_PER_COMMAND, &kv.scope, &mut kv.overlay)?;
+        let due = kv.expiry.due(kv.stamp, KEYS_PER_COMMAND, &kv.scope, &mut kv.overlay)?;
         let (mut expired, mut bytes) = (Vec::new(), 0);
         for (time, key) in due {
             if self.is_key_locked(&key) {

@@ -98,6 +98,9 @@ impl KvBatch<'_> {
         for (place, step) in steps.iter().enumerate() {
             let changes = (Some(place) < last_range).then_some(&mut scratch.changes);
             match step {
+                // The engine may hold these keys for another shard, whose state differs by node.
+                TxnStep::Put(put) if !self.scope.range.contains(&put.key) => {}
+                TxnStep::Delete(delete) if !self.scope.range.covers(&delete.key, &delete.end) => {}
                 TxnStep::Put(put) => self.try_put(put, meter, &mut sizes, changes)?,
                 TxnStep::Delete(delete) => {
                     let (reads, mut changes) = (meter.on(&self.overlay), changes);

@@ -2,19 +2,22 @@
 //!
 //! A record holds one change or, under the rules of format 3, several consecutive ones. Its engine
 //! key is the position of its last change, so a scan from a position finds all later changes.
-//! Splits and merges move every record while the lane serves nothing, and their cost is mostly per
-//! record.
+//! A shard writes its records under its own id. Older ones may be in segments (`segments`).
 
+use std::ops::Bound;
+
+use atoll_api::KeyRange;
 use atoll_base::Revision;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Tree;
 use atoll_storage::engine::Pair;
 use bytes::Bytes;
 
 use crate::counters::FormatRules;
 use crate::error::MachineError;
-use crate::keys::{Scope, parse_change_key};
-use crate::overlay::Overlay;
+use crate::keys::{CHANGE, Scope, parse_change_key};
+use crate::overlay::{Overlay, Reads};
 
 /// High nibble of the first byte of a record with one change. The low nibble is the kind.
 const SINGLE: u8 = 0x10;
@@ -24,6 +27,11 @@ const PACKED: u8 = 0x20;
 const RECORD_BYTES: usize = 2 << 10;
 /// The usual size of a change without its key.
 const CHANGE_BYTES: usize = 8;
+/// The kind of key in the tree `Messages`; see `docs/formats/commands.md`.
+const SEGMENT: u8 = 7;
+
+/// The revision of a change, and its `sub`.
+pub(crate) type Position = (Revision, u32);
 
 /// The kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +60,7 @@ pub(crate) struct ChangeWriter {
 }
 
 impl Change {
-    pub(crate) fn position(&self) -> (Revision, u32) {
+    pub(crate) fn position(&self) -> Position {
         (self.revision, self.sub)
     }
 
@@ -79,24 +87,115 @@ impl ChangeWriter {
     /// Writes the pending changes. Required at the end of each entry (APPLY-1), and before change
     /// records are read.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
-        scope.put_changes(&self.pending, overlay);
+        ChangeLog::new(scope, None).put(&self.pending, overlay);
         self.pending.clear();
         self.bytes = 0;
     }
 }
 
-impl Scope {
-    /// Writes one record with `changes`, if there are any.
-    pub(crate) fn put_changes(&self, changes: &[Change], overlay: &mut Overlay<'_>) {
-        let Some(last) = changes.last() else { return };
-        let key = overlay.made(24, |out| self.write_change_key(last.revision, last.sub, out));
-        let size = changes.iter().map(Change::size).sum();
-        let value = overlay.made(size, |out| encode(changes, out));
-        overlay.put(Tree::Meta, key, value);
+/// Change records that are stored by key; see `segments`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Segment {
+    /// A serial number of the shard that created it.
+    pub(super) id: u64,
+    /// Its changes are of these keys. It is stored under the first one.
+    pub(crate) keys: KeyRange,
+    /// Its changes before this position are garbage-collected.
+    pub(crate) collected: Position,
+    /// No change of it is later.
+    pub(crate) last: Revision,
+}
+
+impl Segment {
+    /// Appends what the keys of its records begin with.
+    fn prefix(&self, out: Vec<u8>) -> KeyWriter {
+        KeyWriter::onto(out).string(&self.keys.start).u8(SEGMENT).u64(self.id)
     }
 
+    pub(super) fn straddles(&self, key: &Bytes) -> bool {
+        self.keys.start < key && self.keys.contains(key)
+    }
+}
+
+/// Whether a key of the tree `Messages` belongs to a segment.
+pub(crate) fn is_segment_key(key: &[u8]) -> bool {
+    let mut r = KeyReader::new(key);
+    r.string().is_some() && r.u8() == Some(SEGMENT)
+}
+
+/// A sequence of change records: a shard's own, or those of one of its segments.
+#[derive(Clone, Copy)]
+pub(crate) struct ChangeLog<'a> {
+    scope: &'a Scope,
+    segment: Option<&'a Segment>,
+}
+
+impl<'a> ChangeLog<'a> {
+    pub(crate) fn new(scope: &'a Scope, segment: Option<&'a Segment>) -> Self {
+        Self { scope, segment }
+    }
+
+    fn tree(self) -> Tree {
+        self.segment.map_or(Tree::Meta, |_| self.scope.messages())
+    }
+
+    /// Appends the key of the record that ends at a position.
+    fn key(self, (revision, sub): Position, out: Vec<u8>) -> Vec<u8> {
+        let prefix = match self.segment {
+            Some(segment) => segment.prefix(out),
+            None => KeyWriter::onto(out).u64(self.scope.shard.0).u8(CHANGE),
+        };
+        prefix.u64(revision.0).u32(sub).finish()
+    }
+
+    /// Writes one record with `changes`, if there are any.
+    pub(crate) fn put(self, changes: &[Change], overlay: &mut Overlay<'_>) {
+        let Some(last) = changes.last() else { return };
+        let key = overlay.made(24, |out| self.key(last.position(), out));
+        let size = changes.iter().map(Change::size).sum();
+        let value = overlay.made(size, |out| encode(changes, out));
+        overlay.put(self.tree(), key, value);
+    }
+
+    pub(crate) fn delete(self, key: Bytes, overlay: &mut Overlay<'_>) {
+        overlay.delete(self.tree(), key);
+    }
+
+    /// The keys and changes of the records from a position on. The first may have earlier ones too.
+    pub(crate) fn records(
+        self,
+        reads: &'a dyn Reads,
+        from: Position,
+    ) -> impl Iterator<Item = Result<(Bytes, Vec<Change>), MachineError>> {
+        let [from, to] = [from, (Revision(u64::MAX), u32::MAX)]
+            .map(|it| Bound::Included(self.key(it, Vec::new()).into()));
+        self.scope.scan(reads, self.tree(), &(from, to)).map(move |record| {
+            let record = record?;
+            self.scope.changes_of(&record).map(|changes| (record.0, changes))
+        })
+    }
+
+    /// The changes from a position on.
+    pub(crate) fn changes(
+        self,
+        reads: &'a dyn Reads,
+        from: Position,
+    ) -> impl Iterator<Item = Result<Change, MachineError>> {
+        self.records(reads, from).flat_map(move |record| {
+            let (changes, error) =
+                record.map_or_else(|e| (Vec::new(), Some(e)), |(_, it)| (it, None));
+            changes
+                .into_iter()
+                .filter(move |it| it.position() >= from)
+                .map(Ok)
+                .chain(error.map(Err))
+        })
+    }
+}
+
+impl Scope {
     /// The changes of a record.
-    pub(crate) fn changes_of(&self, (key, value): &Pair) -> Result<Vec<Change>, MachineError> {
+    fn changes_of(&self, (key, value): &Pair) -> Result<Vec<Change>, MachineError> {
         let last = parse_change_key(key)
             .ok_or_else(|| self.inconsistent("change record has a malformed key"))?;
         let changes = decode(last, value.clone()).map_err(|e| self.record("change", e))?;
@@ -125,7 +224,7 @@ fn encode(changes: &[Change], out: Vec<u8>) -> Vec<u8> {
     w.finish()
 }
 
-fn decode((revision, sub): (Revision, u32), bytes: Bytes) -> Result<Vec<Change>, DecodeError> {
+fn decode((revision, sub): Position, bytes: Bytes) -> Result<Vec<Change>, DecodeError> {
     let mut r = Reader::new(bytes);
     let head = r.u8("change head")?;
     if head != PACKED {

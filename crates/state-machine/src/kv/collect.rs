@@ -2,8 +2,8 @@
 
 use atoll_api::Reply;
 use atoll_base::{Code, Revision};
-use atoll_storage::Tree;
 
+use super::change::{ChangeLog, Position, Segment};
 use super::{ChangeKind, KvBatch, Stop, refuse};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
@@ -22,6 +22,7 @@ impl KvBatch<'_> {
             return refuse(Code::Compacted, message);
         }
         self.state.compacted = revision;
+        self.close_span();
         Ok(Reply::Compact { revision: now, compacted: revision })
     }
 
@@ -52,24 +53,47 @@ impl KvBatch<'_> {
         }
         atoll_base::cov_mark!("history was collected");
         let mut left = usize::try_from(changes_max).unwrap_or(usize::MAX).max(1);
-        let (compacted, span) =
-            (self.state.compacted, self.scope.change_span(self.state.collected));
+        if !self.segments.list.is_empty() {
+            for place in 0..self.segments.list.len() {
+                let segment = self.segments.list[place].clone();
+                if left > 0 && segment.collected.0 < self.state.compacted {
+                    self.segments.list[place].collected =
+                        self.collect_log(Some(&segment), &mut left)?;
+                }
+            }
+            self.segments.remove_collected();
+            self.segments.store(&self.scope, &mut self.overlay);
+        }
+        if left > 0 {
+            self.state.collected = self.collect_log(None, &mut left)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes up to `left` changes of one log. Returns the position before which it has none.
+    fn collect_log(
+        &mut self,
+        segment: Option<&Segment>,
+        left: &mut usize,
+    ) -> Result<Position, MachineError> {
+        let (log, compacted) = (ChangeLog::new(&self.scope, segment), self.state.compacted);
         let (mut records, mut garbage, mut kept) = (Vec::new(), Vec::new(), Vec::new());
-        for record in self.scope.scan(&self.overlay, Tree::Meta, &span) {
-            let record = record?;
-            let mut changes = self.scope.changes_of(&record)?;
-            let count = changes.partition_point(|change| change.revision < compacted).min(left);
+        for record in
+            log.records(&self.overlay, segment.map_or(self.state.collected, |it| it.collected))
+        {
+            let (key, mut changes) = record?;
+            let count = changes.partition_point(|change| change.revision < compacted).min(*left);
             if count == 0 {
                 break;
             }
             kept = changes.split_off(count);
             garbage.append(&mut changes);
-            left -= count;
+            *left -= count;
             if !kept.is_empty() {
                 break;
             }
-            records.push(record.0);
-            if left == 0 {
+            records.push(key);
+            if *left == 0 {
                 break;
             }
         }
@@ -83,14 +107,13 @@ impl KvBatch<'_> {
             }
         }
         for key in records {
-            self.overlay.delete(Tree::Meta, key);
+            log.delete(key, &mut self.overlay);
         }
         // The rest of the last record keeps its engine key.
-        self.scope.put_changes(&kept, &mut self.overlay);
-        self.state.collected = match garbage.last() {
-            Some(last) if left == 0 => (last.revision, last.sub + 1),
+        log.put(&kept, &mut self.overlay);
+        Ok(match garbage.last() {
+            Some(last) if *left == 0 => (last.revision, last.sub + 1),
             _ => (compacted, 0),
-        };
-        Ok(())
+        })
     }
 }

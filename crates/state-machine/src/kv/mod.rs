@@ -18,26 +18,32 @@
 //! worklist of garbage collection: reads below the compact revision C are refused, so a change
 //! below C needs neither its previous version nor its tombstone. Changes at C keep their previous
 //! values, so that a watch may start at C. Collection does a bounded amount of work per entry,
-//! never per batch (APPLY-1).
+//! never per batch (APPLY-1). `retention` measures the history, so that the leader can limit it.
 
 mod budget;
 mod change;
 mod collect;
+mod history;
 mod preview;
 pub(crate) mod read;
+mod retention;
+mod segments;
 mod txn;
 mod write;
 
 use atoll_api::KeyEnd;
-use atoll_base::{Code, Failure, Revision};
+use atoll_base::{Code, Failure, Retry, Revision};
 
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
 pub(crate) use budget::ENTRY_BYTES_MAX;
-pub(crate) use change::{Change, ChangeKind, ChangeWriter};
+pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, is_segment_key};
 pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
+pub(crate) use retention::Retention;
+pub(crate) use segments::Segments;
 pub(crate) use txn::holds_in_range;
 pub(crate) use write::KvBatch;
 
@@ -64,6 +70,13 @@ impl From<Failure> for Stop {
 
 pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Stop> {
     Err(Stop::Refused(Failure::new(code, message)))
+}
+
+/// The refusal at a limit of what a shard stores. It is stored with its command, so a retry can't
+/// succeed. Earlier rules have the default advice in these bytes.
+pub(crate) fn at_limit(text: String, rules: FormatRules) -> Failure {
+    let failure = Failure::new(Code::Overloaded, text);
+    if rules >= FormatRules::Format4 { Failure { retry: Retry::Never, ..failure } } else { failure }
 }
 
 /// Refuses a `what` of over `limit` bytes.

@@ -1,13 +1,16 @@
 //! Reads at the current or a past revision.
 
+use std::ops::Bound;
+
 use atoll_api::{Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Record};
 use atoll_base::{Revision, Timestamp};
-use atoll_storage::{Direction, EngineError};
+use atoll_storage::Direction;
+use atoll_storage::engine::Scan;
 use bytes::Bytes;
 
 use super::{Stop, check_covers};
 use crate::error::MachineError;
-use crate::keys::{Scope, borrowed, history_key, parse_history_key};
+use crate::keys::{Scope, Span, borrowed, history_key, parse_history_key};
 use crate::limits::MachineLimits;
 use crate::overlay::Reads;
 
@@ -53,17 +56,22 @@ pub(crate) fn read_at(
             return Ok(Some((record, time)));
         }
     }
-    let (from, to) = (history_key(key, at), history_key(key, Revision::ZERO));
-    let span = (std::ops::Bound::Included(&from[..]), std::ops::Bound::Included(&to[..]));
-    match reads.scan(scope.history(), span, Direction::Forward).next() {
-        None => Ok(None),
-        Some(pair) => {
-            let (_, bytes) = pair.map_err(|e| scope.engine(e))?;
-            let time = Record::expires_at(&bytes);
-            let record = Record::decode(bytes).map_err(|e| scope.record("history", e))?;
-            Ok(record.map(|record| (record, time)))
-        }
-    }
+    let Some(bytes) = older_version(reads, scope, key, at)? else { return Ok(None) };
+    let time = Record::expires_at(&bytes);
+    let record = Record::decode(bytes).map_err(|e| scope.record("history", e))?;
+    Ok(record.map(|record| (record, time)))
+}
+
+/// The newest version or tombstone of `key` in `History` at or below revision `at`.
+fn older_version(
+    reads: &dyn Reads,
+    scope: &Scope,
+    key: &[u8],
+    at: Revision,
+) -> Result<Option<Bytes>, MachineError> {
+    let span = [at, Revision::ZERO].map(|it| Bound::Included(history_key(key, it).into()));
+    let found = scope.scan(reads, scope.history(), &span.into()).next().transpose()?;
+    Ok(found.map(|(_, bytes)| bytes))
 }
 
 /// Exactly version `revision` of `key`; `None` if it is no longer kept.
@@ -224,10 +232,7 @@ fn visit_at(
     mut each: impl FnMut(Bytes, Option<Expiring>) -> bool,
 ) -> Result<(), MachineError> {
     let mut current = scan_current(reads, scope, (&range.start, &range.end), range.direction);
-    let span = Scope::history_span(&range.start, &range.end);
-    let history = reads.scan(scope.history(), borrowed(&span), range.direction);
-    let mut history =
-        HistoryGroups { scope, at, direction: range.direction, rest: history, next: None };
+    let mut history = HistoryGroups::new(reads, scope, range, at);
     let (mut now, mut then) = (current.next().transpose()?, history.next_key()?);
     loop {
         // Merge the two trees; a key that is in both is visited once.
@@ -259,17 +264,30 @@ fn visit_at(
     }
 }
 
-/// Groups a scan of `History` by key.
-struct HistoryGroups<'a, I> {
+/// Stepping over this much of one key's versions costs more than a seek. A version counts as at
+/// least a sixteenth of it.
+const STEPPED_BYTES_MAX: usize = 16 << 10;
+
+/// Groups a scan of `History` by key. The cost of a key does not depend on its number of versions.
+struct HistoryGroups<'a> {
+    reads: &'a dyn Reads,
     scope: &'a Scope,
     at: Revision,
     direction: Direction,
-    rest: I,
+    /// What `rest` scans.
+    span: Span,
+    rest: Scan<'a>,
     /// The first version of the next key.
     next: Option<(Bytes, Revision, Bytes)>,
 }
 
-impl<I: Iterator<Item = Result<(Bytes, Bytes), EngineError>>> HistoryGroups<'_, I> {
+impl<'a> HistoryGroups<'a> {
+    fn new(reads: &'a dyn Reads, scope: &'a Scope, range: &RangeQuery, at: Revision) -> Self {
+        let (span, direction) = (Scope::history_span(&range.start, &range.end), range.direction);
+        let rest = reads.scan(scope.history(), borrowed(&span), direction);
+        Self { reads, scope, at, direction, span, rest, next: None }
+    }
+
     fn pull(&mut self) -> Result<Option<(Bytes, Revision, Bytes)>, MachineError> {
         if let Some(next) = self.next.take() {
             return Ok(Some(next));
@@ -284,11 +302,19 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), EngineError>>> HistoryGroups<'_, 
     /// Returns the next key and its newest version in `History` at or below the revision.
     fn next_key(&mut self) -> Result<Option<(Bytes, Option<Found>)>, MachineError> {
         let Some((key, mut revision, mut bytes)) = self.pull()? else { return Ok(None) };
-        let mut best: Option<Bytes> = None;
+        let (mut best, mut stepped) = (None, 0);
         loop {
+            stepped += bytes.len().max(STEPPED_BYTES_MAX / 16);
             // Newer versions sort first: take the first match forward, the last one backward.
             if revision <= self.at && (best.is_none() || self.direction == Direction::Backward) {
                 best = Some(bytes);
+            }
+            if stepped > STEPPED_BYTES_MAX {
+                if best.is_none() || self.direction == Direction::Backward {
+                    best = older_version(self.reads, self.scope, &key, self.at)?;
+                }
+                self.seek_past(&key);
+                break;
             }
             match self.pull()? {
                 Some((next, r, b)) if next == key => (revision, bytes) = (r, b),
@@ -301,5 +327,14 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), EngineError>>> HistoryGroups<'_, 
         let Some(bytes) = best else { return Ok(Some((key, None))) };
         let record = Record::decode(bytes.clone()).map_err(|e| self.scope.record("history", e))?;
         Ok(Some((key, record.map(|record| Found { bytes, record }))))
+    }
+
+    fn seek_past(&mut self, key: &[u8]) {
+        let beyond = |revision| Bound::Excluded(history_key(key, Revision(revision)).into());
+        match self.direction {
+            Direction::Forward => self.span.0 = beyond(0),
+            Direction::Backward => self.span.1 = beyond(u64::MAX),
+        }
+        self.rest = self.reads.scan(self.scope.history(), borrowed(&self.span), self.direction);
     }
 }

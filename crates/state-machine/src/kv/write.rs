@@ -10,11 +10,12 @@ use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use super::read::{Found, scan_current};
+use super::retention::OVERHEAD_BYTES;
 use super::{
-    Change, ChangeKind, ChangeWriter, Stop, check_covers, check_holds, check_size, decode_current,
-    refuse,
+    Change, ChangeKind, ChangeWriter, Retention, Segments, Stop, check_covers, check_holds,
+    check_size, decode_current, refuse,
 };
-use crate::counters::Counters;
+use crate::counters::{Counters, FormatRules};
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::keys::{Scope, history_key, parse_attached_key, write_history_key};
@@ -32,6 +33,10 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) limits: MachineLimits,
     pub(crate) state: State,
     pub(crate) shape: Shape,
+    /// The time at which the entry that is being applied was proposed.
+    pub(crate) stamp: Timestamp,
+    pub(crate) retention: Retention,
+    pub(crate) segments: Segments,
     pub(crate) counters: Counters,
     pub(crate) leases: LeaseTable,
     pub(crate) expiry: ExpiryIndex,
@@ -290,6 +295,11 @@ impl<'a> KvBatch<'a> {
         let previous = old.map(|old| old.mod_revision);
         self.push_change(Change { revision, sub, kind, previous, key: key.clone() });
         changes.count += 1;
+        if self.counters.rules >= FormatRules::Format4 {
+            self.state.changed_at = self.stamp;
+            let bytes = |value: &[u8]| (key.len() + value.len()) as u64 + OVERHEAD_BYTES;
+            self.state.open_bytes += bytes(&[]) + old.map_or(0, |old| bytes(&old.value));
+        }
     }
 
     pub(crate) fn push_change(&mut self, change: Change) {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::counters::Counters;
 use crate::counters::FormatRules;
 use crate::keys::{self, Scope};
+use crate::kv::at_limit;
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
 
@@ -57,6 +58,10 @@ pub(crate) struct LeaseTable {
 }
 
 impl LeaseTable {
+    pub(crate) fn len(&self) -> usize {
+        self.leases.len()
+    }
+
     pub(crate) fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.leases.get(&id)
     }
@@ -100,7 +105,7 @@ impl LeaseTable {
         let (count, max) = (self.leases.len() as u64, limits.leases_max);
         if count >= max {
             let text = format!("shard {shard} has {count} leases, limit is {max}");
-            return Err(Failure::new(Code::Overloaded, text));
+            return Err(at_limit(text, counters.rules));
         }
         let birth = counters.next_serial();
         let id = id.unwrap_or_else(|| self.unused_id(shard, birth));

@@ -5,10 +5,18 @@
 //! the key removes these records and raises the lock's *floor* in this shard to their tokens, so
 //! that a stale holder can't recreate the key. A floor is stricter than needed (it also covers keys
 //! that never existed), but avoids keeping records for deleted keys.
+//!
+//! Marks and floors would outlive their locks. So the node that leads the shard asks the locks'
+//! shards which tokens are still held, and has this shard store that as [`TokenMinimums`], whose
+//! size depends only on the held locks. A *sweep* then deletes the records that refuse no more.
 
-use atoll_api::{Guard, KeyEnd, Token};
+use std::collections::BTreeSet;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::ops::Bound;
+
+use atoll_api::{Guard, KeyEnd, MarkOp, Reply, Swept, Token};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, KeyspaceId, injected_bug};
 use atoll_storage::Tree;
 use atoll_storage::engine::KEY_BYTES_MAX;
 use bytes::Bytes;
@@ -16,10 +24,15 @@ use bytes::Bytes;
 use super::TokenMinimums;
 use crate::counters::Counters;
 use crate::error::MachineError;
-use crate::keys::{Scope, parse_mark_key};
+use crate::keys::{FLOOR, MARK, Scope, parse_mark_key};
+use crate::kv::{Stop, at_limit, check_size, refuse};
 use crate::limits::MachineLimits;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::{Overlay, Reads};
+
+/// The records that one sweep looks at.
+const SWEPT_PER_COMMAND: usize = 8192;
+const SWEPT_BYTES_MAX: usize = 4 << 20;
 
 /// A key or range that a guarded command may write.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +66,7 @@ impl SeenTokens<'_, '_> {
         if marks + touched.len() as u64 > max {
             let shard = self.scope.shard;
             let text = format!("shard {shard} remembers {marks} fencing tokens, limit is {max}");
-            return Ok(Some(Failure::new(Code::Overloaded, text)));
+            return Ok(Some(at_limit(text, self.counters.rules)));
         }
         // Only an older build has logged such a guard, and none of its replicas could store it.
         let marks = touched.iter().filter_map(|one| match one {
@@ -143,6 +156,64 @@ impl SeenTokens<'_, '_> {
         Ok(())
     }
 
+    pub(crate) fn apply(&mut self, op: MarkOp) -> Result<Reply, Stop> {
+        let bytes_max = self.limits.key_bytes_max;
+        match op {
+            MarkOp::Raise { keyspace, valid } => {
+                if valid.names.end.as_ref().is_some_and(|end| *end <= valid.names.start) {
+                    return refuse(Code::InvalidArgument, "range of lock names is empty");
+                }
+                let names = valid.older.iter().map(|(name, _)| name);
+                for name in names.chain([&valid.names.start]).chain(&valid.names.end) {
+                    check_size("lock name", name.len() as u64, bytes_max)?;
+                }
+                if !injected_bug!(MarksSweptWithoutMinimum) {
+                    TokenMinimums::of(valid).raise(self.scope, keyspace, self.overlay)?;
+                }
+                Ok(Reply::Done)
+            }
+            MarkOp::Sweep { from } => Ok(Reply::Swept(self.sweep(&from)?)),
+        }
+    }
+
+    /// Deletes marks and floors that refuse only tokens below their lock's minimum, and those of
+    /// locks that a merge has brought here. `from` is a key without the shard's id.
+    fn sweep(&mut self, from: &[u8]) -> Result<Swept, MachineError> {
+        let (scope, mut span) = (self.scope, self.scope.meta_span(MARK..FLOOR + 1));
+        span.0 = Bound::Included([&scope.shard.0.to_be_bytes(), from.max(&[MARK])].concat().into());
+        let (mut minimums, mut kept) = (BTreeMap::new(), BTreeSet::new());
+        let (mut deleted, mut next, mut bytes) = (Vec::new(), None, 0);
+        for (count, pair) in scope.scan(self.overlay, Tree::Meta, &span).enumerate() {
+            let (key, value) = pair?;
+            if count == SWEPT_PER_COMMAND || bytes > SWEPT_BYTES_MAX {
+                next = Some(Bytes::copy_from_slice(&key[8..]));
+                break;
+            }
+            bytes += key.len();
+            self.overlay.charge(PAIR_BYTES + key.len() as u64);
+            let token = decode(value).map_err(|e| scope.record("token mark", e))?;
+            let (keyspace, lock) = self.parse(&key).map(|(id, lock)| (KeyspaceId(id), lock))?;
+            let minimums = match minimums.entry(keyspace) {
+                Entry::Occupied(found) => found.into_mut(),
+                Entry::Vacant(it) => it.insert(TokenMinimums::load(scope, keyspace, self.overlay)?),
+            };
+            let is_home = keyspace == scope.keyspace && scope.range.contains(lock);
+            // A key without a mark is checked against the floor, which may be higher.
+            let guard = Guard { keyspace, lock: Bytes::copy_from_slice(lock), token };
+            let largest = self.token(&scope.floor_key(&guard))?.map_or(token, |it| it.max(token));
+            if is_home || largest <= minimums.at(lock) || injected_bug!(MarksSweptWithoutMinimum) {
+                deleted.push(key);
+            } else {
+                kept.insert(keyspace);
+            }
+        }
+        self.counters.marks -= deleted.len() as u64;
+        for key in deleted {
+            self.overlay.delete(Tree::Meta, key);
+        }
+        Ok(Swept { next, keyspaces: kept.into_iter().collect() })
+    }
+
     /// Removes the seen tokens of a deleted key and raises the floors to them.
     pub(crate) fn forget(&mut self, key: &Bytes) -> Result<(), MachineError> {
         if self.counters.marks == 0 {
@@ -153,7 +224,7 @@ impl SeenTokens<'_, '_> {
         for (mark, value) in found? {
             let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
             let (keyspace, lock) = self.parse(&mark)?;
-            let (keyspace, lock) = (atoll_base::KeyspaceId(keyspace), Bytes::copy_from_slice(lock));
+            let (keyspace, lock) = (KeyspaceId(keyspace), Bytes::copy_from_slice(lock));
             self.overlay.delete(Tree::Meta, mark);
             self.counters.marks -= 1;
             self.raise_floor(&Guard { keyspace, lock, token })?;

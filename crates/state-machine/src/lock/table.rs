@@ -16,6 +16,7 @@ use super::queue::{Delay, Lock, QueueEntry};
 use crate::counters::Counters;
 use crate::effect::{Effect, LeaveReason};
 use crate::keys::{self, Scope};
+use crate::kv::at_limit;
 use crate::kv::check_size;
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
@@ -71,8 +72,12 @@ fn text(name: &[u8]) -> impl std::fmt::Display {
 }
 
 impl LockTable {
+    pub(crate) fn len(&self) -> usize {
+        self.locks.len()
+    }
+
     /// The smallest token of every lock that is held, in the order of names.
-    pub(super) fn oldest_holders(&self) -> impl Iterator<Item = (&Bytes, Token)> {
+    pub(crate) fn oldest_holders(&self) -> impl Iterator<Item = (&Bytes, Token)> {
         self.locks.iter().filter_map(|(name, lock)| Some((name, lock.oldest_token()?)))
     }
 
@@ -259,7 +264,7 @@ impl LockTable {
             "shard {} has {claims} claims on {locks} locks, limits {claims_max} and {locks_max}",
             step.scope.shard
         );
-        Err(Failure::new(Code::Overloaded, text))
+        Err(at_limit(text, step.counters.rules))
     }
 
     /// Grants a request with a token larger than all earlier ones (LOCK-1).

@@ -4,14 +4,14 @@
 
 use atoll_api::{AbsorbOp, MergeOp, Reply};
 use atoll_base::{Code, Revision, injected_bug};
-use atoll_storage::engine::Pair;
 use atoll_storage::{Engine, Tree};
 
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
-use crate::kv::{Change, Stop, refuse};
+use crate::kv::{Change, ChangeLog, Stop, refuse};
 use crate::lock::TokenMinimums;
 use crate::state_machine::StateMachine;
 
@@ -61,23 +61,35 @@ impl ApplyBatch<'_> {
     fn absorb(&mut self, op: &AbsorbOp) -> Result<(), MachineError> {
         let kv = &mut self.kv;
         let (range, limits, engine) = (op.range.clone(), kv.limits.clone(), kv.overlay.engine());
-        let right = StateMachine::open(op.right, kv.scope.keyspace, range, limits, engine)?;
+        let mut right = StateMachine::open(op.right, kv.scope.keyspace, range, limits, engine)?;
         if !is_for(op, &right.shape) {
             let what = format!("shard {} is not closed at epoch {}", op.right, op.closed_at);
             return Err(kv.scope.inconsistent(what));
+        }
+        if kv.counters.rules.max(right.counters.rules) >= FormatRules::Format4 {
+            self.require_format_4_rules();
+            let kv = &mut self.kv;
+            kv.retention.absorb(&mut kv.state, &right.retention, &right.state);
+            kv.retention.has_holds |= right.may_have_holds();
+            kv.retention.store(&kv.scope, &mut kv.overlay);
         }
         self.absorb_counters(&right);
         let kv = &mut self.kv;
         kv.scope.range.end.clone_from(&op.range.end);
         kv.leases.absorb(&right.leases, kv.counters.rules);
         if !injected_bug!(SessionsNotMerged) {
-            self.sessions.absorb(right.sessions, &kv.limits, &mut kv.state.forgotten_next);
+            self.sessions.absorb(
+                std::mem::take(&mut right.sessions),
+                &kv.limits,
+                &mut kv.state.forgotten_next,
+            );
         }
-        let minimums = TokenMinimums::load(&kv.scope, &kv.overlay)?;
-        let others = TokenMinimums::load(&right.scope, &kv.overlay)?;
-        minimums.united(&others).store(&kv.scope, &mut kv.overlay)?;
+        TokenMinimums::absorb(&kv.scope, &right.scope, &mut kv.overlay)?;
         self.flush_tables();
-        self.absorb_changes(&right.scope, right.state.collected)?;
+        match self.kv.counters.rules >= FormatRules::Format4 {
+            true => self.kv.absorb_segments(&right)?,
+            false => self.absorb_changes(&right.scope, right.state.collected)?,
+        }
         self.absorb_records(&right.scope)?;
         self.reload_tables()
     }
@@ -100,27 +112,25 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// Makes the change records of both shards one sequence. Both may have used a revision: the
-    /// right one's changes go last.
+    /// Makes the change records of both shards one sequence, as the rules before format 4 do. Both
+    /// may have used a revision: the right one's changes go last.
     fn absorb_changes(
         &mut self,
         right: &Scope,
         collected: (Revision, u32),
     ) -> Result<(), MachineError> {
-        let records = self.take_change_records(right, collected)?;
-        let mut rights = changes_in(right, records).peekable();
-        let Some(Ok(first)) = rights.peek() else { return rights.next().transpose().map(drop) };
-        let left = self.kv.scope.clone();
-        let records = self.take_change_records(&left, (first.revision, 0))?;
-        let mut lefts = changes_in(&left, records).peekable();
+        let mut rights = self.take_changes(right, collected)?.peekable();
+        let Some(first) = rights.peek() else { return Ok(()) };
+        let mut lefts = self.take_changes(&self.kv.scope.clone(), (first.revision, 0))?.peekable();
         let mut last = None;
         loop {
             let is_left = match (lefts.peek(), rights.peek()) {
-                (Some(Ok(left)), Some(Ok(right))) => left.revision <= right.revision,
+                (Some(left), Some(right)) => left.revision <= right.revision,
                 (left, _) => left.is_some(),
             };
-            let next = if is_left { lefts.next() } else { rights.next() };
-            let Some(mut change) = next.transpose()? else { break };
+            let Some(mut change) = (if is_left { lefts.next() } else { rights.next() }) else {
+                break;
+            };
             if !is_left {
                 let before = last.filter(|(revision, _)| *revision == change.revision);
                 change.sub = before.map_or(0, |(_, sub)| sub + 1);
@@ -132,16 +142,16 @@ impl ApplyBatch<'_> {
         Ok(())
     }
 
-    fn take_change_records(
+    /// Deletes the records from a position on, and returns their changes.
+    fn take_changes(
         &mut self,
         scope: &Scope,
         from: (Revision, u32),
-    ) -> Result<Vec<Pair>, MachineError> {
-        let records = self.change_records(scope, from)?;
-        for (key, _) in &records {
-            self.kv.overlay.delete(Tree::Meta, key.clone());
-        }
-        Ok(records)
+    ) -> Result<impl Iterator<Item = Change> + use<>, MachineError> {
+        let log = ChangeLog::new(scope, None);
+        let records = log.records(&self.kv.overlay, from).collect::<Result<Vec<_>, _>>()?;
+        records.iter().for_each(|(key, _)| log.delete(key.clone(), &mut self.kv.overlay));
+        Ok(records.into_iter().flat_map(|(_, changes)| changes))
     }
 
     fn absorb_records(&mut self, right: &Scope) -> Result<(), MachineError> {
@@ -164,17 +174,6 @@ impl ApplyBatch<'_> {
         }
         Ok(())
     }
-}
-
-/// Decodes one record at a time.
-fn changes_in(
-    scope: &Scope,
-    records: Vec<Pair>,
-) -> impl Iterator<Item = Result<Change, MachineError>> {
-    records.into_iter().flat_map(|record| match scope.changes_of(&record) {
-        Ok(changes) => changes.into_iter().map(Ok).collect(),
-        Err(error) => vec![Err(error)],
-    })
 }
 
 fn fits(op: &AbsorbOp, left: &Scope, shape: &Shape) -> bool {

@@ -6,7 +6,8 @@
 //! | state | split | merge |
 //! |---|---|---|
 //! | revision, log time, fencing tokens | both continue | the larger one |
-//! | change records | by key | combined; each key keeps its revisions |
+//! | change records | by key, mostly in advance (`kv::segments`) | combined; each key keeps its revisions |
+//! | limits of history | copied | those of the left shard |
 //! | partitions of the expiry index | by key; one is divided | combined |
 //! | sessions | copied | combined |
 //! | leases | copied, each copy with its keys | combined |
@@ -25,7 +26,7 @@ mod split;
 use std::ops::Range;
 
 use atoll_api::{CommandId, KeyEnd, KeyRange, Reply};
-use atoll_base::{Code, Epoch, Failure, LogIndex, Revision};
+use atoll_base::{Code, Epoch, Failure, LogIndex};
 use atoll_storage::Tree;
 use atoll_storage::engine::Pair;
 
@@ -139,16 +140,6 @@ impl ApplyBatch<'_> {
 
     fn count_marks(&self, scope: &Scope) -> Result<u64, MachineError> {
         Ok(self.records(scope, keys::MARK..keys::FLOOR + 1)?.len() as u64)
-    }
-
-    /// The change records from a position on. Before the collected one, a scan would only visit the
-    /// engine's tombstones.
-    fn change_records(
-        &self,
-        scope: &Scope,
-        from: (Revision, u32),
-    ) -> Result<Vec<Pair>, MachineError> {
-        scope.scan(&self.kv.overlay, Tree::Meta, &scope.change_span(from)).collect()
     }
 
     fn records(&self, scope: &Scope, tags: Range<u8>) -> Result<Vec<Pair>, MachineError> {

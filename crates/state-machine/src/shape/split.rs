@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::record::AppliedSplit;
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
-use crate::counters::Counters;
+use crate::counters::{Counters, FormatRules};
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
 use crate::kv::{Stop, refuse};
@@ -39,9 +39,13 @@ impl ApplyBatch<'_> {
         }
         self.kv.expiry.divide(&op.key, &self.kv.scope, &mut self.kv.overlay)?;
         self.flush_tables();
-        self.divide_changes(&child)?;
+        self.kv.divide_changes(&child)?;
         self.divide_records(&child)?;
         self.reload_tables()?;
+        if self.kv.counters.rules >= FormatRules::Format4 {
+            self.kv.retention.halve(&mut self.kv.state);
+            self.kv.retention.store(&self.kv.scope, &mut self.kv.overlay);
+        }
         self.write_child(&child)?;
 
         self.kv.shape = self.kv.shape.clipped(&self.kv.scope.range);
@@ -53,33 +57,18 @@ impl ApplyBatch<'_> {
     /// Each half keeps refusing the stale tokens of the locks that go to the other one.
     fn split_token_minimums(&mut self, child: &Scope) -> Result<(), MachineError> {
         let kv = &mut self.kv;
-        let known = TokenMinimums::load(&kv.scope, &kv.overlay)?;
+        let known = TokenMinimums::load(&kv.scope, child.keyspace, &kv.overlay)?;
         for (scope, other) in [(&kv.scope, child), (child, &kv.scope)] {
             let mut minimums = known.clone();
             minimums.set_locks(&other.range, &self.locks, kv.counters.fence);
-            minimums.store(scope, &mut kv.overlay)?;
-        }
-        Ok(())
-    }
-
-    fn divide_changes(&mut self, child: &Scope) -> Result<(), MachineError> {
-        for record in self.change_records(&self.kv.scope, self.kv.state.collected)? {
-            let kv = &mut self.kv;
-            let changes = kv.scope.changes_of(&record)?.into_iter();
-            let (moved, kept): (Vec<_>, Vec<_>) =
-                changes.partition(|change| child.range.contains(&change.key));
-            if !moved.is_empty() {
-                kv.overlay.delete(Tree::Meta, record.0);
-                kv.scope.put_changes(&kept, &mut kv.overlay);
-                child.put_changes(&moved, &mut kv.overlay);
-            }
+            minimums.store(scope, child.keyspace, &mut kv.overlay)?;
         }
         Ok(())
     }
 
     fn divide_records(&mut self, child: &Scope) -> Result<(), MachineError> {
         for (key, value) in self.records(&self.kv.scope, keys::CHANGE + 1..keys::SHAPE)? {
-            if key[8] == keys::FLOOR {
+            if matches!(key[8], keys::FLOOR | keys::FOREIGN_MINIMUM) {
                 self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
             } else if self.home_of(&key)?.is_some_and(|home| child.range.contains(&home)) {
                 if !(injected_bug!(DecisionsNotSplit) && key[8] == keys::DECISION) {
@@ -120,6 +109,7 @@ impl ApplyBatch<'_> {
         kv.overlay.put(Tree::Meta, child.meta_key(keys::STATE), state.encode());
         kv.overlay.put(Tree::Meta, child.meta_key(keys::LIMITS), kv.limits.encode());
         kv.overlay.put(Tree::Meta, child.meta_key(keys::SHAPE), shape.encode());
+        kv.retention.store(child, &mut kv.overlay);
         if counters != Counters::default() {
             kv.overlay.put(Tree::Meta, child.meta_key(keys::COUNTERS), counters.encode());
         }

@@ -14,6 +14,7 @@ use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
 use crate::state::State;
 use crate::state_machine::StateMachine;
+use crate::stream::is_id_key;
 
 /// Returns a shard's state chunk by chunk; holds one view until dropped.
 pub struct SnapshotReader {
@@ -131,6 +132,9 @@ impl SnapshotReader {
                 let tag = (*part == Part::Coordination).then(|| key.get(8)).flatten();
                 if (injected_bug!(OpenNotInSnapshot) && tag == Some(&keys::OPEN))
                     || (injected_bug!(IdsNotInSnapshot) && tag == Some(&keys::MESSAGE_ID))
+                    || (injected_bug!(IdsNotInSnapshot)
+                        && *part == Part::Messages
+                        && is_id_key(&key))
                 {
                     continue;
                 }

@@ -6,7 +6,7 @@
 
 use atoll_api::Retention;
 use atoll_base::Timestamp;
-use atoll_storage::{Direction, Tree};
+use atoll_storage::Direction;
 use bytes::Bytes;
 
 use super::consumer::{Consumer, State};
@@ -96,6 +96,7 @@ impl StreamTable {
     /// Has the next cleanup look at every stream.
     pub(crate) fn check_all(&mut self) {
         self.removable.extend(self.streams.keys().cloned());
+        self.with_spent.extend(self.streams.keys().cloned());
     }
 
     /// Renews the budget of consumers.
@@ -148,15 +149,8 @@ impl StreamTable {
         self.expire_consumers(name, budget, step);
         self.advance_consumers(name, budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
-        while *budget > 0 {
-            let old = match stream.is_deleted {
-                true => stream.ids.take_first(),
-                false => stream.ids.take_old(step.clock),
-            };
-            let Some(offset) = old else { break };
-            step.overlay.delete(Tree::Meta, step.scope.message_id_key(name, offset));
-            *budget -= 1;
-        }
+        let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.clock };
+        stream.ids.delete_old(name, expired_at, budget, step)?;
         let (first, now) = (stream.first, step.clock);
         let is_removable =
             |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);

@@ -33,7 +33,8 @@ impl StreamTable {
         for one in all {
             let (stream, message) = (self.live(name)?, &one.message);
             // A retry of a message that was appended would fail its own conditions.
-            if let Some(offset) = message.id.as_ref().and_then(|id| stream.ids.find(id, step.clock))
+            if let Some(id) = &message.id
+                && let Some(offset) = stream.ids.find(id, Lookup::of(name, step), step.clock)?
             {
                 results.push(Ok(Appended { offset, duplicate: true }));
                 continue;
@@ -88,15 +89,18 @@ impl StreamState {
             _ => None,
         };
         let last_of_subject = summary.map_or(0, |summary| summary.last);
-        let last_id = || self.ids.of(self.next - 1, step.clock).cloned().unwrap_or_default();
+        let last_id = match one.last_id {
+            Some(_) => self.ids.of_last(self.next - 1, lookup, step.clock)?.unwrap_or_default(),
+            None => Bytes::new(),
+        };
         Ok(Some(if one.last.is_some_and(|last| last != self.next - 1) {
             Rejected::Last(self.next - 1)
         } else if one.last_of_subject.is_some() && extras.is_none() {
             Rejected::Unsupported
         } else if one.last_of_subject.is_some_and(|last| last != last_of_subject) {
             Rejected::Last(last_of_subject)
-        } else if one.last_id.as_ref().is_some_and(|id| *id != last_id()) {
-            let id = last_id();
+        } else if one.last_id.as_ref().is_some_and(|id| *id != last_id) {
+            let id = last_id;
             Rejected::LastId(Bytes::copy_from_slice(&id[..id.len().min(REJECTED_ID_BYTES_MAX)]))
         } else if one.rollup != Rollup::None && !extras.is_some_and(|it| it.allows_rollup) {
             Rejected::Rollup

@@ -9,12 +9,14 @@ use bytes::Bytes;
 use super::clean::remove_messages;
 use super::consumer::State;
 use super::publish::{AddedBySubject, Encoded, check_space};
+use super::pull_state::PullState;
 use super::state::StreamState;
 use super::stored::{decode, next_message, read_message};
 use super::subjects::Lookup;
 use super::table::{StreamTable, full, late, text};
-use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
 use crate::counters::FormatRules;
+use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
@@ -96,11 +98,16 @@ impl StreamTable {
     /// If that stream is full, they stay spent.
     pub(super) fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         self.has_more_spent = false;
-        let (mut count, mut bytes) = (0, 0);
+        let (mut count, mut bytes, rules) = (0, 0, step.counters.rules);
         let names: Vec<Bytes> = self.with_spent.iter().cloned().collect();
         for name in names {
             let dead = dead_letters_of(&name);
-            while let Some((consumer, offset, failures)) = self.next_spent(&name) {
+            while let Some((consumer, offset, failures)) = self.next_spent(&name, rules) {
+                let is_pull = self.streams[&name].consumers[&consumer].pull.is_some();
+                if is_pull {
+                    // If the shard has too many streams, the message stays.
+                    let _ = self.create_dead_letters(&name, step);
+                }
                 let Ok(target) = self.live(&dead) else { break };
                 if target.bytes >= target.options.max_bytes {
                     atoll_base::cov_mark!("a dead-letter stream was full");
@@ -121,24 +128,40 @@ impl StreamTable {
                     && let Some(found) = stream.consumers.get_mut(&consumer)
                 {
                     found.settle(offset);
-                    stream.remove_if_settled(&name, offset, step)?;
+                    match is_pull {
+                        true => stream.release(&name, offset, step)?,
+                        false => stream.remove_if_settled(&name, offset, step)?,
+                    }
                 }
                 self.removable.insert(name.clone());
-                self.deliver(&name, &consumer, step)?;
+                match is_pull {
+                    true => step
+                        .effects
+                        .push(Effect::Stream(StreamEffect::Changed { stream: name.clone() })),
+                    false => self.deliver(&name, &consumer, step)?,
+                }
                 self.deliver_all(&dead, step)?;
             }
-            if self.next_spent(&name).is_none() {
+            if self.next_spent(&name, rules).is_none() {
                 self.with_spent.remove(&name);
             }
         }
         Ok(())
     }
 
-    /// The first spent message of a stream: its consumer, offset and failures.
-    fn next_spent(&self, name: &Bytes) -> Option<(Bytes, u64, u64)> {
-        let consumers = &self.streams.get(name)?.consumers;
-        consumers.iter().find_map(|(consumer, found)| {
-            let offset = *found.spent().first()?;
+    /// The first spent message of a stream: its consumer, offset and failures. A pull consumer
+    /// keeps the messages without deliveries left, as nats-server does, until it has too many.
+    fn next_spent(&self, name: &Bytes, rules: FormatRules) -> Option<(Bytes, u64, u64)> {
+        let stream = self.streams.get(name)?;
+        let has_surplus = |pull: &&PullState| {
+            pull.exhausted.len() > PULL_OPEN_MAX
+                && rules >= FormatRules::Format4
+                && stream.follows_consumers()
+        };
+        stream.consumers.iter().find_map(|(consumer, found)| {
+            let surplus =
+                found.pull.as_deref().filter(has_surplus).and_then(|it| it.exhausted.first());
+            let offset = *found.spent().first().or(surplus.map(|(_, offset)| offset))?;
             Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
         })
     }

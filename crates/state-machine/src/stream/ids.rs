@@ -1,4 +1,4 @@
-//! Deduplication of published messages by id.
+//! What a stream keeps in memory of the ids of its messages; see `deduplication`.
 
 use std::collections::BTreeMap;
 
@@ -7,36 +7,31 @@ use bytes::Bytes;
 
 /// The default deduplication window, in milliseconds of log time.
 const KNOWN_FOR_MS: u64 = 120_000;
-/// Maximum ids per stream.
+/// Maximum ids per stream in memory.
 const IDS_MAX: usize = 100_000;
+
+/// The offset of a message with an id, and when it was published.
+pub(super) type Published = (u64, Timestamp);
 
 /// The ids of one stream, with the offsets of their messages.
 #[derive(Default, Debug)]
 pub(super) struct MessageIds {
     /// The deduplication window, unless it is the default.
     pub(super) window_ms: Option<u64>,
-    offsets: BTreeMap<Bytes, u64>,
-    by_offset: BTreeMap<u64, (Timestamp, Bytes)>,
+    pub(super) offsets: BTreeMap<Bytes, u64>,
+    pub(super) by_offset: BTreeMap<u64, (Timestamp, Bytes)>,
+    /// The first of the ids that are only in the engine.
+    pub(super) first_stored: Option<Published>,
 }
 
 impl MessageIds {
-    /// The offset of the message that has this id, unless the id has expired.
-    pub(super) fn find(&self, id: &Bytes, now: Timestamp) -> Option<u64> {
-        let offset = *self.offsets.get(id)?;
-        let (at, _) = self.by_offset.get(&offset)?;
-        (now < self.expiry(*at)).then_some(offset)
-    }
-
-    /// The id of the message at `offset`, unless it has expired.
-    pub(super) fn of(&self, offset: u64, now: Timestamp) -> Option<&Bytes> {
-        self.by_offset.get(&offset).filter(|(at, _)| now < self.expiry(*at)).map(|(_, id)| id)
-    }
-
-    fn expiry(&self, at: Timestamp) -> Timestamp {
+    pub(super) fn expiry(&self, at: Timestamp) -> Timestamp {
         Timestamp(at.0.saturating_add(self.window_ms.unwrap_or(KNOWN_FOR_MS)))
     }
 
-    pub(super) fn insert(&mut self, id: Bytes, offset: u64, at: Timestamp) {
+    pub(super) fn insert(&mut self, id: &[u8], offset: u64, at: Timestamp) {
+        // A copy, or the id would keep its message in memory.
+        let id = Bytes::copy_from_slice(id);
         self.offsets.insert(id.clone(), offset);
         self.by_offset.insert(offset, (at, id));
     }
@@ -46,12 +41,6 @@ impl MessageIds {
         let (offset, (at, _)) = self.by_offset.first_key_value()?;
         let offset = *offset;
         (now >= self.expiry(*at) || self.by_offset.len() > IDS_MAX).then(|| self.remove(offset))
-    }
-
-    /// Drops the first id. Returns its offset.
-    pub(super) fn take_first(&mut self) -> Option<u64> {
-        let offset = *self.by_offset.first_key_value()?.0;
-        Some(self.remove(offset))
     }
 
     fn remove(&mut self, offset: u64) -> u64 {
@@ -66,8 +55,12 @@ impl MessageIds {
 
     /// When the oldest id expires.
     pub(super) fn next_old(&self) -> Option<Timestamp> {
-        let (_, (at, _)) = self.by_offset.first_key_value()?;
-        Some(self.expiry(*at))
+        let in_memory = self.by_offset.first_key_value().map(|(_, (at, _))| *at);
+        in_memory
+            .into_iter()
+            .chain(self.first_stored.map(|(_, at)| at))
+            .min()
+            .map(|at| self.expiry(at))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, Timestamp, &Bytes)> {

@@ -64,6 +64,7 @@ mod conditional;
 mod configure;
 mod consumer;
 mod dead_letters;
+mod deduplication;
 mod delay;
 mod gaps;
 mod ids;
@@ -78,6 +79,7 @@ mod removal;
 mod search;
 mod state;
 mod stored;
+mod stored_ids;
 mod subjects;
 mod table;
 mod txn;
@@ -87,6 +89,7 @@ pub use atoll_api::stream_op::{
     DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
 };
 
+pub(crate) use stored_ids::is_id_key;
 pub(crate) use table::StreamTable;
 
 /// Bytes of the name of a stream or consumer.
@@ -97,8 +100,11 @@ pub const STREAMS_MAX: usize = 1000;
 pub const CONSUMERS_MAX: usize = 100;
 /// Pull consumers of one stream.
 pub const PULL_CONSUMERS_MAX: usize = 1000;
-/// Open messages of one pull consumer.
+/// Messages of one pull consumer that wait for a verdict. By the rules of format 4 it keeps as many
+/// again that have used up their deliveries, and makes older ones dead letters.
 pub const PULL_OPEN_MAX: usize = 50_000;
+// A restore takes the most open messages that a pull consumer can have.
+const _: () = assert!(3 * PULL_OPEN_MAX <= OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
 /// Workers of one consumer.
 pub const WORKERS_MAX: usize = 1000;
 /// Open messages of one consumer.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use atoll_api::stream_op::DELAY_MS_MAX;
 use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
 use atoll_base::{Code, Timestamp};
-use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::dead_letters::for_all_consumers;
@@ -66,10 +65,12 @@ impl StreamTable {
         let mut fresh: BTreeMap<&Bytes, u64> = BTreeMap::new();
         let (mut appended, mut records) = (Vec::with_capacity(messages.len()), Vec::new());
         for message in messages {
-            let known = message
-                .id
-                .as_ref()
-                .and_then(|id| stream.ids.find(id, clock).or_else(|| fresh.get(id).copied()));
+            let known = match &message.id {
+                Some(id) => {
+                    stream.ids.find(id, Lookup::of(name, step), clock)?.or(fresh.get(id).copied())
+                }
+                None => None,
+            };
             if let Some(offset) = known {
                 atoll_base::cov_mark!("a message was published twice and appended once");
                 appended.push(Appended { offset, duplicate: true });
@@ -119,10 +120,12 @@ impl StreamTable {
             let subject = subject.map_err(|e| step.scope.record("message", e))?;
             stream.index(name, Found { offset, subject, stored }, step)?;
         }
-        if let Some(id) = id {
-            let key = step.scope.message_id_key(name, offset);
-            step.overlay.put(Tree::Meta, key, record::encode_message_id(clock, &id));
-            stream.ids.insert(id, offset, clock);
+        if let Some(id) =
+            id.filter(|_| step.counters.rules < FormatRules::Format4 || !is_dead_letters(name))
+        {
+            stream.ids.add(name, &id, offset, step);
+            // An id in the engine expires at the same rate as its message.
+            self.handled += u64::from(step.counters.rules >= FormatRules::Format4);
         }
         self.handled += 1;
         self.note_age(name);

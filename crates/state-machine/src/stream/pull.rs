@@ -88,6 +88,7 @@ impl StreamTable {
             }
         };
         self.removable.insert(name.clone());
+        self.with_spent.insert(name.clone());
         step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         Ok(reply)
     }
@@ -150,7 +151,7 @@ impl StreamState {
     }
 
     /// Whether a message stays in the stream as long as it is open.
-    fn follows_consumers(&self) -> bool {
+    pub(super) fn follows_consumers(&self) -> bool {
         self.options.retention == Retention::Work || self.keep() != Keep::Limits
     }
 
@@ -253,13 +254,26 @@ impl StreamState {
     }
 
     /// How many more messages a consumer may open.
-    pub(super) fn room(&self, found: &Consumer, pull: &PullState, now: Timestamp) -> usize {
+    pub(super) fn room(
+        &self,
+        found: &Consumer,
+        pull: &PullState,
+        now: Timestamp,
+        rules: FormatRules,
+    ) -> usize {
         let pending = pull.pending(now);
         // Elsewhere, `Take` settles messages whose last wait is over.
         let open = if self.follows_consumers() { found.open().len() } else { pending };
         let max = usize::try_from(pull.options.pending_max).ok().filter(|max| *max > 0);
         let below_max = max.map_or(usize::MAX, |max| max.saturating_sub(pending));
-        below_max.min(PULL_OPEN_MAX.saturating_sub(open))
+        // Only a full dead-letter stream lets exhausted messages reach the second limit.
+        let room = match rules >= FormatRules::Format4 {
+            true => {
+                PULL_OPEN_MAX.saturating_sub(pending).min((3 * PULL_OPEN_MAX).saturating_sub(open))
+            }
+            false => PULL_OPEN_MAX.saturating_sub(open),
+        };
+        below_max.min(room)
     }
 
     /// Claims messages (STREAM-10).
@@ -276,7 +290,8 @@ impl StreamState {
         }
         self.note_active(names.1, step.clock);
         let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
-        let (mut room, before) = (self.room(found, pull, now), (found.cursor, pull.sequence));
+        let (mut room, before) =
+            (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
         let skips_until = self.added.redriven_end.max(pull.last_until);
         if !self.follows_consumers() {
             let over =

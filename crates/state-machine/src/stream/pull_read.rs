@@ -19,6 +19,7 @@ use super::search::{Effort, SEARCHED_MAX, check_filters};
 use super::state::StreamState;
 use super::stored::decode;
 use super::subjects::{Found, Lookup};
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::kv::{Stop, check_size};
 use crate::state_machine::{StateMachine, damaged};
@@ -53,9 +54,9 @@ impl StateMachine {
             PullQuery::Consumers { from, limit } => Ok(stream.consumer_page(from, *limit, now)),
             PullQuery::Last { subject } => stream.last(lookup, subject).map(PullResponse::Last),
             PullQuery::Subjects { filter, after } => stream.subject_page(lookup, filter, after),
-            PullQuery::Scan { select, from, limit, .. } => {
-                stream.scan(lookup, select, (*from, *limit), now).map(PullResponse::Scanned)
-            }
+            PullQuery::Scan { select, from, limit, .. } => stream
+                .scan(lookup, select, (*from, *limit), (now, self.counters.rules))
+                .map(PullResponse::Scanned),
         };
         response.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,
@@ -224,7 +225,7 @@ impl StreamState {
         lookup: Lookup<'_>,
         select: &Select,
         (mut from, limit): (u64, u64),
-        now: Timestamp,
+        (now, rules): (Timestamp, FormatRules),
     ) -> Result<Scanned, Stop> {
         let mut space = Space { messages: limit.min(TAKEN_MAX as u64) as usize, bytes: 0 };
         let (mut due, mut fresh) = (Vec::new(), Vec::new());
@@ -242,7 +243,7 @@ impl StreamState {
                     }
                     due.push(message(lookup, found)?);
                 }
-                space.messages = space.messages.min(self.room(found, pull, now));
+                space.messages = space.messages.min(self.room(found, pull, now, rules));
                 from = from.max(found.cursor);
                 let (filters, last_until) = (&pull.options.filters, pull.last_until);
                 Selection { consumer: Some(consumer), filters, last_until }

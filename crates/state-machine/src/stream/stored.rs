@@ -12,6 +12,7 @@ use super::delay::Delay;
 use super::record::{self, Place};
 use super::state::StreamState;
 use super::subjects;
+use super::subjects::Lookup;
 use super::table::{StreamTable, text};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
@@ -54,7 +55,7 @@ impl StreamTable {
             }
             Place::MessageId(_, offset) => {
                 let (at, id) = record::decode_message_id(value)?;
-                stream.ids.insert(id, offset, at);
+                stream.ids.insert(&id, offset, at);
             }
         }
         Ok(())
@@ -70,9 +71,9 @@ impl StreamTable {
                 let stamp = record::message_stamp(&message);
                 stream.oldest = Some(stamp.map_err(|e| scope.record("message", e))?);
             }
-            if stream.consumers.values().any(|consumer| !consumer.spent().is_empty()) {
-                self.with_spent.insert(name.clone());
-            }
+            let first_id = Lookup { scope, reads, name: &name }.ids_from(0).next().transpose()?;
+            stream.ids.first_stored = first_id.map(|(published, _)| published);
+            self.with_spent.insert(name.clone());
             self.note_age(&name);
             self.removable.insert(name);
         }
@@ -146,6 +147,28 @@ impl StreamTable {
             }
         }
         Ok(all)
+    }
+
+    /// Checks that the `stored` records of ids are those of the streams' queues.
+    pub(crate) fn check_ids(
+        &self,
+        scope: &Scope,
+        reads: &impl Reads,
+        stored: &[(Bytes, Bytes)],
+    ) -> Result<(), MachineError> {
+        let mut wanted = Vec::new();
+        for (name, stream) in &self.streams {
+            let lookup = Lookup { scope, reads, name };
+            if lookup.ids_from(0).next().transpose()?.map(|(first, _)| first)
+                != stream.ids.first_stored
+            {
+                return Err(scope.inconsistent(format!("{} has another first id", text(name))));
+            }
+            wanted.extend(lookup.expected_ids()?);
+        }
+        let what =
+            format!("{} records of ids expected, {} others stored", wanted.len(), stored.len());
+        if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
     }
 
     /// Checks that the stored messages are exactly those in the streams' offset ranges, and that

@@ -154,7 +154,11 @@ impl StreamTable {
         Ok(false)
     }
 
-    fn create_dead_letters(&mut self, name: &Bytes, step: &mut Step<'_, '_>) -> Result<(), Stop> {
+    pub(super) fn create_dead_letters(
+        &mut self,
+        name: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
         let dead = dead_letters_of(name);
         if is_dead_letters(name) || self.streams.contains_key(&dead) {
             return Ok(());

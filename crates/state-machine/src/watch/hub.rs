@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use atoll_api::KeyRange;
+use atoll_api::query::overlap;
 use atoll_api::{Event, EventKind, KeyEnd};
+use atoll_base::Retry;
 use atoll_base::{Code, Failure, Revision, injected_bug};
-use atoll_storage::{Engine, ReadView, Tree};
+use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
 
 use super::index::WatchIndex;
@@ -197,7 +200,8 @@ impl WatchHub {
         if self.watchers.len() >= limit {
             let message =
                 format!("shard {} has {limit} watchers, the limit", state_machine.shard());
-            return Err(Failure::new(Code::Overloaded, message));
+            let retry = Retry::After(std::time::Duration::from_secs(1));
+            return Err(Failure { retry, ..Failure::new(Code::Overloaded, message) });
         }
         self.index.insert(id, &request.start, &request.end);
         let from = request.from.unwrap_or(self.through.next());
@@ -366,15 +370,21 @@ impl WatchHub {
         let scope = &state_machine.scope;
         let view = engine.view();
         let view = &*view;
-        for record in scope.scan(&view, Tree::Meta, &scope.change_span(next)) {
-            let changes = scope.changes_of(&record?)?;
-            for change in changes.into_iter().filter(|change| change.position() >= next) {
-                if change.revision > self.through || !delivery.has_space(change.position()) {
-                    return Ok(());
-                }
-                if let Some(event) = event_of(change, delivery.request, scope, view)? {
-                    delivery.push(event);
-                }
+        let request = delivery.request;
+        let has_keys = |keys: &KeyRange| {
+            overlap((&keys.start, &keys.key_end()), (&request.start, &request.end))
+        };
+        let mut last = None;
+        for change in state_machine.changes_from(&view, next, has_keys) {
+            let change = change?;
+            // A cursor can't point between two changes of the same position.
+            let is_twin = last.replace(change.position()) == Some(change.position());
+            if change.revision > self.through || !is_twin && !delivery.has_space(change.position())
+            {
+                break;
+            }
+            if let Some(event) = event_of(change, request, scope, view)? {
+                delivery.push(event);
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! What a command may cost (BUDGET-1, BUDGET-2), and commands that only an older build has logged.
 
-use atoll_base::{Code, KeyspaceId};
+use atoll_base::{Code, Epoch, KeyspaceId};
 use atoll_state_machine::{
     Command, Compare, CompareTarget, DeleteOp, Guard, GuardedOp, KeyEnd, MachineLimits, Op, PutOp,
     RangeQuery, Relation, Reply, Token, TxnOp, TxnStep,
@@ -54,6 +54,22 @@ fn transaction_over_a_budget_is_refused_without_effect() {
         assert_eq!(code(&reply), expected);
         assert_eq!(replica.state_machine.revision() == revision, expected.is_some());
     }
+}
+
+#[test]
+fn budgets_do_not_look_at_the_keys_of_another_shard() {
+    let mut left = replica(Op::UseFormat4Rules);
+    let mut right = left.split(1, &"k".into(), Epoch(2));
+    // This key is created at a revision that the left shard has not reached.
+    for key in ["x", "y", "written"] {
+        right.succeed(1, Op::Put(PutOp { key: key.into(), ..PutOp::default() }));
+    }
+    let delete = DeleteOp { key: "k".into(), end: KeyEnd::of_prefix(b"k"), prev_kv: true };
+    for steps in [vec![read_all(); 5], vec![TxnStep::Delete(delete); 5]] {
+        let reply = left.run(1, Command::anonymous(Op::Txn(write_and(steps))));
+        assert_eq!(code(&reply), Some(Code::StaleEpoch));
+    }
+    left.check();
 }
 
 #[test]

@@ -96,8 +96,8 @@ fn change_records(replica: &Replica) -> usize {
 }
 
 /// The histories after a split, and after the merge that undoes it.
-fn histories(seed: u64, is_upgraded: bool) -> [Vec<Event>; 3] {
-    let (mut rng, mut left, mut right) = (Rng::new(seed), new(is_upgraded), new(false));
+fn histories(seed: u64, mut left: Replica) -> [Vec<Event>; 3] {
+    let (mut rng, mut right) = (Rng::new(seed), new(false));
     let (key, record) = (RIGHT_KEYS.start, Bytes::new());
     let split = Op::Split(SplitOp { key, child: RIGHT, epoch: Epoch(2), record });
     churn(&mut rng, &mut left, Some(split));
@@ -121,11 +121,27 @@ fn histories(seed: u64, is_upgraded: bool) -> [Vec<Event>; 3] {
 fn packing_changes_no_history() {
     let mut events = 0;
     for seed in 0..12 {
-        let packed = histories(seed, true);
-        assert!(packed == histories(seed, false), "seed {seed}");
+        let packed = histories(seed, new(true));
+        assert!(packed == histories(seed, new(false)), "seed {seed}");
         events += packed.iter().map(Vec::len).sum::<usize>();
     }
     assert!(events > 5000, "only {events} events");
+}
+
+/// Only the order within a revision that both halves of a merge have used may differ.
+#[test]
+fn rules_of_format_4_change_no_history() {
+    for seed in 0..6 {
+        let mut replica = new(true);
+        apply(&mut replica, [Op::UseFormat4Rules]);
+        let both = [replica, new(true)].map(|replica| {
+            let mut all = histories(seed, replica);
+            assert!(all[2].is_sorted_by_key(|event| event.revision), "seed {seed}");
+            all[2].sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
+            all
+        });
+        assert!(both[0] == both[1], "seed {seed}");
+    }
 }
 
 #[test]

@@ -4,19 +4,21 @@
 
 use std::fmt::Write;
 use std::ops::Bound;
+use std::time::Duration;
 
 use crate::support::{Replica, identified, random};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{
-    ClientId, Code, Epoch, Failure, KeyspaceId, LeaseId, LogIndex, NodeId, Revision, Rng, Sequence,
-    ShardId, Term, Timestamp,
+    ClientId, ClusterFormat, Code, Epoch, Failure, KeyspaceId, LeaseId, LogIndex, NodeId, Revision,
+    Rng, Sequence, ShardId, Term, Timestamp,
 };
 use atoll_state_machine::{
     AbsorbOp, AcquireOp, BatchReader, BatchWriter, Busy, Chunk, Command, CommandId, Compare,
-    CompareTarget, Decision, DeleteOp, Guard, GuardedOp, IntentOp, IntentReply, KeyEnd, KeyRange,
-    KeyValue, LeaseOp, LeaseReply, LockHolder, LockOp, LockReply, LockRequestId, MachineLimits,
-    MergeOp, Mode, Op, PartKey, PutOp, RangePage, RangeQuery, Relation, Reply, SplitOp, Token,
-    TxnId, TxnOp, TxnResult, TxnStep, Wait,
+    CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryLimits, HistoryOp, IntentOp,
+    IntentReply, KeyEnd, KeyRange, KeyValue, LeaseOp, LeaseReply, LockHolder, LockOp, LockReply,
+    LockRequestId, MachineLimits, MarkOp, MergeOp, Mode, Op, PartKey, Proposer, PutOp, RangePage,
+    RangeQuery, Relation, Reply, Right, Space, SplitOp, Swept, Token, TxnId, TxnOp, TxnResult,
+    TxnStep, ValidTokens, Wait,
 };
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
@@ -154,7 +156,24 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         ("open", Op::Merge(MergeOp::Open(Epoch(4)))),
         ("absorb", Op::Merge(MergeOp::Absorb(absorb))),
     ];
-    leases.chain(locks).chain(others).chain(intents()).chain([("commit once", commit_once())])
+    let earlier = leases.chain(locks).chain(others).chain(intents());
+    earlier.chain([("commit once", commit_once())]).chain(history_and_marks())
+}
+
+/// The commands of format 4 on history and fencing marks.
+fn history_and_marks() -> [(&'static str, Op); 6] {
+    let mut limits = HistoryLimits::default();
+    (limits.revisions, limits.age) = (Some(300), Some(Duration::from_secs(1)));
+    let names = KeyRange { start: "m".into(), end: Some("t".into()) };
+    let valid = ValidTokens { names, minimum: Token(300), older: vec![("n".into(), Token(7))] };
+    [
+        ("limit history", Op::History(HistoryOp::Limit(Some(limits)))),
+        ("default history", Op::History(HistoryOp::Limit(None))),
+        ("note holds", Op::History(HistoryOp::NoteHolds(true))),
+        ("move changes", Op::History(HistoryOp::MoveChanges { key: "m".into(), epoch: Epoch(3) })),
+        ("raise minimums", Op::Marks(MarkOp::Raise { keyspace: KeyspaceId(2), valid })),
+        ("sweep marks", Op::Marks(MarkOp::Sweep { from: "k".into() })),
+    ]
 }
 
 fn commit_once() -> Op {
@@ -278,6 +297,11 @@ fn replies() -> Vec<(&'static str, Reply)> {
     ]
     .into_iter()
     .chain(intent_replies())
+    .chain([
+        ("swept", Reply::Swept(Swept { next: Some("k".into()), keyspaces: vec![KeyspaceId(2)] })),
+        ("swept, last page", Reply::Swept(Swept::default())),
+        ("nothing", Reply::Done),
+    ])
     .collect()
 }
 
@@ -384,6 +408,18 @@ fn commands_and_replies_survive_a_round_trip() {
         let mut r = Reader::new(Bytes::from(w.finish()));
         assert_eq!(Reply::decode(&mut r).unwrap(), reply, "{name}");
         assert_eq!(r.remaining(), 0, "{name}");
+    }
+}
+
+#[test]
+fn commands_on_history_and_marks_need_format_4_and_root() {
+    for (name, op) in history_and_marks() {
+        let description = op.describe();
+        assert_eq!(description.format(), ClusterFormat::V4, "{name}");
+        assert!(matches!(description.right, Right::Root), "{name}");
+        let is_by_leader = matches!(name, "note holds" | "move changes");
+        assert_eq!(matches!(description.proposer, Proposer::Leader(_)), is_by_leader, "{name}");
+        assert!(is_by_leader || description.space == Space::Frees, "{name} runs on a full disk");
     }
 }
 

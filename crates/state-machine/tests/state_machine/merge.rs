@@ -83,10 +83,13 @@ fn extent(replica: &Replica) -> (KeyRange, Revision) {
 
 #[test]
 fn split_and_merge_keep_history_and_locks() {
-    for seed in 0..40 {
+    for seed in 0..60 {
         // Replicas of the closed shard stop at different entries.
         let hashes = [0, 5].map(|idle_entries| {
             let (mut rng, mut left) = (Rng::new(seed), new().upgraded_if_odd(seed));
+            if seed >= 40 {
+                run(&mut left, Op::UseFormat4Rules);
+            }
             churn(&mut left, &mut rng);
             let before = contents(&left, &(KEYS, left.state_machine.revision()));
             let mut right = split(&mut left);

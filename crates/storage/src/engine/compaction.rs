@@ -17,7 +17,7 @@ use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, KeyRange, Result, SeqNo, TableId};
 
 use super::error::EngineError;
-use super::free_space::is_abandoned;
+use super::free_space::{FreeSpace, is_abandoned};
 use super::lsm_errors::{error, failed};
 use super::policy::{LEVEL_RATIOS, Levels, Step};
 use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
@@ -35,9 +35,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 const GARBAGE_DELAY: Duration = Duration::from_secs(4);
 /// Less garbage than this is left alone.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
-/// A tree is merged as a whole if about this much is left afterwards, or less. No other compaction
-/// runs meanwhile.
-const WHOLE_BYTES_MAX: u64 = 512 << 20;
+/// A tree up to this size is merged as a whole, and on request up to the second. No other
+/// compaction runs meanwhile.
+const WHOLE_BYTES_MAX: u64 = 1 << 30;
+const REQUESTED_WHOLE_BYTES_MAX: u64 = 4 << 30;
 const TABLE_BYTES: u64 = 64 << 20;
 /// The share of a table that a rewrite may copy in order to remove garbage.
 const LIVE_PERCENT_OF_GARBAGE: u64 = 75;
@@ -61,6 +62,8 @@ struct State {
     space_requested_at: Option<Instant>,
     /// How many defragmentations were requested, and how many of them are complete.
     defragmentations: (u64, u64),
+    /// The last one has lacked disk space.
+    is_defragmentation_partial: bool,
     /// What ended the thread.
     failure: Option<EngineError>,
 }
@@ -86,17 +89,24 @@ impl Compactions {
     }
 
     /// Returns when the garbage of all trees is removed, or the thread has ended.
-    pub(super) fn defragment(&self) {
+    pub(super) fn defragment(&self) -> std::result::Result<(), EngineError> {
         let mut state = self.state();
         state.defragmentations.0 += 1;
         state.has_work = true;
         self.changed.notify_all();
         let own = state.defragmentations.0;
-        drop(self.changed.wait_while(state, |state| state.defragmentations.1 < own));
+        let waited = self.changed.wait_while(state, |state| state.defragmentations.1 < own);
+        let (state, during) = (waited.unwrap_or_else(PoisonError::into_inner), "defragmentation");
+        match (state.defragmentations.1, state.is_defragmentation_partial) {
+            (u64::MAX, _) => Err(failed(during, std::io::Error::other("compactions have stopped"))),
+            (_, true) => Err(EngineError::DiskFull { during }),
+            _ => Ok(()),
+        }
     }
 
-    fn complete_defragmentations(&self, count: u64) {
-        self.state().defragmentations.1 = count;
+    fn complete_defragmentations(&self, count: u64, is_partial: bool) {
+        let mut state = self.state();
+        (state.defragmentations.1, state.is_defragmentation_partial) = (count, is_partial);
         self.changed.notify_all();
     }
 
@@ -125,12 +135,16 @@ struct TreeProgress {
     settled: Option<u64>,
     /// After an abandoned compaction, the free bytes or the time from which it is tried again.
     retry_from: Option<(u64, Instant)>,
-    /// Since when the tree has too much garbage.
-    garbage_since: Option<Instant>,
+    /// When to remove the garbage of a tree that has too much.
+    remove_garbage_at: Option<Instant>,
     /// The number of the last defragmentation that was begun; `None` before the first step.
     defragmented: Option<u64>,
     /// The key ranges that are yet to be rewritten, and the share of each that may be live.
     rewrites: Vec<(KeyRange, u64)>,
+    /// The estimate of the garbage that these rewrites remove.
+    rewritten_bytes: u64,
+    /// One of these rewrites could not run, so that they are all planned again later.
+    has_skipped: bool,
     examined: Examined,
     /// Tables whose rewrite could not run. They are tried again after all others.
     postponed: Vec<TableId>,
@@ -160,7 +174,7 @@ impl Compactor<'_> {
             }
         };
         self.tables.compactions.state().failure = failure;
-        self.tables.compactions.complete_defragmentations(u64::MAX);
+        self.tables.compactions.complete_defragmentations(u64::MAX, true);
     }
 
     fn work(&self) -> Result<()> {
@@ -179,9 +193,19 @@ impl Compactor<'_> {
                 }
                 self.tables.delete_unused_files(handle)?;
             }
-            let is_rewriting = progress.values().any(|it| !it.rewrites.is_empty());
-            if requested > complete && !(is_rewriting && self.tables.space.has(0)) {
-                compactions.complete_defragmentations(requested);
+            if requested > complete {
+                let is_full = !self.tables.space.has(0);
+                let is_open = |it: &TreeProgress| {
+                    it.retry_from.is_none()
+                        && (it.defragmented < Some(requested) || !it.rewrites.is_empty())
+                };
+                let is_short = !self.tables.space.can_spare(2 * TABLE_BYTES);
+                let lacks_space =
+                    |it: &TreeProgress| it.retry_from.is_some() || it.has_skipped && is_short;
+                if is_full || !progress.values().any(is_open) {
+                    let is_partial = is_full || progress.values().any(lacks_space);
+                    compactions.complete_defragmentations(requested, is_partial);
+                }
             }
         }
         Ok(())
@@ -267,13 +291,8 @@ impl Compactor<'_> {
         progress: &mut TreeProgress,
         defragmentations: u64,
     ) -> Result<bool> {
-        if let Some((range, live_percent)) = progress.rewrites.pop() {
-            // Each rewrite adds to level 0, so the policy must keep up.
-            match tree.l0_run_count() < RUNS_MAX / 2 {
-                true => drop(self.rewrite(tree, range, live_percent)?),
-                false => progress.rewrites.push((range, live_percent)),
-            }
-            return Ok(true);
+        if !progress.rewrites.is_empty() {
+            return self.rewrite_next(tree, progress);
         }
         let before = progress.defragmented.replace(defragmentations);
         let fragments = before.map_or_else(|| Levels::of(tree).fragmented_ranges(), |_| Vec::new());
@@ -283,29 +302,44 @@ impl Compactor<'_> {
             tree.deleted_bytes.fetch_sub(deleted, Relaxed);
         }
         let is_much = has_garbage && deleted >= GARBAGE_BYTES_MIN.max(tree.disk_space() / 4);
-        progress.garbage_since =
-            is_much.then(|| progress.garbage_since.unwrap_or_else(Instant::now));
+        let due_at = progress.remove_garbage_at.unwrap_or_else(|| Instant::now() + GARBAGE_DELAY);
+        progress.remove_garbage_at = is_much.then_some(due_at);
+        progress.has_skipped &= is_much;
         let is_requested = before.unwrap_or(0) < defragmentations && tree.tombstone_count() > 0;
         // A compaction would keep the values that a view can read.
         let is_in_use = tree.get_highest_persisted_seqno() >= Some(self.tables.oldest_in_use());
-        let is_due = !is_in_use && progress.garbage_since.is_some_and(|it| it.elapsed() >= GARBAGE_DELAY);
+        let is_due = is_much && !is_in_use && due_at <= Instant::now();
         if !is_due && !is_requested && fragments.is_empty() {
             return Ok(false);
         }
-        if tree.disk_space().saturating_sub(deleted) > WHOLE_BYTES_MAX
-            || tree.disk_space() > 8 * WHOLE_BYTES_MAX
-        {
+        (progress.remove_garbage_at, progress.has_skipped) = (None, false);
+        let removed = if is_in_use { 0 } else { deleted };
+        let whole_max = if is_requested { REQUESTED_WHOLE_BYTES_MAX } else { WHOLE_BYTES_MAX };
+        if tree.disk_space() > whole_max || !self.tables.space.can_spare(tree.disk_space()) {
             let garbage = ranges_with_garbage(tree).into_iter();
-            progress.rewrites.extend(garbage.map(|range| (range, LIVE_PERCENT_OF_GARBAGE)));
-            progress
-                .rewrites
-                .extend(fragments.into_iter().map(|it| (it, LIVE_PERCENT_OF_FRAGMENTS)));
-        } else if !self.compact(tree, progress, |oldest| tree.major_compact(TABLE_BYTES, oldest))? {
-            return Ok(false);
+            let garbage = garbage.map(|range| (range, LIVE_PERCENT_OF_GARBAGE));
+            let fragments = fragments.into_iter().map(|range| (range, LIVE_PERCENT_OF_FRAGMENTS));
+            (progress.rewrites, progress.rewritten_bytes) =
+                (garbage.chain(fragments).collect(), removed);
+        } else if self.compact(tree, progress, |oldest| tree.major_compact(TABLE_BYTES, oldest))? {
+            tree.deleted_bytes.fetch_sub(removed, Relaxed);
         }
-        tree.deleted_bytes.fetch_sub(if is_in_use { 0 } else { deleted }, Relaxed);
-        progress.garbage_since = None;
         Ok(!progress.rewrites.is_empty())
+    }
+
+    /// Runs one of the planned rewrites. Returns whether it did.
+    fn rewrite_next(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<bool> {
+        // Each rewrite adds to level 0, so the policy must keep up.
+        let next = progress.rewrites.pop_if(|_| tree.l0_run_count() < RUNS_MAX / 2);
+        let Some((range, live_percent)) = next else { return Ok(false) };
+        let has_run = self.rewrite(tree, range, live_percent, FreeSpace::can_spare)?;
+        progress.has_skipped |= has_run == Some(false);
+        if progress.rewrites.is_empty() && progress.has_skipped {
+            progress.remove_garbage_at = Some(Instant::now() + RETRY_AFTER);
+        } else if progress.rewrites.is_empty() {
+            tree.deleted_bytes.fetch_sub(progress.rewritten_bytes, Relaxed);
+        }
+        Ok(true)
     }
 
     /// Rewrites the tables within `range`, if at most `live_percent` of them is needed. Returns
@@ -315,10 +349,11 @@ impl Compactor<'_> {
         tree: &StoredTree,
         range: KeyRange,
         live_percent: u64,
+        has_space: fn(&FreeSpace, u64) -> bool,
     ) -> Result<Option<bool>> {
         let Some(rewrite) = Rewrite::plan(tree, range, live_percent)? else { return Ok(None) };
         let _no_flush = self.exclude_flushes();
-        let fits = self.tables.has_room(tree) && self.tables.space.has(rewrite.bytes);
+        let fits = self.tables.has_room(tree) && has_space(&self.tables.space, rewrite.bytes);
         let has_run = (fits || rewrite.bytes == 0) && rewrite.run(tree)?;
         self.tables.delete_unused_files(tree)?;
         Ok(Some(has_run))
@@ -339,7 +374,9 @@ impl Compactor<'_> {
             progress.examined.forget(progress.postponed.drain(..));
             return Ok(false);
         };
-        let Some(has_run) = self.rewrite(handle, range, live_percent)? else { return Ok(true) };
+        let Some(has_run) = self.rewrite(handle, range, live_percent, FreeSpace::has)? else {
+            return Ok(true);
+        };
         progress.is_reclaiming = has_run;
         if !progress.is_reclaiming {
             progress.postponed.push(table);

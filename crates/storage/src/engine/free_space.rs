@@ -7,9 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use lsm_tree::compaction::filter::{
-    CompactionFilter, Context, Factory, ItemAccessor, Verdict,
-};
+use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
 use super::memtable::Run;
 use crate::disk::{Disk, RealDisk};
@@ -37,6 +35,11 @@ impl FreeSpace {
     pub(super) fn fits(&self, run: &Run) -> bool {
         let sizes = run.iter().map(|(key, value)| item_bytes(key, value.as_deref().unwrap_or(&[])));
         self.has(sizes.sum::<usize>() as u64)
+    }
+
+    /// Whether a compaction can write `bytes` without being abandoned.
+    pub(super) fn can_spare(&self, bytes: u64) -> bool {
+        self.has(bytes.saturating_add(self.compaction_free_bytes_min))
     }
 
     pub(super) fn has(&self, bytes: u64) -> bool {

@@ -164,8 +164,7 @@ impl Engine for LsmEngine {
 
     fn defragment(&self) -> Result<(), EngineError> {
         self.persist()?;
-        self.store.tables().compactions.defragment();
-        Ok(())
+        self.store.tables().compactions.defragment()
     }
 
     fn verify_files(&self) -> FileVerifier {

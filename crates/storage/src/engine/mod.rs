@@ -57,6 +57,7 @@ pub use merged::merge_scans;
 pub use tables::{Compression, LsmOptions, cached_files_max};
 pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree, borrowed, is_empty_range};
 pub use verify::{FileVerifier, Verified};
+pub use xxhash_rust::xxh3::xxh3_128 as hash_128;
 
 /// A consistent view of all trees. Cheap to create, but it pins old versions, so drop it soon.
 pub trait ReadView: Send {
@@ -149,10 +150,11 @@ pub trait Engine: Send + Sync {
     fn reclaim_space(&self) {}
 
     /// Persists, and returns once the disk space of deleted keys is free. The engine does that by
-    /// itself when they are a quarter of a tree. Space that a view still reads stays in use.
+    /// itself when they are a quarter of a tree. Space that a view still reads stays in use,
+    /// and a tree of over 4 GiB keeps the tables that are mostly live.
     ///
     /// # Errors
-    /// As [`Engine::write`].
+    /// As [`Engine::write`]; [`EngineError::DiskFull`] also if a compaction does not fit.
     fn defragment(&self) -> Result<(), EngineError> {
         self.persist()
     }

@@ -1,8 +1,8 @@
 //! The redo file: a durable copy of a memtable, written before its flush changes any table.
 //!
-//! The library cannot ingest into several trees atomically. So a flush first writes its whole memtable
-//! here, and recovery ingests the file again, which is idempotent. The file is synced under a
-//! temporary name and then renamed, so an incomplete file with the final name is corrupt.
+//! The library cannot ingest into several trees atomically. So a flush first writes its whole
+//! memtable here, and recovery ingests the file again, which is idempotent. The file is synced
+//! under a temporary name and then renamed, so an incomplete file with the final name is corrupt.
 //!
 //! The format is in `docs/formats/engine.md`.
 

@@ -461,12 +461,11 @@ fn configure(compression: Compression, space: FreeSpace, blocks: Arc<Cache>) -> 
     let files_max = cached_files_max(getrlimit(Resource::Nofile).current);
     let files = Arc::new(DescriptorTable::new(files_max as usize));
     // The leveled strategy counts levels from its base, as 1. Merges of whole levels count as 6.
-    let is_deep = |level| (2..=5).contains(&level);
     let compression: [_; LEVELS] = std::array::from_fn(|level| match compression {
-        Compression::Lz4 if is_deep(level) => CompressionType::Lz4,
+        Compression::Lz4 if level >= 2 => CompressionType::Lz4,
         _ => CompressionType::None,
     });
-    let partitions: [_; LEVELS] = std::array::from_fn(|level| is_deep(level) && level > 2);
+    let partitions: [_; LEVELS] = std::array::from_fn(|level| (3..=5).contains(&level));
     Box::new(move |config, tree| {
         let config = config
             .use_cache(Arc::clone(&blocks))

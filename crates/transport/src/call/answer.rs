@@ -7,6 +7,7 @@ use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, Shar
 use atoll_cluster::{FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_wire::v1 as pb;
 
+use super::encoded;
 use super::expiry::{decode_expiring_range, encode_expiring_page};
 use super::leaderless::{decode_response, encode_response};
 use super::lease::{
@@ -23,6 +24,7 @@ use super::page::{decode_page_bytes, encode_page_bytes};
 use super::read::{decode_key_value, key_value, millis};
 use super::request::{decode_member, encode_member};
 use super::snapshot::encode_at;
+use super::snapshot::{decode_history, encode_history};
 use super::stream;
 use super::watch::{decode_watch_answer, encode_watch_events};
 use crate::status::{decode_failure, encode_failure};
@@ -87,6 +89,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
             reached: health.reached.iter().map(|node| node.0).collect(),
             not_ready: health.not_ready.unwrap_or_default(),
         }),
+        ResponseBody::History(history) => Body::History(encode_history(&history)),
+        ResponseBody::ValidTokens(valid) => Body::ValidTokens(encoded::encode(|w| valid.encode(w))),
         ResponseBody::Reserved => Body::Reserve(pb::ReserveResponse {}),
         ResponseBody::WritesDelayed => Body::DelayWrites(pb::DelayWritesResponse {}),
         ResponseBody::Leaderless(response) => Body::Leaderless(encode_response(response)),
@@ -164,9 +168,11 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             reached: health.reached.into_iter().map(atoll_base::NodeId).collect(),
             not_ready: Some(health.not_ready).filter(|why| !why.is_empty()),
         }),
+        Body::History(history) => ResponseBody::History(Box::new(decode_history(history))),
+        Body::ValidTokens(bytes) => encoded::decode_valid_tokens(bytes)?,
         Body::Reserve(pb::ReserveResponse {}) => ResponseBody::Reserved,
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,
-        Body::EncodedReply(bytes) => ResponseBody::Command(super::encoded::decode_reply(bytes)?),
+        Body::EncodedReply(bytes) => ResponseBody::Command(encoded::decode_reply(bytes)?),
         Body::Stream(reply) => stream::decode_reply(reply)?,
         Body::StreamQuery(response) => stream::decode_response(response)?,
         Body::Status(status) => ResponseBody::Status(decode_status(status)?),

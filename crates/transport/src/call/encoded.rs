@@ -1,8 +1,9 @@
 //! Commands and replies that travel in the log's encoding, as all do that are newer than format 3.
 
-use atoll_api::{Command, Proposer, Reply};
+use atoll_api::{Command, Proposer, Reply, ValidTokens};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
+use atoll_cluster::ResponseBody;
 use bytes::Bytes;
 
 use super::malformed;
@@ -42,6 +43,11 @@ pub(super) fn decode_reply(encoded: Bytes) -> Result<Reply, Failure> {
     }
 }
 
+pub(super) fn decode_valid_tokens(encoded: Bytes) -> Result<ResponseBody, Failure> {
+    let valid = decode("valid tokens", encoded, ValidTokens::decode, Code::Internal)?;
+    Ok(ResponseBody::ValidTokens(Box::new(valid)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -49,6 +55,7 @@ mod tests {
     #[test]
     fn fuzz_encoded_calls() {
         atoll_fuzz::check(decode_reply);
+        atoll_fuzz::check(decode_valid_tokens);
         // Commands of the released formats are decoded and then refused.
         atoll_fuzz::check(|bytes| {
             decode("command", bytes.clone(), Command::decode, Code::Internal)

@@ -271,7 +271,7 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
         Reply::Stream(reply) => Body::Stream(stream::encode_reply(reply)),
         Reply::Pull(reply) => Body::Stream(super::pull::encode_reply(&reply)),
         Reply::Failed(failure) => return Err(failure),
-        #[allow(unreachable_patterns, reason = "for replies that are newer than format 3")]
+        // Replies that are newer than format 3.
         reply => Body::EncodedReply(super::encoded::encode(|w| reply.encode(w))),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{Compare, KeyRange, TxnId};
+use atoll_api::{Compare, KeyRange, ShardHistory, TxnId};
 use atoll_base::{ClientId, Failure, Revision, Sequence, Timestamp};
 use atoll_cluster::RequestBody;
 use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
@@ -37,6 +37,30 @@ pub(super) fn decode_keep_history(wire: pb::KeepHistoryRequest) -> RequestBody {
 pub(super) fn encode_keep_history(range: KeyRange, from: Revision) -> CallBody {
     let KeyRange { start, end } = range;
     CallBody::KeepHistory(pb::KeepHistoryRequest { start, end, from_revision: from.0 })
+}
+
+pub(super) fn encode_history(history: &ShardHistory) -> pb::HistoryResponse {
+    let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    pb::HistoryResponse {
+        revisions_max: history.limits.revisions,
+        bytes_max: history.limits.bytes,
+        age_max_ms: history.limits.age.map(millis),
+        is_default: history.is_default,
+        oldest_revision: history.oldest.0,
+        revision: history.revision.0,
+        bytes: history.bytes,
+        is_collecting: history.is_collecting,
+    }
+}
+
+pub(super) fn decode_history(wire: pb::HistoryResponse) -> ShardHistory {
+    let mut history = ShardHistory::default();
+    (history.limits.revisions, history.limits.bytes) = (wire.revisions_max, wire.bytes_max);
+    history.limits.age = wire.age_max_ms.map(Duration::from_millis);
+    (history.oldest, history.revision) = (Revision(wire.oldest_revision), Revision(wire.revision));
+    (history.is_default, history.is_collecting) = (wire.is_default, wire.is_collecting);
+    history.bytes = wire.bytes;
+    history
 }
 
 pub(super) fn decode_delay_writes(wire: &pb::DelayWritesRequest) -> RequestBody {

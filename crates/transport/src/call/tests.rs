@@ -110,6 +110,8 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::Revision { range: KeyRange { start: "a".into(), end: Some("b".into()) } },
         RequestBody::KeepHistory { range: KeyRange::ALL, from: Revision(8) },
         RequestBody::AwaitResolved,
+        RequestBody::History,
+        RequestBody::ValidTokens,
         RequestBody::DelayWrites { time: Duration::from_millis(20) },
         RequestBody::Reserve(Box::new(Reservation {
             seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },

@@ -57,6 +57,7 @@ impl<'a> KeyspaceWriter<'a> {
                 self.missing.push(format!("{what}: no folder has their shard"));
                 continue;
             };
+            saved.history = saved.history.or(shard.state.history_limits().map(Into::into));
             let (name, mut writer) = self.new_file("shard")?;
             let read = |start| strict_page(shard, start, range.key_end());
             self.copy(&what, range.start.clone(), read, &mut writer)?;

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
+use std::time::Duration;
 
 use atoll_base::checksum::crc32c;
 use base64::Engine as _;
@@ -13,7 +14,7 @@ use serde_json::value::RawValue;
 use super::blocks::{BlockReader, Summary, damaged, failed, open_private};
 use super::folder::Folder;
 use crate::backup::error::BackupError;
-use crate::{Bytes, Keys};
+use crate::{Bytes, HistoryLimits, Keys};
 
 /// The newest version. A backup gets the oldest one that holds its data, for older programs.
 pub const VERSION: u32 = 3;
@@ -66,6 +67,36 @@ pub struct SavedKeyspace {
     /// Needs version 3, so that no older program restores the keyspace elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<SavedRegions>,
+    /// The limits of history, if any were set. Older programs ignore them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<SavedHistory>,
+}
+
+/// Limits of history. One that is absent does not apply.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug)]
+pub struct SavedHistory {
+    /// Revisions per shard.
+    pub revisions: Option<u64>,
+    /// Bytes per shard.
+    pub bytes: Option<u64>,
+    /// The age.
+    pub age_ms: Option<u64>,
+}
+
+impl From<HistoryLimits> for SavedHistory {
+    fn from(limits: HistoryLimits) -> Self {
+        let age_ms = limits.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        Self { revisions: limits.revisions, bytes: limits.bytes, age_ms }
+    }
+}
+
+impl From<SavedHistory> for HistoryLimits {
+    fn from(saved: SavedHistory) -> Self {
+        let mut limits = Self::default();
+        (limits.revisions, limits.bytes) = (saved.revisions, saved.bytes);
+        limits.age = saved.age_ms.map(Duration::from_millis);
+        limits
+    }
 }
 
 /// A region policy.

@@ -35,7 +35,7 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
         if ctx.raft_counts.is_requested(id) {
             // The Raft counters go last, because they wake the waiting scrape.
             ctx.stream_stats.report(id, lane.streams());
-            ctx.replica_stats.report(id, &lane.statuses());
+            ctx.replica_stats.report(id, &lane.statuses(), lane.stored_counts());
             ctx.raft_counts.report(id, lane.counters());
         }
         match taken {
@@ -113,6 +113,9 @@ fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
     }
     if !output.unsettled.is_empty() {
         ctx.unsettled.push(std::mem::take(&mut output.unsettled));
+    }
+    if !output.marks_to_sweep.is_empty() {
+        ctx.marks_to_sweep.send_modify(|due| due.extend(output.marks_to_sweep.drain(..)));
     }
     if !output.in_sync.is_empty() {
         ctx.in_sync.push(std::mem::take(&mut output.in_sync));

@@ -480,6 +480,8 @@ fn response_bytes(answer: &ShardResponse) -> usize {
                 intents.iter().map(|part| part.key.len() + 16).sum()
             }
             Reply::Compact { .. }
+            | Reply::Swept(_)
+            | Reply::Done
             | Reply::SessionsExpired { .. }
             | Reply::Reshaped { .. }
             | Reply::CommittedOnce { .. }

@@ -58,9 +58,7 @@ impl EtcdStore {
 
     /// Whether its keyspace was dropped, or replaced by a restore.
     pub(super) fn is_dropped(&self) -> bool {
-        self.ctx.catalog.with(|catalog| {
-            catalog.shard(self.shard).is_some_and(|shard| shard.record.descriptor.dropped)
-        })
+        self.ctx.catalog.with(|catalog| catalog.has_dropped_shard(self.shard))
     }
 
     /// Whether reads try the local replica first.

@@ -133,6 +133,9 @@ impl kv_server::Kv for Etcd {
         };
         match call.apply(Op::Compact { revision: Revision(revision) }).await? {
             Reply::Compact { revision, .. } => {
+                if request.get_ref().physical {
+                    call.history_collected().await?;
+                }
                 Ok(Response::new(pb::CompactionResponse { header: call.header(revision) }))
             }
             _ => Err(unexpected("a compaction")),

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use atoll_base::checksum::crc32c_append;
-use atoll_base::{Code, Failure, NodeId, Revision};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision};
 use atoll_client::Role;
-use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_transport::stub::etcdserverpb::maintenance_server;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -23,6 +23,8 @@ use crate::spawn::{Scope, spawn};
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
+/// How often a call asks whether compacted versions are deleted.
+const COLLECTION_POLL: Duration = Duration::from_millis(20);
 
 impl Call {
     /// The status of the local replica, or of the leader if there is none.
@@ -47,6 +49,21 @@ impl Call {
             };
         }
         self.status().await.map_or(Revision::ZERO, |status| status.compacted)
+    }
+
+    /// Waits until the compacted versions are deleted, also in the local replica.
+    pub(super) async fn history_collected(&self) -> Result<(), Status> {
+        if self.store.ctx.catalog.with(Catalog::format) < ClusterFormat::V4 {
+            return Ok(());
+        }
+        while let ResponseBody::History(history) =
+            self.keyspace.ask(RequestBody::History).await.map_err(|f| refused(&f))?
+            && history.is_collecting
+        {
+            tokio::time::sleep(COLLECTION_POLL).await;
+        }
+        // A linearizable read brings the local replica up to date.
+        self.revision_now().await.map(drop)
     }
 
     /// Sends a request to the local replica, or to another one if there is none.
@@ -150,8 +167,15 @@ impl maintenance_server::Maintenance for Etcd {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> RpcResult<pb::DefragmentResponse> {
-        // A no-op: the engine reclaims space continuously.
         let call = self.open(&request).await?;
+        // As in etcd, a member that is cut off from the others is defragmented too.
+        if call.status().await?.leader.is_some() {
+            let _ = call.history_collected().await;
+        }
+        let engine = self.ctx.engine.clone();
+        let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
+        let done = done.map_err(|error| Status::internal(error.to_string()))?;
+        done.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::DefragmentResponse { header: call.header_now() }))
     }
 

@@ -4,6 +4,7 @@
 pub(crate) mod lock_model;
 pub(crate) mod model;
 pub(crate) mod random;
+mod shards;
 
 use atoll_base::{
     ClientId, Entry, EntryKind, KeyspaceId, LogIndex, Sequence, ShardId, Term, Timestamp,

@@ -1,0 +1,109 @@
+//! Commands on the history of a shard, and its limits. Since format 4.
+
+use std::time::Duration;
+
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Epoch, Revision};
+use bytes::Bytes;
+
+pub(crate) const LIMIT: u8 = 83;
+const NOTE_HOLDS: u8 = 84;
+pub(crate) const MOVE_CHANGES: u8 = 85;
+
+/// How much history each shard of a keyspace keeps. The oldest history goes as soon as one of the
+/// limits is exceeded. Without any limit, history stays until it is compacted.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct HistoryLimits {
+    /// The number of revisions. A shard keeps up to a quarter more.
+    pub revisions: Option<u64>,
+    /// The bytes of old versions and of the records of changes.
+    pub bytes: Option<u64>,
+    /// How long the state of a moment stays readable.
+    pub age: Option<Duration>,
+}
+
+impl HistoryLimits {
+    /// Appends the limits' bytes.
+    #[doc(hidden)]
+    pub fn encode(self, w: &mut Writer) -> &mut Writer {
+        let age_ms = self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        [self.revisions, self.bytes, age_ms]
+            .into_iter()
+            .fold(w, |w, it| w.optional(it, Writer::varint))
+    }
+
+    /// Decodes limits from `r`.
+    ///
+    /// # Errors
+    /// If the encoding is malformed.
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            revisions: r.optional("limit of revisions", Reader::varint)?,
+            bytes: r.optional("limit of bytes", Reader::varint)?,
+            age: r.optional("limit of age", Reader::varint)?.map(Duration::from_millis),
+        })
+    }
+}
+
+/// The history that one shard has.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct ShardHistory {
+    /// The limits in force.
+    pub limits: HistoryLimits,
+    /// Whether they are the defaults of the keyspace and of the leader's node.
+    pub is_default: bool,
+    /// The oldest revision that can be read.
+    pub oldest: Revision,
+    /// The current revision.
+    pub revision: Revision,
+    /// The bytes that count against the limit. History from before cluster format 4 has none.
+    pub bytes: u64,
+    /// Whether versions below the oldest revision are yet to be deleted.
+    pub is_collecting: bool,
+}
+
+/// A command on the history of a shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HistoryOp {
+    /// Sets the limits; `None` returns to the defaults.
+    Limit(Option<HistoryLimits>),
+    /// Tells later leaders whether snapshots may hold history. Proposed by the leader.
+    NoteHolds(bool),
+    /// Prepares a split or merge: moves some more change records of the keys from `key` on to where
+    /// they are stored by key. Proposed by the leader.
+    MoveChanges {
+        /// The first key that will change its shard.
+        key: Bytes,
+        /// The epoch that has ordered the split or merge.
+        epoch: Epoch,
+    },
+}
+
+impl HistoryOp {
+    pub(crate) fn number(&self) -> u8 {
+        match self {
+            Self::Limit(_) => LIMIT,
+            Self::NoteHolds(_) => NOTE_HOLDS,
+            Self::MoveChanges { .. } => MOVE_CHANGES,
+        }
+    }
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        match self {
+            Self::Limit(limits) => w.optional(*limits, |w, limits| limits.encode(w)),
+            Self::NoteHolds(has_holds) => w.u8(u8::from(*has_holds)),
+            Self::MoveChanges { key, epoch } => w.bytes(key).varint(epoch.0),
+        };
+    }
+
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match number {
+            LIMIT => Self::Limit(r.optional("limits", |r, _| HistoryLimits::decode(r))?),
+            NOTE_HOLDS => Self::NoteHolds(r.bool("holds")?),
+            _ => Self::MoveChanges { key: r.bytes("key")?, epoch: Epoch(r.varint("epoch")?) },
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! `atoll keyspace history` and `atoll compact`.
+
+use std::time::Duration;
+
+use atoll_client::{HistoryLimits, ShardHistory, ShardId};
+use atoll_text::quantity;
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::cluster_status::size;
+use crate::connect::{ConnectArgs, DataArgs};
+use crate::exit::{Ended, Problem};
+use crate::output::{Format, print_line, print_lines, table};
+
+#[derive(Args)]
+pub(crate) struct HistoryArgs {
+    #[command(flatten)]
+    connect: ConnectArgs,
+    /// Keyspace name
+    name: String,
+    /// Keep history for this long, for example 30m, 24h or 7d
+    #[arg(long, value_name = "TIME", value_parser = quantity::duration, group = "limits")]
+    keep: Option<Duration>,
+    /// Keep at most this much history per shard, for example 2GiB
+    #[arg(long, value_name = "SIZE", value_parser = quantity::bytes, conflicts_with_all = OTHERS)]
+    max_bytes: Option<u64>,
+    /// Keep this many revisions per shard
+    #[arg(long, value_name = "N", conflicts_with_all = OTHERS)]
+    revisions: Option<u64>,
+    /// Keep all history until it is compacted, as etcd does
+    #[arg(long, group = "limits")]
+    unlimited: bool,
+    /// Return to the limits that the keyspace had at first
+    #[arg(long, group = "limits")]
+    default: bool,
+}
+
+/// The flags that exclude every limit.
+const OTHERS: [&str; 2] = ["unlimited", "default"];
+
+/// `atoll compact`.
+#[derive(Args)]
+pub struct CompactArgs {
+    #[command(flatten)]
+    data: DataArgs,
+    /// Keep the last N revisions of each shard
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    revisions: u64,
+}
+
+impl HistoryArgs {
+    pub(crate) async fn run(&self) -> Result<(), Problem> {
+        let keyspace = self.connect.client().await?.keyspace(&self.name);
+        let mut limits = HistoryLimits::default();
+        (limits.age, limits.bytes, limits.revisions) = (self.keep, self.max_bytes, self.revisions);
+        if self.default || self.unlimited || limits != HistoryLimits::default() {
+            keyspace.limit_history((!self.default).then_some(limits)).await?;
+        }
+        let shards = keyspace.history().await?;
+        if self.connect.output == Format::Json {
+            return print_lines(shards.iter().map(history_json));
+        }
+        let mut rows = table(["shard", "oldest revision", "revision", "size", "limits"]);
+        for (shard, history) in &shards {
+            rows.add_row([
+                shard.to_string(),
+                history.oldest.to_string(),
+                history.revision.to_string(),
+                size(history.bytes),
+                limits_text(history),
+            ]);
+        }
+        print_line(rows)
+    }
+}
+
+impl CompactArgs {
+    pub(crate) async fn run(self) -> Result<Ended, Problem> {
+        for (shard, oldest) in self.data.keyspace().await?.compact(self.revisions).await? {
+            let text = format!("shard {shard} is compacted to revision {oldest}");
+            let object = json!({ "shard": shard.0, "oldest_revision": oldest.0 });
+            self.data.format().print(object, text)?;
+        }
+        Ok(Ended::Success)
+    }
+}
+
+fn history_json((shard, history): &(ShardId, ShardHistory)) -> Value {
+    json!({
+        "shard": shard.0,
+        "oldest_revision": history.oldest.0,
+        "revision": history.revision.0,
+        "bytes": history.bytes,
+        "keep_seconds": history.limits.age.map(|age| age.as_secs_f64()),
+        "max_bytes": history.limits.bytes,
+        "max_revisions": history.limits.revisions,
+        "is_default": history.is_default,
+    })
+}
+
+fn limits_text(ShardHistory { limits, is_default, .. }: &ShardHistory) -> String {
+    let revisions = limits.revisions.map(|count| format!("{count} revisions"));
+    let parts = [limits.age.map(age_text), limits.bytes.map(size), revisions];
+    let text = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let text = if text.is_empty() { "none" } else { &text };
+    format!("{text}{}", if *is_default { " (default)" } else { "" })
+}
+
+/// The age in the largest unit that divides it.
+fn age_text(age: Duration) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let millis = age.as_millis();
+    let (factor, unit) =
+        units.into_iter().find(|(factor, _)| millis.is_multiple_of(*factor)).unwrap_or((1, "ms"));
+    format!("{}{unit}", millis / factor)
+}

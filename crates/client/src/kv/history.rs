@@ -1,0 +1,94 @@
+//! The size and the limits of a keyspace's history.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_api::{HistoryLimits, HistoryOp, Op, ShardHistory};
+use atoll_base::{ClusterFormat, Code, Failure, ShardId};
+use atoll_cluster::{RequestBody, ResponseBody};
+
+use super::fan_out::fan_out;
+use super::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::keys::Keys;
+
+/// With less history, watches and transactions would fail all the time.
+const BYTES_MIN: u64 = 1 << 20;
+const AGE_MIN: Duration = Duration::from_secs(1);
+
+impl Keyspace {
+    /// The history that each shard has, and its limits, in key order. Needs cluster format 4.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`]; `Unsupported` in a leaderless keyspace.
+    pub async fn history(&self) -> Result<Vec<(ShardId, ShardHistory)>, Failure> {
+        let ask = async |shard| {
+            let asked =
+                self.inner().read(Where::Shard(shard), RequestBody::History, self.deadline());
+            match asked.await? {
+                (_, ResponseBody::History(history)) => Ok(*history),
+                (_, other) => Err(unexpected("a request for the history", &other)),
+            }
+        };
+        self.on_each_shard(ask).await
+    }
+
+    /// Sets how much history each shard keeps; `None` returns to the defaults. Shards that are split
+    /// off later inherit the limits. Needs cluster format 4 and, with access control, role `root`.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`]. Some shards may then have the new limits: repeat the call.
+    /// `InvalidArgument` for less than a revision, a second or a mebibyte; `Unsupported` in a
+    /// leaderless keyspace.
+    pub async fn limit_history(&self, limits: Option<HistoryLimits>) -> Result<(), Failure> {
+        limits.map_or(Ok(()), check_limits)?;
+        let set = async |shard| {
+            let op = Op::History(HistoryOp::Limit(limits));
+            self.inner().command(Where::Shard(shard), op, self.deadline()).await.map(drop)
+        };
+        self.on_each_shard(set).await.map(drop)
+    }
+
+    /// Calls `call` for each shard, also for those that are split off meanwhile.
+    async fn on_each_shard<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        call: impl Fn(ShardId) -> F,
+    ) -> Result<Vec<(ShardId, T)>, Failure> {
+        if self.protocol().await?.is_hashed() {
+            let text = format!("keyspace {} is leaderless, and has no history", self.name);
+            return Err(Failure::new(Code::Unsupported, text));
+        }
+        if self.client.catalog().format() < ClusterFormat::V4 {
+            let format = self.client.newest_catalog().await?.format();
+            format.require(ClusterFormat::V4, "limits of history")?;
+        }
+        let mut done = BTreeMap::new();
+        loop {
+            let shards = self.shards(&Keys::all(), self.deadline()).await?;
+            let shards = shards.iter().map(|it| it.shard);
+            let open: Vec<_> = shards.clone().filter(|it| !done.contains_key(it)).collect();
+            if open.is_empty() {
+                return Ok(shards.filter_map(|it| done.remove_entry(&it)).collect());
+            }
+            let results = fan_out(open.iter().copied().map(&call).collect()).await;
+            for (shard, result) in open.into_iter().zip(results) {
+                match result {
+                    Ok(value) => drop(done.insert(shard, value)),
+                    // The shard was merged meanwhile.
+                    Err(_) if self.client.catalog().live_shard(shard).is_none() => {}
+                    Err(failure) => return Err(failure),
+                }
+            }
+        }
+    }
+}
+
+fn check_limits(limits: HistoryLimits) -> Result<(), Failure> {
+    let text = match (limits.revisions, limits.bytes, limits.age) {
+        (Some(0), _, _) => "0 revisions is below the minimum of 1".to_owned(),
+        (_, Some(bytes @ ..BYTES_MIN), _) => format!("{bytes} bytes is below the minimum of 1MiB"),
+        (_, _, Some(age)) if age < AGE_MIN => format!("{age:?} is below the minimum of 1s"),
+        _ => return Ok(()),
+    };
+    Err(Failure::new(Code::InvalidArgument, format!("limit of history refused: {text}")))
+}

@@ -1,0 +1,93 @@
+//! Lets a read that takes several pages survive a compaction.
+//!
+//! A replica remembers where it has cut a range short. When it applies a compaction beyond the
+//! revision of such a read, it keeps a view of the engine from before, and serves the following
+//! pages from that view. Any other read at the compacted revision is refused as usual.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use atoll_base::ordkey::{Direction, successor};
+use atoll_base::{Failure, Revision, Time};
+use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery, StateMachine};
+use atoll_storage::{Engine, ReadView};
+use bytes::Bytes;
+
+use crate::turn::TurnContext;
+
+/// How long a reader may take to ask for the next page.
+const NEXT_PAGE_WITHIN: Duration = Duration::from_secs(10);
+/// Beyond this number, the read that has waited longest is forgotten.
+const READS_MAX: usize = 64;
+
+struct PagedRead {
+    revision: Revision,
+    direction: Direction,
+    /// Where the next page begins or, in descending order, ends.
+    next: Bytes,
+    until: Time,
+    view: Option<Box<dyn ReadView>>,
+}
+
+/// The reads whose next page a replica expects, oldest first.
+#[derive(Default)]
+pub(crate) struct PagedReads(VecDeque<PagedRead>);
+
+impl PagedReads {
+    /// Reads a page. Returns the visited bytes too.
+    pub(crate) fn read(
+        &mut self,
+        state_machine: &StateMachine,
+        query: &RangeQuery,
+        turn: &TurnContext,
+    ) -> (Result<(RangePage, Expiries), Failure>, u64) {
+        let continues = |it: &PagedRead| {
+            (query.at, query.direction) == (Some(it.revision), it.direction)
+                && match it.direction {
+                    Direction::Forward => query.start == it.next,
+                    Direction::Backward => query.end == KeyEnd::Until(successor(&it.next)),
+                }
+        };
+        let before = self.0.iter().position(continues).and_then(|place| self.0.remove(place));
+        let view = before.and_then(|it| it.view);
+        let (found, visited) = match &view {
+            Some(view) => state_machine.metered_range_before_compaction(view.as_ref(), query),
+            None => state_machine.metered_range(turn.engine.view().as_ref(), query),
+        };
+        // A read that has reached its own limit is over.
+        if let Ok((page @ RangePage { more: Some(next), .. }, _)) = &found
+            && query.limit.is_none_or(|limit| (page.kvs.len() as u64) < limit)
+        {
+            if self.0.len() == READS_MAX {
+                self.0.pop_front();
+            }
+            let (next, until) = (Bytes::copy_from_slice(next), turn.now.after(NEXT_PAGE_WITHIN));
+            let (revision, direction) = (page.revision, query.direction);
+            self.0.push_back(PagedRead { revision, direction, next, until, view });
+        }
+        (found, visited)
+    }
+
+    /// The `revisions` were compacted by entries whose writes are not yet in the engine.
+    pub(crate) fn on_compacted(&mut self, revisions: &Range<Revision>, engine: &dyn Engine) {
+        for read in self.0.iter_mut().filter(|it| revisions.contains(&it.revision)) {
+            read.view = Some(engine.view());
+        }
+    }
+
+    /// Forgets the reads that were abandoned.
+    pub(crate) fn expire(&mut self, now: Time) {
+        while self.0.pop_front_if(|it| it.until <= now).is_some() {}
+    }
+
+    /// Forgets all reads, because the shard has other keys or another state now.
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// When the next view is released.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.0.iter().find(|it| it.view.is_some()).map(|it| it.until)
+    }
+}

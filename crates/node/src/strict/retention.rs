@@ -1,0 +1,126 @@
+//! What a leader proposes so that its shard does not grow with age: compaction of history beyond
+//! its limits, and the entries that collect it. It also reports fencing marks for a sweep.
+
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Failure, LogIndex, Time, injected_bug};
+use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
+
+use super::history_limits::history_limits;
+use super::replica::{Replica, ReplicaState};
+use crate::turn::{TurnContext, wake_for};
+
+/// Empty entries proposed at once to collect compacted history; each collects a fixed amount.
+const COLLECTING_ENTRIES: usize = 16;
+/// How soon a leader looks again at history that is too old but could not be compacted.
+const AGE_PAUSE: Duration = Duration::from_millis(250);
+/// Fewer fencing marks are not swept.
+const MARKS_MIN: u64 = 4096;
+/// How often marks are swept while their number hardly grows.
+const MARKS_PAUSE: Duration = Duration::from_secs(60);
+
+impl Replica {
+    /// Called after each turn's apply.
+    pub(crate) fn run_retention(&mut self, turn: &mut TurnContext) {
+        self.retention.wake_at = None;
+        let is_open = self.state_machine().is_some_and(|it| !it.is_closed());
+        if self.leads() && is_open {
+            let holds_end = self.follow_holds(turn);
+            let history_expiry = self.trim_history(turn);
+            self.retention.wake_at =
+                Time::earliest([holds_end, history_expiry, self.report_marks(turn)]);
+            self.collect_history(turn);
+        }
+    }
+
+    /// Tells later leaders of a hold that is about to be granted. Returns the entry to wait for.
+    pub(crate) fn announce_hold(&mut self, turn: &mut TurnContext) -> Result<LogIndex, Failure> {
+        let noted = self.note_holds(true, turn);
+        // A backup must begin even if the log takes no more entries.
+        if turn.disk_full.is_some() {
+            return Ok(LogIndex::ZERO);
+        }
+        let entry = noted.map(|()| self.retention.holds_noted)?;
+        Ok(entry.filter(|_| self.is_pending(entry)).map_or(LogIndex::ZERO, |(_, index)| index))
+    }
+
+    /// Keeps the log's note on holds true. Returns when the next hold ends.
+    fn follow_holds(&mut self, turn: &mut TurnContext) -> Option<Time> {
+        let state_machine = self.state_machine()?;
+        if !state_machine.may_have_holds() && Some(state_machine.applied_term()) == self.led() {
+            self.leases.history.rule_out_unknown();
+        }
+        let next_end = self.leases.history.next_end(turn.now);
+        // A merge that is in the log brings the holds of the other shard.
+        let has_none = next_end.is_none() && !self.is_pending(self.reshaping.proposed);
+        // A rejected proposal is repeated in a later turn.
+        if self.leases.history.has_known(turn.now) {
+            let _ = self.note_holds(true, turn);
+        } else if has_none && self.state_machine()?.may_have_holds() && !self.reads.awaits_hold() {
+            let _ = self.note_holds(false, turn);
+        }
+        next_end
+    }
+
+    fn note_holds(&mut self, has_holds: bool, turn: &mut TurnContext) -> Result<(), Failure> {
+        let Some(state_machine) = self.state_machine() else { return Ok(()) };
+        let has_rules = state_machine.rules_to_propose(ClusterFormat::V4).is_none();
+        // Unapplied entries of an earlier leader may take the note back.
+        let is_current = Some(state_machine.applied_term()) == self.led();
+        let is_noted = match self.is_pending(self.retention.holds_noted) {
+            true => self.retention.has_noted_holds,
+            false => has_rules && is_current && state_machine.may_have_holds(),
+        };
+        if is_noted != has_holds && (has_rules || turn.format >= ClusterFormat::V4) {
+            let entry = self.propose_op(Op::History(HistoryOp::NoteHolds(has_holds)), turn)?;
+            (self.retention.holds_noted, self.retention.has_noted_holds) = (Some(entry), has_holds);
+        }
+        Ok(())
+    }
+
+    /// Compacts the history that exceeds its limits. Returns when more may be too old.
+    fn trim_history(&mut self, turn: &mut TurnContext) -> Option<Time> {
+        let ReplicaState::Serving(state_machine) = &self.condition else { return None };
+        let limits = history_limits(state_machine, self.descriptor.options, turn);
+        let expiry = limits.age.and_then(|_| state_machine.next_history_expiry(limits));
+        if let Some(wanted) = state_machine.history_excess(limits, turn.wall)
+            && !self.is_pending(self.retention.trim_proposed)
+            && let revision = self.leases.history.limit(wanted, turn.now)
+            && revision > state_machine.compact_revision()
+        {
+            atoll_base::cov_mark!("a leader trimmed history");
+            // A rejected proposal is repeated in a later turn.
+            self.retention.trim_proposed = self.propose_op(Op::Compact { revision }, turn).ok();
+        }
+        expiry.map(|at| wake_for(at, turn).max(turn.now.after(AGE_PAUSE)))
+    }
+
+    /// Every entry collects some compacted history, so a shard without writes needs empty ones.
+    fn collect_history(&mut self, turn: &mut TurnContext) {
+        let must_collect = self.state_machine().is_some_and(StateMachine::must_collect);
+        if must_collect
+            && self.applied == self.group.last_index()
+            && !injected_bug!(IdleHistoryKept)
+        {
+            let empty = BatchWriter::new(turn.wall).finish();
+            // A rejected proposal is repeated in a later turn.
+            let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
+        }
+    }
+
+    /// Asks for a sweep when the marks have grown by a quarter. Returns when to ask again anyway.
+    fn report_marks(&mut self, turn: &mut TurnContext) -> Option<Time> {
+        let (count, shard) = (self.state_machine()?.mark_count(), self.shard());
+        let state = &mut self.retention;
+        state.fewest_marks = state.fewest_marks.min(count);
+        if count < MARKS_MIN || turn.format < ClusterFormat::V4 {
+            return None;
+        }
+        let has_grown = count >= state.fewest_marks + MARKS_MIN.max(state.fewest_marks / 4);
+        if has_grown || state.sweep_marks_at <= turn.now {
+            (state.fewest_marks, state.sweep_marks_at) = (count, turn.now.after(MARKS_PAUSE));
+            turn.marks_to_sweep.push(shard);
+        }
+        Some(state.sweep_marks_at)
+    }
+}

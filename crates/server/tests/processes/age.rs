@@ -1,0 +1,125 @@
+//! What a node stores has a bound, and goes away without further writes.
+
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+use atoll_base::Rng;
+use atoll_client::{Client, Code, Guard, KeyspaceSpec};
+
+use crate::auth::expect;
+use crate::harness::{Cluster, eventually, http_get};
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Waits until the metric is within `range` on each of `nodes`.
+async fn metric(cluster: &Cluster, nodes: &[usize], name: &str, range: impl RangeBounds<u64>) {
+    for node in nodes {
+        eventually(&format!("{name} of node {node} is as expected"), LONG, async || {
+            let (_, text) = http_get(&cluster.http_address(*node), "/metrics")?;
+            let value = text.lines().find_map(|it| it.strip_prefix(name)?.trim().parse().ok());
+            value.filter(|value| range.contains(value)).ok_or_else(|| format!("{value:?}"))
+        })
+        .await;
+    }
+}
+
+/// Overwrites one key with 100 KB that do not compress.
+async fn overwrite(client: &Client, times: usize) {
+    let mut rng = Rng::new(1);
+    for _ in 0..times {
+        let value: Vec<u8> = (0..12_500).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+        client.keyspace("default").put("large", value).await.expect("a put");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compaction_frees_the_disk_of_an_idle_cluster() {
+    let mut cluster = Cluster::start(3, &["--lanes=1", "--persist-interval=1s"]).await;
+    overwrite(&cluster.client(LONG).await, 100).await;
+    metric(&cluster, &[1, 2, 3], "atoll_engine_disk_bytes ", 9 << 20..).await;
+    expect(&cluster, "compact", 0, "shard 2 is compacted to revision 101").await;
+    metric(&cluster, &[1, 2, 3], "atoll_engine_disk_bytes ", ..2 << 20).await;
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_of_history_hold_through_split_restart_and_restore() {
+    let mut cluster = Cluster::start(1, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    for (line, code, text) in [
+        ("keyspace history default", 0, "100000 revisions (default)"),
+        ("keyspace history default --unlimited", 0, "none"),
+        ("keyspace history default --keep 24h --max-bytes 2MiB", 0, "1d, 2 MiB"),
+        ("keyspace history default --keep 24h --default", 2, "cannot be used with"),
+        ("keyspace split default --at k", 0, ""),
+        ("keyspace create carts --protocol=leaderless --shards=1", 0, ""),
+    ] {
+        expect(&cluster, line, code, text).await;
+    }
+    for (arguments, reason) in [
+        (["default", "--max-bytes=1"], "minimum of 1MiB"),
+        (["carts", "--keep=1h"], "has no history"),
+        (["system", "--keep=1h"], "holds the catalog"),
+    ] {
+        let (code, said) = cluster.run(&[&["keyspace", "history"], &arguments[..]].concat()).await;
+        assert!(code != 0 && said.contains(reason), "{arguments:?}: {said}");
+    }
+    cluster.kill_node(1);
+    cluster.start_node(1);
+    overwrite(&client, 60).await;
+    metric(&cluster, &[1], "atoll_history_bytes ", 1 << 19..=2 << 20).await;
+    expect(&cluster, "backup create saved", 0, "").await;
+    expect(&cluster, "backup restore saved --replace", 0, "").await;
+    let shards = cluster.client(LONG).await.keyspace("default").history().await.unwrap();
+    let limits: Vec<_> = shards.iter().map(|(_, history)| history.limits.bytes).collect();
+    assert_eq!(limits, [Some(2 << 20); 2]);
+    expect(&cluster, "keyspace history default --default -o json", 0, "\"is_default\":true").await;
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn marks_of_released_locks_go_and_their_tokens_stay_refused() {
+    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    client.create_keyspace(&KeyspaceSpec::new("accounts")).await.unwrap();
+    let write = async |guard: Guard, keys: usize| {
+        let txn = client.keyspace("accounts").guarded_by(guard).txn();
+        let txn = (0..keys).fold(txn, |txn, key| txn.put(format!("{key:03}"), "written"));
+        txn.commit().await.map(drop)
+    };
+    let held = client.lock("held").acquire().await.unwrap();
+    write(held.guard(), 1).await.unwrap();
+    let mut released = Vec::new();
+    for order in 0..9 {
+        let lock = client.lock(format!("order/{order}")).acquire().await.unwrap();
+        write(lock.guard(), 500).await.unwrap();
+        released.push(lock.guard());
+        lock.release().await.unwrap();
+    }
+    metric(&cluster, &[1, 2, 3], "atoll_fencing_marks ", ..=501).await;
+    assert_eq!(write(released[0].clone(), 1).await.unwrap_err().code, Code::PreconditionFailed);
+    write(held.guard(), 2).await.unwrap();
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_of_dropped_shards_go_once_the_last_node_has_deleted_its_replicas() {
+    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    expect(&cluster, "keyspace create many --shards=130 --split-evenly", 0, "").await;
+    client.keyspace("many").put("key", "value").await.unwrap();
+    cluster.kill_node(3);
+    client.drop_keyspace("many").await.unwrap();
+    eventually("two nodes have confirmed the drop", LONG, async || {
+        let (_, said) =
+            cluster.run(&["scan", "-k", "system", "--prefix", "balance/cleaned/"]).await;
+        (said.matches("balance/cleaned/").count() == 2).then_some(()).ok_or(said)
+    })
+    .await;
+    metric(&cluster, &[1, 2], "atoll_catalog_shard_records ", 132..).await;
+    cluster.start_node(3);
+    metric(&cluster, &[1, 2, 3], "atoll_catalog_shard_records ", ..=2).await;
+    metric(&cluster, &[1, 2, 3], "atoll_replicas ", ..=2).await;
+    client.keyspace("default").put("key", "value").await.unwrap();
+    cluster.check_sound();
+}
