@@ -18,7 +18,7 @@ use crate::turn::TurnContext;
 
 /// How long a reader may take to ask for the next page.
 const NEXT_PAGE_WITHIN: Duration = Duration::from_secs(10);
-/// Beyond this number, the read that has waited longest is forgotten.
+/// Beyond this number, the oldest read is forgotten; if possible, one that needs no view.
 const READS_MAX: usize = 64;
 
 struct PagedRead {
@@ -55,12 +55,11 @@ impl PagedReads {
             Some(view) => state_machine.metered_range_before_compaction(view.as_ref(), query),
             None => state_machine.metered_range(turn.engine.view().as_ref(), query),
         };
-        // A read that has reached its own limit is over.
-        if let Ok((page @ RangePage { more: Some(next), .. }, _)) = &found
-            && query.limit.is_none_or(|limit| (page.kvs.len() as u64) < limit)
+        if let Ok((page, _)) = &found
+            && let Some(next) = continuation(query, page)
         {
             if self.0.len() == READS_MAX {
-                self.0.pop_front();
+                self.0.remove(self.0.iter().position(|it| it.view.is_none()).unwrap_or(0));
             }
             let (next, until) = (Bytes::copy_from_slice(next), turn.now.after(NEXT_PAGE_WITHIN));
             let (revision, direction) = (page.revision, query.direction);
@@ -90,4 +89,12 @@ impl PagedReads {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.0.iter().find(|it| it.view.is_some()).map(|it| it.until)
     }
+}
+
+/// The key at which the reader of `page` goes on.
+fn continuation<'a>(query: &RangeQuery, page: &'a RangePage) -> Option<&'a Bytes> {
+    // A scan sends the size of its pages as the limit. A range that is counted ends at its limit.
+    let is_full = query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
+    let only_counts = query.count_only || (query.count_total && is_full);
+    if only_counts { page.uncounted.as_ref() } else { page.more.as_ref() }
 }

@@ -76,14 +76,17 @@ fn next_leader_keeps_history_for_a_hold_of_the_last_one() {
 
 #[test]
 fn paged_read_survives_a_compaction_unless_it_is_abandoned() {
-    for (direction, pause) in
-        [(Direction::Forward, 5), (Direction::Backward, 5), (Direction::Forward, 11)]
-    {
+    for (direction, limit, pause) in [
+        (Direction::Forward, None, 5),
+        (Direction::Forward, Some(1), 5),
+        (Direction::Backward, Some(1), 5),
+        (Direction::Forward, None, 11),
+    ] {
         let mut cluster = Cluster::new(3, Maintenance::default());
         let keys = ["a", "b", "c", "d"];
         keys.iter().for_each(|key| _ = cluster.put(DATA, key, "old"));
         let all = RangeQuery::new("a".into(), KeyEnd::ToEnd);
-        let mut query = RangeQuery { direction, bytes_max: Some(1), ..all.clone() };
+        let mut query = RangeQuery { direction, limit, bytes_max: Some(1), ..all.clone() };
         let mut found = page(&mut cluster, &query).expect("the first page");
         let (at, mut pairs) = (Some(found.revision), found.kvs.len());
         while let Some(next) = found.more {

@@ -206,6 +206,11 @@ impl Compactor<'_> {
                     let is_partial = is_full || progress.values().any(lacks_space);
                     compactions.complete_defragmentations(requested, is_partial);
                 }
+            } else {
+                // A skipped rewrite counts until the defragmentation has been answered.
+                for it in progress.values_mut().filter(|it| it.rewrites.is_empty()) {
+                    it.has_skipped &= it.remove_garbage_at.is_some();
+                }
             }
         }
         Ok(())
@@ -304,7 +309,6 @@ impl Compactor<'_> {
         let is_much = has_garbage && deleted >= GARBAGE_BYTES_MIN.max(tree.disk_space() / 4);
         let due_at = progress.remove_garbage_at.unwrap_or_else(|| Instant::now() + GARBAGE_DELAY);
         progress.remove_garbage_at = is_much.then_some(due_at);
-        progress.has_skipped &= is_much;
         let is_requested = before.unwrap_or(0) < defragmentations && tree.tombstone_count() > 0;
         // A compaction would keep the values that a view can read.
         let is_in_use = tree.get_highest_persisted_seqno() >= Some(self.tables.oldest_in_use());

@@ -51,7 +51,7 @@ const RUNS_LIMIT: usize = 240;
 pub enum Compression {
     /// Uncompressed.
     None,
-    /// LZ4 below the first 256 MiB of a tree.
+    /// LZ4, except in the tables that flushes and the first leveled compactions write.
     Lz4,
 }
 
