@@ -2,6 +2,7 @@
 
 mod check;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -157,16 +158,20 @@ async fn engine_bit_flip_rebuilds_the_replica() {
     ];
     let mut scene = Scene::new(&settings).await;
     let engine = scene.cluster.data(scene.victim).join("engine");
-    let wanted = value(7);
-    let tables = eventually("a table holds the value", LONG, async || {
-        let mut places = places(&engine, &wanted);
+    // Compression keeps the start of a block's first value as it is.
+    let in_tables = || {
+        let mut places = places(&engine, "value-");
         places.retain(|(path, _)| path.components().any(|c| c.as_os_str() == "tables"));
-        if places.is_empty() { Err(format!("{:?}", files_below(&engine))) } else { Ok(places) }
+        places
+    };
+    eventually("a table holds a value", LONG, async || {
+        if in_tables().is_empty() { Err(format!("{:?}", files_below(&engine))) } else { Ok(()) }
     })
     .await;
+    // Compactions replace tables until the node is killed.
     scene.cluster.kill_node(scene.victim);
-    for (path, at) in &tables {
-        flip(path, at + 20);
+    for (path, at) in in_tables().into_iter().collect::<BTreeMap<_, _>>() {
+        flip(&path, at);
     }
     scene.cluster.start_node(scene.victim);
     scene.cluster.node_ready(scene.victim).await;

@@ -18,6 +18,20 @@ impl NodeContext {
         self.links.format()
     }
 
+    /// The cluster's format. This node writes it as soon as its data folder records it.
+    pub(crate) fn cluster_format(&self) -> ClusterFormat {
+        self.format().max(self.catalog.readiness().borrow().format)
+    }
+
+    /// Whether the cluster has at least `format`. If so, waits until this node has switched to it.
+    pub(crate) async fn reaches_format(&self, format: ClusterFormat) -> bool {
+        if self.cluster_format() < format {
+            return false;
+        }
+        self.links.await_format(format).await;
+        true
+    }
+
     /// Switches to `format`, which the data folder must already record.
     pub(super) fn set_format(&self, format: ClusterFormat) {
         self.links.set_format(format);

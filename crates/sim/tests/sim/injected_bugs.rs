@@ -146,7 +146,9 @@ fn logs_cut_above_what_is_persisted_are_caught() {
 #[test]
 fn torn_records_taken_for_whole_ones_are_caught() {
     let checkers = ["integrity", "log durability", "log matching", "state machine safety"];
-    is_caught(InjectedBug::TornRecordTaken, &[&checkers[..], &["assertions", "recovery"]].concat());
+    // A torn record may also fail to decode, which the replica reports as damage.
+    let of_nodes = ["assertions", "recovery", "error lines"];
+    is_caught(InjectedBug::TornRecordTaken, &[&checkers[..], &of_nodes].concat());
 }
 
 #[test]

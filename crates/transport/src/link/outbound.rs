@@ -173,6 +173,11 @@ impl Links {
         *self.format.borrow()
     }
 
+    /// Waits until the cluster format sent in hellos is at least `format`.
+    pub async fn await_format(&self, format: ClusterFormat) {
+        let _ = self.format.subscribe().wait_for(|known| *known >= format).await;
+    }
+
     /// Sets the cluster format sent in hellos, initially 1. Links reconnect when it changes, so
     /// that builds that don't support it refuse them.
     pub fn set_format(&self, format: ClusterFormat) {

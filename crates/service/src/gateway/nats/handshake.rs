@@ -55,7 +55,7 @@ impl Handshake {
             "max_payload": MESSAGE_BYTES_MAX,
             "client_id": number,
         });
-        if ctx.format() >= atoll_base::ClusterFormat::V3 {
+        if ctx.cluster_format() >= atoll_base::ClusterFormat::V3 {
             info["jetstream"] = true.into();
         }
         // Also in the mode `observe`: some clients send credentials only then.

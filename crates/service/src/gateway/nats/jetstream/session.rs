@@ -174,6 +174,7 @@ impl Session {
 
     async fn on_call(&mut self, envelope: Envelope<'_>, body: &[u8]) {
         let node = self.node.clone();
+        let has_jetstream = node.ctx.reaches_format(ClusterFormat::V3).await;
         let call = Call { node: &node, login: lock(&self.client.login).clone(), body };
         let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
         match tokens[..] {
@@ -185,7 +186,7 @@ impl Session {
             _ if envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
                 self.inbox(envelope).inspect(|it| it.status(503));
             }
-            _ if node.ctx.format() < ClusterFormat::V3 => {
+            _ if !has_jetstream => {
                 let text =
                     "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
                 self.respond(envelope, "error", Err(ApiError::new(JsCode::NotEnabled, text)));
