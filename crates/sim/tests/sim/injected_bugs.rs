@@ -42,8 +42,12 @@ fn is_caught_with(options: Options, injected_bug: InjectedBug, checkers: &[&str]
         let options = Options { seed, injected_bug: Some(injected_bug), ..options.clone() };
         let Some(violation) = run(&options).violation else { continue };
         println!("{injected_bug:?} caught after {seed} seeds by: {violation:.140}");
+        // After a colon comes the start of what the checker must report.
+        let text = violation.to_string();
+        let is_expected =
+            |it: &&str| *it == violation.checker || (it.contains(':') && text.starts_with(it));
         assert!(
-            checkers.contains(&violation.checker),
+            checkers.iter().any(is_expected),
             "{injected_bug:?} was to be caught by {checkers:?}, seed {seed} says {violation}",
         );
         return;
@@ -146,8 +150,8 @@ fn logs_cut_above_what_is_persisted_are_caught() {
 #[test]
 fn torn_records_taken_for_whole_ones_are_caught() {
     let checkers = ["integrity", "log durability", "log matching", "state machine safety"];
-    // A torn record may also fail to decode, which the replica reports as damage.
-    let of_nodes = ["assertions", "recovery", "error lines"];
+    // A torn record may also fail to decode.
+    let of_nodes = ["assertions", "recovery", "error lines: replica is damaged"];
     is_caught(InjectedBug::TornRecordTaken, &[&checkers[..], &of_nodes].concat());
 }
 

@@ -174,7 +174,8 @@ impl Session {
 
     async fn on_call(&mut self, envelope: Envelope<'_>, body: &[u8]) {
         let node = self.node.clone();
-        let has_jetstream = node.ctx.reaches_format(ClusterFormat::V3).await;
+        let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
+        let has_jetstream = timeout(left, node.ctx.reaches_format(ClusterFormat::V3)).await;
         let call = Call { node: &node, login: lock(&self.client.login).clone(), body };
         let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
         match tokens[..] {
@@ -183,10 +184,10 @@ impl Session {
                 node.notify(&Consumer::new(node.stream(stream), name), input).await;
             }
             ["FC" | "ACK", ..] => _ = self.inbox(envelope).inspect(|it| it.status(503)),
-            _ if envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
+            _ if has_jetstream.is_err() || envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
                 self.inbox(envelope).inspect(|it| it.status(503));
             }
-            _ if !has_jetstream => {
+            _ if has_jetstream == Ok(false) => {
                 let text =
                     "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
                 self.respond(envelope, "error", Err(ApiError::new(JsCode::NotEnabled, text)));
