@@ -41,7 +41,8 @@ pub enum PullQuery {
         from: u64,
         /// Maximum number of messages; more than 1,000 count as 1,000.
         limit: u64,
-        /// The query waits while this is the present state.
+        /// The query waits while this is the present state, apart from new messages that it does
+        /// not select.
         unless: Option<Seen>,
     },
 }

@@ -121,7 +121,8 @@ impl Stream {
     }
 
     /// Reads up to `limit` messages from offset `from` on. Waits while the state is `unless`, and
-    /// returns `None` if it still is at `until`. A message that becomes due changes no state.
+    /// returns `None` if it still is at `until`. A message that becomes due changes no state, and a
+    /// new message that the filters do not match need not end the wait.
     ///
     /// Cancel safe: yes.
     ///

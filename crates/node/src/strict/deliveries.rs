@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
+use atoll_state_machine::stream::NewSubjects;
 use atoll_state_machine::{KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home};
 use bytes::Bytes;
 
@@ -46,7 +47,18 @@ impl Deliveries {
         state_machine: &StateMachine,
         turn: &mut TurnContext,
     ) {
-        let response = match read(&query, state_machine, turn) {
+        self.respond_or_park(caller, query, &mut NewSubjects::default(), state_machine, turn);
+    }
+
+    fn respond_or_park(
+        &mut self,
+        caller: PendingRequest,
+        mut query: StreamQuery,
+        new_subjects: &mut NewSubjects,
+        state_machine: &StateMachine,
+        turn: &mut TurnContext,
+    ) {
+        let response = match read(&mut query, new_subjects, state_machine, turn) {
             Ok(response) => response,
             Err(failure) => return turn.refuse(caller, failure),
         };
@@ -137,10 +149,11 @@ impl Deliveries {
             && let Some(stream) = self.changed_streams.pop_first()
         {
             let mut readers = self.readers.remove(&stream).unwrap_or_default().into_iter();
+            let mut new_subjects = NewSubjects::default();
             while !must_stop(turn, before)
                 && let Some((caller, query)) = readers.next()
             {
-                self.on_request(caller, query, state_machine, turn);
+                self.respond_or_park(caller, query, &mut new_subjects, state_machine, turn);
             }
             if readers.len() > 0 {
                 self.readers.entry(stream.clone()).or_default().splice(..0, readers);
@@ -193,7 +206,8 @@ fn nothing() -> ResponseBody {
 }
 
 fn read(
-    query: &StreamQuery,
+    query: &mut StreamQuery,
+    new_subjects: &mut NewSubjects,
     state_machine: &StateMachine,
     turn: &TurnContext,
 ) -> Result<StreamQueryResponse, Failure> {
@@ -201,7 +215,13 @@ fn read(
         state_machine.check_serves(&stream_home(stream), &KeyEnd::Single)?;
     }
     let engine = turn.engine.as_ref();
-    Ok(match query {
+    if let StreamQuery::Pull { stream, query: PullQuery::Scan { select, unless, .. } } = query
+        && let Some(seen) = unless
+        && state_machine.keeps_waiting(engine, (stream, select), (seen, turn.wall), new_subjects)?
+    {
+        return Ok(StreamQueryResponse::Deliveries(Vec::new()));
+    }
+    Ok(match &*query {
         StreamQuery::Messages(query) => {
             let stream = &query.stream;
             let from = match query.from {
@@ -232,11 +252,6 @@ fn read(
         }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
-        }
-        StreamQuery::Pull { stream, query: PullQuery::Scan { select, unless: Some(seen), .. } }
-            if state_machine.seen(stream, select, turn.wall)? == *seen =>
-        {
-            StreamQueryResponse::Deliveries(Vec::new())
         }
         StreamQuery::Pull { stream, query } => {
             StreamQueryResponse::Pull(state_machine.pull_query(engine, stream, query, turn.wall)?)

@@ -37,6 +37,31 @@ fn offsets(messages: &[Message]) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scan_waits_through_messages_for_other_consumers() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = cluster.client(LONG).await.stream("orders");
+    let (options, extras) = (StreamOptions::default(), Extras::default());
+    stream.pull_command(PullOp::Configure { options, extras, creates: true }).await.unwrap();
+    let (filters, wait_ms) = (vec!["a.*".into()], vec![3_600_000]);
+    put(&stream, "c", PullOptions { filters, wait_ms, ..PullOptions::default() }).await;
+    let seen = Some(scan(&stream, None, LONG).await.unwrap().seen);
+
+    publish(&stream, &["b.x", "a"]).await;
+    assert_eq!(scan(&stream, seen, Duration::from_millis(100)).await, None);
+    let (page, ()) = tokio::join!(scan(&stream, seen, LONG), async {
+        for subject in ["b.x", "b.y", "a.x"] {
+            publish(&stream, &[subject]).await;
+        }
+    });
+    assert_eq!(offsets(&page.unwrap().fresh), [5]);
+
+    // A match behind more messages than the leader looks at is not missed.
+    let seen = Some(scan(&stream, None, LONG).await.unwrap().seen);
+    publish(&stream, &[["b.x"; 300].as_slice(), &["a.y"]].concat()).await;
+    assert_eq!(offsets(&scan(&stream, seen, LONG).await.unwrap().fresh), [5, 306]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_consumers_survive_a_split_and_both_kinds_of_backup() {
     let (mut source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
     let client = source.client(LONG).await;

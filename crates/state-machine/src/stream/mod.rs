@@ -89,6 +89,7 @@ pub use atoll_api::stream_op::{
     DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
 };
 
+pub use pull_read::NewSubjects;
 pub(crate) use stored_ids::is_id_key;
 pub(crate) use table::StreamTable;
 

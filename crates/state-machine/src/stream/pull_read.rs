@@ -31,6 +31,17 @@ const CONSUMERS_PER_PAGE: u64 = 256;
 const SUBJECTS_PER_PAGE: usize = 10_000;
 /// Up to so many subjects, a scan tests whether its filters match all of them.
 const FEW_SUBJECTS: u64 = 64;
+/// More new messages than this at once end the wait of a scan, whatever their subjects.
+const NEW_MESSAGES_MAX: usize = 256;
+
+/// The subjects of a stream's messages from some offset on. The scans that wait for one stream share
+/// them, as long as no command is applied.
+#[derive(Default)]
+pub struct NewSubjects {
+    from: Option<u64>,
+    /// `None` if there are too many messages to read.
+    subjects: Option<BTreeSet<Bytes>>,
+}
 
 impl StateMachine {
     /// Answers a query at the leader's time `now`. It never waits.
@@ -64,12 +75,41 @@ impl StateMachine {
         })
     }
 
-    /// The state on which a scan depends. Reads nothing from the engine.
+    /// Whether a scan that waits while the state is `seen` must go on waiting. If so, `seen` moves
+    /// past the new messages, none of which the scan selects.
     ///
     /// # Errors
-    /// `NotFound` for a missing stream or consumer.
-    pub fn seen(&self, name: &Bytes, select: &Select, now: Timestamp) -> Result<Seen, Failure> {
-        self.streams.live(name)?.seen(name, select, now)
+    /// `NotFound` for a missing stream or consumer, `Damaged` when the engine fails.
+    pub fn keeps_waiting(
+        &self,
+        engine: &dyn Engine,
+        (name, select): (&Bytes, &Select),
+        (seen, now): (&mut Seen, Timestamp),
+        new: &mut NewSubjects,
+    ) -> Result<bool, Failure> {
+        let stream = self.streams.live(name)?;
+        let present = stream.seen(name, select, now)?;
+        if present.next <= seen.next || present != (Seen { next: present.next, ..*seen }) {
+            return Ok(present == *seen);
+        }
+        let filters = match select {
+            Select::Filters(filters) => filters,
+            Select::Consumer(it) => &stream.pull_consumer((name, it))?.1.options.filters,
+        };
+        if filters.is_empty() || check_filters(filters).is_err() {
+            return Ok(false);
+        }
+        if new.from != Some(seen.next) {
+            let view: &dyn ReadView = &*engine.view();
+            let lookup = Lookup { scope: &self.scope, reads: &view, name };
+            let subjects = stream.subjects_from(lookup, seen.next).map_err(|it| damaged(&it))?;
+            *new = NewSubjects { from: Some(seen.next), subjects };
+        }
+        let is_unwanted = |all: &BTreeSet<Bytes>| !all.iter().any(|it| is_selected(filters, it));
+        if new.subjects.as_ref().is_some_and(is_unwanted) {
+            *seen = present;
+        }
+        Ok(*seen == present)
     }
 
     /// Returns a stream's options and size, and all its pull consumers.
@@ -218,6 +258,23 @@ impl StreamState {
         let (found, pull) = self.pull_consumer((name, consumer))?;
         let (version, open) = (pull.version, found.open().len() as u64);
         Ok(Seen { next: self.next, version, open, next_due: pull.next_due(now) })
+    }
+
+    /// The subjects of the messages from an offset on; `None` if there are many messages.
+    fn subjects_from(
+        &self,
+        lookup: Lookup<'_>,
+        from: u64,
+    ) -> Result<Option<BTreeSet<Bytes>>, MachineError> {
+        let (mut subjects, mut effort) = (BTreeSet::new(), Effort::new(NEW_MESSAGES_MAX));
+        for found in self.candidates(lookup, &[], from..self.next) {
+            let found = found?;
+            if !effort.admits(&found) {
+                return Ok(None);
+            }
+            subjects.insert(found.subject);
+        }
+        Ok(Some(subjects))
     }
 
     fn scan(
