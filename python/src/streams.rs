@@ -163,14 +163,15 @@ impl Delivery {
     fn ack(&self) -> PyResult<Call> {
         self.0.call(|slot| async move {
             let delivery = lock(&slot).take().ok_or_else(settled)?;
-            delivery.ack().await
+            delivery.try_ack().await.inspect_err(|_| *lock(&slot) = Some(delivery))
         })
     }
 
     fn nak(&self, delay: Option<Seconds>) -> PyResult<Call> {
         self.0.call(|slot| async move {
             let delivery = lock(&slot).take().ok_or_else(settled)?;
-            delivery.nak(delay.map(|it| it.0)).await
+            let result = delivery.try_nak(delay.map(|it| it.0)).await;
+            result.inspect_err(|_| *lock(&slot) = Some(delivery))
         })
     }
 }

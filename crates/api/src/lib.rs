@@ -72,7 +72,8 @@ pub use shape_op::{AbsorbOp, CHILD_START, MergeOp, SplitOp};
 pub use stream_op::{
     Appended, ConsumerInfo, Delivery, DeliveryId, DeliveryState, Header, JoinOp, Message,
     MessagePage, NewMessage, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply,
-    StreamStatus, StreamStep, StreamUpdate, Worker, dead_letters_of, is_dead_letters, stream_home,
+    StreamStatus, StreamStep, StreamUpdate, Worker, WorkerReport, WorkerState, dead_letters_of,
+    is_dead_letters, stream_home,
 };
 pub use version::{ListPage, ListQuery, Version, VersionId};
 pub use write::{Replaces, Write, WritesWriter};

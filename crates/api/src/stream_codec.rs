@@ -8,7 +8,8 @@ use crate::lock_op::Token;
 use crate::pull_op::PullOp;
 use crate::stream_op::{
     Appended, DeliveryId, Header, JoinOp, MESSAGES_PER_PUBLISH_MAX, NewMessage, Retention,
-    StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate, Worker,
+    StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate, Worker, WorkerReport,
+    WorkerState,
 };
 
 pub(crate) const CREATE: u8 = 32;
@@ -27,6 +28,7 @@ pub(crate) const PULL: u8 = 46;
 /// The first and last opcode for stream commands that are newer than format 3.
 pub(crate) const LATER_FIRST: u8 = 96;
 pub(crate) const LATER_LAST: u8 = 127;
+const REPORT: u8 = 96;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
@@ -36,6 +38,12 @@ const JOIN_FROM: u8 = 1;
 const JOIN_BY_KEY: u8 = 2;
 const JOIN_TRIES: u8 = 4;
 const JOIN_HOLD: u8 = 8;
+const JOIN_REPORTS: u8 = 16;
+
+const WORKER_ASKING: u8 = 0;
+const WORKER_BUSY: u8 = 1;
+const WORKER_RESERVING: u8 = 2;
+const WORKER_CRASHED: u8 = 3;
 
 /// A number for which absence is written as 0.
 fn some(value: u64) -> Option<u64> {
@@ -126,7 +134,8 @@ fn encode_join(join: &JoinOp, w: &mut Writer) {
     w.u8(flag(join.from.is_some(), JOIN_FROM)
         | flag(join.by_key, JOIN_BY_KEY)
         | flag(join.tries.is_some(), JOIN_TRIES)
-        | flag(join.hold_ms.is_some(), JOIN_HOLD));
+        | flag(join.hold_ms.is_some(), JOIN_HOLD)
+        | flag(join.reports, JOIN_REPORTS));
     w.bytes(&join.stream).bytes(&join.consumer);
     join.worker.encode(w);
     w.varint(join.prefetch);
@@ -136,7 +145,8 @@ fn encode_join(join: &JoinOp, w: &mut Writer) {
 }
 
 fn decode_join(r: &mut Reader) -> Result<JoinOp, DecodeError> {
-    let flags = r.flags("join flags", JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD)?;
+    let known = JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD | JOIN_REPORTS;
+    let flags = r.flags("join flags", known)?;
     let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
     let (worker, prefetch) = (Worker::decode(r)?, r.varint("prefetch")?);
     let mut number = |bit: u8, what| (flags & bit != 0).then(|| r.varint(what)).transpose();
@@ -149,6 +159,35 @@ fn decode_join(r: &mut Reader) -> Result<JoinOp, DecodeError> {
         by_key: flags & JOIN_BY_KEY != 0,
         tries: number(JOIN_TRIES, "tries")?,
         hold_ms: number(JOIN_HOLD, "hold")?,
+        reports: flags & JOIN_REPORTS != 0,
+    })
+}
+
+fn encode_report(report: &WorkerReport, w: &mut Writer) {
+    report.worker.encode(w.bytes(&report.stream).bytes(&report.consumer));
+    w.varint(report.number).varint(report.started.0);
+    match report.state {
+        WorkerState::Asking => w.u8(WORKER_ASKING),
+        WorkerState::Busy => w.u8(WORKER_BUSY),
+        WorkerState::Reserving(token) => w.u8(WORKER_RESERVING).varint(token.0),
+        WorkerState::Crashed => w.u8(WORKER_CRASHED),
+    };
+}
+
+fn decode_report(r: &mut Reader) -> Result<WorkerReport, DecodeError> {
+    Ok(WorkerReport {
+        stream: r.bytes("stream name")?,
+        consumer: r.bytes("consumer name")?,
+        worker: Worker::decode(r)?,
+        number: r.varint("number of a report")?,
+        started: Token(r.varint("started token")?),
+        state: match r.u8("state of a worker")? {
+            WORKER_ASKING => WorkerState::Asking,
+            WORKER_BUSY => WorkerState::Busy,
+            WORKER_RESERVING => WorkerState::Reserving(Token(r.varint("reserved token")?)),
+            WORKER_CRASHED => WorkerState::Crashed,
+            other => return Err(unknown("state of a worker", other)),
+        },
     })
 }
 
@@ -160,6 +199,7 @@ impl StreamOp {
             Self::Publish { .. } => PUBLISH,
             Self::Join(_) => JOIN,
             Self::Leave { .. } => LEAVE,
+            Self::Report(_) => REPORT,
             Self::Ack(_) => ACK,
             Self::Nak { .. } => NAK,
             Self::EndPause { .. } => END_PAUSE,
@@ -180,6 +220,7 @@ impl StreamOp {
                 w.bytes(stream).list(messages, NewMessage::encode);
             }
             Self::Join(join) => encode_join(join, w),
+            Self::Report(report) => encode_report(report, w),
             Self::Leave { stream, consumer, worker } => {
                 worker.encode(w.bytes(stream).bytes(consumer));
             }
@@ -218,6 +259,7 @@ impl StreamOp {
                 messages: r.list("messages", NewMessage::decode)?,
             },
             JOIN => Self::Join(decode_join(r)?),
+            REPORT => Self::Report(decode_report(r)?),
             LEAVE => {
                 let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
                 Self::Leave { stream, consumer, worker: Worker::decode(r)? }

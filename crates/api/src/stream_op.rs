@@ -196,6 +196,42 @@ pub struct JoinOp {
     /// The acknowledgement timeout, milliseconds; 0: none. `None`: unchanged, or 0 for a new
     /// consumer.
     pub hold_ms: Option<u64>,
+    /// Whether the worker sends a [`WorkerReport`] about the messages that its program gets.
+    /// Otherwise the program counts as having each message from its assignment on. Since format 4.
+    pub reports: bool,
+}
+
+/// What a worker's program has received. A program gets its deliveries in the order of their tokens.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WorkerReport {
+    /// The stream.
+    pub stream: Bytes,
+    /// The consumer.
+    pub consumer: Bytes,
+    /// The worker.
+    pub worker: Worker,
+    /// Counts the worker's reports from 1. One that arrives after a later one does not change
+    /// whether the worker is busy.
+    pub number: u64,
+    /// The program has received the deliveries up to this token. Their holds begin.
+    pub started: Token,
+    /// What the program does now.
+    pub state: WorkerState,
+}
+
+/// The state of a worker's program.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WorkerState {
+    /// It asks for messages.
+    Asking,
+    /// It does not ask for messages. The worker is assigned no more, and those that wait may go to
+    /// idle workers, the oldest first. So the worker must reserve the next one.
+    Busy,
+    /// It asks for messages and is about to get this delivery. Refused unless the worker still has
+    /// it.
+    Reserving(Token),
+    /// It has ended without closing the worker. This has the effect of the end of the lease.
+    Crashed,
 }
 
 /// Identifies one delivery of a message to a worker.
@@ -291,6 +327,8 @@ pub enum StreamOp {
         /// Maximum number of messages.
         limit: u64,
     },
+    /// Says which messages a worker's program has received. Since format 4.
+    Report(WorkerReport),
     /// A command for JetStream's API. Its reply is [`Reply::Pull`](crate::Reply::Pull). Since
     /// format 3.
     Pull {
@@ -311,6 +349,7 @@ impl StreamOp {
             | Self::Publish { stream, .. }
             | Self::Join(JoinOp { stream, .. })
             | Self::Leave { stream, .. }
+            | Self::Report(WorkerReport { stream, .. })
             | Self::Ack(DeliveryId { stream, .. })
             | Self::Nak { delivery: DeliveryId { stream, .. }, .. }
             | Self::EndPause { delivery: DeliveryId { stream, .. }, .. }
@@ -383,6 +422,8 @@ pub struct Delivery {
     pub hold_ms: u64,
     /// As [`ConsumerInfo::by_key`].
     pub by_key: bool,
+    /// A worker crashed while its program may have had the message.
+    pub is_suspect: bool,
 }
 
 /// The state of a delivery.

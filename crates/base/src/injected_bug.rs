@@ -157,6 +157,8 @@ bugs! {
     OpenMessageRemoved,
     /// Messages of one key are delivered concurrently.
     KeyOrderIgnored,
+    /// The crash of a worker fails messages that its program has not received.
+    WaitingMessageFails,
     /// Snapshots leave out which messages are not settled.
     OpenNotInSnapshot,
     /// Snapshots leave the message ids out.

@@ -28,6 +28,8 @@ use atoll_text::quantity;
 /// The grace period of a command that another one waits for. With ordering by key, that may be in
 /// another worker, which can get a message of the key after one second.
 const SHORT_GRACE: Duration = Duration::from_millis(500);
+/// How long a command waits for the shard to learn that it starts.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `atoll stream consume`.
 #[derive(Args)]
@@ -44,8 +46,7 @@ pub(super) struct ConsumeArgs {
     /// 5 for a new consumer]
     #[arg(long, value_name = "COUNT")]
     tries: Option<u64>,
-    /// Maximum number of messages in flight, but at least one of each partition is reserved
-    /// [default: 1 with a command, otherwise 16]
+    /// Maximum number of messages in flight [default: 1 with a command, otherwise 16]
     #[arg(long, value_name = "COUNT")]
     prefetch: Option<u64>,
     /// Acknowledgement timeout, for example 10m: the command is ended and the delivery has failed
@@ -115,7 +116,7 @@ impl ConsumeArgs {
         });
         // Bounded by the prefetch limit, apart from commands that are being ended.
         let mut tasks = JoinSet::new();
-        let mut ended = self.work(&mut worker, &runner, &mut tasks).await;
+        let mut ended = self.work((&mut worker, prefetch), &runner, &mut tasks).await;
         if ended.is_err() {
             runner.stop(Signal::TERM);
         }
@@ -129,13 +130,16 @@ impl ConsumeArgs {
     /// Starts a task for each message until the limit, an error or a signal.
     async fn work(
         &self,
-        worker: &mut Consumer,
+        (worker, prefetch): (&mut Consumer, u64),
         runner: &Arc<Runner>,
         tasks: &mut JoinSet<Result<(), Problem>>,
     ) -> Result<(), Problem> {
         let mut left = self.limit.unwrap_or(u64::MAX);
         let mut received = signals();
         let mut latest: BTreeMap<Exclusive, watch::Sender<()>> = BTreeMap::new();
+        // A worker has a message of each partition. Those above the limit stay in its queue, where
+        // they cannot fail and idle workers can take them.
+        let mut tasks_max = u64::MAX;
         while left > 0 || !tasks.is_empty() {
             tokio::select! {
                 biased;
@@ -147,9 +151,12 @@ impl ConsumeArgs {
                     let _ = runner.signals.send(signal);
                 }
                 Some(done) = tasks.join_next() => task_result(done)?,
-                next = worker.next(), if left > 0 => {
+                next = worker.next(), if left > 0 && (tasks.len() as u64) < tasks_max => {
                     let Some(delivery) = next.transpose()? else { break };
                     left -= 1;
+                    if delivery.partition().is_some() {
+                        tasks_max = prefetch;
+                    }
                     let runner = Arc::clone(runner);
                     if self.command.is_empty() {
                         // Print before spawning the task, to keep the order.
@@ -251,6 +258,7 @@ impl Runner {
         earlier: Option<watch::Sender<()>>,
         replaced: watch::Receiver<()>,
     ) -> Result<(), Problem> {
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, delivery.report_started()).await;
         let mut slot = self.slots.try_acquire().ok().filter(|_| earlier.is_none());
         if slot.is_none() {
             self.waiting.send_modify(|waiting| *waiting += 1);

@@ -26,8 +26,9 @@ use crate::rpc::options::Options;
 use crate::stream::Publishers;
 use crate::subjects::SubjectConnection;
 
-/// How long `close` waits for unfinished transactions.
+/// How long `close` takes at most, and the part of that time that workers have to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A client of one cluster. Cloning is cheap; all clones share connections, shard map and limits.
 /// Everything stops when the last clone, and the last handle made from one, is dropped.
@@ -41,6 +42,8 @@ pub(crate) struct Shared {
     lease_keeper: Arc<LeaseKeeper>,
     subjects: SubjectConnection,
     publishers: Publishers,
+    /// Tells the workers of consumers to leave. Each keeps its receiver until it has left.
+    workers: watch::Sender<()>,
     catalog_watcher: JoinHandle<()>,
     keepalive_task: JoinHandle<()>,
 }
@@ -83,12 +86,23 @@ impl Client {
         ClientBuilder::default()
     }
 
-    /// Ends the sessions of this client and its clones, which releases their locks and cancels
-    /// their lock requests, and waits for committed transactions to release their locks. Call it
-    /// before exiting; otherwise locks are held until their TTL expires. Takes at most two seconds.
+    /// Closes the workers of this client and its clones, which gives their messages back without a
+    /// failure. Then ends the sessions, which releases their locks and cancels their lock requests,
+    /// and waits for committed transactions to release their locks. Call it before exiting;
+    /// otherwise locks are held until their TTL expires. Takes at most two seconds.
     pub async fn close(&self) {
-        let transactions = tokio::time::timeout(CLOSE_TIMEOUT, self.transactions_ended());
-        let _ = tokio::join!(self.lease_keeper().close(self.inner()), transactions);
+        let sessions = async {
+            self.shared.workers.send_replace(());
+            let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.shared.workers.closed()).await;
+            self.lease_keeper().close(self.inner()).await;
+        };
+        let all = async { tokio::join!(sessions, self.transactions_ended()) };
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, all).await;
+    }
+
+    /// Returns what changes when the client is closed. `close` waits until it is dropped.
+    pub(crate) fn register_worker(&self) -> watch::Receiver<()> {
+        self.shared.workers.subscribe()
     }
 
     /// What connects this client to nodes.
@@ -279,6 +293,7 @@ impl ClientBuilder {
                 lease_keeper,
                 subjects,
                 publishers,
+                workers: watch::Sender::new(()),
                 catalog_watcher,
                 keepalive_task,
             }),

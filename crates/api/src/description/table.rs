@@ -19,7 +19,7 @@ use crate::lock_op::{AcquireOp, LockOp};
 use crate::pull_load::PullLoad;
 use crate::pull_op::{JETSTREAM_FEATURE, PullOp};
 use crate::resource::Resource;
-use crate::stream_op::{StreamOp, StreamStep};
+use crate::stream_op::{StreamOp, StreamStep, WorkerReport, WorkerState};
 
 const LEADER_EXPIRES: Proposer = Proposer::Leader("proposes expiries");
 const LEADER_RESHAPES: Proposer = Proposer::Leader("proposes splits and merges");
@@ -119,6 +119,7 @@ impl StreamOp {
             proposer: LEADER_EXPIRES,
             ..base(Right::Write, Right::Root, Space::Grows)
         };
+        let reports = since(ClusterFormat::V4, "reports of workers");
         match self {
             Self::Create { .. } => Description {
                 creates_stream: true,
@@ -138,7 +139,15 @@ impl StreamOp {
             Self::Join(join) => Description {
                 lease: Some(join.worker.lease),
                 attaches_to_lease: true,
+                extension: reports.filter(|_| join.reports),
                 ..read_write(Space::Grows)
+            },
+            Self::Report(WorkerReport { stream, consumer, worker, state, .. }) => Description {
+                extension: reports,
+                lease: Some(worker.lease),
+                resource: (*state == WorkerState::Crashed)
+                    .then(|| Resource::Workers(stream.clone(), consumer.clone())),
+                ..write(Space::Frees)
             },
             Self::Leave { stream, consumer, worker } => Description {
                 lease: Some(worker.lease),

@@ -6,37 +6,37 @@
 //!
 //! With partitions, the worker joins each of them in this way, and all tasks fill one queue. A
 //! response for which the queue has no bytes left is dropped and fetched again when it has.
+//!
+//! A message in the queue cannot fail: the worker reports which messages its program has received
+//! (`progress`), and lets the program work on a suspect alone (`suspects`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_api::{
-    Delivery as Given, DeliveryId, JoinOp, Message, StreamOp, StreamReply, Token, Worker,
-};
-use atoll_base::{Code, Failure};
-use atoll_cluster::catalog::partitions::{Partitions, token_with_partition};
+use atoll_api::{Delivery as Given, JoinOp, StreamOp, StreamReply, Token, Worker};
+use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::task::JoinHandle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use super::Stream;
 use super::acks::{AckQueue, AckTask};
+use super::delivery::Delivery;
+use super::membership::{AwaySince, Membership, RETRY_BACKOFF, is_transient};
 use super::position::StreamPosition;
-use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
+use super::suspects::Isolation;
+use crate::locks::{SESSION_TTL, lock_session};
 use crate::rpc::call::unexpected;
-use crate::rpc::clock::millis;
 
 /// The default limit of unacknowledged messages per worker.
 const PREFETCH: u64 = 16;
 /// Duration of one long poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Backoff after a transient error.
-const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Bytes of the messages of all partitions that wait for [`Consumer::next`].
 const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
 /// Bytes of the messages of one response, about.
@@ -117,8 +117,8 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the acknowledgement timeout, after which a delivery counts as failed. By default, a
-    /// worker may hold a message for as long as its session lasts; zero restores that.
+    /// Sets the acknowledgement timeout, after which a delivery counts as failed. It begins when
+    /// [`Consumer::next`] returns the message. By default, a worker may hold a message for as long as its session lasts; zero restores that.
     pub fn hold(mut self, at_most: Duration) -> Self {
         self.hold = Some(at_most);
         self
@@ -154,22 +154,17 @@ impl ConsumerBuilder {
         let messages = self.prefetch.clamp(1, PREFETCH_MAX) as usize;
         let (sender, receiver) = mpsc::channel(messages.max(builders.len()));
         let (sender, bytes) = (&sender, &Arc::new(Semaphore::new(bytes_max)));
+        let away_since = &AwaySince::now();
         let join = |(at, builder): (u32, Self)| async move {
+            let client_closed = builder.stream.keyspace.client().register_worker();
             let membership = builder.join().await?;
-            let (stream, consumer) = (builder.stream.clone(), builder.consumer.clone());
-            let current = Arc::new(std::sync::Mutex::new(Arc::clone(&membership)));
-            let (sender, bytes) = (sender.clone(), Arc::clone(bytes));
-            let poller = Poller { builder, at, current: Arc::clone(&current), sender, bytes };
-            let task = tokio::spawn(poller.run(membership));
-            let (ack_task, acks) = AckTask::spawn(stream.clone());
-            Ok::<_, Failure>(Member {
-                stream,
-                consumer,
-                current,
-                task,
-                acks,
-                ack_task: Some(ack_task),
-            })
+            let (ack_task, acks) = AckTask::spawn(builder.stream.clone());
+            let (sender, bytes, away_since) =
+                (sender.clone(), Arc::clone(bytes), away_since.clone());
+            let (stop, stopped) = oneshot::channel();
+            let poller = Poller { builder, at, sender, bytes, away_since };
+            let task = tokio::spawn(poller.run(membership, ack_task, (stopped, client_closed)));
+            Ok::<_, Failure>(Member { acks, stop, task })
         };
         let members = join_all((0..).zip(builders).map(join)).await;
         // After a failure, those that have joined leave when they are dropped.
@@ -181,6 +176,9 @@ impl ConsumerBuilder {
             members,
             receiver,
             bytes: (Arc::clone(bytes), bytes_max),
+            first: None,
+            away_since: away_since.clone(),
+            isolation: Isolation::new(self.ttl),
             has_failed: false,
         })
     }
@@ -193,10 +191,11 @@ impl ConsumerBuilder {
             let text = format!("prefetch is {prefetch}, 1 to {PREFETCH_MAX} are allowed");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        let no_hold = (prefetch < count).then(|| {
+        let no_hold = (prefetch < count && !self.may_report()).then(|| {
             let text = format!(
                 "prefetch is {prefetch}, with a hold it must be at least {count}: a worker has a \
-                 message of each partition, and its hold runs while it waits"
+                 message of each partition, and before cluster format 4 its hold runs while it \
+                 waits"
             );
             Failure::new(Code::InvalidArgument, text)
         });
@@ -219,6 +218,10 @@ impl ConsumerBuilder {
         self.hold.map(|d| u64::try_from(d.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
     }
 
+    fn may_report(&self) -> bool {
+        self.stream.keyspace.inner().map.load().catalog.format() >= ClusterFormat::V4
+    }
+
     async fn join(&self) -> Result<Arc<Membership>, Failure> {
         let (home, keyspace) = (self.stream.home(), &self.stream.keyspace);
         loop {
@@ -226,6 +229,7 @@ impl ConsumerBuilder {
             let session =
                 lock_session(keyspace, &home, (self.ttl, Duration::ZERO), deadline).await?;
             let worker = Worker { lease: session.session(), number: session.next_request() };
+            let reports = self.may_report();
             let join = StreamOp::Join(JoinOp {
                 stream: self.stream.name.clone(),
                 consumer: self.consumer.clone(),
@@ -235,10 +239,12 @@ impl ConsumerBuilder {
                 by_key: self.by_key,
                 tries: self.tries,
                 hold_ms: self.hold_ms(),
+                reports,
             });
             match self.stream.command(join).await {
                 Ok(StreamReply::Joined { .. }) => {
-                    return Ok(Arc::new(Membership { session, worker }));
+                    let names = (self.stream.clone(), self.consumer.clone());
+                    return Ok(Arc::new(Membership::new(names, session, worker, reports)));
                 }
                 Ok(other) => return Err(unexpected("a join", &other)),
                 Err(failure) if let Some(Refusal::LeaseNotFound { .. }) = Refusal::of(&failure) => {
@@ -247,18 +253,6 @@ impl ConsumerBuilder {
                 Err(failure) => return Err(failure),
             }
         }
-    }
-}
-
-/// A worker's registration with a consumer, valid for one session.
-struct Membership {
-    session: Arc<LockSession>,
-    worker: Worker,
-}
-
-impl Membership {
-    fn is_expired(&self) -> bool {
-        self.session.lease_state() == LeaseState::Lost
     }
 }
 
@@ -273,27 +267,67 @@ struct Received {
     _bytes: Arc<OwnedSemaphorePermit>,
 }
 
-type Current = Arc<std::sync::Mutex<Arc<Membership>>>;
-
 /// The task that polls for deliveries.
 struct Poller {
     builder: ConsumerBuilder,
     /// The partition; 0 without partitions.
     at: u32,
-    current: Current,
     /// The free bytes of the queue.
     bytes: Arc<Semaphore>,
     sender: mpsc::Sender<Result<Received, Failure>>,
+    away_since: AwaySince,
 }
 
 impl Poller {
-    async fn run(self, mut membership: Arc<Membership>) {
+    /// Works until its [`Member`] stops it or the client is closed, and then leaves. `stopped` gets
+    /// a value if the program has crashed.
+    async fn run(
+        self,
+        mut membership: Arc<Membership>,
+        acks: AckTask,
+        (mut stopped, mut client_closed): (oneshot::Receiver<()>, watch::Receiver<()>),
+    ) -> Result<(), Failure> {
+        let work = async {
+            self.work(&mut membership).await;
+            // The program may still acknowledge what it has.
+            std::future::pending().await
+        };
+        let has_crashed = tokio::select! {
+            biased;
+            sent = &mut stopped => Some(sent.is_ok()),
+            _ = client_closed.changed() => None,
+            never = work => never,
+        };
+        membership.end();
+        acks.finish().await;
+        let last = membership.last_command(has_crashed == Some(true));
+        let left = membership.stream.command(last).await;
+        // `Client::close` waits for this.
+        drop(client_closed);
+        if has_crashed.is_none() {
+            let closed = Failure::new(Code::PreconditionFailed, "the worker's client was closed");
+            let _ = self.sender.send(Err(closed)).await;
+        }
+        match left {
+            Err(failure) if failure.code != Code::NotFound => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Polls and reports, and joins again when it must, until a permanent error.
+    async fn work(&self, membership: &mut Arc<Membership>) {
         loop {
-            let failure = self.poll(&membership).await;
+            let failure = tokio::select! {
+                failure = self.poll(membership) => failure,
+                failure = membership.send_reports(&self.away_since) => Some(failure),
+            };
             let mut outcome = match failure {
                 None => return,
                 // The lease expired or the stream was deleted. Rejoining shows which.
-                Some(failure) if failure.code == Code::NotFound => self.builder.join().await,
+                Some(failure) if failure.code == Code::NotFound => {
+                    membership.end();
+                    self.builder.join().await
+                }
                 Some(failure) => Err(failure),
             };
             while let Err(failure) = outcome {
@@ -301,19 +335,13 @@ impl Poller {
                     let _ = self.sender.send(Err(failure)).await;
                     return;
                 }
-                tracing::debug!(%failure, "retrying the delivery poll");
+                tracing::debug!(%failure, "retrying to join a consumer");
                 tokio::time::sleep(RETRY_BACKOFF).await;
-                outcome = match membership.is_expired() {
-                    true => self.builder.join().await,
-                    false => Ok(Arc::clone(&membership)),
-                };
+                outcome = self.builder.join().await;
             }
             if let Ok(next) = outcome {
-                membership = next;
+                *membership = next;
             }
-            let mut current =
-                self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            *current = Arc::clone(&membership);
         }
     }
 
@@ -324,6 +352,8 @@ impl Poller {
         // The bytes for a response that was dropped; its last token, and when it came.
         let (mut reserved, mut dropped) = (None, None);
         loop {
+            // Idle workers may have taken the messages of a dropped response.
+            membership.progress().fetched = after;
             let query = StreamQuery::Deliveries {
                 stream: stream.name.clone(),
                 consumer: self.builder.consumer.clone(),
@@ -336,6 +366,11 @@ impl Poller {
                 Ok(StreamQueryResponse::Deliveries(all)) => all,
                 Ok(other) => return Some(unexpected("a delivery poll", &other)),
                 Err(failure) if failure.code == Code::DeadlineExceeded => continue,
+                Err(failure) if is_transient(&failure) && !membership.is_over() => {
+                    tracing::debug!(%failure, "retrying the delivery poll");
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                    continue;
+                }
                 Err(failure) => return Some(failure),
             };
             if self.builder.no_hold.is_some() && all.iter().any(|it| it.hold_ms > 0) {
@@ -343,6 +378,7 @@ impl Poller {
                 return self.builder.no_hold.clone();
             }
             let Some(last) = all.last().map(|it| it.token) else { continue };
+            membership.on_fetched(last);
             let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
             let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;
             let own = own.and_then(|mut it| it.split(cost as usize));
@@ -361,7 +397,7 @@ impl Poller {
                 if given.hold_ms == 0 {
                     given.hold_ms = self.builder.hold_ms().unwrap_or(0);
                 }
-                // The hold has been running since the first response.
+                // Without reports, the hold has been running since the first response.
                 let received_at = dropped.filter(|it| after <= it.0).map_or(now, |it| it.1);
                 let (at, membership, _bytes) =
                     (self.at, Arc::clone(membership), Arc::clone(&bytes));
@@ -372,11 +408,6 @@ impl Poller {
             }
         }
     }
-}
-
-/// Whether the worker should retry after this error.
-fn is_transient(failure: &Failure) -> bool {
-    failure.retry != atoll_base::Retry::Never || failure.code == Code::DeadlineExceeded
 }
 
 /// A worker of a consumer. Dropping it leaves the consumer, and its unacknowledged messages are
@@ -390,18 +421,25 @@ pub struct Consumer {
     receiver: mpsc::Receiver<Result<Received, Failure>>,
     /// The bytes of the queue that are free, and all of them.
     bytes: (Arc<Semaphore>, usize),
+    /// The delivery that has left the queue, and that the program gets next.
+    first: Option<First>,
+    away_since: AwaySince,
+    isolation: Isolation,
     has_failed: bool,
+}
+
+/// The state of a [`Consumer::next`] that was cancelled.
+struct First {
+    received: Received,
+    waits_since: Option<Instant>,
+    reservation: Option<JoinHandle<Result<(), Failure>>>,
 }
 
 /// The worker in an ordinary stream, or in one partition. It leaves when it is dropped.
 struct Member {
-    stream: Stream,
-    consumer: Bytes,
-    current: Current,
-    task: JoinHandle<()>,
     acks: AckQueue,
-    /// `None` once it is leaving.
-    ack_task: Option<AckTask>,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), Failure>>,
 }
 
 impl Consumer {
@@ -410,39 +448,66 @@ impl Consumer {
     /// The worker survives leader changes and reconnects. If its session expires, its messages are
     /// redelivered and it rejoins.
     ///
+    /// After a crash, the program works on each message that it may have had alone: this call
+    /// waits for the other messages to be settled before it returns such a message, and for that
+    /// message before it returns another one. It waits for at most the [time to
+    /// live](ConsumerBuilder::ttl), doubled for each failure of the message.
+    ///
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `NotFound` when the stream was deleted.
+    /// `NotFound` when the stream was deleted, `PreconditionFailed` after
+    /// [`Client::close`](crate::Client::close).
     pub async fn next(&mut self) -> Option<Result<Delivery, Failure>> {
-        while !self.has_failed {
-            let Received { given, at, membership, received_at, .. } =
-                match self.receiver.recv().await? {
-                    Ok(item) => item,
-                    Err(failure) => {
-                        self.has_failed = true;
-                        return Some(Err(failure));
-                    }
-                };
-            if membership.is_expired() {
-                // The session has ended, so the message is redelivered.
-                continue;
-            }
-            let member = &self.members[at as usize];
-            let (stream, consumer) = (self.name.clone(), member.consumer.clone());
-            let (offset, token) = (given.message.offset, token_with_partition(given.token, at));
-            return Some(Ok(Delivery {
-                stream: member.stream.clone(),
-                acks: member.acks.clone(),
-                partition: self.has_partitions.then_some(at),
-                given,
-                id: DeliveryId { stream, consumer, offset, token },
-                session: Arc::clone(&membership.session),
-                received_at,
-                settled: Arc::default(),
-            }));
+        if self.has_failed {
+            return None;
         }
-        None
+        let next = self.next_delivery().await.transpose();
+        self.has_failed = matches!(next, Some(Err(_)));
+        next
+    }
+
+    async fn next_delivery(&mut self) -> Result<Option<Delivery>, Failure> {
+        loop {
+            let Some(First { received, waits_since, reservation }) = &mut self.first else {
+                let _asking = self.away_since.asking();
+                let Some(received) = self.receiver.recv().await.transpose()? else {
+                    return Ok(None);
+                };
+                self.first = Some(First { received, waits_since: None, reservation: None });
+                continue;
+            };
+            if let Some(task) = reservation {
+                let _asking = self.away_since.asking();
+                let reserved = task.await;
+                *reservation = None;
+                reserved.map_err(task_ended)??;
+            }
+            let Received { given, membership, .. } = received;
+            let is_lost = || membership.is_over() || membership.progress().has_passed(given.token);
+            if !is_lost() {
+                self.isolation.admit(given, waits_since).await;
+            }
+            if is_lost() {
+                self.first = None;
+            } else if membership
+                .progress()
+                .try_start(given.token, given.is_suspect && membership.reports)
+            {
+                return Ok(self.first.take().map(|first| self.hand_out(first.received)));
+            } else {
+                // A task, so that it goes on if this call is cancelled.
+                *reservation = Some(tokio::spawn(Arc::clone(membership).reserve(given.token)));
+            }
+        }
+    }
+
+    fn hand_out(&self, Received { given, at, membership, received_at, .. }: Received) -> Delivery {
+        let held_since = if membership.reports { Instant::now() } else { received_at };
+        let running = self.isolation.start(&given, Arc::clone(&membership));
+        let place = (self.name.clone(), self.has_partitions.then_some(at));
+        let acks = self.members[at as usize].acks.clone();
+        Delivery::new(place, (membership, acks), (given, held_since), running)
     }
 
     /// The bytes of the messages that wait for [`Consumer::next`]: with partitions 16 MiB at most.
@@ -456,186 +521,35 @@ impl Consumer {
     /// # Errors
     /// As [`Keyspace::put`](crate::Keyspace::put); the messages then go to others when the session
     /// ends.
-    pub async fn close(mut self) -> Result<(), Failure> {
-        join_all(self.members.drain(..).map(Member::close)).await.into_iter().collect()
+    pub async fn close(self) -> Result<(), Failure> {
+        self.stop(drop).await
     }
-}
 
-impl Drop for Consumer {
-    fn drop(&mut self) {
-        // Each of them leaves.
-        self.members.clear();
+    /// Leaves the consumer for a remote program that has crashed with these messages.
+    ///
+    /// # Errors
+    /// As [`Consumer::close`].
+    #[doc(hidden)]
+    pub async fn close_after_crash(self, deliveries: Vec<Delivery>) -> Result<(), Failure> {
+        let (reported, others) =
+            deliveries.into_iter().partition::<Vec<_>, _>(Delivery::is_reported);
+        join_all(others.into_iter().map(|it| it.nak(None))).await;
+        let left = self.stop(|stop| _ = stop.send(())).await;
+        reported.into_iter().for_each(Delivery::forget);
+        left
     }
-}
 
-impl Member {
-    /// Stops polling. The future leaves after the queued acknowledgements; `None` the second time.
-    fn leave(&mut self) -> Option<impl Future<Output = Result<StreamReply, Failure>> + use<>> {
-        self.task.abort();
-        let (acks, stream) = (self.ack_task.take()?, self.stream.clone());
-        let worker = self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner).worker;
-        let op = StreamOp::Leave {
-            stream: stream.name.clone(),
-            consumer: self.consumer.clone(),
-            worker,
+    async fn stop(self, tell: fn(oneshot::Sender<()>)) -> Result<(), Failure> {
+        drop(self.receiver);
+        let stop = |Member { stop, task, .. }| {
+            tell(stop);
+            task
         };
-        Some(async move {
-            acks.finish().await;
-            stream.command(op).await
-        })
-    }
-
-    async fn close(mut self) -> Result<(), Failure> {
-        let Some(leave) = self.leave() else { return Ok(()) };
-        // A task, so that the worker also leaves if this call is cancelled.
-        match tokio::spawn(leave).await {
-            Ok(Err(failure)) if failure.code != Code::NotFound => Err(failure),
-            Err(error) => Err(Failure::new(Code::ShuttingDown, error.to_string())),
-            _ => Ok(()),
-        }
+        let ended = join_all(self.members.into_iter().map(stop)).await;
+        ended.into_iter().try_for_each(|it| it.map_err(task_ended)?)
     }
 }
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        if let (Some(leave), Ok(runtime)) = (self.leave(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(leave);
-        }
-    }
-}
-
-/// A message delivered to this worker. Dropping it unacknowledged counts as a failure, and the
-/// message is redelivered after a backoff.
-#[must_use = "an unacknowledged message is redelivered"]
-pub struct Delivery {
-    /// The ordinary stream or the partition that has the message.
-    stream: Stream,
-    acks: AckQueue,
-    partition: Option<u32>,
-    given: Given,
-    id: DeliveryId,
-    session: Arc<LockSession>,
-    received_at: Instant,
-    /// Set after an ack or nak, directly or in a transaction.
-    settled: Arc<AtomicBool>,
-}
-
-impl Delivery {
-    /// The message.
-    #[must_use]
-    pub fn message(&self) -> &Message {
-        &self.given.message
-    }
-
-    /// Moves the message's content out, so that a delivery that is held for long takes no memory.
-    pub fn take_message(&mut self) -> Message {
-        let kept = &mut self.given.message;
-        let (subject, key, body) = (Bytes::new(), Bytes::new(), Bytes::new());
-        std::mem::replace(kept, Message { subject, key, body, headers: Vec::new(), ..*kept })
-    }
-
-    /// The number of earlier failed deliveries of this message.
-    #[must_use]
-    pub fn failures(&self) -> u64 {
-        self.given.failures
-    }
-
-    /// The partition of the message, if its stream has partitions. Each has its own offsets.
-    #[must_use]
-    pub fn partition(&self) -> Option<u32> {
-        self.partition
-    }
-
-    /// The id of this delivery. Its token includes the partition.
-    #[must_use]
-    pub fn id(&self) -> &DeliveryId {
-        &self.id
-    }
-
-    /// Whether the consumer processes the messages of one key one at a time.
-    #[must_use]
-    pub fn is_by_key(&self) -> bool {
-        self.given.by_key
-    }
-
-    /// The consumer's acknowledgement timeout, if it has one.
-    #[must_use]
-    pub fn hold(&self) -> Option<Duration> {
-        (self.given.hold_ms > 0).then(|| Duration::from_millis(self.given.hold_ms))
-    }
-
-    fn hold_left(&self) -> Duration {
-        self.hold().map_or(Duration::MAX, |hold| hold.saturating_sub(self.received_at.elapsed()))
-    }
-
-    /// How long the worker keeps the message without another keepalive; zero once it is lost.
-    #[must_use]
-    pub fn valid_for(&self) -> Duration {
-        self.session.tracked_lease.left().min(self.hold_left())
-    }
-
-    /// Waits until the state of the worker's session differs from `from`, and returns the new
-    /// state. It is `Lost` also once the acknowledgement timeout has passed. Work on the message
-    /// must then stop: another worker may get it a second later.
-    ///
-    /// Cancel safe: yes.
-    pub async fn changed(&self, from: LeaseState) -> LeaseState {
-        let changed = self.session.tracked_lease.changed(from);
-        tokio::time::timeout(self.hold_left(), changed).await.unwrap_or(LeaseState::Lost)
-    }
-
-    /// The id in the shard of [`Delivery::keyspace`].
-    pub(crate) fn own_id(&self) -> DeliveryId {
-        DeliveryId { stream: self.stream.name.clone(), token: self.given.token, ..self.id.clone() }
-    }
-
-    pub(crate) fn keyspace(&self) -> &str {
-        self.stream.keyspace.name()
-    }
-
-    pub(crate) fn settled(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.settled)
-    }
-
-    /// Acknowledges the message, so that it is not delivered to this consumer again. Concurrent
-    /// calls of one worker share a request.
-    ///
-    /// # Errors
-    /// `PreconditionFailed` if the worker lost the message through session expiry or the
-    /// acknowledgement timeout; otherwise as [`Keyspace::put`](crate::Keyspace::put).
-    pub async fn ack(self) -> Result<(), Failure> {
-        self.settled.store(true, Ordering::Relaxed);
-        self.acks.ack(&self.stream, self.own_id()).await
-    }
-
-    /// Reports a failure. The message is redelivered after `pause`, which defaults to one second
-    /// and doubles with each failure. After the consumer's last try it goes to the dead-letter
-    /// stream.
-    ///
-    /// # Errors
-    /// As [`Delivery::ack`].
-    pub async fn nak(self, pause: Option<Duration>) -> Result<(), Failure> {
-        self.settled.store(true, Ordering::Relaxed);
-        self.stream.command(self.nak_op(pause)).await.map(drop)
-    }
-
-    /// Drops the delivery without an ack or nak, for a worker that has already left.
-    pub fn forget(self) {
-        self.settled.store(true, Ordering::Relaxed);
-    }
-
-    fn nak_op(&self, pause: Option<Duration>) -> StreamOp {
-        StreamOp::Nak { delivery: self.own_id(), pause_ms: pause.map(millis) }
-    }
-}
-
-impl Drop for Delivery {
-    fn drop(&mut self) {
-        if self.settled.load(Ordering::Relaxed) {
-            return;
-        }
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (stream, nak) = (self.stream.clone(), self.nak_op(None));
-        runtime.spawn(async move { drop(stream.command(nak).await) });
-    }
+fn task_ended(error: JoinError) -> Failure {
+    Failure::new(Code::ShuttingDown, error.to_string())
 }

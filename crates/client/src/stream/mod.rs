@@ -3,15 +3,19 @@
 mod acks;
 mod consumer;
 mod creation;
+mod delivery;
+mod membership;
 mod partition_reader;
 mod partitions;
 mod position;
+mod progress;
 mod publisher;
 pub mod pull;
 pub(crate) mod queues;
 mod read_cursor;
 mod reader;
 mod subjects;
+mod suspects;
 
 use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{
@@ -23,7 +27,9 @@ use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse}
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-pub use consumer::{Consumer, ConsumerBuilder, Delivery};
+pub use consumer::{Consumer, ConsumerBuilder};
+pub use delivery::Delivery;
+pub(crate) use delivery::Settlement;
 pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};

@@ -10,7 +10,6 @@ pub(crate) mod ticket;
 pub(crate) mod transaction;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_api::{Compare, KeyEnd, NewMessage, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep};
 use atoll_base::{Failure, KeyspaceId, Revision, ShardId};
@@ -22,6 +21,7 @@ use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
+use crate::stream::Settlement;
 
 /// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
 /// otherwise. It is atomic across shards and keyspaces.
@@ -56,7 +56,7 @@ pub struct Txn {
     then: Vec<(usize, TxnStep)>,
     otherwise: Vec<(usize, TxnStep)>,
     /// The deliveries acknowledged in each branch.
-    acknowledged: Vec<(Branch, Arc<AtomicBool>)>,
+    acknowledged: Vec<(Branch, Arc<Settlement>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -179,7 +179,7 @@ impl Txn {
     /// transaction fails with `PreconditionFailed`.
     #[must_use]
     pub fn ack(mut self, delivery: &Delivery) -> Self {
-        self.acknowledged.push((self.branch, delivery.settled()));
+        self.acknowledged.push((self.branch, delivery.settlement()));
         let (current, ack) = (self.current, StreamStep::Ack(delivery.own_id()));
         Self { current, ..self.keyspace(delivery.keyspace()).step(TxnStep::Stream(ack)) }
     }
@@ -188,7 +188,7 @@ impl Txn {
     fn note_acknowledged(&self, succeeded: bool) {
         let done = if succeeded { Branch::Then } else { Branch::Otherwise };
         for (_, settled) in self.acknowledged.iter().filter(|(branch, _)| *branch == done) {
-            settled.store(true, Ordering::Relaxed);
+            settled.mark_settled();
         }
     }
 

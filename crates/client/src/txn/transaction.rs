@@ -1,7 +1,6 @@
 //! Optimistic transactions, written as closures that are retried on conflict.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::{
@@ -25,6 +24,7 @@ use crate::client::Client;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
+use crate::stream::Settlement;
 use crate::txn::span;
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
@@ -42,7 +42,7 @@ struct State {
     unchanged: Vec<(KeyspaceId, Compare)>,
     guards: Vec<Guard>,
     /// To be set for deliveries once their acks are committed.
-    settled: Vec<Arc<AtomicBool>>,
+    settled: Vec<Arc<Settlement>>,
 }
 
 /// Cached reads and buffered writes for one keyspace.
@@ -121,7 +121,7 @@ impl Client {
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
         let again = self.commit_plan(&plan, terms).await?;
         if again.is_none() {
-            settled.iter().for_each(|flag| flag.store(true, Ordering::Relaxed));
+            settled.iter().for_each(|it| it.mark_settled());
         }
         Ok(again)
     }
@@ -321,7 +321,7 @@ impl Transaction {
     pub fn ack(&self, delivery: &Delivery) {
         let step = StreamStep::Ack(delivery.own_id());
         self.with(delivery.keyspace(), |changes| changes.messages.push(step));
-        self.lock().settled.push(delivery.settled());
+        self.lock().settled.push(delivery.settlement());
     }
 
     /// Makes the writes conditional on a lock, as

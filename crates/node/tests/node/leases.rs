@@ -401,7 +401,17 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
     let (stream, worker) = (key("jobs"), Worker { lease: A, number: 1 });
     let (from, by_key, tries, hold_ms) = (None, false, None, None);
     let consumer = key("c");
-    let join = JoinOp { stream, consumer, worker, prefetch: 1, from, by_key, tries, hold_ms };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch: 1,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+    };
     let messages = vec![NewMessage { delay_ms: 20_000, ..NewMessage::default() }];
     shard.0.clock_ahead_ms = 86_400_000;
     for op in [
@@ -429,7 +439,17 @@ fn transaction_of_acks_does_not_wait_for_a_locked_message() {
     shard.grant(A, 600_000, 0);
     let (stream, consumer, worker) = (key("jobs"), key("c"), Worker { lease: A, number: 1 });
     let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join = JoinOp { stream, consumer, worker, prefetch: 2, from, by_key, tries, hold_ms };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch: 2,
+        from,
+        by_key,
+        tries,
+        hold_ms,
+        reports: false,
+    };
     for op in [
         StreamOp::Create { stream: key("jobs"), options: StreamOptions::default() },
         StreamOp::Join(join),

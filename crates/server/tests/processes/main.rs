@@ -78,3 +78,4 @@ mod transactions;
 mod upgrade;
 mod usage;
 mod witness;
+mod workers;

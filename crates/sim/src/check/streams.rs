@@ -2,13 +2,16 @@
 //! exactly once, by its newest delivery. With partitions this holds in each, and [`check_partitions`]
 //! checks SCALE-5 across them.
 //!
-//! Source: the invariants STREAM-1 to STREAM-4 of `atoll_state_machine::stream`. Tokens are drawn
+//! Source: the invariants STREAM-1 to STREAM-4 and STREAM-13 of `atoll_state_machine::stream`. Tokens are drawn
 //! in the order of the log, so that deliveries can be compared without clocks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use crate::history::Value;
+
+/// The failures after which a message becomes a dead letter.
+pub const TRIES: u64 = 4;
 
 /// How a call ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +31,10 @@ pub struct Seen {
     pub published: Vec<(Value, Outcome<u64>)>,
     /// Deliveries: offset, token, message.
     pub delivered: Vec<(u64, u64, Value)>,
+    /// Deliveries: offset, token, and the number of earlier failures.
+    pub failures: Vec<(u64, u64, u64)>,
+    /// Deliveries that a program got, or asked for as suspects: offset and token.
+    pub received: BTreeSet<(u64, u64)>,
     /// Acknowledgements: offset and token.
     pub acknowledged: Vec<(u64, u64, Outcome<()>)>,
     /// The messages of the dead-letter stream, by their offsets in the stream.
@@ -44,6 +51,24 @@ impl Seen {
     pub fn check(&self) -> Result<(), Violation> {
         self.check_messages()?;
         self.check_deliveries()
+    }
+
+    /// Checks that no message has failed more often than programs got it.
+    ///
+    /// # Errors
+    /// The first such message.
+    pub fn check_failures(&self) -> Result<(), Violation> {
+        let dead = self.dead.iter().map(|offset| (*offset, u64::MAX, TRIES));
+        for (offset, token, failures) in self.failures.iter().copied().chain(dead) {
+            let received = self.received.range((offset, 0)..(offset, token)).count() as u64;
+            if failures > received {
+                return wrong(format!(
+                    "message {offset} has {failures} failures, programs got it {received} times \
+                     (STREAM-13)"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn check_messages(&self) -> Result<(), Violation> {
@@ -186,7 +211,19 @@ mod tests {
             ],
             dead: vec![3],
             stream: vec![10, 20, 40],
+            ..Seen::default()
         }
+    }
+
+    #[test]
+    fn failure_of_a_message_that_no_program_got_is_found() {
+        let failures = vec![(2, 2, 0), (2, 5, 1)];
+        let mut seen = Seen { failures, received: [(2, 5)].into(), ..Seen::default() };
+        assert!(seen.check_failures().is_err());
+        seen.received.insert((2, 2));
+        assert_eq!(seen.check_failures(), Ok(()));
+        seen.dead.push(2);
+        assert!(seen.check_failures().is_err(), "a dead letter after two tries");
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Simulated users of one stream: publishers, and workers of one consumer that acknowledge
-//! messages, reject them, or crash. If the stream has partitions, each has two workers, and a
+//! messages, reject them, or crash. Most workers report which messages their programs get, and some
+//! become busy. If the stream has partitions, each has two workers, and a
 //! publisher repeats each message, under its id, until it is acknowledged.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_base::{Rng, ShardId};
@@ -11,7 +13,8 @@ use atoll_cluster::{
 };
 use atoll_state_machine::{
     Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    StreamOp, StreamOptions, StreamReply, Token, Worker, dead_letters_of,
+    StreamOp, StreamOptions, StreamReply, Token, Worker, WorkerReport, WorkerState,
+    dead_letters_of,
 };
 use bytes::Bytes;
 
@@ -20,7 +23,7 @@ use super::agent::Caller;
 use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
-use crate::check::streams::{Attempt, Outcome, Seen, check_partitions};
+use crate::check::streams::{Attempt, Outcome, Seen, TRIES, check_partitions};
 use crate::history::{KeyNumber, Value};
 use crate::shell_bug::ShellBug;
 use crate::value::{LISTED, encode_key};
@@ -32,6 +35,8 @@ const SLOTS_MIN: usize = 6;
 const MESSAGES_MAX: usize = 150;
 /// The timeout of one call.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The acknowledgement timeout.
+const HOLD_MS: u64 = 1000;
 const CONSUMER: Bytes = Bytes::from_static(b"c");
 
 /// The operation that occupies a slot.
@@ -45,6 +50,7 @@ pub(crate) enum Job {
     Join,
     Take,
     Ack(usize),
+    Report(WorkerState),
     /// A failure, or a worker that leaves: nothing depends on the answer.
     Other,
     Audit,
@@ -58,7 +64,15 @@ struct Member {
     worker: Option<Worker>,
     is_joined: bool,
     after: Token,
-    has: Vec<Delivery>,
+    has: VecDeque<Delivery>,
+    reports: bool,
+    /// The number of the last report, and the last delivery that the program got.
+    report: u64,
+    started: Token,
+    /// It has said that it is busy, and has not reserved a message since.
+    must_reserve: bool,
+    may_be_busy: bool,
+    reserved: Token,
 }
 
 /// The users of one stream.
@@ -74,6 +88,8 @@ pub(crate) struct StreamUsers {
     /// The partitions that are created.
     created: usize,
     members: Vec<Member>,
+    /// Otherwise some workers are those of an older client, whose waiting messages can fail.
+    all_report: bool,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     is_read: bool,
@@ -86,6 +102,7 @@ impl StreamUsers {
         let slots = SLOTS_MIN.max(PUBLISHERS + 2 * shards.len());
         Self {
             requests: RequestSlots::new(number, slots, rng.fork()),
+            all_report: rng.chance(3, 4),
             rng,
             shards: shards.to_vec(),
             seen: shards.iter().map(|_| Seen::default()).collect(),
@@ -216,20 +233,37 @@ impl StreamUsers {
                 prefetch: self.rng.range(1, 5),
                 from: Some(1),
                 by_key: self.shards.len() > 1,
-                tries: Some(4),
-                hold_ms: None,
+                tries: Some(TRIES),
+                hold_ms: member.reports.then_some(HOLD_MS),
+                reports: member.reports,
             };
             let body = Self::stream_command(StreamOp::Join(join));
             return self.begin(slot, (at, Job::Join), body, ctx);
         }
-        let Some(Delivery { token, message, .. }) = member.has.pop() else {
+        // In the end all messages must be settled soon.
+        let choice = if ctx.record.is_closing { 19 } else { self.rng.below(20) };
+        let state = match member.has.front().filter(|_| member.reports) {
+            None if member.may_be_busy => Some(WorkerState::Asking),
+            Some(_) if choice == 3 || choice == 4 => Some(WorkerState::Busy),
+            Some(it) if (it.is_suspect || member.must_reserve) && it.token > member.reserved => {
+                if it.is_suspect {
+                    self.seen[at].received.insert((it.message.offset, it.token.0));
+                }
+                Some(WorkerState::Reserving(it.token))
+            }
+            _ => None,
+        };
+        if let Some(state) = state {
+            return self.report(slot, state, ctx);
+        }
+        let Some(Delivery { token, message, .. }) = member.has.pop_front() else {
             let after = member.after;
             let query = StreamQuery::Deliveries { stream, consumer, worker, after };
             return self.begin(slot, (at, Job::Take), RequestBody::Stream(query), ctx);
         };
+        member.started = token;
+        self.seen[at].received.insert((message.offset, token.0));
         let delivery = DeliveryId { stream, consumer, offset: message.offset, token };
-        // In the end all messages must be settled soon.
-        let choice = if ctx.record.is_closing { 19 } else { self.rng.below(20) };
         match choice {
             0 => {
                 // The worker crashes with its deliveries.
@@ -241,6 +275,8 @@ impl StreamUsers {
                 let body = Self::stream_command(StreamOp::Nak { delivery, pause_ms });
                 self.begin(slot, (at, Job::Other), body, ctx);
             }
+            // The program keeps the message until its hold ends.
+            5 if member.reports => self.report(slot, WorkerState::Asking, ctx),
             _ => {
                 let number = self.seen[at].acknowledged.len();
                 let (offset, token) = (message.offset, token.0);
@@ -249,6 +285,19 @@ impl StreamUsers {
                 self.begin(slot, (at, Job::Ack(number)), body, ctx);
             }
         }
+    }
+
+    fn report(&mut self, slot: usize, state: WorkerState, ctx: &mut ClientContext<'_>) {
+        let at = slot % self.shards.len();
+        let (stream, member) = (self.stream(at), &mut self.members[slot]);
+        let Some(worker) = member.worker else { return };
+        member.report += 1;
+        member.must_reserve |= state == WorkerState::Busy;
+        member.may_be_busy |= state == WorkerState::Busy;
+        let (number, started) = (member.report, member.started);
+        let report = WorkerReport { stream, consumer: CONSUMER, worker, number, started, state };
+        let body = Self::stream_command(StreamOp::Report(report));
+        self.begin(slot, (at, Job::Report(state)), body, ctx);
     }
 
     fn ended(
@@ -281,6 +330,7 @@ impl StreamUsers {
             }
             (Job::Lease, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
                 self.members[slot].worker = Some(Worker { lease: id, number: 1 });
+                self.members[slot].reports = self.all_report || self.rng.chance(1, 2);
             }
             (Job::Join, _) => self.members[slot].is_joined = true,
             (Job::Take, ResponseBody::Stream(StreamQueryResponse::Deliveries(all))) => {
@@ -288,9 +338,17 @@ impl StreamUsers {
                     let (offset, token) = (delivery.message.offset, delivery.token);
                     let value = value_of(&delivery.message);
                     self.seen[at].delivered.push((offset, token.0, value));
+                    self.seen[at].failures.push((offset, token.0, delivery.failures));
                     self.members[slot].after = token;
                 }
-                self.members[slot].has = all;
+                self.members[slot].has = all.into();
+            }
+            (Job::Report(state), _) => {
+                let member = &mut self.members[slot];
+                member.may_be_busy = state == WorkerState::Busy;
+                if let WorkerState::Reserving(token) = state {
+                    (member.reserved, member.must_reserve) = (token, false);
+                }
             }
             (Job::Ack(number), _) => self.seen[at].acknowledged[number].2 = Outcome::Done(()),
             (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
@@ -309,6 +367,9 @@ impl StreamUsers {
                 (self.done, self.is_settled, self.is_read) = (at + 1, false, false);
                 if self.done == self.shards.len() {
                     ctx.record.note(check_partitions(&self.seen, &self.attempts));
+                    if self.all_report {
+                        ctx.record.note(self.seen.iter().try_for_each(Seen::check_failures));
+                    }
                 }
             }
             _ => {}
@@ -327,8 +388,12 @@ impl StreamUsers {
                 self.seen[at].published[number].1 = Outcome::Refused
             }
             Job::Ack(number) if refused => self.seen[at].acknowledged[number].2 = Outcome::Refused,
+            // An idle worker has taken the message.
+            Job::Report(WorkerState::Reserving(_)) if refused => {
+                self.members[slot].has.pop_front();
+            }
             // The lease may have ended: the worker joins again.
-            Job::Join | Job::Take => self.members[slot] = Member::default(),
+            Job::Join | Job::Take | Job::Report(_) => self.members[slot] = Member::default(),
             _ => {}
         }
     }

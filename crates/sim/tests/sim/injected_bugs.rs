@@ -170,6 +170,11 @@ fn a_retry_under_a_new_id_is_caught() {
     is_caught_by_script("votes_and_power_loss.txt", InjectedBug::RetriedWithNewId, CALL_CHECKERS);
 }
 
+#[test]
+fn failure_of_a_waiting_message_is_caught() {
+    is_caught(InjectedBug::WaitingMessageFails, &["streams"]);
+}
+
 const CALL_CHECKERS: &[&str] =
     &["no lies", "exactly once", "linearizability", "lists", "imports", "streams"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];

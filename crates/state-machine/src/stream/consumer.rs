@@ -2,11 +2,13 @@
 //! persists its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
-use atoll_api::{ConsumerInfo, Message, Token, Worker};
+use atoll_api::{ConsumerInfo, Message, Token, Worker, WorkerReport};
 use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
+use super::progress::{AtCrash, Progress};
 use super::pull_state::PullState;
 use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 use crate::counters::FormatRules;
@@ -41,6 +43,8 @@ pub(super) enum State {
 pub(super) struct Open {
     pub(super) state: State,
     pub(super) failures: u64,
+    /// As [`atoll_api::Delivery::is_suspect`].
+    pub(super) is_suspect: bool,
     /// The ordering key; empty unless the consumer orders by key.
     pub(super) key: Bytes,
 }
@@ -49,11 +53,15 @@ impl Open {
     pub(super) fn new(message: &Message, by_key: bool, state: State) -> Self {
         // Copy the key, or it would keep the body in memory.
         let key = Bytes::copy_from_slice(if by_key { message.order_key() } else { &[] });
-        Self { state, failures: 0, key }
+        Self { key, ..Self::without_key(state) }
     }
 
     pub(super) fn sent(due: Timestamp, sequence: u64, deliveries: u64) -> Self {
-        Self { state: State::Sent { due, sequence }, failures: deliveries, key: Bytes::new() }
+        Self { failures: deliveries, ..Self::without_key(State::Sent { due, sequence }) }
+    }
+
+    pub(super) fn without_key(state: State) -> Self {
+        Self { state, failures: 0, is_suspect: false, key: Bytes::new() }
     }
 }
 
@@ -71,6 +79,21 @@ pub(super) struct Member {
     pub(super) prefetch: u64,
     /// The offsets of its messages, by delivery token.
     pub(super) held: BTreeMap<Token, u64>,
+    pub(super) progress: Progress,
+}
+
+impl Member {
+    /// Its deliveries after a token, with their offsets.
+    fn held_after(&self, token: Token) -> impl Iterator<Item = (Token, u64)> {
+        let later = self.held.range((Bound::Excluded(token), Bound::Unbounded));
+        later.map(|(token, offset)| (*token, *offset))
+    }
+
+    /// The oldest message that an idle worker may take from it.
+    fn first_waiting(&self) -> Option<u64> {
+        let mut waiting = self.held_after(self.progress.reserved);
+        self.progress.is_busy.then(|| waiting.next()).flatten().map(|(_, offset)| offset)
+    }
 }
 
 /// A new assignment of a message to a worker.
@@ -79,6 +102,8 @@ pub(super) struct Given {
     pub(super) offset: u64,
     pub(super) token: Token,
     pub(super) worker: Worker,
+    /// Whether its hold begins now.
+    pub(super) is_started: bool,
 }
 
 /// The state of a message after a failed delivery.
@@ -112,8 +137,10 @@ pub(super) struct Consumer {
     keys: BTreeMap<Bytes, BTreeSet<u64>>,
     members: BTreeMap<u64, Member>,
     places: BTreeMap<Worker, u64>,
-    /// Workers below their prefetch limit, as `(messages held, place)`.
+    /// Workers that are below their prefetch limit and not busy, as `(messages held, place)`.
     free: BTreeSet<(usize, u64)>,
+    /// The first waiting message of each busy worker.
+    waiting_at_busy: BTreeSet<u64>,
     /// Open messages and workers changed since the last flush.
     pub(super) changed_open: BTreeSet<u64>,
     pub(super) changed_members: BTreeSet<u64>,
@@ -153,35 +180,75 @@ impl Consumer {
     }
 
     /// Adds a worker at `place`, or changes the prefetch of an existing one. Returns its place.
-    pub(super) fn join(&mut self, worker: Worker, prefetch: u64, place: u64) -> u64 {
+    pub(super) fn join(
+        &mut self,
+        (worker, prefetch, progress): (Worker, u64, Progress),
+        place: u64,
+    ) -> u64 {
         let place = *self.places.entry(worker).or_insert(place);
-        self.members.entry(place).or_insert(Member { worker, prefetch, held: BTreeMap::new() });
+        let held = BTreeMap::new();
+        self.members.entry(place).or_insert(Member { worker, prefetch, held, progress });
         self.change_member(place, |member| member.prefetch = prefetch);
         self.changed_members.insert(place);
         place
     }
 
-    /// Modifies a worker and updates the `free` index.
+    /// Modifies a worker and updates the indexes.
     fn change_member(&mut self, place: u64, change: impl FnOnce(&mut Member)) {
         let Some(member) = self.members.get_mut(&place) else { return };
         self.free.remove(&(member.held.len(), place));
+        if let Some(offset) = member.first_waiting() {
+            self.waiting_at_busy.remove(&offset);
+        }
         change(member);
-        if (member.held.len() as u64) < member.prefetch {
+        if (member.held.len() as u64) < member.prefetch && !member.progress.is_busy {
             self.free.insert((member.held.len(), place));
         }
+        self.waiting_at_busy.extend(member.first_waiting());
     }
 
-    /// Removes a worker and makes its messages ready. Returns its place and those messages.
-    pub(super) fn leave(&mut self, worker: Worker) -> Option<(u64, Vec<(u64, Token)>)> {
-        let place = self.places.remove(&worker)?;
-        let member = self.members.remove(&place)?;
-        self.free.remove(&(member.held.len(), place));
+    /// Applies a report. Returns the deliveries that it starts, with their offsets.
+    pub(super) fn report(&mut self, report: &WorkerReport) -> Vec<(Token, u64)> {
+        let Some(&place) = self.places.get(&report.worker) else { return Vec::new() };
+        let mut started = Vec::new();
+        self.change_member(place, |member| {
+            let later = member.held_after(member.progress.started);
+            started.extend(later.take_while(|(token, _)| *token <= report.started));
+            member.progress.apply(report);
+        });
         self.changed_members.insert(place);
-        let held: Vec<_> = member.held.into_iter().map(|(token, offset)| (offset, token)).collect();
-        for (offset, _) in &held {
-            self.set(*offset, State::Ready);
+        started
+    }
+
+    /// Removes a worker and makes its messages ready. Returns the worker as it was.
+    pub(super) fn leave(&mut self, worker: Worker) -> Option<Member> {
+        let place = self.places.remove(&worker)?;
+        // This takes it out of the indexes.
+        self.change_member(place, |member| (member.prefetch, member.progress.is_busy) = (0, false));
+        let member = self.members.remove(&place)?;
+        self.changed_members.insert(place);
+        member.held.values().for_each(|offset| self.set(*offset, State::Ready));
+        Some(member)
+    }
+
+    /// Removes a worker whose program has ended or is not heard of. Returns the new state of the
+    /// messages that the program may have had.
+    pub(super) fn crash(&mut self, worker: Worker, rules: FormatRules) -> Option<Vec<Failed>> {
+        let progress = self.member(worker)?.progress;
+        let mut failed = Vec::new();
+        for (token, offset) in self.leave(worker)?.held {
+            let was_suspect = self.open.get(&offset).is_some_and(|open| open.is_suspect);
+            failed.push(match progress.at_crash(token, was_suspect) {
+                AtCrash::Started => self.time_out(offset, token, rules),
+                AtCrash::Unknown => self.pause(offset, token, PAUSE_MIN_MS),
+                AtCrash::Waiting => continue,
+            });
+            if let Some(open) = self.open.get_mut(&offset) {
+                // Only format 4 has suspects, and only it has workers that report.
+                open.is_suspect = was_suspect || progress != Progress::WITHOUT_REPORTS;
+            }
         }
-        Some((place, held))
+        Some(failed)
     }
 
     /// Adds an open message. Must be called in offset order.
@@ -373,7 +440,7 @@ impl Consumer {
     pub(super) fn fail(&mut self, offset: u64, token: Token, pause_ms: Option<u64>) -> Failed {
         self.failures += 1;
         let failures = self.open.get_mut(&offset).map_or(0, |open| {
-            open.failures += 1;
+            (open.failures, open.is_suspect) = (open.failures + 1, false);
             open.failures
         });
         if self.is_last_try(failures) {
@@ -381,7 +448,10 @@ impl Consumer {
             return Failed::Spent;
         }
         let doubled = PAUSE_MIN_MS << failures.saturating_sub(1).min(12);
-        let pause_ms = pause_ms.unwrap_or(doubled).min(PAUSE_MAX_MS);
+        self.pause(offset, token, pause_ms.unwrap_or(doubled).min(PAUSE_MAX_MS))
+    }
+
+    fn pause(&mut self, offset: u64, token: Token, pause_ms: u64) -> Failed {
         self.set(offset, State::Paused { token, pause_ms });
         Failed::Paused { offset, token, pause_ms }
     }
@@ -392,8 +462,7 @@ impl Consumer {
         if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
             return failed;
         }
-        self.set(offset, State::Paused { token, pause_ms: PAUSE_MIN_MS });
-        Failed::Paused { offset, token, pause_ms: PAUSE_MIN_MS }
+        self.pause(offset, token, PAUSE_MIN_MS)
     }
 
     fn is_last_try(&self, failures: u64) -> bool {
@@ -405,8 +474,8 @@ impl Consumer {
         self.by_key && rules >= FormatRules::Format3
     }
 
-    /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
-    /// stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
+    /// Assigns deliverable messages to free workers (STREAM-6), and then those that wait at busy
+    /// workers. `end` is the stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
     /// token, `passed` counts against [`PASSED_PER_ENTRY`].
     pub(super) fn deliver<E>(
         &mut self,
@@ -419,7 +488,10 @@ impl Consumer {
         while let Some((_, place)) = self.free.first().copied() {
             let Some(offset) = self.deliverable.first().copied() else {
                 if !self.can_take(end, rules) {
-                    break;
+                    let Some(&offset) = self.waiting_at_busy.first() else { break };
+                    atoll_base::cov_mark!("a message went from a busy worker to an idle one");
+                    self.set(offset, State::Ready);
+                    continue;
                 }
                 let offset = self.cursor;
                 match take(offset)? {
@@ -441,8 +513,8 @@ impl Consumer {
             *fence += 1;
             let token = Token(*fence);
             self.set(offset, State::Held { token, place });
-            let worker = self.members[&place].worker;
-            given.push(Given { offset, token, worker });
+            let Member { worker, progress, .. } = self.members[&place];
+            given.push(Given { offset, token, worker, is_started: token <= progress.started });
         }
         Ok(given)
     }

@@ -237,7 +237,7 @@ fn consumer_at(
     let mut consumer = Consumer::new(position.by_key, *cursor);
     (consumer.tries, consumer.hold_ms) = (position.tries, position.hold_ms);
     for &offset in open {
-        let mut open = Open { state: State::Ready, failures: 0, key: Bytes::new() };
+        let mut open = Open::without_key(State::Ready);
         if offset >= stream.first {
             let found = next_message(step.scope, &*step.overlay, name, offset)?;
             let Some((_, stored)) = found.filter(|(at, _)| *at == offset) else {

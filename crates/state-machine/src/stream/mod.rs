@@ -47,7 +47,8 @@
 //! - **STREAM-4** A message is settled once: acknowledged or appended to the dead-letter stream.
 //!   Then it is never delivered again.
 //! - **STREAM-5** With ordering by key, only the first open message of a key is delivered.
-//! - **STREAM-6** No deliverable message waits while a worker is below its prefetch limit.
+//! - **STREAM-6** No deliverable message waits while a worker is below its prefetch limit and
+//!   not busy.
 //! - **STREAM-7** The workers of a lease that ended hold nothing. All of them leave before their
 //!   messages are reassigned.
 //! - **STREAM-8** A work stream removes a message that all of its consumers have settled.
@@ -58,6 +59,8 @@
 //! - **STREAM-11** The index of a stream with extras lists exactly its messages.
 //! - **STREAM-12** A stream that keeps messages for its consumers removes none that its `Keep`
 //!   still needs, except by a limit or a command.
+//! - **STREAM-13** A delivery to a worker that reports fails only if its program has received it,
+//!   or has asked for it as a suspect (see `progress.rs`).
 
 mod clean;
 mod conditional;
@@ -69,6 +72,7 @@ mod delay;
 mod gaps;
 mod ids;
 mod load;
+mod progress;
 mod publish;
 mod pull;
 mod pull_read;

@@ -156,9 +156,17 @@ impl StateMachine {
             if bytes > bytes_max && !deliveries.is_empty() {
                 break;
             }
-            let failures = found.open().get(offset).map_or(0, |open| open.failures);
+            let open = found.open().get(offset);
+            let (failures, is_suspect) = open.map_or((0, false), |it| (it.failures, it.is_suspect));
             let (hold_ms, by_key) = (found.hold_ms, found.by_key);
-            deliveries.push(Delivery { token: *token, failures, message, hold_ms, by_key });
+            deliveries.push(Delivery {
+                token: *token,
+                failures,
+                message,
+                hold_ms,
+                by_key,
+                is_suspect,
+            });
         }
         Ok(deliveries)
     }

@@ -15,6 +15,7 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Member, Open, State};
+use super::progress::Progress;
 use super::pull_state::PullState;
 use super::state::{Extended, Format3Fields, Restore, StreamState};
 use crate::keys::{self, Scope, Span};
@@ -24,6 +25,7 @@ const VERSION: u8 = 1;
 const VERSION_EXTENDED: u8 = 2;
 const VERSION_WITH_EXTRAS: u8 = 3;
 const VERSION_PULL_CONSUMER: u8 = 2;
+const VERSION_REPORTING_WORKER: u8 = 2;
 
 const READY: u8 = 0;
 const HELD: u8 = 1;
@@ -32,6 +34,8 @@ const SPENT: u8 = 3;
 const DELAYED: u8 = 4;
 const DELAYED_SINCE: u8 = 5;
 const SENT: u8 = 6;
+/// Precedes the state of a suspect.
+const SUSPECT: u8 = 7;
 
 /// The offsets that share a record in a pull consumer, whose commands change many at once.
 const OFFSETS_PER_RECORD: u64 = 32;
@@ -241,19 +245,33 @@ pub(super) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
 }
 
 pub(super) fn encode_member(member: &Member) -> Vec<u8> {
-    let mut w = Writer::default();
-    w.u8(VERSION);
-    member.worker.encode(&mut w);
+    let (mut w, reports) = (Writer::default(), member.progress != Progress::WITHOUT_REPORTS);
+    member.worker.encode(w.u8(if reports { VERSION_REPORTING_WORKER } else { VERSION }));
     w.varint(member.prefetch);
+    if reports {
+        let Progress { started, reserved, report, is_busy } = member.progress;
+        w.varint(started.0).varint(reserved.0).varint(report).u8(u8::from(is_busy));
+    }
     w.finish()
 }
 
-pub(super) fn decode_member(bytes: Bytes) -> Result<(Worker, u64), DecodeError> {
+/// Returns the worker, its prefetch and its progress.
+pub(super) fn decode_member(bytes: Bytes) -> Result<(Worker, u64, Progress), DecodeError> {
     let mut r = Reader::new(bytes);
-    r.version(VERSION, "worker version")?;
-    let member = (Worker::decode(&mut r)?, r.varint("prefetch")?);
+    let version = r.u8("worker version")?;
+    let (worker, prefetch) = (Worker::decode(&mut r)?, r.varint("prefetch")?);
+    let progress = match version {
+        VERSION => Progress::WITHOUT_REPORTS,
+        VERSION_REPORTING_WORKER => Progress {
+            started: Token(r.varint("started token")?),
+            reserved: Token(r.varint("reserved token")?),
+            report: r.varint("number of a report")?,
+            is_busy: r.bool("state of a worker")?,
+        },
+        other => return Err(unknown("worker version", other)),
+    };
     r.finish("worker")?;
-    Ok(member)
+    Ok((worker, prefetch, progress))
 }
 
 /// Returns the offsets in the keys of the records that hold these open messages.
@@ -282,6 +300,9 @@ pub(super) fn encode_open(consumer: &Consumer, at: u64) -> Option<Vec<u8>> {
 }
 
 fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
+    if open.is_suspect {
+        w.u8(SUSPECT);
+    }
     match open.state {
         State::Ready => w.u8(READY),
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
@@ -316,7 +337,9 @@ pub(super) fn decode_open(
 }
 
 fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
-    let state = match r.u8("state of a message")? {
+    let first = r.u8("state of a message")?;
+    let is_suspect = first == SUSPECT;
+    let state = match if is_suspect { r.u8("state of a suspect")? } else { first } {
         READY => State::Ready,
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
         PAUSED => State::Paused { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? },
@@ -331,7 +354,7 @@ fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
         },
         other => return Err(unknown("state of a message", other)),
     };
-    Ok(Open { state, failures: r.varint("failures")?, key: Bytes::new() })
+    Ok(Open { state, failures: r.varint("failures")?, is_suspect, key: Bytes::new() })
 }
 
 pub(super) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {

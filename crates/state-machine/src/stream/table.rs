@@ -148,6 +148,7 @@ impl StreamTable {
                 self.forget_worker(&stream, &consumer, worker, step);
                 self.deliver(&stream, &consumer, step)?;
             }
+            StreamOp::Report(report) => self.report(&report, step)?,
             StreamOp::Ack(delivery) => self.ack(&delivery, step)?,
             StreamOp::Nak { delivery: id, pause_ms } => {
                 self.fail(&id, step, |found| found.fail(id.offset, id.token, pause_ms))?;

@@ -1,19 +1,20 @@
-//! Commands of consumers and workers: join, leave, acknowledge and fail.
+//! Commands of consumers and workers: join, report, leave, acknowledge and fail.
 
 use std::collections::BTreeSet;
 
 use atoll_api::pull_op::Keep;
 use atoll_api::{
-    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, dead_letters_of,
-    is_dead_letters,
+    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
+    dead_letters_of, is_dead_letters,
 };
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Failed, Given, Open, State, Taken};
 use super::dead_letters::redriven_for;
+use super::progress::Progress;
 use super::stored::{decode, next_message, read_message};
-use super::table::{StreamTable, check_length, full, text, too_many_consumers};
+use super::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use super::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
 use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
@@ -75,8 +76,7 @@ impl StreamTable {
         join: JoinOp,
         step: &mut Step<'_, '_>,
     ) -> Result<StreamReply, Stop> {
-        let JoinOp { stream: name, consumer, worker, prefetch, from, by_key, tries, hold_ms } =
-            join;
+        let JoinOp { stream: name, consumer, worker, prefetch, from, by_key, tries, .. } = join;
         check_length("consumer name", &consumer)?;
         step.leases.check_exists(worker.lease)?;
         if prefetch == 0 || prefetch > OPEN_MAX as u64 {
@@ -105,8 +105,9 @@ impl StreamTable {
         let place = step.counters.next_serial();
         let found = self.consumer_mut(&name, &consumer)?;
         found.tries = tries;
-        found.hold_ms = hold_ms.unwrap_or(found.hold_ms);
-        found.join(worker, prefetch, place);
+        found.hold_ms = join.hold_ms.unwrap_or(found.hold_ms);
+        let progress = if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
+        found.join((worker, prefetch, progress), place);
         self.by_lease.entry(worker.lease).or_default().insert((
             name.clone(),
             consumer.clone(),
@@ -167,6 +168,33 @@ impl StreamTable {
         let retention = Retention::Work;
         let options = StreamOptions { retention, max_bytes, max_age_ms: None, max_messages: None };
         self.insert(dead, options, step)
+    }
+
+    pub(super) fn report(
+        &mut self,
+        report: &WorkerReport,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let WorkerReport { stream, consumer, worker, state, .. } = report;
+        let found = self.consumer_mut(stream, consumer)?;
+        let member = found.member(*worker).ok_or_else(|| not_joined(stream, consumer, *worker))?;
+        if let WorkerState::Reserving(token) = state
+            && !member.held.contains_key(token)
+        {
+            let text = format!("no message of {} is held with token {token}", text(stream));
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let (started, hold_ms) = (found.report(report), found.hold_ms);
+        if *state == WorkerState::Crashed {
+            self.crash(stream, consumer, *worker, step);
+        } else if hold_ms > 0 {
+            for (token, offset) in started {
+                let (stream, consumer) = (stream.clone(), consumer.clone());
+                let delivery = DeliveryId { stream, consumer, offset, token };
+                step.effects.push(Effect::Stream(StreamEffect::Held { delivery, hold_ms }));
+            }
+        }
+        Ok(self.deliver(stream, consumer, step)?)
     }
 
     /// Refuses a token that is not that of the current delivery (STREAM-3).
@@ -235,27 +263,26 @@ impl StreamTable {
         }
     }
 
-    /// Removes the workers of a lease and fails their deliveries, then delivers to others
-    /// (STREAM-7).
+    /// Removes a worker and fails the deliveries that its program had.
+    fn crash(&mut self, stream: &Bytes, consumer: &Bytes, worker: Worker, step: &mut Step<'_, '_>) {
+        let Ok(found) = self.consumer_mut(stream, consumer) else { return };
+        let Some(failed) = found.crash(worker, step.counters.rules) else { return };
+        for failed in failed {
+            atoll_base::cov_mark!("a worker's lease ended while it had messages");
+            self.note_failed(stream, consumer, failed, step);
+        }
+        self.forget_worker(stream, consumer, worker, step);
+    }
+
+    /// Removes the workers of a lease as crashed, then delivers to others (STREAM-7).
     pub(crate) fn lease_ended(
         &mut self,
         lease: LeaseId,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let all = self.by_lease.remove(&lease).unwrap_or_default();
-        let rules = step.counters.rules;
         for (stream, consumer, worker) in &all {
-            let Ok(found) = self.consumer_mut(stream, consumer) else { continue };
-            let Some((_, held)) = found.leave(*worker) else { continue };
-            let failed: Vec<Failed> = held
-                .into_iter()
-                .map(|(offset, token)| found.time_out(offset, token, rules))
-                .collect();
-            for failed in failed {
-                atoll_base::cov_mark!("a worker's lease ended while it had messages");
-                self.note_failed(stream, consumer, failed, step);
-            }
-            self.forget_worker(stream, consumer, *worker, step);
+            self.crash(stream, consumer, *worker, step);
         }
         let consumers: BTreeSet<_> =
             all.iter().map(|(stream, consumer, _)| (stream, consumer)).collect();
@@ -287,9 +314,9 @@ impl StreamTable {
     ) -> Result<(), MachineError> {
         let Some((given, hold_ms)) = self.assign(name, consumer, step)? else { return Ok(()) };
         let mut workers = BTreeSet::new();
-        for Given { offset, token, worker } in given {
+        for Given { offset, token, worker, is_started } in given {
             workers.insert(worker);
-            if hold_ms > 0 {
+            if hold_ms > 0 && is_started {
                 let (stream, consumer) = (name.clone(), consumer.clone());
                 let delivery = DeliveryId { stream, consumer, offset, token };
                 step.effects.push(Effect::Stream(StreamEffect::Held { delivery, hold_ms }));
@@ -331,11 +358,7 @@ impl StreamTable {
             } else if by_key || has_delays || offset < added.redriven_end {
                 read_message(scope, overlay, name, offset)?
             } else {
-                return Ok(Taken::Open(Open {
-                    state: State::Ready,
-                    failures: 0,
-                    key: Bytes::new(),
-                }));
+                return Ok(Taken::Open(Open::without_key(State::Ready)));
             };
             let (message, delay) = decode(scope, offset, stored)?;
             let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
@@ -363,6 +386,9 @@ impl StreamTable {
         let mut all = Vec::new();
         for (stream, found) in &self.streams {
             for (consumer, found) in &found.consumers {
+                let is_started = |token, place| {
+                    found.members().get(&place).is_some_and(|it| token <= it.progress.started)
+                };
                 for (offset, open) in found.open() {
                     let delivery = |token| {
                         let (stream, consumer) = (stream.clone(), consumer.clone());
@@ -372,7 +398,9 @@ impl StreamTable {
                         State::Paused { token, pause_ms } => {
                             Some(StreamEffect::Paused { delivery: delivery(token), pause_ms })
                         }
-                        State::Held { token, .. } if found.hold_ms > 0 => {
+                        State::Held { token, place }
+                            if found.hold_ms > 0 && is_started(token, place) =>
+                        {
                             let hold_ms = found.hold_ms;
                             Some(StreamEffect::Held { delivery: delivery(token), hold_ms })
                         }

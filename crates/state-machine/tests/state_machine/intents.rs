@@ -264,7 +264,8 @@ fn with_delivery() -> (Replica, DeliveryId) {
     run(&mut replica, Op::Stream(StreamOp::Create { stream: JOBS, options }));
     let (stream, consumer, worker, prefetch) = (JOBS, JOBS, WORKER, 1);
     let (from, by_key, tries, hold_ms) = (None, false, None, None);
-    let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
+    let join =
+        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
     run(&mut replica, Op::Stream(StreamOp::Join(join)));
     run(&mut replica, publish(NewMessage { id: Some("first".into()), ..NewMessage::default() }));
     let held =

@@ -27,3 +27,4 @@ mod stream_golden;
 mod stream_stalls;
 mod streams;
 mod watch;
+mod worker_reports;

@@ -36,6 +36,7 @@ fn command(rng: &mut Rng, timers: &[Effect]) -> Op {
                 by_key,
                 tries,
                 hold_ms,
+                reports: false,
             })
         }
         (8, _) => StreamOp::Leave { stream, consumer, worker },

@@ -10,7 +10,8 @@ use atoll_base::codec::{Reader, Writer};
 use atoll_base::{KeyspaceId, LeaseId, Rng, Term};
 use atoll_state_machine::{
     Appended, Command, DeliveryId, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
-    Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Token, Worker,
+    Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Token, Worker, WorkerReport,
+    WorkerState,
 };
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
@@ -53,6 +54,7 @@ fn join() -> JoinOp {
         by_key: true,
         tries: None,
         hold_ms: None,
+        reports: false,
     }
 }
 
@@ -154,6 +156,36 @@ fn stream_formats_have_not_changed() {
     }
     assert!(out == GOLDEN, "the bytes are now:\n{out}");
 }
+
+#[test]
+fn stream_formats_of_format_4_have_not_changed() {
+    let (mut out, mut replica) = (String::new(), world());
+    let worker = Worker { number: 301, ..join().worker };
+    let mut run = |replica: &mut Replica, name: &str, op| {
+        let command = Command::anonymous(Op::Stream(op));
+        writeln!(out, "command, {name}: {}", hex(&bytes_of(|w| command.encode(w)))).unwrap();
+        assert!(!matches!(replica.run(1000, command), Reply::Failed(_)));
+    };
+    let report = |number, state| {
+        let (stream, consumer, started) = (stream(), join().consumer, Token(0));
+        StreamOp::Report(WorkerReport { stream, consumer, worker, number, started, state })
+    };
+    let reporting = || StreamOp::Join(JoinOp { worker, reports: true, ..join() });
+    let leave =
+        StreamOp::Leave { stream: stream(), consumer: join().consumer, worker: join().worker };
+    run(&mut replica, "leave", leave);
+    run(&mut replica, "join", reporting());
+    run(&mut replica, "reserving", report(1, WorkerState::Reserving(Token(3))));
+    run(&mut replica, "asking", report(2, WorkerState::Asking));
+    run(&mut replica, "crashed", report(3, WorkerState::Crashed));
+    run(&mut replica, "join", reporting());
+    run(&mut replica, "busy", report(300, WorkerState::Busy));
+    dump(&mut out, &*replica.engine.view());
+    assert!(out == GOLDEN_4, "the bytes are now:\n{out}");
+}
+
+const GOLDEN_4: &str = "\
+@@";
 
 fn commands_of_format_3() -> Vec<(&'static str, StreamOp)> {
     let mut update = StreamUpdate::default();

@@ -71,7 +71,17 @@ impl Shard {
     fn join(&mut self, consumer: &'static str, prefetch: u64) {
         let (by_key, consumer) = (consumer == "by key", consumer.into());
         let (stream, worker, from, tries, hold_ms) = (JOBS, WORKER, None, Some(1), None);
-        let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
+        let join = JoinOp {
+            stream,
+            consumer,
+            worker,
+            prefetch,
+            from,
+            by_key,
+            tries,
+            hold_ms,
+            reports: false,
+        };
         self.run(StreamOp::Join(join)).unwrap();
     }
 
@@ -285,7 +295,8 @@ fn redrive_loses_nothing_and_takes_nothing_from_a_worker() {
 
     let (stream, consumer, worker) = (Bytes::from("jobs.dead"), Bytes::from("d"), WORKER);
     let (prefetch, from, by_key, tries, hold_ms) = (1, None, false, None, None);
-    let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
+    let join =
+        JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms, reports: false };
     shard.run(StreamOp::Join(join.clone())).unwrap();
     assert_eq!(shard.redrive(9), Err(Code::PreconditionFailed));
     shard.run(StreamOp::Leave { stream: join.stream, consumer: join.consumer, worker }).unwrap();

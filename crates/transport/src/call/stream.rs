@@ -171,6 +171,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
             by_key: join.by_key,
             tries: join.tries,
             hold_ms: join.hold_ms,
+            reports: false,
         }),
         Command::Leave(leave) => StreamOp::Leave {
             stream: leave.stream,
@@ -219,7 +220,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             let messages = messages.into_iter().map(encode_new_message).collect();
             Command::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
         }
-        StreamOp::Join(join) => Command::Join(pb::StreamJoin {
+        StreamOp::Join(join) if !join.reports => Command::Join(pb::StreamJoin {
             keyspace,
             stream: join.stream,
             consumer: join.consumer,
@@ -406,15 +407,24 @@ pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse
 }
 
 fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
-    let Delivery { token, failures, message, hold_ms, by_key } = delivery;
+    let Delivery { token, failures, message, hold_ms, by_key, is_suspect: suspect } = delivery;
     let message = Some(encode_message(message));
-    pb::StreamDelivery { token: token.0, failures, message, hold_ms, by_key, partition: None }
+    pb::StreamDelivery {
+        token: token.0,
+        failures,
+        message,
+        hold_ms,
+        by_key,
+        partition: None,
+        suspect,
+    }
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
-    let pb::StreamDelivery { token, failures, message, hold_ms, by_key, partition: _ } = wire;
+    let pb::StreamDelivery { token, failures, message, hold_ms, by_key, partition: _, suspect } =
+        wire;
     let message = decode_message(message.ok_or_else(unknown_response)?);
-    Ok(Delivery { token: Token(token), failures, message, hold_ms, by_key })
+    Ok(Delivery { token: Token(token), failures, message, hold_ms, by_key, is_suspect: suspect })
 }
 
 /// Encodes a stream's state.

@@ -18,7 +18,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use pb::stream_consume_request::Request as IncomingCall;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
@@ -27,7 +26,7 @@ use super::kv::{invalid, keyspace_of, refused};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE, on_stop};
-use crate::spawn::{Scope, spawn, spawn_in};
+use crate::spawn::{Scope, spawn};
 
 /// Acknowledgements of one call that are in progress at a time.
 const SETTLING_MAX: usize = 1024;
@@ -310,14 +309,11 @@ async fn consume(
     }
 }
 
-/// After a broken call, fails each unacknowledged delivery before closing the consumer.
+/// After a broken call, fails each unacknowledged delivery.
 async fn fail(consumer: Consumer, mut held: Deliveries) {
-    let mut failing = JoinSet::new();
-    for delivery in held.take_all() {
-        spawn_in(&mut failing, Scope::Isolated, delivery.nak(None));
+    if let Err(failure) = consumer.close_after_crash(held.take_all().collect()).await {
+        tracing::debug!(%failure, "a worker's messages go to others when its session ends");
     }
-    while failing.join_next().await.is_some() {}
-    leave(consumer, held).await;
 }
 
 /// Returns the worker's messages without counting a failed delivery.
@@ -337,6 +333,7 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
             .map_or(0, |hold| u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)),
         by_key: delivery.is_by_key(),
         partition: delivery.partition(),
+        suspect: false,
         message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }

@@ -49,8 +49,17 @@ fn join(shard: &mut Shard, consumer: &'static str) -> Option<Code> {
     shard.run(Op::Lease(LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5000, lock_delay_ms: 0 }));
     let (stream, consumer, worker) = (STREAM, consumer.into(), WORKER);
     let (from, tries, hold_ms) = (Some(1), Some(1), None);
-    let join =
-        JoinOp { stream, consumer, worker, prefetch: 1, from, by_key: false, tries, hold_ms };
+    let join = JoinOp {
+        stream,
+        consumer,
+        worker,
+        prefetch: 1,
+        from,
+        by_key: false,
+        tries,
+        hold_ms,
+        reports: false,
+    };
     code(shard.run(Op::Stream(StreamOp::Join(join))))
 }
 

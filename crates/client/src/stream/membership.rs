@@ -1,0 +1,176 @@
+//! A worker's registration with a consumer, and the reports that it sends.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use atoll_api::{StreamOp, Token, Worker, WorkerReport, WorkerState};
+use atoll_base::{Code, Failure, Retry};
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::Stream;
+use super::progress::{Progress, Report};
+use crate::locks::{LeaseState, LockSession};
+
+/// Backoff after a transient error.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// The shard learns of a message that the program still has after one to two of these intervals.
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
+/// A program that has not asked for a message for so long is busy.
+const BUSY_AFTER: Duration = Duration::from_millis(500);
+
+/// Since when the program has not asked for a message; `None` while it waits for one.
+#[derive(Clone)]
+pub(super) struct AwaySince(Arc<Mutex<Option<Instant>>>);
+
+/// The program waits for a message until this is dropped.
+pub(super) struct Asking<'a>(&'a AwaySince);
+
+impl AwaySince {
+    pub(super) fn now() -> Self {
+        Self(Arc::new(Mutex::new(Some(Instant::now()))))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn asking(&self) -> Asking<'_> {
+        *self.lock() = None;
+        Asking(self)
+    }
+}
+
+impl Drop for Asking<'_> {
+    fn drop(&mut self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+}
+
+/// A worker in an ordinary stream or in one partition. It is valid for one session.
+pub(super) struct Membership {
+    pub(super) stream: Stream,
+    pub(super) consumer: Bytes,
+    pub(super) session: Arc<LockSession>,
+    pub(super) worker: Worker,
+    /// False before cluster format 4.
+    pub(super) reports: bool,
+    progress: Mutex<Progress>,
+    fetched: Notify,
+    has_ended: AtomicBool,
+}
+
+impl Membership {
+    pub(super) fn new(
+        (stream, consumer): (Stream, Bytes),
+        session: Arc<LockSession>,
+        worker: Worker,
+        reports: bool,
+    ) -> Self {
+        let (progress, fetched, has_ended) = Default::default();
+        Self { stream, consumer, session, worker, reports, progress, fetched, has_ended }
+    }
+
+    /// Whether the worker has lost its messages, or is giving them back.
+    pub(super) fn is_over(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed) || self.session.lease_state() == LeaseState::Lost
+    }
+
+    pub(super) fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that the deliveries up to `token` wait for the program.
+    pub(super) fn on_fetched(&self, token: Token) {
+        self.progress().fetched = token;
+        self.fetched.notify_one();
+    }
+
+    /// Repeats a command until the shard answers it or the membership is over.
+    pub(super) async fn command_until_answered(&self, op: StreamOp) -> Result<(), Failure> {
+        loop {
+            match self.stream.command(op.clone()).await {
+                Err(failure) if is_transient(&failure) && !self.is_over() => {
+                    sleep(RETRY_BACKOFF).await;
+                }
+                answer => return answer.map(drop),
+            }
+        }
+    }
+
+    fn op(&self, Report { number, started, state }: Report) -> StreamOp {
+        let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
+        StreamOp::Report(WorkerReport {
+            stream,
+            consumer,
+            worker: self.worker,
+            number,
+            started,
+            state,
+        })
+    }
+
+    async fn send(&self, report: Report) -> Result<(), Failure> {
+        self.command_until_answered(self.op(report)).await?;
+        self.progress().on_confirmed(report);
+        Ok(())
+    }
+
+    /// Sends the reports that become due, until one is refused.
+    pub(super) async fn send_reports(&self, away_since: &AwaySince) -> Failure {
+        loop {
+            while !(self.reports && self.progress().needs_tick()) {
+                self.fetched.notified().await;
+            }
+            sleep(REPORT_INTERVAL).await;
+            let is_away = away_since.lock().is_some_and(|it| it.elapsed() >= BUSY_AFTER);
+            let Some(report) = self.progress().tick(is_away) else { continue };
+            if let Err(failure) = self.send(report).await {
+                return failure;
+            }
+        }
+    }
+
+    /// Reports at once which messages the program has. A refusal also reaches the worker's task.
+    pub(super) async fn report_started(self: Arc<Self>) {
+        if self.reports {
+            let report = self.progress().report_started();
+            let _ = self.send(report).await;
+        }
+    }
+
+    /// Reserves a delivery for the program, or skips it if the worker has lost it.
+    pub(super) async fn reserve(self: Arc<Self>, token: Token) -> Result<(), Failure> {
+        let report = self.progress().report(WorkerState::Reserving(token));
+        match self.send(report).await {
+            Err(failure)
+                if self.is_over()
+                    || matches!(failure.code, Code::PreconditionFailed | Code::NotFound) =>
+            {
+                self.progress().skip(token);
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the command that removes the worker.
+    pub(super) fn last_command(&self, has_crashed: bool) -> StreamOp {
+        if has_crashed && self.reports {
+            return self.op(self.progress().report(WorkerState::Crashed));
+        }
+        let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
+        StreamOp::Leave { stream, consumer, worker: self.worker }
+    }
+}
+
+/// Whether the worker should retry after this error.
+pub(super) fn is_transient(failure: &Failure) -> bool {
+    failure.retry != Retry::Never || failure.code == Code::DeadlineExceeded
+}
