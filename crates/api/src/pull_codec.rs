@@ -152,6 +152,9 @@ impl PullOp {
                 w.u8(6).bytes(consumer);
                 w.list(verdicts, |(offset, verdict), w| verdict.encode(w.varint(*offset)));
             }
+            Self::Report { consumer, reported } => {
+                w.u8(7).bytes(consumer).list(reported, |offset, w| _ = w.varint(*offset));
+            }
         }
     }
 
@@ -187,6 +190,10 @@ impl PullOp {
             6 => Self::Settle {
                 consumer: r.bytes("consumer name")?,
                 verdicts: r.list("verdicts", |r| Ok((r.varint("offset")?, Verdict::decode(r)?)))?,
+            },
+            7 => Self::Report {
+                consumer: r.bytes("consumer name")?,
+                reported: r.list("offsets", |r| r.varint("offset"))?,
             },
             other => return Err(unknown("pull command", other)),
         })
@@ -272,6 +279,9 @@ impl PullReply {
             Self::Taken(all) => write_runs(w.u8(4), all, next_sent, |sent, w| {
                 w.optional(*sent, |w, sent| w.varint(sent.sequence).varint(sent.deliveries));
             }),
+            Self::UsedUp(all) => w
+                .u8(5)
+                .list(all, |(offset, deliveries), w| _ = w.varint(*offset).varint(*deliveries)),
         };
     }
 
@@ -288,6 +298,9 @@ impl PullReply {
             2 => Self::Published(read_runs(r, next_result, decode_result)?),
             3 => Self::Removed { count: r.varint("count")?, resume: r.varint("next offset")? },
             4 => Self::Taken(read_runs(r, next_sent, |r| r.optional("delivery", sent))?),
+            5 => Self::UsedUp(
+                r.list("messages", |r| Ok((r.varint("offset")?, r.varint("deliveries")?)))?,
+            ),
             other => return Err(unknown("pull reply", other)),
         })
     }

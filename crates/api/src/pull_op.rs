@@ -23,6 +23,10 @@ pub const WAITS_MAX: usize = 64;
 pub const TAKEN_MAX: usize = 1000;
 /// Verdicts of one [`PullOp::Settle`].
 pub const VERDICTS_MAX: usize = 1000;
+/// Messages that one [`PullOp::Report`] claims.
+pub const REPORTED_MAX: usize = 256;
+/// The time for which [`PullOp::Report`] claims them, milliseconds.
+pub const REPORT_WAIT_MS: u64 = 15_000;
 /// Bytes of the id in [`Rejected::LastId`].
 pub const REJECTED_ID_BYTES_MAX: usize = 64;
 
@@ -150,7 +154,8 @@ pub struct PullOptions {
     pub deliveries_max: u64,
     /// Messages that are taken and not settled.
     pub pending_max: u64,
-    /// The consumer is deleted after so long without a command, milliseconds.
+    /// The consumer is deleted after so long without a command, milliseconds. From format 4 on, the
+    /// time begins no earlier than the end of the wait of any open message.
     pub idle_ms: u64,
     /// The subject to which a gateway delivers; may be empty.
     pub target: Bytes,
@@ -229,6 +234,15 @@ pub enum PullOp {
         /// The verdicts with their offsets.
         verdicts: Vec<(u64, Verdict)>,
     },
+    /// Records that messages were reported as *used up*, and claims the next ones to report: those
+    /// whose last wait is over. The claim extends that wait by [`REPORT_WAIT_MS`], after which
+    /// another caller gets them. Since format 4.
+    Report {
+        /// The consumer.
+        consumer: Bytes,
+        /// The offsets of an earlier reply. Those that are not used up are ignored.
+        reported: Vec<u64>,
+    },
 }
 
 /// One delivery of a message.
@@ -254,8 +268,11 @@ pub enum PullReply {
         /// The `from` of the next command; `before` if none is needed.
         resume: u64,
     },
-    /// The delivery of each offset; `None` if the message is removed, settled or not due.
+    /// The delivery of each offset; `None` if the message is removed, settled or not due. From
+    /// format 4 on, [`Acks::None`] also delivers a message that was removed since the scan.
     Taken(Vec<Option<Sent>>),
+    /// The messages to report, each as its offset and its number of deliveries.
+    UsedUp(Vec<(u64, u64)>),
 }
 
 /// Whether a filter matches a subject. The token `*` matches one token, a final `>` one or more.

@@ -45,6 +45,11 @@ pub enum PullQuery {
         /// not select.
         unless: Option<Seen>,
     },
+    /// When [`PullOp::Report`](crate::pull_op::PullOp::Report) has a message. Since format 4.
+    NextReport {
+        /// The consumer.
+        consumer: Bytes,
+    },
 }
 
 /// The messages of a scan.
@@ -181,6 +186,8 @@ pub enum PullResponse {
     Scanned(Scanned),
     /// Consumers of all streams of the shard.
     Targets(Vec<Target>),
+    /// In so many milliseconds; `None` if no unreported message has had its last delivery.
+    NextReport(Option<u64>),
 }
 
 impl PullResponse {
@@ -197,6 +204,7 @@ impl PullResponse {
             Self::Targets(all) => {
                 all.iter().flat_map(|it| [&it.stream, &it.consumer, &it.subject]).map(text).sum()
             }
+            Self::NextReport(_) => 0,
         }
     }
 }

@@ -46,6 +46,7 @@ impl PullQuery {
                 };
                 w.varint(*from).varint(*limit).optional(*unless, write_seen)
             }
+            Self::NextReport { consumer } => w.u8(7).bytes(consumer),
         };
     }
 
@@ -68,6 +69,7 @@ impl PullQuery {
                 limit: r.varint("limit")?,
                 unless: r.optional("state seen", read_seen)?,
             },
+            7 => Self::NextReport { consumer: r.bytes("consumer name")? },
             other => return Err(unknown("pull query", other)),
         })
     }
@@ -162,6 +164,7 @@ impl PullResponse {
                     w.bytes(&it.stream).bytes(&it.consumer).bytes(&it.subject);
                 });
             }
+            Self::NextReport(ms) => _ = w.u8(7).optional(*ms, Writer::varint),
         }
     }
 
@@ -183,6 +186,7 @@ impl PullResponse {
                 let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
                 Ok(Target { stream, consumer, subject: r.bytes("target")? })
             })?),
+            7 => Self::NextReport(r.optional("time until a report", Reader::varint)?),
             other => return Err(unknown("pull response", other)),
         })
     }

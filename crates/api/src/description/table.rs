@@ -382,6 +382,10 @@ impl<'a> Description<'a> {
             | PullOp::Remove { .. }
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
+            PullOp::Report { .. } => Self {
+                extension: since(ClusterFormat::V4, "reports of used-up deliveries"),
+                ..base(Right::ReadWrite, Space::Frees)
+            },
         }
     }
 

@@ -147,6 +147,18 @@ impl Stream {
         }
     }
 
+    /// Returns the milliseconds until [`PullOp::Report`] has a message of a consumer; `None` if no
+    /// unreported message has had its last delivery. Needs cluster format 4.
+    ///
+    /// # Errors
+    /// As [`Stream::scan`].
+    pub async fn next_report(&self, consumer: Bytes) -> Result<Option<u64>, Failure> {
+        match self.pull_query(PullQuery::NextReport { consumer }).await? {
+            PullResponse::NextReport(ms) => Ok(ms),
+            other => Err(unexpected("a stream query", &other)),
+        }
+    }
+
     async fn pull_query(&self, query: PullQuery) -> Result<PullResponse, Failure> {
         let response = self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await;
         if response.as_ref().is_err_and(is_missing) && Box::pin(self.confirmed()).await.is_some() {

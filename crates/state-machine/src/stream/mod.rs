@@ -76,6 +76,7 @@ mod progress;
 mod publish;
 mod pull;
 mod pull_read;
+mod pull_report;
 mod pull_state;
 mod read;
 mod record;

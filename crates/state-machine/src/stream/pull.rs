@@ -23,7 +23,7 @@ use bytes::Bytes;
 
 use super::consumer::{Consumer, Open, State};
 use super::delay::Delay;
-use super::pull_state::PullState;
+use super::pull_state::{PullState, REPORTED};
 use super::search::check_filters;
 use super::state::StreamState;
 use super::stored::{decode, offset_since};
@@ -48,7 +48,8 @@ impl StreamTable {
         }
         if let PullOp::PutConsumer { name: consumer, .. }
         | PullOp::Take { consumer, .. }
-        | PullOp::Settle { consumer, .. } = &op
+        | PullOp::Settle { consumer, .. }
+        | PullOp::Report { consumer, .. } = &op
         {
             check_length("consumer name", consumer)?;
         }
@@ -86,6 +87,10 @@ impl StreamTable {
                 self.handled += verdicts.len() as u64;
                 PullReply::Done
             }
+            PullOp::Report { consumer, reported } => {
+                let stream = self.live_mut(name)?;
+                PullReply::UsedUp(stream.report((name, &consumer), &reported, step.clock)?)
+            }
         };
         self.removable.insert(name.clone());
         self.with_spent.insert(name.clone());
@@ -106,7 +111,14 @@ impl StreamTable {
             return;
         };
         let (mut expired, mut next) = (Vec::new(), None::<Timestamp>);
-        for (consumer, found) in &stream.consumers {
+        for (consumer, found) in &mut stream.consumers {
+            if step.counters.rules >= FormatRules::Format4
+                && let Some(pull) = &mut found.pull
+                && pull.expiry().is_some_and(|at| at <= now)
+            {
+                pull.note_waits(now);
+                self.changed.insert(name.clone());
+            }
             match found.pull.as_ref().and_then(|pull| pull.expiry()) {
                 Some(at) if at <= now && *budget > 0 => {
                     *budget -= 1;
@@ -121,7 +133,7 @@ impl StreamTable {
 }
 
 /// The names of a stream and of one of its consumers.
-type Names<'a> = (&'a Bytes, &'a Bytes);
+pub(super) type Names<'a> = (&'a Bytes, &'a Bytes);
 
 impl StreamState {
     pub(super) fn pull_consumer(
@@ -133,7 +145,10 @@ impl StreamState {
         found.ok_or_else(|| no_consumer(name, consumer))
     }
 
-    fn consumer_mut(&mut self, (name, consumer): Names<'_>) -> Result<&mut Consumer, Failure> {
+    pub(super) fn consumer_mut(
+        &mut self,
+        (name, consumer): Names<'_>,
+    ) -> Result<&mut Consumer, Failure> {
         self.consumers.get_mut(consumer).ok_or_else(|| no_consumer(name, consumer))
     }
 
@@ -246,7 +261,7 @@ impl StreamState {
     }
 
     /// Records a command of a pull consumer.
-    fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
+    pub(super) fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
         if let Some(pull) = self.consumers.get_mut(consumer).and_then(|it| it.pull.as_mut()) {
             pull.note_active(now);
             self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
@@ -262,7 +277,7 @@ impl StreamState {
         rules: FormatRules,
     ) -> usize {
         let pending = pull.pending(now);
-        // Elsewhere, `Take` settles messages whose last wait is over.
+        // Elsewhere, `Take` and `Report` settle messages whose last wait is over.
         let open = if self.follows_consumers() { found.open().len() } else { pending };
         let max = usize::try_from(pull.options.pending_max).ok().filter(|max| *max > 0);
         let below_max = max.map_or(usize::MAX, |max| max.saturating_sub(pending));
@@ -293,10 +308,16 @@ impl StreamState {
         let (mut room, before) =
             (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
         let skips_until = self.added.redriven_end.max(pull.last_until);
+        let is_format_4 = step.counters.rules >= FormatRules::Format4;
+        // Otherwise a subject that is overwritten without pause would never be delivered.
+        let sends_removed =
+            is_format_4 && pull.options.acks == Acks::None && self.delayed_until <= now;
         if !self.follows_consumers() {
-            let over =
-                pull.exhausted.iter().take_while(|(due, _)| *due <= pull.time(now)).take(TAKEN_MAX);
-            let over: Vec<u64> = over.map(|(_, offset)| *offset).collect();
+            // So many stay until they are reported.
+            let kept = if is_format_4 { PULL_OPEN_MAX } else { 0 };
+            let count = pull.exhausted.len().saturating_sub(kept).min(TAKEN_MAX);
+            let over = pull.exhausted.iter().take_while(|(due, _)| *due <= pull.time(now));
+            let over: Vec<u64> = over.take(count).map(|(_, offset)| *offset).collect();
             let found = self.consumer_mut(names)?;
             over.into_iter().for_each(|offset| found.settle(offset));
         }
@@ -309,7 +330,10 @@ impl StreamState {
                     room -= 1;
                 }
             }
-            taken.push(self.send(names, offset, step)?);
+            taken.push(match self.send(names, offset, step)? {
+                None if sends_removed => self.send_removed(names, offset, step)?,
+                sent => sent,
+            });
         }
         let found = self.consumer_mut(names)?;
         found.cursor = found.cursor.max(end);
@@ -394,6 +418,21 @@ impl StreamState {
         Ok(Some(sent))
     }
 
+    /// Counts a delivery of a message, if it has been removed since the scan that returned it.
+    fn send_removed(
+        &mut self,
+        names: Names<'_>,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<Option<Sent>, Stop> {
+        if offset >= self.next || Lookup::of(names.0, step).has_message(offset)? {
+            return Ok(None);
+        }
+        let pull = self.pull_mut(names)?;
+        pull.sequence += 1;
+        Ok(Some(Sent { sequence: pull.sequence, deliveries: 1 }))
+    }
+
     /// Applies verdicts. They need no token, so one that comes after a redelivery counts.
     fn settle(
         &mut self,
@@ -423,6 +462,12 @@ impl StreamState {
                     }
                     continue;
                 }
+                // Another wait would end with a second report.
+                _ if step.counters.rules >= FormatRules::Format4
+                    && pull.exhausted.contains(&(REPORTED, offset)) =>
+                {
+                    continue;
+                }
                 Verdict::Nak { delay_ms } => {
                     pull.time(Timestamp(step.clock.0.saturating_add(delay_ms)))
                 }
@@ -434,7 +479,7 @@ impl StreamState {
     }
 }
 
-fn check_count(what: &str, count: usize, max: usize) -> Result<(), Stop> {
+pub(super) fn check_count(what: &str, count: usize, max: usize) -> Result<(), Stop> {
     match count <= max {
         true => Ok(()),
         false => refuse(Code::InvalidArgument, format!("{count} {what}, limit is {max}")),

@@ -68,6 +68,7 @@ impl StateMachine {
             PullQuery::Scan { select, from, limit, .. } => stream
                 .scan(lookup, select, (*from, *limit), (now, self.counters.rules))
                 .map(PullResponse::Scanned),
+            PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
         };
         response.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,

@@ -6,6 +6,9 @@ use atoll_api::pull_op::{PullOptions, matches};
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
+/// The due time of a message that stays open after it was reported as used up.
+pub(super) const REPORTED: Timestamp = Timestamp(0);
+
 /// The state of a pull consumer.
 #[derive(Default, Debug)]
 pub(super) struct PullState {
@@ -16,7 +19,7 @@ pub(super) struct PullState {
     pub(super) sequence: u64,
     /// Below this offset it gets only the last message of each subject.
     pub(super) last_until: u64,
-    /// The stamp of its last command.
+    /// The stamp of its last command, or a later one at which an open message had not been due.
     pub(super) active_at: Timestamp,
     /// How far the clock has gone back between its commands, in all. Due times are stamps plus
     /// this, so that a clock that was ahead makes no message wait for long.
@@ -73,6 +76,11 @@ impl PullState {
         self.exhausted.range((self.time(now), u64::MAX)..).map(|(due, _)| *due)
     }
 
+    /// The messages without deliveries left that are not reported, by the end of their last wait.
+    pub(super) fn unreported(&self) -> impl Iterator<Item = (Timestamp, u64)> {
+        self.exhausted.range((Timestamp(REPORTED.0 + 1), 0)..).copied()
+    }
+
     /// The open messages that wait for a verdict or for another delivery.
     pub(super) fn pending(&self, now: Timestamp) -> usize {
         self.waiting.len() + self.last_waits(now).count()
@@ -83,6 +91,18 @@ impl PullState {
         let due = self.waiting.first().map(|(due, _)| *due);
         let next = due.into_iter().chain(self.last_waits(now).next()).min()?;
         Some(Timestamp(next.0.saturating_sub(self.lag_ms)))
+    }
+
+    /// Counts the waits of its open messages as activity, up to `now`.
+    ///
+    /// This changes the stored state instead of [`Self::expiry`], which must not become earlier when
+    /// a message is removed: replicas would notice that at different times.
+    pub(super) fn note_waits(&mut self, now: Timestamp) {
+        let last = self.waiting.last().max(self.exhausted.last());
+        let end = last.map(|(due, _)| Timestamp(due.0.saturating_sub(self.lag_ms)).min(now));
+        if let Some(end) = end.filter(|end| *end > self.active_at) {
+            self.note_active(end);
+        }
     }
 
     /// When the consumer is deleted unless a command comes.

@@ -491,6 +491,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             Reply::Stream(StreamReply::Published(all)) => 64 + all.len() * 32,
             Reply::Stream(_) | Reply::Pull(PullReply::Done | PullReply::Removed { .. }) => 64,
             Reply::Pull(PullReply::Published(all)) => 64 + all.len() * 72,
+            Reply::Pull(PullReply::UsedUp(all)) => 64 + all.len() * 16,
             Reply::Pull(PullReply::Taken(all)) => 64 + all.len() * 24,
         },
         Ok(ResponseBody::KeptAlive(kept)) => kept.len() * 24,

@@ -160,3 +160,15 @@ fn pull_formats_have_not_changed() {
     }
     assert!(out == include_str!("golden.txt"), "the bytes are now:\n{out}");
 }
+
+#[test]
+fn reports_of_format_4_have_not_changed() {
+    let op = PullOp::Report { consumer: "c".into(), reported: vec![2, 3] };
+    assert_eq!(checked(&op, PullOp::encode, PullOp::decode), "070163020203");
+    let reply = PullReply::UsedUp(vec![(4, 5)]);
+    assert_eq!(checked(&reply, PullReply::encode, PullReply::decode), "05010405");
+    let query = PullQuery::NextReport { consumer: "c".into() };
+    assert_eq!(checked(&query, PullQuery::encode, PullQuery::decode), "070163");
+    let response = PullResponse::NextReport(Some(6));
+    assert_eq!(checked(&response, PullResponse::encode, PullResponse::decode), "070106");
+}

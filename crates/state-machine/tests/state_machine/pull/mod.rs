@@ -3,6 +3,7 @@
 
 mod examples;
 mod exhausted;
+mod format_4;
 mod golden;
 mod model;
 mod shard;
