@@ -2,7 +2,8 @@
 //!
 //! A subject is open to all users until it is protected: it matches the pattern of a permission of
 //! any role, or it feeds a stream. Then subscribing needs `read` and publishing `write`, on such a
-//! pattern or on such a stream.
+//! pattern or on such a stream. An advisory of JetStream is also protected by the stream that it is
+//! about.
 //!
 //! Responses go to inboxes, `_INBOX.<random>...`. Once a role has a permission on subjects, they
 //! are hidden from subscriptions that don't name them. Only a pattern that names an inbox protects
@@ -149,9 +150,10 @@ impl ProtectedSubjects {
     pub fn of(&self, subject: &str) -> Option<Protection> {
         let found: Vec<_> = self.patterns.iter().filter(|(it, _)| it.matches(subject)).collect();
         let is_hidden = names_inbox(subject) && self.patterns.iter().any(|(_, it)| it.is_none());
-        (is_hidden || !found.is_empty()).then(|| Protection {
+        let about = stream_of_advisory(subject).filter(|_| self.source.0.mode != AuthMode::Off);
+        (is_hidden || !found.is_empty() || about.is_some()).then(|| Protection {
             subject: subject.to_owned(),
-            streams: found.iter().filter_map(|(_, stream)| stream.clone()).collect(),
+            streams: found.iter().filter_map(|(_, stream)| stream.clone()).chain(about).collect(),
             is_open_inbox: names_inbox(subject)
                 && !found.iter().any(|(it, _)| names_inbox(it.as_str())),
         })
@@ -236,6 +238,12 @@ fn check_stream(
     (keyspace, name): &StreamName,
 ) -> Result<(), Denied> {
     Check { rights, keyspace }.stream(action, name)
+}
+
+/// The stream in `$JS.EVENT.ADVISORY.CONSUMER.<kind>.<stream>.<consumer>`.
+fn stream_of_advisory(subject: &str) -> Option<StreamName> {
+    let name = subject.strip_prefix("$JS.EVENT.ADVISORY.CONSUMER.")?.split('.').nth(1)?;
+    Some(("default".to_owned(), Bytes::copy_from_slice(name.as_bytes())))
 }
 
 /// Whether a subject is an inbox, or a pattern is for one inbox only.

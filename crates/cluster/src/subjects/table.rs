@@ -129,6 +129,12 @@ impl<S: Clone> Table<S> {
         found
     }
 
+    /// Whether a peer has exactly this interest.
+    #[must_use]
+    pub fn peer_has(&self, peer: NodeId, interest: &Interest) -> bool {
+        self.peers.get(&peer).is_some_and(|known| known.interests.contains(interest))
+    }
+
     /// The interests to send to a peer on a new connection.
     pub fn interests(&self) -> impl Iterator<Item = &Interest> {
         self.interests.keys()

@@ -101,4 +101,4 @@ pub(crate) use node_context::{Caller, NodeContext, WatchCredit};
 pub(crate) use request_budget::{Pool, RequestBudget, Reservation};
 pub(crate) use response_memory::ResponseMemory;
 pub(crate) use response_router::{Attached, Batch};
-pub(crate) use subjects::{SubjectConnection, Subjects, Subscriber, Subscription};
+pub(crate) use subjects::{Copies, Event, SubjectConnection, Subjects, Subscriber, Subscription};

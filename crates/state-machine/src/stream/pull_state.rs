@@ -95,8 +95,8 @@ impl PullState {
 
     /// Counts the waits of its open messages as activity, up to `now`.
     ///
-    /// This changes the stored state instead of [`Self::expiry`], which must not become earlier when
-    /// a message is removed: replicas would notice that at different times.
+    /// This changes the stored state instead of [`Self::expiry`], which must not become earlier
+    /// when a message is removed: replicas would notice that at different times.
     pub(super) fn note_waits(&mut self, now: Timestamp) {
         let last = self.waiting.last().max(self.exhausted.last());
         let end = last.map(|(due, _)| Timestamp(due.0.saturating_sub(self.lag_ms)).min(now));

@@ -70,6 +70,25 @@ impl Nats {
         this
     }
 
+    /// The first two numbers of the server's version.
+    pub(super) fn version(&self) -> (u64, u64) {
+        let info: Value = serde_json::from_str(&self.info["INFO".len()..]).expect("JSON");
+        let mut numbers = info["version"].as_str().expect("a version").split('.');
+        let mut next = || numbers.next().and_then(|it| it.parse().ok()).expect("a number");
+        (next(), next())
+    }
+
+    /// Subscribes, and waits until all nodes know of it. Drops the messages that come meanwhile.
+    pub(super) async fn subscribe(&mut self, subject: &str, sid: &str) {
+        self.send(&format!("SUB {subject} {sid}\r\nPING")).await;
+        while self.line().await.expect("a connection") != "PONG\r\n" {}
+    }
+
+    /// Whether a further message has been read from the socket together with the last one.
+    pub(super) fn has_buffered(&self) -> bool {
+        !self.stream.buffer().is_empty()
+    }
+
     pub(crate) async fn send(&mut self, lines: &str) {
         self.stream.write_all(format!("{lines}\r\n").as_bytes()).await.expect("a connection");
     }

@@ -1,9 +1,12 @@
 //! What consumers do over time: expiry, redelivery, heartbeats and flow control.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
-use super::Nodes;
 use super::client::{assert_error, bodies};
+use super::{LONG, Nodes};
+use crate::harness::within;
 
 const MS: u64 = 1_000_000;
 
@@ -39,8 +42,10 @@ async fn pull_requests_wait_expire_and_get_redeliveries() {
     assert!(small[0].headers.starts_with(" 409 Message Size Exceeds MaxBytes|"), "{small:?}");
 
     nats.add_consumer("S.d", json!({ "max_ack_pending": 1 })).await;
-    let first = nats.pull("S.d", json!({ "batch": 2, "no_wait": true })).await;
-    assert_eq!(bodies(&first), ["1", "408"]);
+    let first = nats.pull("S.d", json!({ "no_wait": true })).await;
+    assert_eq!(bodies(&first), ["1"]);
+    let held_back = json!({ "no_wait": true, "expires": 20 * MS });
+    assert_eq!(bodies(&nats.pull("S.d", held_back).await), ["408"]);
     nats.ack(&first[0], "+WPI").await;
     nats.ack(&first[0], &format!(r#"-NAK {{"delay":{}}}"#, 50 * MS)).await;
     let again = nats.pull("S.d", json!({})).await.remove(0);
@@ -105,7 +110,7 @@ async fn last_match_has_no_pending_messages_in_a_long_stream() {
     let created = nats.add_consumer("S.c", json!({ "filter_subject": "S.rare" })).await;
     assert_eq!(created["num_pending"], 2);
     let all = nats.pull("S.c", json!({ "batch": 3, "no_wait": true })).await;
-    assert_eq!(bodies(&all), ["x", "x", "408"]);
+    assert_eq!(bodies(&all), ["x", "x", "404"]);
     assert!(all[0].numbers()[3] > 0 && all[1].numbers() == [1, 4502, 2, 0], "{all:?}");
     let purge = json!({ "filter": "S.other", "keep": 3000 });
     assert_eq!(nats.must("STREAM.PURGE.S", purge).await["purged"], 6001);
@@ -139,4 +144,68 @@ async fn info_follows_deliveries_acknowledgements_and_updates() {
     config["opt_start_time"] = "2999-01-01T00:00:00Z".into();
     assert_error(&nats.try_add_consumer("S.c", config.clone()).await, 10012, "start time");
     assert_eq!(nats.add_consumer("S.late", config).await["num_pending"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_for_exceeded_bytes_is_in_one_write_with_the_last_message() {
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    for _ in 0..10 {
+        nats.store("S.a", "", "x").await;
+    }
+    nats.add_consumer("S.c", json!({})).await;
+    for _ in 0..9 {
+        nats.ask("S.c", &json!({ "batch": 5, "max_bytes": 60 })).await;
+        assert_eq!(nats.next("pull").await.body, "x");
+        assert!(nats.has_buffered(), "the status comes later");
+        assert_eq!(nats.next("pull").await.status(), Some("409"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn listings_miss_no_key_while_keys_are_overwritten() {
+    const KEYS: usize = 20;
+    let nodes = Nodes::start(1).await;
+    let (mut nats, mut writer) = (nodes.connect(1).await, nodes.connect(1).await);
+    nats.add_stream("S", json!({ "max_msgs_per_subject": 1 })).await;
+    for key in 0..KEYS {
+        writer.store(&format!("S.{key}"), "", "").await;
+    }
+    // Only a consumer without acknowledgements gets a key that is overwritten without pause.
+    for (acks, written) in [("none", 1), ("none", KEYS), ("explicit", KEYS)] {
+        let list = async {
+            for number in 0..10 {
+                let name = format!("{acks}{written}-{number}");
+                let config = json!({
+                    "deliver_policy": "last_per_subject", "filter_subject": "S.>",
+                    "deliver_subject": name, "ack_policy": acks,
+                });
+                nats.send(&format!("SUB {name} {name}")).await;
+                nats.add_consumer(&format!("S.{name}"), config).await;
+                let (mut keys, mut pending) = (BTreeSet::new(), 1);
+                while pending > 0 && keys.len() < KEYS {
+                    let it = nats.next(&name).await;
+                    pending = it.numbers()[3];
+                    keys.insert(it.subject);
+                }
+                assert_eq!(keys.len(), KEYS, "{name}: {keys:?}");
+                while pending > 0 && acks == "none" {
+                    pending = nats.next(&name).await.numbers()[3];
+                }
+                nats.send(&format!("UNSUB {name}")).await;
+            }
+        };
+        let is_done = std::cell::Cell::new(false);
+        let write = async {
+            for key in (0..written).cycle().take_while(|_| !is_done.get()) {
+                writer.store(&format!("S.{key}"), "", "").await;
+            }
+        };
+        let list = async {
+            within("the listings end", LONG, list).await;
+            is_done.set(true);
+        };
+        tokio::join!(list, write);
+    }
 }

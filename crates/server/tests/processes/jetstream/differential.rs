@@ -6,7 +6,11 @@
 //! - a removed message acknowledges all earlier ones under `ack_policy: all`, and before 2.10 it
 //!   still counts as pending;
 //! - before 2.10, `last_per_subject` miscounts and `next_by_subj` skips messages;
-//! - a purge below sequence 1 removes everything, and one beyond the end skips sequences.
+//! - a purge below sequence 1 removes everything, and one beyond the end skips sequences;
+//! - a start beyond the end is moved to the end in 2.9, and in 2.15 the messages before it count as
+//!   pending.
+//!
+//! [`super::scenarios`] compares what depends on time or on several connections.
 
 use std::time::{Duration, Instant};
 
@@ -63,6 +67,8 @@ enum Request {
         names: String,
         batch: u64,
         has_acks: bool,
+        /// Whether the status after an incomplete batch is compared.
+        shows_end: bool,
     },
     /// Settles an open delivery, given by its index.
     Ack(usize, &'static str),
@@ -86,7 +92,7 @@ impl Side {
             Request::Change(call, body) | Request::Read(call, body) => {
                 nats.call(call, body.clone()).await
             }
-            Request::Pull { names, batch, has_acks } => {
+            Request::Pull { names, batch, has_acks, shows_end } => {
                 let all = nats.pull(names, json!({ "batch": batch, "no_wait": true })).await;
                 let is_open = |it: &&Received| it.status().is_none() && *has_acks;
                 self.open.extend(all.iter().filter(is_open).cloned());
@@ -94,8 +100,8 @@ impl Side {
                     let numbers = it.status().is_none().then(|| it.numbers());
                     json!([it.subject, numbers, it.headers, it.body])
                 };
-                // Versions differ in the status that ends an incomplete batch.
-                let is_shown = |it: &&Received| it.status().is_none() || all.len() == 1;
+                let is_shown =
+                    |it: &&Received| it.status().is_none() || all.len() == 1 || *shows_end;
                 all.iter().filter(is_shown).map(show).collect()
             }
             Request::Ack(at, kind) => {
@@ -107,6 +113,10 @@ impl Side {
             && state["last_seq"] == 0
         {
             state.retain(|name, _| !name.ends_with("deleted"));
+        }
+        // Versions have different texts for this error.
+        if response["error"]["err_code"] == 10084 {
+            response["error"]["description"].take();
         }
         let root = if response.get("error").is_some() { "/error" } else { "" };
         leave_out(&mut response, root);
@@ -189,12 +199,14 @@ struct Generator {
     streams: [String; 2],
     /// The peer is older than 2.10.
     is_old: bool,
+    /// The peer is 2.15 or later.
+    is_current: bool,
     /// Whether messages of the first stream are deleted, or removed by limits.
     removes: bool,
     /// The consumers that exist, and whether they take acknowledgements.
     consumers: Vec<(String, bool)>,
-    /// The last sequence of the second stream.
-    last: u64,
+    /// The last sequence of each stream.
+    last: [u64; 2],
 }
 
 impl Generator {
@@ -213,14 +225,18 @@ impl Generator {
         let seq = rng.range(1, 10);
         match (rng.below(100), rng.pick(&self.consumers).cloned()) {
             (0..12, _) if !is_second && self.consumers.iter().all(|it| it.0 != names) => {
-                Request::AddConsumer(
-                    names,
-                    consumer_config(rng, &subject, self.removes, self.is_old),
-                )
+                let mut config = consumer_config(rng, &subject, self.removes, self.is_old);
+                if let Some(start) = config["opt_start_seq"].as_u64() {
+                    config["opt_start_seq"] = start.min(self.last[0] + 1).into();
+                }
+                Request::AddConsumer(names, config)
             }
-            (12..30, Some((names, has_acks))) => {
-                Request::Pull { names, batch: rng.range(1, 4), has_acks }
-            }
+            (12..30, Some((names, has_acks))) => Request::Pull {
+                names,
+                batch: rng.range(1, 4),
+                has_acks,
+                shows_end: self.is_current,
+            },
             (30..42, _) if open > 0 => {
                 let kind = pick(rng, &["+ACK", "", "-NAK", "+WPI"]);
                 Request::Ack(rng.below(open as u64) as usize, kind)
@@ -240,11 +256,12 @@ impl Generator {
                 let fields = json!({ "seq": seq, by: subject });
                 Request::Read(format!("STREAM.MSG.GET.{stream}"), some_of(rng, 2, fields))
             }
-            (60..63, _) if is_second || self.removes => {
-                Request::Change(format!("STREAM.MSG.DELETE.{stream}"), json!({ "seq": seq }))
-            }
-            (63..67, _) if is_second && self.last >= 2 => {
-                let seq = seq.clamp(2, self.last);
+            (60..63, _) if is_second || self.removes => Request::Change(
+                format!("STREAM.MSG.DELETE.{stream}"),
+                json!({ "seq": seq, "no_erase": true }),
+            ),
+            (63..67, _) if is_second && self.last[1] >= 2 => {
+                let seq = seq.clamp(2, self.last[1]);
                 let fields = json!({ "filter": subject, "seq": seq, "keep": rng.range(1, 3) });
                 Request::Change(format!("STREAM.PURGE.{stream}"), some_of(rng, 2, fields))
             }
@@ -260,14 +277,15 @@ impl Generator {
 
 /// Runs one sequence, and panics at the first difference.
 async fn sequence([peer, atoll]: &mut [Side; 2], seed: u64) {
-    let is_old = peer.nats.info.contains(r#""version":"2.9."#);
+    let is_old = peer.nats.version() < (2, 10);
     let mut generator = Generator {
         rng: Rng::new(seed),
         streams: [format!("A{seed}"), format!("B{seed}")],
         is_old,
+        is_current: peer.nats.version() >= (2, 15),
         removes: !is_old && seed.is_multiple_of(2),
         consumers: Vec::new(),
-        last: 0,
+        last: [0; 2],
     };
     let mut log = String::new();
     for step in 0..REQUESTS {
@@ -288,8 +306,10 @@ async fn sequence([peer, atoll]: &mut [Side; 2], seed: u64) {
             Request::AddConsumer(names, config) if found.get("error").is_none() => {
                 generator.consumers.push((names, config["ack_policy"] != "none"));
             }
-            Request::Publish(..) if found["stream"] == generator.streams[1] => {
-                generator.last = generator.last.max(found["seq"].as_u64().unwrap_or(0));
+            Request::Publish(..) => {
+                let last =
+                    &mut generator.last[usize::from(found["stream"] == generator.streams[1])];
+                *last = found["seq"].as_u64().unwrap_or(0).max(*last);
             }
             Request::Change(call, _) => {
                 let deleted = call.strip_prefix("CONSUMER.DELETE.").unwrap_or("none");

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::client::{Nats, bodies};
 use super::{LONG, Nodes, stream_leader};
-use crate::harness::done;
+use crate::harness::{done, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deliveries_outlive_their_node_a_split_and_a_restore() {
@@ -41,7 +41,7 @@ async fn deliveries_outlive_their_node_a_split_and_a_restore() {
     other.ack(&taken[1], "+ACK").await;
     other.ack(&taken[2], "-NAK").await;
     let rest = other.pull("work.c", json!({ "batch": 3, "no_wait": true })).await;
-    assert_eq!(bodies(&rest), ["3", "4", "408"]);
+    assert_eq!(bodies(&rest), ["3", "4", "404"]);
     assert_eq!(rest[0].numbers(), [2, 3, 4, 1]);
     other.ack(&rest[0], "+ACK").await;
 
@@ -68,7 +68,7 @@ async fn deliveries_outlive_their_node_a_split_and_a_restore() {
     assert_eq!((&info["config"], &info["state"]["messages"]), (&config, &json!(1)));
     assert_eq!(nats.store("work.a", "", "6").await["seq"], 6);
     let open = nats.pull("work.c", json!({ "batch": 3, "no_wait": true })).await;
-    assert_eq!(bodies(&open), ["4", "6", "408"]);
+    assert_eq!(bodies(&open), ["4", "6", "404"]);
     let last = nats.must("STREAM.MSG.GET.zone", json!({ "last_by_subj": "zone.a" })).await;
     assert_eq!(last["message"]["seq"], 4);
     target.cluster.check_sound();
@@ -108,4 +108,65 @@ async fn members_of_a_group_on_two_nodes_get_each_message_once() {
     }
     assert_eq!(all, (1..=100).collect());
     nodes.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_subscribers_on_three_nodes_get_every_message_in_order() {
+    let mut nodes = Nodes::start(3).await;
+    let mut publisher = nodes.connect(1).await;
+    publisher.add_stream("S", json!({})).await;
+    let config =
+        json!({ "deliver_subject": "push", "ack_policy": "none", "idle_heartbeat": 100_000_000 });
+    publisher.add_consumer("S.p", config).await;
+    let mut all = Vec::new();
+    for node in 1..=3 {
+        let mut nats = nodes.connect(node).await;
+        nats.subscribe("push", "push").await;
+        assert_eq!(nats.next("push").await.status(), Some("100"), "it is bound");
+        all.push(nats);
+    }
+    // The subscribers leave one by one, so that another node has to take over.
+    for first in [1, 51, 101] {
+        for _ in 0..50 {
+            publisher.store("S.a", "", "x").await;
+        }
+        for nats in &mut all {
+            for number in first..first + 50 {
+                let mut it = nats.next("push").await;
+                while it.status().is_some() {
+                    it = nats.next("push").await;
+                }
+                assert_eq!((&*it.subject, &it.numbers()[..3]), ("S.a", &[1, number, number][..]));
+            }
+        }
+        all.remove(0);
+    }
+    nodes.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_nodes_publish_the_advisories_for_the_deliveries_of_a_killed_one() {
+    let mut nodes = Nodes::start(3).await;
+    let (mut worker, mut nats) = (nodes.connect(1).await, nodes.connect(2).await);
+    nats.add_stream("S", json!({})).await;
+    let subject = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
+    nats.must("STREAM.CREATE.DEAD", json!({ "name": "DEAD", "subjects": [subject] })).await;
+    for _ in 0..300 {
+        nats.publish("S.a", "", "", "x").await;
+    }
+    nats.store("S.a", "", "x").await;
+    nats.add_consumer("S.c", json!({ "max_deliver": 1, "ack_wait": 2_000_000_000 })).await;
+    assert_eq!(worker.pull("S.c", json!({ "batch": 301 })).await.len(), 301);
+    nodes.cluster.kill_node(1);
+    let mut third = nodes.connect(3).await;
+    for it in [&mut nats, &mut third] {
+        it.ask("S.c", &json!({})).await;
+    }
+    eventually("all messages are given up", LONG, async || {
+        let info = nats.request("$JS.API.CONSUMER.INFO.S.c", "", "").await.body;
+        let info: Value = serde_json::from_str(&info).map_err(|it| it.to_string())?;
+        if info["ack_floor"]["stream_seq"] == 301 { Ok(()) } else { Err(info.to_string()) }
+    })
+    .await;
+    assert_eq!(nats.must("STREAM.INFO.DEAD", Value::Null).await["state"]["messages"], 301);
 }

@@ -5,6 +5,7 @@ mod consumers;
 mod differential;
 mod faults;
 mod peer;
+mod scenarios;
 mod streams;
 
 use std::time::Duration;

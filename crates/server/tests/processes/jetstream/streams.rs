@@ -32,7 +32,7 @@ async fn unsupported_options_are_refused_by_name() {
 
     let unused = json!({ "mirror": null, "sources": [], "compression": "none", "sealed": false });
     assert_eq!(nats.add_stream("S", unused).await["did_create"], true);
-    let overlapping = json!({ "name": "T", "subjects": ["*.a"] });
+    let overlapping = json!({ "name": "T", "subjects": ["S.a"] });
     assert_error(&nats.call("STREAM.CREATE.T", overlapping).await, 10065, "overlap");
     for (field, value) in [
         ("replay_policy", json!("original")),
@@ -42,6 +42,11 @@ async fn unsupported_options_are_refused_by_name() {
     ] {
         assert_error(&nats.try_add_consumer("S.c", json!({ field: value })).await, 10003, field);
     }
+    nats.store("S.a", "", "x").await;
+    assert_error(&nats.call("STREAM.MSG.DELETE.S", json!({ "seq": 1 })).await, 10057, "no_erase");
+    nats.add_stream("I", json!({ "retention": "interest" })).await;
+    let late = json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 });
+    assert_error(&nats.try_add_consumer("I.c", late).await, 10003, "at most 1");
     assert_error(&nats.call("STREAM.SNAPSHOT.S", Value::Null).await, 10003, "SNAPSHOT");
     assert_error(&nats.store("$JS.API.STREAM.CREATE.S", "", "{").await, 10025, "JSON");
     assert_error(&nats.store("S.a", "Nats-TTL: 5", "x").await, 10003, "Nats-TTL");
@@ -174,6 +179,39 @@ async fn calls_need_the_rights_on_their_stream() {
     };
     root.change_auth(&AuthChange::Grant { role: "app".into(), permission }).await.unwrap();
     assert_eq!(app.next("push").await.body, "shared");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_and_advisories_go_only_to_users_with_rights_on_the_stream() {
+    let nodes = Nodes::start(3).await;
+    let root = crate::auth::enable(&nodes.cluster).await;
+    let mut admin = Nats::connect(&nodes.addresses[0], "root").await;
+    let mut users = Vec::new();
+    for address in &nodes.addresses[..2] {
+        let mut app = Nats::connect(address, "app").await;
+        app.subscribe("push", "push").await;
+        app.subscribe("$JS.EVENT.>", "advisory").await;
+        users.push(app);
+    }
+    admin.subscribe("push", "push").await;
+    admin.add_stream("S", json!({})).await;
+    root.stream("app/jobs").create(StreamOptions::default()).await.unwrap();
+    root.stream("app/jobs").claim_subjects(&["jobs".to_owned()], false).await.unwrap();
+    eventually("the node knows the subject", LONG, async || {
+        let response = admin.request("jobs", "Nats-Expected-Stream: other", "").await;
+        response.status().map_or(Ok(()), |it| Err(it.to_owned()))
+    })
+    .await;
+    for (stream, subject) in [("S", "S.a"), ("app/jobs", "jobs")] {
+        admin.add_consumer(&format!("{stream}.p"), json!({ "deliver_subject": "push" })).await;
+        admin.store(subject, "", stream).await;
+        let delivery = admin.next("push").await;
+        admin.ack(&delivery, "+TERM").await;
+    }
+    for app in &mut users {
+        assert_eq!(app.next("push").await.body, "app/jobs");
+        assert!(app.next("advisory").await.subject.ends_with(".app/jobs.p"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

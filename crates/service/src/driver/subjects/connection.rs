@@ -198,10 +198,16 @@ impl SubjectConnection {
         let Counters { stored, store_failures, .. } = &self.subjects.counters;
         let counter = if result.is_ok() { stored } else { store_failures };
         counter.fetch_add(1, Relaxed);
-        let Ok(matches) = self.matches(reply) else { return };
-        let json = feed.acknowledgement(result);
-        let message =
-            &Message { subject: reply, reply: "", headers: b"", payload: json.as_bytes() };
+        if !reply.is_empty() {
+            let json = feed.acknowledgement(result);
+            let payload = json.as_bytes();
+            self.publish_unstored(&Message { subject: reply, reply: "", headers: b"", payload });
+        }
+    }
+
+    /// Publishes a message of the node itself to subscriptions only.
+    pub(super) fn publish_unstored(&mut self, message: &Message<'_>) {
+        let Ok(matches) = self.matches(message.subject) else { return };
         matches.live.publish(&mut self.rng, &mut self.outgoing.sending(message, &matches));
         self.unsubscribe_ended();
     }
@@ -210,6 +216,10 @@ impl SubjectConnection {
     pub(super) fn deliver_from_peer(&mut self, message: &Message<'_>, queues: &[String]) {
         if message.subject == LOOKUP_SUBJECT {
             return self.subjects.lookups.add(&String::from_utf8_lossy(message.payload));
+        }
+        if let Some((copy, recipients)) = self.subjects.open_copy(message) {
+            recipients.iter().for_each(|it| _ = self.outgoing.deliver(it, &copy));
+            return self.unsubscribe_ended();
         }
         let Ok(matches) = self.matches(message.subject) else { return };
         let queues = queues.iter().map(String::as_str);

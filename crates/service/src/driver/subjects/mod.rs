@@ -12,7 +12,9 @@
 //! receive them in order.
 
 mod connection;
+mod copies;
 mod direct;
+mod events;
 mod feed;
 mod lookups;
 mod peer;
@@ -34,6 +36,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 pub(crate) use self::connection::SubjectConnection;
+pub(crate) use self::copies::Copies;
+pub(crate) use self::events::Event;
 pub(crate) use self::peer::SubjectLinks;
 pub(crate) use self::subscription::{Subscriber, Subscription};
 

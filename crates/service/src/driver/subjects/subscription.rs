@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use atoll_cluster::auth::Protection;
 use atoll_cluster::subjects::{Interest, Message, Pattern, SubscriptionId};
 use atoll_transport::outbox::{Appended, Fill};
+use bytes::Bytes;
 
 /// A connection of a client that subscribes. Called from the tasks of publishers: must not block.
 pub(crate) trait Subscriber: Any + Send + Sync {
@@ -14,6 +15,10 @@ pub(crate) trait Subscriber: Any + Send + Sync {
     fn deliver(&self, name: &str, message: &Message<'_>) -> Appended;
     /// Whether its subscription to `pattern` may get the messages of a protected subject.
     fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool;
+    /// Whether it may get the deliveries of a JetStream consumer of this stream.
+    fn may_consume(&self, _stream: &Bytes) -> bool {
+        false
+    }
     /// Writes the buffer.
     fn flush(&self) -> Fill;
     /// Reports lost messages: `count` dropped at a full buffer, or an unknown number after a peer

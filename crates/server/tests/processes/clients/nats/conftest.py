@@ -11,9 +11,11 @@ LEFT_OUT = {
     # These publish to a subject with a wildcard, which is refused.
     "KVTest::test_kv_simple",
     "KVTest::test_key_validation_bypass",
-    # Subscribers don't get copies of API calls, or of what a push consumer delivers to another one.
+    # Subscribers don't get copies of API calls, nor other queue groups those of a push consumer.
     "JSMTest::test_consumer_with_name",
     "SubscribeTest::test_subscribe_push_config",
+    # Erases a message, which is refused.
+    "JSMTest::test_jsm_get_delete_msg",
     # Expects the bytes of nats-server's encoding.
     "JSMTest::test_stream_management",
     # These pass with a release build; the debug build misses their deadlines.

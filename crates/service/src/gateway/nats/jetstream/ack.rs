@@ -13,9 +13,12 @@ pub(super) struct Ack<'a> {
     pub(super) stream: &'a str,
     pub(super) consumer: &'a str,
     pub(super) offset: u64,
+    pub(super) sent: Sent,
     pub(super) verdict: Verdict,
     /// The pull request that follows `+NXT`.
     pub(super) next: Option<&'a [u8]>,
+    /// The text that follows `+TERM`.
+    pub(super) reason: &'a [u8],
 }
 
 #[derive(Deserialize)]
@@ -40,7 +43,10 @@ impl<'a> Ack<'a> {
     pub(super) fn parse(subject: &'a str, body: &'a [u8]) -> Option<Self> {
         let mut tokens = subject.strip_prefix("$JS.ACK.")?.split('.');
         let (stream, consumer) = (tokens.next()?, tokens.next()?);
-        let offset = tokens.nth(1)?.parse().ok().filter(|_| tokens.count() == 3)?;
+        let deliveries = tokens.next()?.parse().unwrap_or(0);
+        let offset = tokens.next()?.parse().ok()?;
+        let sequence = tokens.next().filter(|_| tokens.count() == 2)?.parse().unwrap_or(0);
+        let reason = body.strip_prefix(b"+TERM").unwrap_or_default().trim_ascii();
         let next = body.strip_prefix(b"+NXT");
         let verdict = match body {
             b"" | b"+ACK" | b"+OK" | [b'+', b'N', b'X', b'T', ..] => Verdict::Ack,
@@ -52,7 +58,8 @@ impl<'a> Ack<'a> {
             }
             _ => return None,
         };
-        Some(Self { stream, consumer, offset, verdict, next })
+        let sent = Sent { sequence, deliveries };
+        Some(Self { stream, consumer, offset, sent, verdict, next, reason })
     }
 }
 

@@ -10,9 +10,9 @@ use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
 use bytes::Bytes;
 
+use super::super::client::KEYSPACE;
 use super::consumer::Consumer;
 use super::dispatchers::Dispatchers;
-use super::stream_config::KEYSPACE;
 use crate::backoff::Backoff;
 
 /// The pause after a lookup, during which subjects gather for the next.

@@ -7,10 +7,10 @@ use atoll_cluster::Catalog;
 use atoll_cluster::subjects::Pattern;
 use serde::de::DeserializeOwned;
 
+use super::super::client::KEYSPACE;
 use super::dispatchers::Dispatchers;
 use super::error::ApiResult;
 use super::json::parse;
-use super::stream_config::KEYSPACE;
 use crate::rpc::access::Login;
 
 /// The name of all calls in the audit log.

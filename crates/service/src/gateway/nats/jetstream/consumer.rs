@@ -16,6 +16,8 @@ use super::error::unexpected_reply;
 use super::json::Stored;
 
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// For so many scans, a count follows the end of a stream that grows meanwhile.
+const FOLLOWING_SCANS_MAX: u64 = 1000;
 
 /// A handle to a consumer, which may not exist.
 #[derive(Clone)]
@@ -36,6 +38,12 @@ impl ConsumerState {
     pub(super) fn new(info: PullInfo) -> Result<Self, Failure> {
         let Stored { created, config } = Stored::decode(&info.options.metadata)?;
         Ok(Self { info, config, created })
+    }
+
+    /// The offset at which it was told to begin, if its cursor is below that; otherwise 0. A cursor
+    /// is never beyond the end of its stream, so scans have to begin here.
+    pub(super) fn later_start(&self) -> u64 {
+        Some(self.config.opt_start_seq).filter(|it| *it > self.info.cursor).unwrap_or(0)
     }
 }
 
@@ -76,11 +84,15 @@ impl Consumer {
     /// Counts the matches after those that `scanned` returned. It stops after `scans` further
     /// scans if it has found any, and takes the rest of the stream to match.
     pub(super) async fn count_after(&self, scanned: &Scanned, scans: u64) -> Result<u64, Failure> {
-        let (mut count, mut from, end) = (scanned.more, scanned.counted_to, scanned.seen.next);
+        let (mut count, mut from, mut end) = (scanned.more, scanned.counted_to, scanned.seen.next);
         let mut made = 0;
         while from < end && (count == 0 || made < scans) {
             let next = self.scan(from, 0).await?;
             (count, from, made) = (count + next.more, next.counted_to.max(from + 1), made + 1);
+            if count == 0 && made < FOLLOWING_SCANS_MAX {
+                // A match may have been overwritten since the first scan (JETSTREAM-3).
+                end = next.seen.next;
+            }
         }
         Ok(count + end.saturating_sub(from))
     }
@@ -113,6 +125,15 @@ impl Consumer {
     pub(super) async fn settle(&self, verdicts: Vec<(u64, Verdict)>) -> Result<(), Failure> {
         let op = PullOp::Settle { consumer: self.name.clone(), verdicts };
         self.stream.pull_command(op).await.map(drop)
+    }
+
+    /// Confirms reports and claims the next messages to report; see [`PullOp::Report`].
+    pub(super) async fn report(&self, reported: Vec<u64>) -> Result<Vec<(u64, u64)>, Failure> {
+        let op = PullOp::Report { consumer: self.name.clone(), reported };
+        match self.stream.pull_command(op).await? {
+            PullReply::UsedUp(all) => Ok(all),
+            _ => Err(unexpected_reply()),
+        }
     }
 }
 

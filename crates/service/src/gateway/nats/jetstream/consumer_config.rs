@@ -33,7 +33,7 @@ pub(super) struct ConsumerConfig {
     description: String,
     pub(super) deliver_policy: DeliverPolicy,
     #[serde(skip_serializing_if = "is_default")]
-    opt_start_seq: u64,
+    pub(super) opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
     opt_start_time: Option<String>,
     pub(super) ack_policy: AckPolicy,
@@ -112,6 +112,11 @@ enum ReplayPolicy {
 impl ConsumerConfig {
     pub(super) fn is_push(&self) -> bool {
         !self.deliver_subject.is_empty()
+    }
+
+    /// Whether each of its receivers gets every message.
+    pub(super) fn is_broadcast(&self) -> bool {
+        self.is_push() && self.deliver_group.is_empty()
     }
 
     /// Whether a client made it for an ordered push subscription, which is never resumed after its

@@ -69,13 +69,14 @@ pub(super) async fn create(
     if stream_name != subject.stream {
         return Err(ApiError::other_stream());
     }
-    let stream_config = StreamConfig::of(subject.stream, &stream.describe().await?)?.config;
+    let described = stream.describe().await?;
+    let retention = StreamConfig::of(subject.stream, &described)?.config.retention;
     set_name(&mut config, &subject)?;
     config.normalize(call.replicas())?;
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;
     }
-    let is_work_queue = stream_config.retention == Retention::WorkQueue;
+    let is_work_queue = retention == Retention::WorkQueue;
     if is_work_queue {
         check_work_queue(&stream, &config, None).await?;
     }
@@ -87,7 +88,9 @@ pub(super) async fn create(
             None if action == CreateAction::Update => {
                 return Err(ApiError::new(JsCode::ConsumerDoesNotExist, "consumer does not exist"));
             }
-            None => (Clock::wall().0, None),
+            None => {
+                check_start(&config, retention, described.next).map(|()| (Clock::wall().0, None))?
+            }
             Some(old) => {
                 check_update(call, &consumer, &config, action, &old.config)?;
                 (old.created, Some(old.info.version))
@@ -173,6 +176,13 @@ fn set_name(config: &mut ConsumerConfig, subject: &CreateSubject<'_>) -> ApiResu
     Ok(())
 }
 
+/// Refuses a start beyond the end of an interest stream, which would keep the messages before it.
+fn check_start(config: &ConsumerConfig, retention: Retention, next: u64) -> ApiResult<()> {
+    let start = config.opt_start_seq;
+    let text = format!("opt_start_seq is {start}, but at most {next} on this interest stream");
+    first_broken(&[(retention == Retention::Interest && start > next, JsCode::BadRequest, &text)])
+}
+
 async fn check_deliver_subject(call: &Call<'_>, stream: &Stream, subject: &str) -> ApiResult<()> {
     let protection = call.node.ctx.subjects.protected().borrow().of(subject);
     if let Some(protection) = protection {
@@ -205,7 +215,11 @@ async fn check_work_queue(
         |it: &PullInfo| it.options.filters.is_empty() || it.options.filters.iter().any(overlaps);
     let pulls_without_acks = !config.is_push() && config.ack_policy == AckPolicy::None;
     first_broken(&[
-        (pulls_without_acks, JsCode::PullNeedsAck, "consumer in pull mode requires ack policy"),
+        (
+            pulls_without_acks,
+            JsCode::PullNeedsAck,
+            "consumer in pull mode requires explicit ack policy on workqueue stream",
+        ),
         (
             config.ack_policy != AckPolicy::Explicit,
             JsCode::WorkQueueAck,
@@ -313,16 +327,17 @@ pub(super) async fn list(call: &Call<'_>, stream: &str) -> ApiResult {
 
 async fn describe(call: &Call<'_>, consumer: &Consumer, mut state: ConsumerState) -> ApiResult {
     // Clients add the delivered and the pending messages, so both should be of one version.
-    let mut scanned = consumer.scan(0, 0).await?;
+    let start = state.later_start();
+    let mut scanned = consumer.scan(start, 0).await?;
     for _ in 0..READS_MAX {
         if scanned.seen.version == state.info.version {
             break;
         }
-        (state, scanned) = tokio::try_join!(consumer.load(), consumer.scan(0, 0))?;
+        (state, scanned) = tokio::try_join!(consumer.load(), consumer.scan(start, 0))?;
     }
     let pending = consumer.count_after(&scanned, PENDING_SCANS_MAX).await?;
     let ConsumerState { info, config, created } = state;
-    let delivered = (info.sequence, info.cursor.saturating_sub(1));
+    let delivered = (info.sequence, info.cursor.max(start).saturating_sub(1));
     let position = |(sequence, offset)| json!({ "consumer_seq": sequence, "stream_seq": offset });
     let (stream, name) = consumer.names();
     let waiting = call.node.count_waiting(consumer).await;

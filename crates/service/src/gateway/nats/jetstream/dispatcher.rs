@@ -3,6 +3,9 @@
 //! Each round reads a page, assigns its messages to receivers in turn, claims them and delivers
 //! them. A claim names the consumer's version, so of several nodes that read the same page one
 //! wins and the others read again. With nothing to deliver, a read waits at the shard's leader.
+//!
+//! The node that wins sends copies to the other plain subscribers of a push consumer. So that they
+//! arrive in order, a node takes over from another one only after a pause.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Rng};
 use atoll_client::Message;
-use atoll_client::pull::{Scanned, Seen, Sent, TAKEN_MAX, Verdict};
+use atoll_client::pull::{Acks, Scanned, Seen, Sent, TAKEN_MAX, Verdict};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -18,10 +21,12 @@ use super::super::client::NatsClient;
 use super::consumer::{Consumer, ConsumerState};
 use super::consumer_config::{ConsumerConfig, WAITING_MAX};
 use super::dispatchers::Dispatchers;
+use super::error::is_gone;
 use super::inbox::Inbox;
 use super::page::{Delivery, Page, Read};
 use super::receiver::{Admission, Demand, Receiver, size};
 use crate::backoff::Backoff;
+use crate::driver::Copies;
 
 /// The longest time between two reads. A dispatcher without receivers ends after it.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,6 +40,9 @@ const GROUP_JITTER_MS: u64 = 4;
 const TURN_MAX: Duration = Duration::from_millis(200);
 /// So many skipped messages are worth a command that moves the cursor.
 const SKIPPED_MAX: u64 = 1000;
+/// The time that the copies of another node's deliveries have to arrive before this node's own.
+const TAKEOVER_PAUSE: Duration = Duration::from_millis(500);
+const EXCEEDS_MAX_BYTES: &str = "409 Message Size Exceeds MaxBytes";
 
 pub(super) enum Input {
     Pull(Box<Receiver>),
@@ -66,8 +74,23 @@ pub(super) struct Dispatcher {
     active_at: Option<Instant>,
     /// The first claim since it last had nothing to deliver, or paused.
     turn_began_at: Option<Instant>,
+    /// The consumer's last delivery that it knows of.
+    sequence: u64,
+    /// It claims nothing before this time, because another node delivers.
+    takeover_at: Instant,
+    /// When it last asked for a check for used-up deliveries; `None` if one is due.
+    checked_at: Option<Instant>,
     rng: Rng,
     backoff: Backoff,
+}
+
+/// Who gets the first messages of a page. Receivers are given by their index.
+#[derive(Default)]
+struct Plan {
+    /// The receiver of each message.
+    receivers: Vec<usize>,
+    /// Those among them that have no bytes left for the message after theirs.
+    full: Vec<usize>,
 }
 
 /// What a dispatcher waits for.
@@ -100,6 +123,9 @@ impl Dispatcher {
             read_at: Instant::now(),
             active_at: None,
             turn_began_at: None,
+            sequence: 0,
+            takeover_at: Instant::now(),
+            checked_at: None,
         }
     }
 
@@ -134,7 +160,7 @@ impl Dispatcher {
                 consumer: self.consumer.clone(),
                 budget: self.node.page_bytes.clone(),
                 known: self.state.as_ref().filter(|_| !self.has_claimed).map(|it| it.info.version),
-                from: self.from,
+                from: self.from.max(self.later_start()),
                 limit: (if binds { u64::MAX } else { demand }).clamp(1, TAKEN_MAX as u64),
                 expects_messages,
             };
@@ -145,6 +171,10 @@ impl Dispatcher {
                 self.backoff.reset();
             }
         }
+    }
+
+    fn later_start(&self) -> u64 {
+        self.state.as_ref().map_or(0, ConsumerState::later_start)
     }
 
     fn demands(&mut self) -> impl Iterator<Item = Demand> {
@@ -231,17 +261,24 @@ impl Dispatcher {
         let mut page = page?;
         self.has_claimed = false;
         self.read_at = Instant::now();
-        let is_outdated = page.state.is_some() && std::mem::take(&mut self.from) > 0;
+        let is_outdated = page.state.as_ref().is_some_and(|new| {
+            std::mem::take(&mut self.from) > 0 || new.later_start() != self.later_start()
+        });
         let Some(mut state) = page.state.take().or(self.state.take()) else { return Ok(()) };
         self.admit(&state.config);
         self.bind(&state.config);
+        self.note_deliveries(&state);
         let result = if is_outdated || state.info.version != page.scanned.seen.version {
             Ok(true)
         } else if page.scanned.due.is_empty() && page.scanned.fresh.is_empty() {
             self.skip(&state, &page.scanned).await.map(|()| true)
+        } else if self.read_at < self.takeover_at {
+            self.idle = Some((page.scanned.seen, self.takeover_at));
+            Ok(true)
         } else {
             self.deliver(&mut state, &page).await
         };
+        self.check_used_up(&state);
         self.state = Some(state);
         drop(page);
         let is_turn_over = self.turn_began_at.take_if(|it| it.elapsed() > TURN_MAX).is_some();
@@ -279,6 +316,29 @@ impl Dispatcher {
         self.receivers.extend(new.into_iter().map(|inbox| Receiver::push(inbox, config)));
     }
 
+    /// Leaves the deliveries to another node that has made the last one and sends copies here.
+    fn note_deliveries(&mut self, state: &ConsumerState) {
+        if std::mem::replace(&mut self.sequence, state.info.sequence) != state.info.sequence
+            && state.config.is_broadcast()
+            && (self.read_at < self.takeover_at || self.copies(&state.config).has_peers())
+        {
+            self.takeover_at = self.read_at + TAKEOVER_PAUSE;
+            self.receivers.iter_mut().for_each(|it| it.end_batch(&self.consumer));
+        }
+    }
+
+    /// Asks for a check after a last delivery, and at intervals for those of a failed node.
+    fn check_used_up(&mut self, state: &ConsumerState) {
+        let options = &state.info.options;
+        if options.deliveries_max > 0
+            && options.acks != Acks::None
+            && self.checked_at.is_none_or(|it| it.elapsed() >= ROUND_INTERVAL)
+        {
+            self.checked_at = Some(Instant::now());
+            self.node.check_used_up(&self.consumer);
+        }
+    }
+
     /// Goes past the messages of an empty page, and records that the consumer is in use.
     async fn skip(&mut self, state: &ConsumerState, scanned: &Scanned) -> Result<(), Failure> {
         let Scanned { seen, now, resume, more, .. } = *scanned;
@@ -288,7 +348,13 @@ impl Dispatcher {
             return self.keep_alive(state).await;
         }
         self.turn_began_at = None;
-        self.receivers.iter_mut().for_each(Receiver::on_drained);
+        if more == 0 {
+            self.receivers.iter_mut().for_each(Receiver::on_drained);
+        } else {
+            let add =
+                |ahead: u64, it: &mut Receiver| ahead.saturating_add(it.on_held_back(more, ahead));
+            self.receivers.iter_mut().fold(0, add);
+        }
         if resume >= state.info.cursor.saturating_add(SKIPPED_MAX) {
             self.from = 0;
             return self.consumer.take(seen.version, Vec::new(), resume).await.map(drop);
@@ -317,47 +383,45 @@ impl Dispatcher {
         {
             sleep(Duration::from_millis(jitter)).await;
         }
-        let Scanned { seen, due, fresh, resume, .. } = &page.scanned;
-        let plan = self.plan(state, page);
+        let Plan { receivers: plan, full } = self.plan(state, page);
         if plan.is_empty() {
             return self.keep_alive(state).await.map(|()| false);
         }
-        let offsets: Vec<_> =
-            due.iter().chain(fresh).take(plan.len()).map(|it| it.offset).collect();
-        let cursor = match offsets.get(due.len()..) {
-            Some(taken) if taken.len() == fresh.len() => *resume,
-            Some([.., last]) => last + 1,
-            _ => 0,
-        };
         let reserve = |((message, _), at): ((&Message, u64), &usize)| {
             self.receivers[*at].inbox.reserve(message.cost() as usize)
         };
         let _reserved: Vec<_> = page.messages().zip(&plan).map(reserve).collect();
-        (self.from, self.has_claimed) = (0, true);
-        let taken = self.consumer.take(seen.version, offsets, cursor).await?;
-        self.active_at = Some(Instant::now());
-        self.turn_began_at = self.turn_began_at.or(self.active_at);
-        // New messages that were removed since the read are not pending (JETSTREAM-3).
-        let mut removed = taken.iter().skip(due.len()).filter(|it| it.is_none()).count() as u64;
+        let claimed = self.claim(page, plan.len()).await?;
+        let copies = self.copies(&state.config);
         let (mut served, mut returned) = (Vec::new(), Vec::new());
-        for (index, ((message, pending), (sent, at))) in
-            page.messages().zip(taken.into_iter().zip(&plan)).enumerate()
-        {
-            let Some(sent) = sent else {
-                removed -= u64::from(index >= due.len());
-                continue;
-            };
-            let pending = pending.saturating_sub(removed);
+        for (((message, _), claimed), at) in page.messages().zip(claimed).zip(&plan) {
+            let Some((sent, pending)) = claimed else { continue };
             let delivery = Delivery::new(&self.consumer, &state.config, message, sent, pending);
-            if !self.receivers[*at].deliver(&delivery.message()) {
+            let receiver = &mut self.receivers[*at];
+            let is_taken = receiver.deliver(&delivery.message());
+            let is_copied = copies.send(&delivery.message(), &receiver.inbox.subscription);
+            if !(is_taken || is_copied && state.config.is_broadcast()) {
                 returned.push((message.offset, Verdict::Nak { delay_ms: 0 }));
             }
-            state.info.sequence = sent.sequence;
+            if sent.deliveries == state.info.options.deliveries_max {
+                self.checked_at = None;
+            }
+            (state.info.sequence, self.sequence) = (sent.sequence, sent.sequence);
             served.push(*at);
         }
         served.sort_unstable();
-        served.dedup();
-        served.iter().for_each(|at| self.receivers[*at].end_batch(&self.consumer));
+        for (at, receiver) in self.receivers.iter_mut().enumerate() {
+            if served.binary_search(&at).is_ok()
+                || state.config.is_broadcast() && !served.is_empty()
+            {
+                // In one write with the messages. Some clients miss a status that comes later.
+                if full.contains(&at) {
+                    receiver.close_with_rest(EXCEEDS_MAX_BYTES);
+                }
+                receiver.end_batch(&self.consumer);
+            }
+        }
+        copies.end_batch().await;
         self.receivers.rotate_left(plan.last().map_or(0, |at| at + 1));
         if !returned.is_empty() {
             self.consumer.settle(returned).await?;
@@ -365,18 +429,57 @@ impl Dispatcher {
         Ok(!served.is_empty())
     }
 
-    /// Returns the index of the receiver of each of the page's first messages.
-    fn plan(&mut self, state: &ConsumerState, page: &Page) -> Vec<usize> {
+    /// Claims the first `count` messages of the page. Returns the delivery of each, with the number
+    /// of new messages after it (JETSTREAM-3).
+    async fn claim(
+        &mut self,
+        page: &Page,
+        count: usize,
+    ) -> Result<Vec<Option<(Sent, u64)>>, Failure> {
+        let Scanned { seen, due, fresh, resume, .. } = &page.scanned;
+        let offsets: Vec<_> = due.iter().chain(fresh).take(count).map(|it| it.offset).collect();
+        let cursor = match offsets.get(due.len()..) {
+            Some(taken) if taken.len() == fresh.len() => *resume,
+            Some([.., last]) => last + 1,
+            _ => 0,
+        };
+        (self.from, self.has_claimed) = (0, true);
+        let taken = self.consumer.take(seen.version, offsets, cursor).await?;
+        self.active_at = Some(Instant::now());
+        self.turn_began_at = self.turn_began_at.or(self.active_at);
+        // New messages that were removed since the read are not pending, but their successors are.
+        let mut removed = taken.iter().skip(due.len()).filter(|it| it.is_none()).count() as u64;
+        let mut successors = 0;
+        if removed > 0 && page.later == 0 && cursor == *resume {
+            let count =
+                async { self.consumer.count_after(&self.consumer.scan(0, 0).await?, 0).await };
+            successors = count.await.unwrap_or(removed);
+        }
+        let with_pending = |(index, ((_, pending), sent)): (usize, ((_, u64), Option<Sent>))| {
+            removed -= u64::from(sent.is_none() && index >= due.len());
+            sent.map(|it| (it, pending.saturating_sub(removed) + successors))
+        };
+        Ok(page.messages().zip(taken).enumerate().map(with_pending).collect())
+    }
+
+    /// Finds those who get a copy of each delivery.
+    fn copies(&self, config: &ConsumerConfig) -> Copies {
+        let (ctx, (stream, _)) = (&self.node.ctx, self.consumer.names());
+        Copies::new(&ctx.subjects, &config.deliver_subject, stream, ctx.format())
+    }
+
+    /// Assigns the page's first messages to receivers.
+    fn plan(&mut self, state: &ConsumerState, page: &Page) -> Plan {
         let demands: Vec<_> = self.demands().collect();
         let is_ready = |(at, it): &(usize, Demand)| {
             it.messages > 0 && self.receivers[*at].admission == Admission::Admitted
         };
         let mut ready: VecDeque<_> = demands.into_iter().enumerate().filter(is_ready).collect();
-        let mut plan = Vec::new();
+        let mut plan = Plan::default();
         for (message, pending) in page.messages().take(TAKEN_MAX) {
             // The number of deliveries is not known yet; its digits hardly matter.
-            let sent =
-                Sent { sequence: state.info.sequence + plan.len() as u64 + 1, deliveries: 1 };
+            let sequence = state.info.sequence + plan.receivers.len() as u64 + 1;
+            let sent = Sent { sequence, deliveries: 1 };
             let measure = || {
                 size(
                     &Delivery::new(&self.consumer, &state.config, message, sent, pending).message(),
@@ -388,20 +491,15 @@ impl Dispatcher {
                 if bytes <= left.bytes {
                     (left.messages, left.bytes) = (left.messages - 1, left.bytes - bytes);
                     ready.extend((left.messages > 0).then_some((at, left)));
-                    plan.push(at);
+                    plan.receivers.push(at);
                     break;
                 }
-                // One that gets messages in this round is told in the next, after them.
-                if !plan.contains(&at) {
-                    self.receivers[at].close_with_rest("409 Message Size Exceeds MaxBytes");
+                match plan.receivers.contains(&at) {
+                    true => plan.full.push(at),
+                    false => self.receivers[at].close_with_rest(EXCEEDS_MAX_BYTES),
                 }
             }
         }
         plan
     }
-}
-
-/// Whether a failure means that there is no such consumer.
-fn is_gone(failure: &Failure) -> bool {
-    matches!(failure.code, Code::NotFound | Code::InvalidArgument | Code::Unsupported)
 }

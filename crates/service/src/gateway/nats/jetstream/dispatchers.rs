@@ -3,20 +3,22 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use atoll_base::ClusterFormat;
 use atoll_client::{Keyspace, Stream};
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
+use super::super::client::KEYSPACE;
+use super::advisories::Advisories;
 use super::consumer::Consumer;
 use super::dispatcher::{Dispatcher, Input};
-use super::stream_config::KEYSPACE;
 use crate::driver::NodeContext;
 use crate::mutex::lock;
 use crate::rpc::access::Access;
 use crate::rpc::deadline::stopped;
 use crate::spawn::{OnPanic, Scope, spawn};
 
-/// Consumers that have receivers on one node.
+/// Consumers that have receivers on one node, and those that it checks for used-up deliveries.
 const DISPATCHERS_MAX: usize = 10_000;
 /// Pull requests on one node.
 const WAITING_MAX: usize = 100_000;
@@ -31,10 +33,13 @@ pub(in super::super) struct Dispatchers {
     pub(super) ctx: Arc<NodeContext>,
     /// With all rights.
     pub(super) keyspace: Keyspace,
+    pub(super) advisories: Advisories,
     pub(super) waiting: Arc<Semaphore>,
     pub(super) page_bytes: Arc<Semaphore>,
     /// By stream and consumer. Senders are cloned only under this lock.
     running: Mutex<HashMap<(Bytes, Bytes), mpsc::Sender<Input>>>,
+    /// The tasks that report used-up deliveries. They are woken only under this lock.
+    reporting: Mutex<HashMap<(Bytes, Bytes), mpsc::Sender<()>>>,
     stop: watch::Receiver<bool>,
 }
 
@@ -43,9 +48,14 @@ impl Dispatchers {
         Arc::new(Self {
             ctx: access.ctx.clone(),
             keyspace: access.client.keyspace(KEYSPACE),
+            advisories: Advisories {
+                subjects: access.ctx.subjects.clone(),
+                client: access.client.clone(),
+            },
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
             running: Mutex::default(),
+            reporting: Mutex::default(),
             stop,
         })
     }
@@ -83,6 +93,39 @@ impl Dispatchers {
             }
         });
         Some(sender)
+    }
+
+    /// Checks soon whether a consumer has used-up deliveries to report, and goes on while a message
+    /// is in its last delivery. Does nothing before cluster format 4.
+    pub(super) fn check_used_up(self: &Arc<Self>, consumer: &Consumer) {
+        let mut reporting = lock(&self.reporting);
+        if let Some(wake) = reporting.get(&key(consumer)).filter(|it| !it.is_closed()) {
+            let _ = wake.try_send(());
+            return;
+        }
+        if self.ctx.format() < ClusterFormat::V4 || reporting.len() >= DISPATCHERS_MAX {
+            return;
+        }
+        let (wake, mut wakes) = mpsc::channel(1);
+        reporting.insert(key(consumer), wake);
+        let (node, consumer) = (self.clone(), consumer.clone());
+        let report = async move {
+            loop {
+                node.advisories.report_used_up(&consumer, &mut wakes).await;
+                let mut reporting = lock(&node.reporting);
+                if wakes.is_empty() {
+                    reporting.remove(&key(&consumer));
+                    return;
+                }
+            }
+        };
+        let stop = self.stop.clone();
+        spawn(Scope::Isolated, async move {
+            tokio::select! {
+                () = report => {}
+                () = stopped(stop) => {}
+            }
+        });
     }
 
     /// Has a push consumer deliver to this node's subscriptions. Returns false if it must be tried

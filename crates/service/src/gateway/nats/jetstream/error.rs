@@ -70,6 +70,11 @@ pub(super) fn is_denial(failure: &Failure) -> bool {
     matches!(failure.code, Code::PermissionDenied | Code::Unauthenticated)
 }
 
+/// Whether a failure means that there is no such consumer.
+pub(super) fn is_gone(failure: &Failure) -> bool {
+    matches!(failure.code, Code::NotFound | Code::InvalidArgument | Code::Unsupported)
+}
+
 /// The failure for a reply of another kind than its command has.
 pub(super) fn unexpected_reply() -> Failure {
     Failure::new(Code::Internal, "the reply does not fit the command on a stream")

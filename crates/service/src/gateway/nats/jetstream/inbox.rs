@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_base::Failure;
-use atoll_client::{Action, Header};
+use atoll_client::Header;
 use atoll_cluster::subjects::{Message, check_subject};
 use atoll_transport::outbox::Fill;
 use bytes::Bytes;
@@ -15,9 +15,7 @@ use bytes::Bytes;
 use super::super::client::{NatsClient, quoted};
 use super::consumer_config::ConsumerConfig;
 use super::error::is_denial;
-use super::stream_config::KEYSPACE;
 use crate::driver::{Subjects, Subscription};
-use crate::mutex::lock;
 
 /// No messages are claimed for a client while so many bytes wait in its buffer.
 const BUFFER_BYTES_HIGH: usize = 2 << 20;
@@ -26,7 +24,7 @@ const BUFFER_BYTES_HIGH: usize = 2 << 20;
 pub(super) struct Inbox {
     subjects: Arc<Subjects>,
     pub(super) client: Arc<NatsClient>,
-    subscription: Arc<Subscription>,
+    pub(super) subscription: Arc<Subscription>,
     /// The subject of responses and statuses.
     subject: String,
 }
@@ -96,7 +94,7 @@ impl Inbox {
 
     /// Checks that the client may consume a stream.
     pub(super) fn check_rights(&self, stream: &Bytes) -> Result<(), Failure> {
-        lock(&self.client.login).check_stream(Action::ReadWrite, KEYSPACE, stream)
+        self.client.check_consumer(stream)
     }
 
     /// Tells the client that it may no longer get messages here.

@@ -17,6 +17,10 @@ use super::json::{Unknown, format_time};
 use super::stream_config::StreamConfig;
 use crate::jetstream_code::JsCode;
 
+const NO_ERASING: &str = "message not deleted: erasing is not supported, since its bytes stay on \
+    disk until the log and the data are compacted; set no_erase to true to delete it without \
+    erasing";
+
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct GetRequest {
@@ -31,9 +35,8 @@ struct GetRequest {
 #[serde(default)]
 struct DeleteRequest {
     seq: u64,
-    /// No removed message is overwritten.
-    #[serde(rename = "no_erase")]
-    _no_erase: bool,
+    /// Without it the caller asks that the message's bytes are overwritten on disk.
+    no_erase: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -137,7 +140,7 @@ fn select(filter: &Option<Bytes>) -> Select {
 
 pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
-    let DeleteRequest { seq, mut unknown, .. } = call.request()?;
+    let DeleteRequest { seq, no_erase, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
     let is_denied = StreamConfig::of(name, &described)?.config.deny_delete;
@@ -145,6 +148,7 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
         (is_denied, JsCode::DeleteFailed, "message delete not permitted"),
         (seq >= described.next, JsCode::DeleteFailed, "stream store EOF"),
         (seq < described.first, JsCode::DeleteFailed, "no message found"),
+        (!no_erase, JsCode::DeleteFailed, NO_ERASING),
     ])?;
     match remove(&stream, &None, seq, seq + 1).await? {
         0 => Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found"))),

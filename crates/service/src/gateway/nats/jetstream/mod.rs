@@ -16,11 +16,14 @@
 //!   waits may begin before earlier acks are committed, so an ack after its
 //!   timeout may not prevent the redelivery.
 //! - JETSTREAM-3 A delivery counts 0 pending messages exactly if no match follows it. Clients end
-//!   their listings of keys there.
+//!   their listings of keys there. A message that was overwritten is either delivered, or its
+//!   successor is counted.
 //! - JETSTREAM-4 A consumer's info reaches a client after the deliveries of this node that it counts.
 //! - JETSTREAM-5 A receiver's rights are checked before each claim.
+//! - JETSTREAM-6 A message is given up only after streams have stored or refused its advisory.
 
 mod ack;
+mod advisories;
 mod binding;
 mod call;
 mod consumer;

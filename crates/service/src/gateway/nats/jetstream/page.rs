@@ -24,7 +24,7 @@ const BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Page {
     pub(super) scanned: Scanned,
     /// The matches after its messages; 0 only if there are none.
-    later: u64,
+    pub(super) later: u64,
     /// Present if the version is not the known one.
     pub(super) state: Option<ConsumerState>,
     _bytes: Option<OwnedSemaphorePermit>,

@@ -179,6 +179,9 @@ impl Receiver {
         } else if exceeds(request.max_bytes, config.max_bytes) {
             format!("Exceeded MaxRequestMaxBytes of {}", config.max_bytes)
         } else if waiting >= config.max_waiting {
+            // A client that expects heartbeats asks again when they fail. On a status it would do
+            // so at once, and without end.
+            self.is_closed |= self.heartbeat.is_some();
             "Exceeded MaxWaiting".to_owned()
         } else {
             return;
@@ -211,16 +214,22 @@ impl Receiver {
 
     /// Buffers a delivery, and returns whether it was taken. Call [`Self::end_batch`] soon.
     pub(super) fn deliver(&mut self, message: &Message<'_>) -> bool {
+        let is_taken = self.inbox.put(message);
         match &mut self.kind {
             Kind::Pull(pull) => {
                 pull.messages_left = pull.messages_left.saturating_sub(1);
                 pull.bytes_left = pull.bytes_left.map(|it| it.saturating_sub(size(message)));
-                self.is_closed |= pull.messages_left == 0 || pull.bytes_left == Some(0);
+                match (pull.messages_left, pull.bytes_left) {
+                    (0, None) | (_, Some(0)) => self.is_closed = true,
+                    // A client that counts bytes would wait for the rest.
+                    (0, Some(_)) => self.close_with_rest("409 Batch Completed"),
+                    _ => {}
+                }
             }
             Kind::Push(Some(flow)) => flow.sent += size(message),
             Kind::Push(None) => {}
         }
-        self.inbox.put(message)
+        is_taken
     }
 
     pub(super) fn end_batch(&mut self, consumer: &Consumer) {
@@ -258,11 +267,23 @@ impl Receiver {
         if !pull.request.no_wait || self.admission != Admission::Admitted {
             return;
         }
-        if pull.messages_left < pull.request.batch.unsigned_abs() {
-            self.close_with_rest("408 Request Timeout");
-        } else if pull.expires_at.is_none() {
+        if pull.has_messages() || pull.expires_at.is_none() {
             self.close("404 No Messages");
         }
+    }
+
+    /// Ends a request that does not wait, if the `ahead` messages that other requests ask for are
+    /// more than the `held` ones that `max_ack_pending` holds back. Returns what it still asks for.
+    pub(super) fn on_held_back(&mut self, held: u64, ahead: u64) -> u64 {
+        let Kind::Pull(pull) = &self.kind else { return 0 };
+        if !self.is_open() || self.admission != Admission::Admitted {
+            return 0;
+        }
+        if pull.request.no_wait && !pull.has_messages() && ahead > held {
+            self.close("408 Requests Pending");
+            return 0;
+        }
+        pull.messages_left
     }
 
     fn expires_at(&self) -> Option<Instant> {
@@ -296,6 +317,12 @@ impl Receiver {
             status += &format!("\r\nNats-Consumer-Stalled: {reply}");
         }
         self.inbox.status(status);
+    }
+}
+
+impl Pull {
+    fn has_messages(&self) -> bool {
+        self.messages_left < self.request.batch.unsigned_abs()
     }
 }
 

@@ -134,15 +134,24 @@ impl Session {
                 Call { node: &self.node, login: lock(&self.client.login).clone(), body: b"" };
             let settled = async {
                 let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
-                consumer
-                    .settle(acks.iter().map(|(_, it)| (it.offset, it.verdict)).collect())
-                    .await?;
-                Ok::<_, ApiError>(consumer)
+                let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
+                let reported = self.node.advisories.report_terminated(&consumer, &all);
+                // Without its advisory a termination has no effect (JETSTREAM-6).
+                let refused = reported.await.err().map(|_| Verdict::Term);
+                let accepted = all.iter().filter(|it| Some(it.verdict) != refused);
+                consumer.settle(accepted.map(|it| (it.offset, it.verdict)).collect()).await?;
+                if all.iter().any(|it| matches!(it.verdict, Verdict::Nak { .. })) {
+                    self.node.check_used_up(&consumer);
+                }
+                Ok::<_, ApiError>((consumer, refused))
             };
             let settled = settled.await;
             for (envelope, ack) in &acks {
                 match (&settled, self.inbox(*envelope), ack.next) {
-                    (Ok(consumer), Some(inbox), Some(next)) => {
+                    (Ok((_, refused)), Some(inbox), _) if Some(ack.verdict) == *refused => {
+                        inbox.status(503);
+                    }
+                    (Ok((consumer, _)), Some(inbox), Some(next)) => {
                         self.pull(consumer, inbox, envelope.arrived_at, next).await;
                     }
                     (Ok(_), Some(inbox), None) => inbox.respond(b"", b""),

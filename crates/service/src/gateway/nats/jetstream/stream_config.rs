@@ -12,8 +12,6 @@ use super::error::{ApiError, ApiResult, first_broken};
 use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis};
 use crate::jetstream_code::JsCode;
 
-/// The keyspace of all JetStream streams.
-pub(super) const KEYSPACE: &str = "default";
 const DUPLICATE_WINDOW: u64 = 120_000 * NANOS_PER_MS;
 const MAX_AGE_MIN: u64 = 100 * NANOS_PER_MS;
 
@@ -147,7 +145,6 @@ impl StreamConfig {
                 BTreeSet::from_iter(&self.subjects).len() < self.subjects.len(),
                 "duplicate subjects detected",
             ),
-            invalid(has_subject("$JS."), "subjects overlap with jetstream api"),
             invalid(
                 name.starts_with("OBJ_") && has_subject("$O."),
                 "the object store is not supported",

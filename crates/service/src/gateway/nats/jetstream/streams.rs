@@ -9,11 +9,12 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::super::client::KEYSPACE;
 use super::call::{Call, is_name, subjects_of};
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult};
 use super::json::{Stored, Unknown, format_time};
-use super::stream_config::{KEYSPACE, StreamConfig};
+use super::stream_config::StreamConfig;
 use crate::driver::Clock;
 use crate::jetstream_code::JsCode;
 
@@ -80,6 +81,7 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
         return Err(ApiError::invalid_stream("stream name is not valid"));
     }
     let catalog = call.catalog().await?;
+    check_api_overlap(&catalog, &stream, &patterns)?;
     let mut is_new = false;
     if find(&stream).await?.is_none() {
         call.check_subjects()?;
@@ -129,6 +131,7 @@ pub(super) async fn update(call: &Call<'_>, name: &str) -> ApiResult {
     let changes_subjects = subjects_of(&catalog, &stream) != patterns;
     if changes_subjects {
         call.check_subjects()?;
+        check_api_overlap(&catalog, &stream, &patterns)?;
         check_overlap(&catalog, &stream, &patterns)?;
     }
     stream.pull_command(config.update(old.created)).await.map_err(not_configured)?;
@@ -166,6 +169,23 @@ fn check_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -> Ap
     match taken.any(|other| patterns.iter().any(|it| it.intersection(other).is_some())) {
         true => Err(overlap()),
         false => Ok(()),
+    }
+}
+
+/// Refuses a new pattern that matches calls of the API. One such as `>` would also store all
+/// requests to services, and respond before them.
+fn check_api_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -> ApiResult<()> {
+    let overlaps = |it: &&Pattern| {
+        let (first, rest) = it.as_str().split_once('.').unwrap_or((it.as_str(), ""));
+        let is_api = first == ">" || matches!(first, "$JS" | "*") && !rest.is_empty();
+        is_api && !it.as_str().starts_with("$JS.EVENT.")
+    };
+    match patterns.iter().filter(overlaps).find(|it| !subjects_of(catalog, stream).contains(it)) {
+        Some(it) => Err(ApiError::invalid_stream(format!(
+            "subjects overlap with jetstream api: {it} matches subjects of $JS.>, of which a \
+             stream may take only $JS.EVENT.>; begin the subject with a name of your own"
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -1,0 +1,95 @@
+//! Copies of a push consumer's deliveries, for the plain subscribers of its subject on all nodes.
+//!
+//! A delivery keeps the subject of the stored message, so a peer can't route it by that. It travels
+//! under the subject `copy <deliver subject> <stream> <subject>`, to which no client can publish.
+
+use std::sync::Arc;
+
+use atoll_base::ClusterFormat;
+use atoll_cluster::subjects::{Interest, Message, Pattern};
+use atoll_transport::outbox::{Fill, Outbox};
+use atoll_wire::subjects::{MessageParts, write_message};
+use bytes::Bytes;
+
+use super::Subjects;
+use super::subscription::Subscription;
+
+const PREFIX: &str = "copy ";
+
+/// The recipients of the copies of one batch.
+pub(crate) struct Copies {
+    subjects: Arc<Subjects>,
+    /// What precedes the subject of a message to a peer.
+    prefix: String,
+    local: Vec<Arc<Subscription>>,
+    peers: Vec<Arc<Outbox>>,
+}
+
+impl Copies {
+    /// Finds the plain subscribers of exactly `target`; none if that is empty.
+    pub(crate) fn new(
+        subjects: &Arc<Subjects>,
+        target: &str,
+        stream: &str,
+        format: ClusterFormat,
+    ) -> Self {
+        let mut peers = Vec::new();
+        if let Some(pattern) = Pattern::new(target).ok().filter(|_| format >= ClusterFormat::V4) {
+            let (interest, table) = (Interest { pattern, queue: None }, subjects.read());
+            let all = subjects.peers().into_iter();
+            peers.extend(all.filter(|(node, _)| table.peer_has(*node, &interest)).map(|it| it.1));
+        }
+        let (prefix, local) =
+            (format!("{PREFIX}{target} {stream} "), subjects.plain(target, stream));
+        Self { subjects: subjects.clone(), prefix, local, peers }
+    }
+
+    /// Whether another node has such a subscriber.
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// Buffers a message for all but the subscription that has it already. Returns whether one of
+    /// this node took it. Call [`Self::end_batch`] soon.
+    pub(crate) fn send(&self, message: &Message<'_>, except: &Arc<Subscription>) -> bool {
+        let Message { subject, reply, headers, payload } = *message;
+        for peer in &self.peers {
+            let subject = &format!("{}{subject}", self.prefix);
+            let parts = MessageParts { subject, reply, headers, payload, queues: &[] };
+            peer.append_always(|buffer| write_message(buffer, &parts));
+        }
+        let others = self.local.iter().filter(|it| !Arc::ptr_eq(it, except));
+        others.filter(|it| self.subjects.deliver_to(it, message)).count() > 0
+    }
+
+    /// Flushes the buffers, and waits for space in those of the peers.
+    pub(crate) async fn end_batch(mut self) {
+        self.local.iter().for_each(|it| _ = it.subscriber().flush());
+        self.peers.retain(|peer| peer.flush() == Fill::Full);
+        for peer in self.peers {
+            peer.has_space().await;
+        }
+    }
+}
+
+impl Subjects {
+    /// Returns the delivery in a peer's message and its recipients; `None` if it is no copy.
+    pub(super) fn open_copy<'a>(
+        &self,
+        message: &Message<'a>,
+    ) -> Option<(Message<'a>, Vec<Arc<Subscription>>)> {
+        let mut parts = message.subject.strip_prefix(PREFIX)?.splitn(3, ' ');
+        let (target, stream, subject) = (parts.next()?, parts.next()?, parts.next()?);
+        Some((Message { subject, ..*message }, self.plain(target, stream)))
+    }
+
+    /// This node's subscriptions to exactly `target`, outside of queues, that may consume a stream.
+    fn plain(&self, target: &str, stream: &str) -> Vec<Arc<Subscription>> {
+        let (mut all, stream) = (self.local(target), Bytes::copy_from_slice(stream.as_bytes()));
+        all.retain(|it| {
+            let Interest { pattern, queue } = &it.interest;
+            pattern.as_str() == target && queue.is_none() && it.subscriber().may_consume(&stream)
+        });
+        all
+    }
+}
