@@ -51,6 +51,8 @@ pub(crate) fn decoded(
     }
     let head = read_head(&mut source, |head| match head {
         [b'\n'] => false,
+        // In UTF-16LE the zero of the first newline is still to come.
+        [1..=255, 0, 1..=255, 0, rest @ .., b'\n'] => rest.len() % 2 == 0 && !rest.contains(&b'\n'),
         [] | [_] | [0xef, 0xbb] => true,
         _ => head.len() < 4 && (head.contains(&0) || head[0] == 0xff),
     })?;

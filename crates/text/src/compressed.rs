@@ -1,78 +1,64 @@
-//! Recognizes compression by the first bytes, and decompresses.
+//! Decompresses a source according to its first bytes.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 use bzip2::bufread::MultiBzDecoder;
-use flate2::bufread::GzDecoder;
+use flate2::bufread::{GzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::error::invalid_data;
-use crate::head::{Source, put_back, read_head};
+use crate::head::Source;
+use crate::signature::Signature;
 
 /// Memory for xz: a dictionary of 128 MiB, which is also the limit for a window of zstd.
 const XZ_KIB_MAX: u32 = 129 << 10;
 
-#[derive(Clone, Copy)]
-enum Format {
-    Gzip,
-    Zstd,
-    Bzip2,
-    Xz,
-    /// Not text, and not supported.
-    Other(&'static str),
-}
-
-/// The first bytes of each format; `?` stands for a digit.
-const SIGNATURES: &[(&[u8], Format)] = &[
-    (b"\x1f\x8b\x08", Format::Gzip),
-    (b"\x28\xb5\x2f\xfd", Format::Zstd),
-    // A skippable frame, as pzstd writes it.
-    (b"\x50\x2a\x4d\x18", Format::Zstd),
-    (b"BZh?1AY&SY", Format::Bzip2),
-    // No blocks.
-    (b"BZh?\x17\x72\x45\x38\x50\x90", Format::Bzip2),
-    (b"\xfd7zXZ\0", Format::Xz),
-    (b"PK\x03\x04", Format::Other("a zip archive or a workbook")),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1", Format::Other("a Microsoft Office document")),
-    (b"7z\xbc\xaf\x27\x1c", Format::Other("a 7z archive")),
-    (b"\x04\x22\x4d\x18", Format::Other("compressed with lz4")),
-    (b"\xff\x06\0\0sNaPpY", Format::Other("compressed with snappy")),
-    (b"\x1f\x9d\x90", Format::Other("compressed with compress")),
-    (b"PAR1\x15", Format::Other("a Parquet file")),
-    (b"Obj\x01", Format::Other("an Avro file")),
-];
-
 /// Returns the content of `source`, and whether it was compressed.
-pub(crate) fn decompressed(mut source: Source<'_>) -> io::Result<(Source<'_>, bool)> {
-    let agrees = |head: &[u8], signature: &[u8]| {
-        let mut pairs = head.iter().zip(signature);
-        pairs.all(
-            |(byte, wanted)| if *wanted == b'?' { byte.is_ascii_digit() } else { byte == wanted },
-        )
-    };
-    let head = read_head(&mut source, |head| {
-        SIGNATURES.iter().any(|(bytes, _)| head.len() < bytes.len() && agrees(head, bytes))
-    })?;
-    let found =
-        SIGNATURES.iter().find(|(bytes, _)| head.len() >= bytes.len() && agrees(&head, bytes));
-    let source = put_back(head, source);
-    let Some((_, format)) = found else { return Ok((source, false)) };
+pub(crate) fn decompressed(source: Source<'_>) -> io::Result<(Source<'_>, bool)> {
+    let (source, signature) = Signature::read(source)?;
+    let Some(signature) = signature else { return Ok((source, false)) };
     let source = BufReader::new(source);
-    let content: Source<'_> = match format {
-        Format::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(source)))),
-        Format::Zstd => Box::new(ZstdFrames { source, frame: FrameDecoder::new() }),
-        Format::Bzip2 => Box::new(MultiBzDecoder::new(source)),
-        Format::Xz => Box::new(XzReader::new_mem_limit(source, true, XZ_KIB_MAX)),
-        Format::Other(what) => {
-            return Err(invalid_data(format!(
-                "the input is {what}: convert it to text, plain or compressed with gzip, zstd, \
-                 bzip2 or xz"
-            )));
-        }
+    let content: Source<'_> = match signature {
+        Signature::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(source)))),
+        Signature::Zlib => Box::new(ZlibStreams(Some(ZlibDecoder::new(source)))),
+        Signature::Zstd => Box::new(ZstdFrames { source, frame: FrameDecoder::new() }),
+        Signature::Bzip2 => Box::new(MultiBzDecoder::new(source)),
+        Signature::Xz => Box::new(XzReader::new_mem_limit(source, true, XZ_KIB_MAX)),
+        Signature::Other(..) => return Err(refusal(signature)),
     };
     Ok((content, true))
+}
+
+/// Refuses decompressed content that is a known format other than text, as that of a `.tar.gz`.
+pub(crate) fn checked(content: Source<'_>) -> io::Result<Source<'_>> {
+    let (content, signature) = Signature::read(content)?;
+    signature.map_or(Ok(content), |signature| Err(refusal(signature)))
+}
+
+fn refusal(signature: Signature) -> io::Error {
+    invalid_data(match signature {
+        Signature::Other(what, remedy) => format!("the input is {what}: {remedy}"),
+        _ => "the input is compressed twice: decompress it once".to_owned(),
+    })
+}
+
+/// Reads all zlib streams of a file. `hadoop fs -getmerge` writes one after the other.
+struct ZlibStreams<R>(Option<ZlibDecoder<R>>);
+
+impl<R: BufRead> Read for ZlibStreams<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(stream) = &mut self.0 {
+            let len = stream.read(buffer)?;
+            if len > 0 || buffer.is_empty() {
+                return Ok(len);
+            }
+            let has_more = skip_zeros(stream.get_mut())?;
+            self.0 = self.0.take().filter(|_| has_more).map(|it| ZlibDecoder::new(it.into_inner()));
+        }
+        Ok(0)
+    }
 }
 
 /// Reads all members of a gzip file. Zeros may follow them, as tapes and `dd` add.
@@ -156,7 +142,10 @@ mod tests {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
         gzip.write_all(text).unwrap();
         let level = ruzstd::encoding::CompressionLevel::Fastest;
-        let samples = [gzip.finish().unwrap(), ruzstd::encoding::compress_to_vec(&text[..], level)];
+        let mut zlib = flate2::write::ZlibEncoder::new(Vec::new(), Default::default());
+        zlib.write_all(text).unwrap();
+        let zstd = ruzstd::encoding::compress_to_vec(&text[..], level);
+        let samples = [gzip.finish().unwrap(), zlib.finish().unwrap(), zstd];
         // Two frames each, since Atoll's own code goes from one frame to the next.
         atoll_fuzz::check_from(samples.map(|frame| frame.repeat(2)), |bytes| {
             let text = crate::Text::new(&bytes[..], crate::Charset::Bytes)?;

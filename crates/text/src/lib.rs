@@ -22,6 +22,7 @@ mod lines;
 pub mod print;
 pub mod quantity;
 pub mod record;
+mod signature;
 mod text;
 
 pub use binary::{Decode, escaped, from_base64, from_hex};

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use crate::charset::{Charset, decoded};
-use crate::compressed::decompressed;
+use crate::compressed::{checked, decompressed};
 use crate::error::invalid_data;
 use crate::head::Source;
 
@@ -27,8 +27,18 @@ impl<'a> Text<'a> {
     /// Those of the source; `InvalidData` for a known format that is not text.
     pub fn new(source: impl Read + Send + 'a, charset: Charset) -> io::Result<Self> {
         let (content, is_compressed) = decompressed(Box::new(source))?;
+        let content = if is_compressed { checked(content)? } else { content };
         let (content, mark) = decoded(content, charset)?;
         Ok(Self { content, is_compressed, start: mark.filter(|_| !is_compressed) })
+    }
+
+    /// Only decompresses: the content of a compressed source need not be text.
+    ///
+    /// # Errors
+    /// As [`Text::new`].
+    pub fn of_any_content(source: impl Read + Send + 'a) -> io::Result<Self> {
+        let (content, is_compressed) = decompressed(Box::new(source))?;
+        Ok(Self { content, is_compressed, start: (!is_compressed).then_some(0) })
     }
 
     /// Whether the source is compressed.

@@ -41,6 +41,11 @@ impl Functions {
 }
 
 fn about(start: &[u8], functions: &Functions) -> Option<String> {
+    let is_utf8 = !std::str::from_utf8(start).is_err_and(|error| error.error_len().is_some());
+    if !is_utf8 && start.contains(&0) && !functions.input.is_raw() {
+        let remedy = "convert it to text, or give --encoding bytes if that is intended";
+        return Some(format!("seems to be binary, and is read as lines: {remedy}"));
+    }
     if !start.contains(&b'\n') && start.trim_ascii().contains(&b'\r') {
         return Some(
             "ends its lines with CR alone, and is read as one line: use LF or CR LF".into(),

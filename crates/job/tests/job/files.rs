@@ -240,3 +240,35 @@ fn a_command_can_get_the_bytes_of_a_file() {
     assert_fails(run(&dir, job.clone()), "--encoding bytes");
     assert_eq!(run(&dir, job.option("encoding", "bytes")).unwrap(), "PK\x03\x04\r\n");
 }
+
+#[test]
+fn files_of_hadoop_and_spark_are_read_or_refused() {
+    let zlib = b"\x78\x9c\x4b\xe4\x4a\xe2\x02\x00\x02\x74\x00\xd8";
+    let dir = folder(&[
+        ("in/_c0=1/part-0.deflate", zlib),
+        ("in/_c0=2/part-0.deflate", b"\x78\x9c\x03\0\0\0\0\x01"),
+        ("in/merged", &zlib.repeat(2)),
+        ("cut.deflate", &zlib[..9]),
+        ("part-0.snappy", b"\0\0\0\x04\0\0\0\x06\x04\x0ca\nb\n"),
+        ("unknown", b"\x01\0\xfe\n"),
+    ]);
+    let count = |input| run(&dir, Job::new("count").input(input));
+    assert_eq!(count("in").unwrap(), "a\t3\nb\t3\n");
+    assert_fails(count("cut.deflate"), "cut.deflate failed");
+    assert_fails(count("part-0.snappy"), "hadoop fs -text");
+    let unknown = Job::new("sort").folder(dir.path()).input("unknown");
+    assert!(unknown.warnings().concat().contains("seems to be binary"));
+    assert!(unknown.option("encoding", "bytes").warnings().is_empty());
+}
+
+#[test]
+fn only_a_command_reads_a_tar_archive() {
+    let dir = folder(&[("day.log", b"a\n")]);
+    for (flags, name) in [("-cf", "logs.tar"), ("-czf", "logs.tar.gz")] {
+        let mut tar = std::process::Command::new("tar");
+        assert!(tar.args([flags, name, "day.log"]).current_dir(&dir).status().unwrap().success());
+        assert_fails(run(&dir, Job::new("grep:a").input(name)), "a tar archive: unpack it");
+        let unpack = Job::programs("tar -xOf -", None).input(name).option("encoding", "bytes");
+        assert_eq!(run(&dir, unpack.whole_files()).unwrap(), "a\n");
+    }
+}

@@ -1,8 +1,8 @@
 use super::*;
 use crate::Lines;
 
-/// `a\nb\n`, by gzip, zstd, bzip2 and xz.
-const COMPRESSED: [&[u8]; 4] = [
+/// `a\nb\n`, by gzip, zstd, bzip2, xz and zlib.
+const COMPRESSED: [&[u8]; 5] = [
     b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\x03\x4b\xe4\x4a\xe2\x02\x00\x97\x2a\x57\x18\x04\x00\
       \x00\x00",
     b"\x28\xb5\x2f\xfd\x04\x58\x21\x00\x00\x61\x0a\x62\x0a\x25\x50\xb3\x23",
@@ -11,6 +11,7 @@ const COMPRESSED: [&[u8]; 4] = [
     b"\xfd\x37\x7a\x58\x5a\x00\x00\x04\xe6\xd6\xb4\x46\x02\x00\x21\x01\x16\x00\x00\x00\x74\x2f\
       \xe5\xa3\x01\x00\x03\x61\x0a\x62\x0a\x00\x44\x8e\x2c\xb5\xad\xa0\xcd\xac\x00\x01\x1c\x04\
       \x6f\x2c\x9c\xc1\x1f\xb6\xf3\x7d\x01\x00\x00\x00\x00\x04\x59\x5a",
+    b"\x78\x9c\x4b\xe4\x4a\xe2\x02\x00\x02\x74\x00\xd8",
 ];
 
 /// Returns one byte at a time, like a slow pipe.
@@ -72,7 +73,7 @@ fn a_line_from_a_pipe_is_returned_at_once() {
 fn compressed_input_is_read_whole_or_fails() {
     for good in COMPRESSED {
         assert_eq!(read_to_string(Slow(&good.repeat(2))).unwrap(), "a\nb\na\nb\n");
-        for len in 10..good.len() {
+        for len in 10.min(good.len() / 2)..good.len() {
             assert!(read_to_string(&good[..len]).is_err(), "{len} bytes of {good:x?}");
         }
     }
@@ -98,4 +99,46 @@ fn other_input_is_refused_with_the_cause() {
     let mut endless = Lines::new(io::repeat(b'x'), Charset::Detect).unwrap();
     let error = endless.next_line().unwrap_err().to_string();
     assert_eq!(error, "line 1 is longer than 16777216 bytes");
+}
+
+fn gzip(content: &[u8]) -> Vec<u8> {
+    let (mut encoder, mut bytes) = (flate2::read::GzEncoder::new(content, <_>::default()), vec![]);
+    encoder.read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn archives_and_binary_tables_are_refused_also_when_compressed() {
+    // The oldest kind of header: a name and a checksum, but no signature.
+    let mut tar = [0; 1024];
+    tar[0] = b'a';
+    tar[148..156].copy_from_slice(b"000541\0 ");
+    for (bytes, cause) in [
+        (&tar[..], "a tar archive: unpack it"),
+        (b"ORC\x11\0\0\n\x06", "an ORC file: save its rows as CSV"),
+        (b"ARROW1\0\0\xff\xff\xff\xff", "Feather"),
+        (b"\xff\xff\xff\xff\x88\x03\0\0", "Arrow"),
+        (b"PAR1\x15\0", "Parquet"),
+        (b"SEQ\x06\x19org.apache", "hadoop fs -text"),
+        (b"\0\0\0\x04\0\0\0\x06\x04\x0ca\nb\n", "Hadoop's snappy"),
+        (b"\0\x03\x55\x2e\0\x01\x4c\x28\xae\xaa", "Hadoop's snappy"),
+        (b"\0\0\0\0", "Hadoop's snappy"),
+        (b"SQLite format 3\0\x10\0", "sqlite3 -csv -header"),
+        (b"\x80\x05\x95\xee\x04\0", "pickle"),
+    ] {
+        for bytes in [bytes.to_vec(), gzip(bytes)] {
+            let error = read_to_string(Slow(&bytes)).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+    let twice = read_to_string(&gzip(COMPRESSED[0])[..]).unwrap_err().to_string();
+    assert!(twice.contains("compressed twice"), "{twice}");
+}
+
+#[test]
+fn text_that_begins_like_another_format_is_text() {
+    let hole = [&[0; 600][..], b"after a truncation"].concat();
+    for text in [&b"x^2 + 1"[..], "x\u{698}".as_bytes(), b"ORCID;M\xfcller", b"SEQ 1", &hole] {
+        assert_eq!(lines(text, Charset::Detect), [text]);
+    }
 }

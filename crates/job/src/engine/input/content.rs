@@ -55,12 +55,15 @@ impl Content {
         if options.is_raw() && !input.is_always_decompressed() {
             return Ok(Self::Plain(file, 0));
         }
-        let text = Text::new(open()?.take(input.len), options.charset);
+        let source = open()?.take(input.len);
+        let text = match options.is_raw() {
+            true => Text::of_any_content(source),
+            false => Text::new(source, options.charset),
+        };
         let text = text.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData
-                if !options.has_records() && !input.is_always_decompressed() =>
-            {
-                io::Error::other(format!("{error}; --encoding bytes reads it unchanged"))
+            io::ErrorKind::InvalidData if !options.has_records() && !options.is_raw() => {
+                let other = "a command that reads this format needs --encoding bytes";
+                io::Error::other(format!("{error}; {other}"))
             }
             _ => error,
         })?;

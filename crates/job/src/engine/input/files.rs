@@ -41,7 +41,8 @@ impl InputFile {
     #[must_use]
     pub fn is_compressed(&self) -> bool {
         let extension = self.name.rsplit_once('.').map_or("", |(_, extension)| extension);
-        ["gz", "zst", "bz2", "xz"].iter().any(|known| known.eq_ignore_ascii_case(extension))
+        let known = ["gz", "zst", "bz2", "xz", "deflate"];
+        known.iter().any(|known| known.eq_ignore_ascii_case(extension))
     }
 
     /// True if it is decompressed whatever the options of the job and the build of the node.

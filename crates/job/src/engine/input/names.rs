@@ -9,9 +9,10 @@ pub(super) const FILES_MAX: usize = 1_000_000;
 /// Maximum patterns that the braces of one input stand for.
 const ALTERNATIVES_MAX: usize = 10_000;
 
-/// Whether a name is that of a file of Hadoop or the system, and not of data.
+/// Whether a name is that of a file of Hadoop or the system, and not of data. Spark names the
+/// folders of a partitioned table `COLUMN=VALUE`, and a column may be called `_c0`.
 pub(super) fn is_marker(name: &str) -> bool {
-    name.starts_with('_') || is_system_entry(name.as_ref())
+    name.starts_with('_') && !name.contains('=') || is_system_entry(name.as_ref())
 }
 
 /// The patterns that one with `{a,b}` stands for.

@@ -1,0 +1,138 @@
+//! Recognizes compressed files, and files that are not text, by their first bytes.
+
+use std::io;
+
+use self::Signature::Other;
+use crate::head::{Source, put_back, read_head};
+
+/// The length of a tar header, which is the most that is needed to recognize a file.
+const HEAD_BYTES: usize = 512;
+
+/// What a file is, if it is not plain text.
+#[derive(Clone, Copy)]
+pub(crate) enum Signature {
+    Gzip,
+    /// Hadoop's default codec, which names its files `.deflate`.
+    Zlib,
+    Zstd,
+    Bzip2,
+    Xz,
+    /// A format that is not read, and the remedy.
+    Other(&'static str, &'static str),
+}
+
+const UNPACK: &str = "unpack it, and give the files in it";
+const DECOMPRESS: &str = "decompress it, or use gzip, zstd, bzip2 or xz";
+const SAVE: &str = "save its rows as CSV with a header, or as JSON Lines";
+
+const ARROW: Signature = Other("an Arrow or Feather file", SAVE);
+const PICKLE: Signature = Other("a pickle of Python", SAVE);
+const HADOOP_BLOCKS: Signature = Other(
+    "compressed with Hadoop's snappy, lz4 or lzo",
+    "convert it with `hadoop fs -text`, or write it with gzip",
+);
+
+/// The first bytes of each format; `?` stands for a digit.
+const STARTS: &[(&[u8], Signature)] = &[
+    (b"\x1f\x8b\x08", Signature::Gzip),
+    (b"\x28\xb5\x2f\xfd", Signature::Zstd),
+    // A skippable frame, as pzstd writes it.
+    (b"\x50\x2a\x4d\x18", Signature::Zstd),
+    (b"BZh?1AY&SY", Signature::Bzip2),
+    // No blocks.
+    (b"BZh?\x17\x72\x45\x38\x50\x90", Signature::Bzip2),
+    (b"\xfd7zXZ\0", Signature::Xz),
+    (
+        b"PK\x03\x04",
+        Other("a zip archive or a workbook", "unpack the archive, or save the sheet as CSV"),
+    ),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1", Other("a Microsoft Office document", SAVE)),
+    (b"7z\xbc\xaf\x27\x1c", Other("a 7z archive", UNPACK)),
+    (b"Rar!\x1a\x07", Other("a RAR archive", UNPACK)),
+    (b"\x04\x22\x4d\x18", Other("compressed with lz4", DECOMPRESS)),
+    (b"\xff\x06\0\0sNaPpY", Other("compressed with snappy", DECOMPRESS)),
+    (b"\x1f\x9d\x90", Other("compressed with compress", DECOMPRESS)),
+    (b"\x89LZO\0", Other("compressed with lzop", DECOMPRESS)),
+    (b"]\0\0\x80\0", Other("compressed with lzma", DECOMPRESS)),
+    (b"PAR1\x15", Other("a Parquet file", SAVE)),
+    (b"Obj\x01", Other("an Avro file", SAVE)),
+    (b"ARROW1\0\0", ARROW),
+    (b"\xff\xff\xff\xff", ARROW),
+    (b"SEQ\x06", Other("a SequenceFile of Hadoop", "convert it with `hadoop fs -text`")),
+    (b"RCF\x01", Other("an RCFile of Hive", SAVE)),
+    (
+        b"SQLite format 3\0",
+        Other("an SQLite database", "save a table with `sqlite3 -csv -header FILE 'SELECT ...'`"),
+    ),
+    (b"\x80\x04\x95", PICKLE),
+    (b"\x80\x05\x95", PICKLE),
+    (b"\x93NUMPY", Other("an array of NumPy", SAVE)),
+    (b"\x89HDF\r", Other("an HDF5 file", SAVE)),
+    (b"<stata_dta>", Other("a Stata file", SAVE)),
+];
+
+/// First bytes with which a text may begin too. They count only if a zero byte follows.
+const WORDS: &[(&[u8], Signature)] = &[(b"ORC", Other("an ORC file", SAVE)), (b"FEA1", ARROW)];
+
+impl Signature {
+    /// Looks at the first bytes of `source`, and returns it unchanged. Does not wait for more than
+    /// the first line, or the start of a JSON value.
+    pub(crate) fn read(mut source: Source<'_>) -> io::Result<(Source<'_>, Option<Self>)> {
+        let needs_more = |head: &[u8]| {
+            let may_be_record = head.contains(&b'\n') || matches!(head, [b'{' | b'[', ..]);
+            head.len() < HEAD_BYTES && !may_be_record && Self::of(head).is_none()
+        };
+        let head = read_head(&mut source, needs_more)?;
+        if !needs_more(&head) {
+            let found = Self::of(&head);
+            return Ok((put_back(head, source), found));
+        }
+        // The source has ended. Four zeros are Hadoop's file without blocks.
+        let found = (head == [0; 4]).then_some(HADOOP_BLOCKS);
+        Ok((put_back(head, Box::new(io::empty())), found))
+    }
+
+    fn of(head: &[u8]) -> Option<Self> {
+        // A tar archive begins with the name of a file, which may look like anything.
+        if is_tar(head) {
+            return Some(Other("a tar archive", "unpack it with `tar -xf`, and give its files"));
+        }
+        let fits = |(byte, wanted): (&u8, &u8)| match wanted {
+            b'?' => byte.is_ascii_digit(),
+            _ => byte == wanted,
+        };
+        let starts_with =
+            |start: &[u8]| head.len() >= start.len() && head.iter().zip(start).all(fits);
+        let words = WORDS.iter().filter(|_| head.contains(&0));
+        match STARTS.iter().chain(words).find(|(start, _)| starts_with(start)) {
+            Some((_, found)) => Some(*found),
+            None if is_zlib(head) => Some(Self::Zlib),
+            None => is_hadoop_block(head).then_some(HADOOP_BLOCKS),
+        }
+    }
+}
+
+/// Checks the checksum of the header, since old archives have no signature.
+fn is_tar(head: &[u8]) -> bool {
+    let Some(header) = head.get(..HEAD_BYTES).filter(|it| it.contains(&0)) else { return false };
+    let field = &header[148..156];
+    let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
+    let digits = std::str::from_utf8(field).unwrap_or_default().trim_matches(['\0', ' ']);
+    u32::from_str_radix(digits, 8) == Ok(sum(header) - sum(field) + sum(&[b' '; 8]))
+}
+
+/// The two bytes of the header (RFC 1950) may also begin a text, such as `x^2`.
+fn is_zlib(head: &[u8]) -> bool {
+    let is_utf8 = !std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
+    matches!(head, [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..]) && (!is_utf8 || head.contains(&0))
+}
+
+/// Hadoop's block codecs have no signature. A file begins with the length of a block, by default at
+/// most 256 KiB, and with its compressed length. A text in UTF-16 does not fit, since its first
+/// character is not below a tab.
+fn is_hadoop_block(head: &[u8]) -> bool {
+    let [0, a @ 0..=8, b, c, 0, d, e, f, ..] = *head else { return false };
+    let (len, compressed) = (u32::from_be_bytes([0, a, b, c]), u32::from_be_bytes([0, d, e, f]));
+    let is_utf32 = len == 0xfeff && compressed < 0x100;
+    len > 0 && !is_utf32 && (1..=len + len / 6 + 32).contains(&compressed)
+}
