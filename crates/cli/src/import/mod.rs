@@ -236,21 +236,21 @@ impl ImportArgs {
         format: Option<FileFormat>,
         file: &mut ProgressFile,
     ) -> Result<Option<(Source, ProgressBar)>, Problem> {
-        let (reader, bar) = self.reader(format, Progress::default())?;
-        let (notes, input, (sender, result)) =
-            (reader.notes().to_vec(), self.file.clone(), oneshot::channel());
+        let (mut reader, bar) = self.reader(format, Progress::default())?;
+        let (input, (sender, result)) = (self.file.clone(), oneshot::channel());
         // An import that was begun in key order has no other way to go on.
         let keeps_free = if file.is_sorted() { 0 } else { sorted::free_bytes_min(&input) };
         let shown = bar.clone().with_message("sorting");
         std::thread::spawn(move || {
-            drop(sender.send(Sorted::of(reader, &input, keeps_free, &shown)))
+            let sorted = Sorted::of(&mut reader, &input, keeps_free, &shown);
+            drop(sender.send(sorted.map(|sorted| (sorted, reader.notes().to_vec()))));
         });
         let result = tokio::select! {
             result = result => result.map_err(|error| Problem::local("sorting of the input", &error)),
             () = interrupted() => Err(Problem::Local(file.interrupted().to_owned())),
         };
         bar.finish_and_clear();
-        let sorted = match result? {
+        let (sorted, notes) = match result? {
             Ok(sorted) => sorted,
             Err(Unsorted::Disk(problem) | Unsorted::Input(problem)) if file.is_sorted() => {
                 return Err(problem);
@@ -289,6 +289,12 @@ impl ImportArgs {
         let format = (format, self.encoding.unwrap_or_default());
         if self.is_standard_input() {
             return Ok((RecordReader::of_stream(std::io::stdin(), format, fields)?, spinner()));
+        }
+        if self.file.is_dir() {
+            return Err(Problem::Local(format!(
+                "{} is a folder: import each of its files, such as Spark's part-*, by itself",
+                self.file.display()
+            )));
         }
         let file = std::fs::File::open(&self.file).map_err(Problem::file("read of", &self.file))?;
         let reader = RecordReader::open(file, format, fields, position_of(from))?;

@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::sorted::Sorted;
 use crate::exit::Problem;
+use crate::output::note;
 
 /// Records that were read and not yet sent.
 const RECORDS_AHEAD: usize = 1024;
@@ -28,7 +29,16 @@ impl Source {
     /// Passes records to `send` as long as it returns true.
     fn send_all(self, send: &dyn Fn(Pair) -> bool) -> Result<(), Problem> {
         match self {
-            Self::File(mut reader) => while reader.next_pair()?.is_some_and(send) {},
+            Self::File(mut reader) => {
+                let mut printed = reader.notes().len();
+                while let Some(pair) = reader.next_pair()? {
+                    reader.notes()[printed..].iter().for_each(|text| note!("{text}"));
+                    printed = reader.notes().len();
+                    if !send(pair) {
+                        break;
+                    }
+                }
+            }
             Self::Sorted(sorted, from) => sorted.send_from(from, send)?,
         }
         Ok(())

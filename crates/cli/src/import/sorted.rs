@@ -48,7 +48,7 @@ pub(super) enum Unsorted {
 impl Sorted {
     /// Reads all records into a temporary file next to `input`, if `keeps_free` bytes remain.
     pub(super) fn of(
-        mut reader: RecordReader,
+        reader: &mut RecordReader,
         input: &Path,
         keeps_free: u64,
         bar: &ProgressBar,

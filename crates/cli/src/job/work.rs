@@ -84,7 +84,7 @@ struct RecordArgs {
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
     /// Handling of quotes in CSV and TSV values [default: detect]
-    #[arg(long, value_parser = ["csv", "text"])]
+    #[arg(long, value_parser = ["csv", "text", "backslash"])]
     quotes: Option<String>,
     /// Handling of spaces around CSV and TSV values [default: keep in values, reject in keys]
     #[arg(long, value_parser = ["keep", "trim"])]

@@ -84,7 +84,12 @@ impl Options {
                 input.format = Some(format.ok_or("expected jsonl, csv or tsv")?);
             }
             "quotes" => {
-                input.quotes = Some(either(value, [("csv", Quotes::Csv), ("text", Quotes::Text)])?)
+                let choices = [
+                    ("csv", Quotes::Csv),
+                    ("text", Quotes::Text),
+                    ("backslash", Quotes::Backslash),
+                ];
+                input.quotes = Some(either(value, choices)?)
             }
             "spaces" => {
                 input.spaces =
@@ -107,9 +112,9 @@ impl Options {
     }
 }
 
-fn either<T: Copy>(value: &str, choices: [(&str, T); 2]) -> Result<T, String> {
+fn either<T: Copy, const N: usize>(value: &str, choices: [(&str, T); N]) -> Result<T, String> {
     let found = choices.iter().find(|(name, _)| *name == value).map(|(_, choice)| *choice);
-    found.ok_or_else(|| format!("expected {} or {}", choices[0].0, choices[1].0))
+    found.ok_or_else(|| format!("expected {}", choices.map(|(name, _)| name).join(" or ")))
 }
 
 impl InputOptions {

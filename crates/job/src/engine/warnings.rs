@@ -28,8 +28,11 @@ impl Functions {
         let Ok(files) = self.input_files(job) else { return Vec::new() };
         let warning = |file: &InputFile| {
             let content = Content::open(&job.folder, file, &self.input).ok()?;
-            if let Content::Records(records) = &content {
-                return Some(format!("{}: {}", file.name, records.notes().first()?));
+            if let Content::Records(mut records) = content {
+                // Reading adds the notes on the first records.
+                let _ = std::io::copy(&mut records.by_ref().take(BYTES), &mut std::io::sink());
+                let notes = Some(records.notes()).filter(|notes| !notes.is_empty())?;
+                return Some(format!("{}: {}", file.name, notes.join("; ")));
             }
             let mut start = Vec::new();
             content.into_reader(file.len).ok()?.take(BYTES).read_to_end(&mut start).ok()?;

@@ -272,3 +272,17 @@ fn only_a_command_reads_a_tar_archive() {
         assert_eq!(run(&dir, unpack.whole_files()).unwrap(), "a\n");
     }
 }
+
+#[test]
+fn tables_of_spark_and_pandas_are_read_or_explained() {
+    let dir = folder(&[
+        ("spark.csv", b"key,n\n\"C:\\\\a,b\",1\n"),
+        ("pandas.json", br#"{"key":{"0":"a","1":"b"}}"#),
+    ]);
+    let keys = |input| Job::new("distinct").folder(dir.path()).input(input).option("key", "key");
+    assert!(keys("spark.csv").warnings().concat().contains("--quotes backslash"));
+    let spark = keys("spark.csv").option("quotes", "backslash");
+    assert!(spark.warnings().is_empty());
+    assert_eq!(run(&dir, spark).unwrap(), "C:\\\\a,b\n", "one backslash, escaped in the line");
+    assert_fails(run(&dir, keys("pandas.json").skip_bad(1)), "whole table");
+}

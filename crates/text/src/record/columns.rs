@@ -5,6 +5,9 @@
 //!
 //! TSV has no quoting standard: many programs write literal quotes, while spreadsheets and
 //! `atoll export` quote values that need it. An ambiguous value is an error without `--quotes`.
+//!
+//! Spark escapes with backslashes, which nothing in a file announces. Where that breaks the rules
+//! of CSV, the error names `--quotes backslash`. Where both readings are valid, a note does.
 
 use std::io::{self, Write};
 
@@ -20,6 +23,11 @@ use crate::{TextError, escaped};
 /// Number of rows searched for the header.
 const ROWS_ABOVE_MAX: usize = 10;
 
+const QUOTING_REMEDY: &str =
+    "a value that contains the separator or a line break must be quoted (sqlite3: -csv)";
+const BACKSLASH_REMEDY: &str = "if \\\" stands for a quote, as Spark writes it, use --quotes \
+                                backslash; --quotes text treats all quotes as literal";
+
 /// The meaning of a quote at the start of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
@@ -28,6 +36,8 @@ pub enum Quotes {
     Csv,
     /// Quotes are part of the value
     Text,
+    /// Quotes enclose values; inside them a backslash escapes, as Spark writes
+    Backslash,
 }
 
 /// Separator and quoting rules of a file.
@@ -118,7 +128,7 @@ impl Columns {
         let missing = missing.unwrap_or(&fields.key);
         Err(TextError::invalid(format!(
             "there is no column \"{missing}\"; the first row has: {}. --key and --value name the \
-             columns",
+             columns, so the file needs a header (Spark: header=True, sqlite3: -header)",
             known.join(", ")
         )))
     }
@@ -186,11 +196,14 @@ impl Columns {
         let is_more = row.values().skip(wanted).any(|(value, _)| !value.trim_ascii().is_empty());
         let needed = self.key.max(self.value.unwrap_or(0));
         if is_more || has <= needed {
-            return Err(input.refuse(format!(
-                "values in the row: {has}, in the header: {wanted}; a value that contains the \
-                 separator must be quoted"
-            )));
+            let remedy = match fields.quotes.is_none() && has_escaped_quote(input.record()) {
+                true => BACKSLASH_REMEDY,
+                false => QUOTING_REMEDY,
+            };
+            let why = format!("values in the row: {has}, in the header: {wanted}; {remedy}");
+            return Err(input.refuse(why));
         }
+        self.note_doubts(&row, input, fields);
         let key = self.value_of(&row, self.key, input, fields, "key")?;
         if key.is_empty() && !fields.allows_empty_keys {
             return Err(input.refuse("the key is empty"));
@@ -201,6 +214,41 @@ impl Columns {
         };
         let kind = Kind::parse(self.attributes(&row)).map_err(|why| input.refuse(why))?;
         Ok(Some((key, value, kind)))
+    }
+
+    /// Notes where the row is valid, but its writer may have meant something else.
+    fn note_doubts(&self, row: &Row, input: &mut TextInput, fields: &Fields) {
+        let (has, wanted) = (row.ends.len(), self.names.len());
+        if self.names.iter().skip(has).any(|name| !name.is_empty()) {
+            let why = format_args!(
+                "values in the row: {has}, in the header: {wanted}; it is read as a record, but \
+                 {QUOTING_REMEDY}"
+            );
+            input.note("short row", why);
+        }
+        let mut names = row.values().zip(&self.names);
+        if names.all(|((value, _), name)| value.trim_ascii() == name.as_bytes()) {
+            let why = "the row repeats the header, and is read as a record: read joined files \
+                       one by one";
+            input.note("header", format_args!("{why}"));
+        }
+        let separator = self.dialect.separator;
+        for (value, _) in row.values().filter(|(_, quoted)| *quoted && fields.quotes.is_none()) {
+            if may_have_escapes(value) {
+                let why = format_args!(
+                    "backslashes in a quoted value are kept, as by --quotes csv; if Spark wrote \
+                     the file, use --quotes backslash"
+                );
+                input.note("backslash", why);
+            }
+            if separator == b'|' && !value.is_empty() && !needs_quotes(value, separator) {
+                let why = format_args!(
+                    "the quotes around a value are removed, as by --quotes csv; if sqlite3 wrote \
+                     the file, use --quotes text"
+                );
+                input.note("quotes", why);
+            }
+        }
     }
 
     fn attributes<'r>(&self, row: &'r Row) -> [&'r [u8]; 2] {
@@ -247,10 +295,17 @@ impl Columns {
             self.check_text(row, value, input)?;
             // Spreadsheets may write an empty, unnamed last column.
             if !name.is_empty() || !value.is_empty() {
-                match std::str::from_utf8(value) {
-                    Ok(text) => object.insert(name.clone(), text.into()),
-                    _ => object.insert(format!("{name}_base64"), STANDARD.encode(value).into()),
+                let (field, text): (_, Value) = match std::str::from_utf8(value) {
+                    Ok(text) => (name.clone(), text.into()),
+                    _ => (format!("{name}_base64"), STANDARD.encode(value).into()),
                 };
+                if object.get(&field).is_some_and(|earlier| *earlier != text) {
+                    return Err(input.refuse(format!(
+                        "two columns are named \"{name}\" and differ, but an object has room for \
+                         one: rename one of them"
+                    )));
+                }
+                object.insert(field, text);
             }
         }
         Ok(Bytes::from(Value::Object(object).to_string()))
@@ -315,11 +370,16 @@ fn read_value(
     }
     let (mark, start) = (input.mark(), text.len());
     if input.peek()? == Some(b'"') && dialect.quotes != Some(Quotes::Text) {
-        let quoted = read_quoted(input, dialect.separator, text)?;
+        let quoted = read_quoted(input, dialect, text)?;
         let refuse =
             |why: String| Err(TextError::invalid(format!("line {}: {why}", input.line_at(mark))));
         match (quoted, dialect.quotes) {
             (Quoted::Needed, _) | (Quoted::Optional, Some(_)) => return Ok(true),
+            (_, None | Some(Quotes::Csv)) if has_escaped_quote(&input.record()[mark..]) => {
+                return refuse(format!(
+                    "a quoted value has a backslash before a quote; {BACKSLASH_REMEDY}"
+                ));
+            }
             (Quoted::Optional, None) => {
                 let value = escaped(&text[start..]);
                 return refuse(format!(
@@ -342,6 +402,21 @@ fn read_value(
     Ok(false)
 }
 
+/// Whether a backslash precedes a quote in the text of a file.
+fn has_escaped_quote(text: &[u8]) -> bool {
+    memchr::memmem::find(text, b"\\\"").is_some()
+}
+
+/// Whether a quoted value that was read as CSV looks as if its backslashes were escapes: one
+/// precedes its first quote, or it has no quotes and its backslashes come in pairs.
+fn may_have_escapes(value: &[u8]) -> bool {
+    let mut runs = value.split(|byte| *byte != b'\\');
+    match memchr::memchr(b'"', value) {
+        Some(quote) => value[..quote].ends_with(b"\\"),
+        None => value.contains(&b'\\') && runs.all(|run| run.len() % 2 == 0),
+    }
+}
+
 fn is_end(byte: u8, separator: u8) -> bool {
     byte == separator || matches!(byte, b'\r' | b'\n')
 }
@@ -359,7 +434,7 @@ enum Quoted {
 /// Reads a quoted value and appends its unescaped content to `text`.
 fn read_quoted(
     input: &mut TextInput,
-    separator: u8,
+    Dialect { separator, quotes, .. }: Dialect,
     text: &mut Vec<u8>,
 ) -> Result<Quoted, TextError> {
     let start = text.len();
@@ -369,6 +444,14 @@ fn read_quoted(
             return Ok(Quoted::Malformed("a quote begins a value and is never closed"));
         };
         input.advance();
+        if byte == b'\\'
+            && quotes == Some(Quotes::Backslash)
+            && let Some(escaped @ (b'"' | b'\\')) = input.peek()?
+        {
+            input.advance();
+            text.push(escaped);
+            continue;
+        }
         if byte != b'"' {
             text.push(byte);
             continue;

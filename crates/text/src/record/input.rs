@@ -41,6 +41,9 @@ pub(super) struct TextInput {
     is_eof: bool,
     /// Whether the cursor is at the end of the current record.
     pub(super) is_record_read: bool,
+    /// What the user should be told, and the topic of each note.
+    pub(super) notes: Vec<String>,
+    topics: Vec<&'static str>,
 }
 
 impl TextInput {
@@ -61,6 +64,8 @@ impl TextInput {
             begins: Position::START,
             is_eof: false,
             is_record_read: false,
+            notes: Vec::new(),
+            topics: Vec::new(),
         }
     }
 
@@ -161,7 +166,7 @@ impl TextInput {
         if self.mark() > RECORD_BYTES_MAX {
             return Err(self.refuse(format!(
                 "a record is longer than {RECORD_BYTES_MAX} bytes; check for an unclosed quote or \
-                 bracket"
+                 bracket, or for a whole table in one JSON object"
             )));
         }
         self.text.drain(..self.record);
@@ -182,6 +187,14 @@ impl TextInput {
     /// Builds an error with the line number of the current record.
     pub(super) fn refuse(&self, why: impl std::fmt::Display) -> TextError {
         TextError::invalid(format!("line {}: {why}", self.line()))
+    }
+
+    /// Notes that the current record may be misread. Only the first note of a topic is kept.
+    pub(super) fn note(&mut self, topic: &'static str, why: std::fmt::Arguments<'_>) {
+        if !self.topics.contains(&topic) {
+            self.topics.push(topic);
+            self.notes.push(format!("line {}: {why}", self.line()));
+        }
     }
 
     /// Rejects invalid UTF-8, unless the input is raw bytes.

@@ -3,6 +3,7 @@
 mod attributes;
 mod columns;
 mod input;
+mod members;
 mod objects;
 #[cfg(test)]
 mod tests;
@@ -99,7 +100,7 @@ pub struct Fields {
     pub quotes: Option<Quotes>,
     /// `None`: spaces are kept around values and rejected around keys.
     pub spaces: Option<Spaces>,
-    /// Whether a record may have an empty key.
+    /// Whether a record may have an empty key, or `null` as its key.
     pub allows_empty_keys: bool,
 }
 
@@ -123,7 +124,6 @@ pub struct RecordReader {
     input: TextInput,
     source: Source,
     fields: Fields,
-    notes: Vec<String>,
 }
 
 enum Source {
@@ -149,6 +149,9 @@ impl RecordReader {
         let mut this = Self::new(input, format, fields)?;
         if from != Position::START {
             this.input.go_to(from)?;
+            if let Source::Objects(objects) = &mut this.source {
+                objects.is_first = false;
+            }
         }
         Ok(this)
     }
@@ -173,9 +176,8 @@ impl RecordReader {
         let format = format.map_or_else(|| FileFormat::of_content(&mut input), Ok)?;
         let is_for_tables =
             fields.decode.is_some() || fields.quotes.is_some() || fields.spaces.is_some();
-        let mut notes = Vec::new();
         if is_for_tables && format == FileFormat::Jsonl {
-            notes.push(
+            input.notes.push(
                 "--hex, --base64, --quotes and --spaces have no effect on JSON: field names such \
                  as key_hex give the encoding"
                     .to_owned(),
@@ -186,11 +188,11 @@ impl RecordReader {
             _ => {
                 let columns = Columns::find(&mut input, format, &fields)?;
                 let note = |line| format!("line {line} is the header; skipping the lines above it");
-                notes.extend(columns.line_after_title.map(note));
+                input.notes.extend(columns.line_after_title.map(note));
                 Source::Columns(columns)
             }
         };
-        Ok(Self { input, source, fields, notes })
+        Ok(Self { input, source, fields })
     }
 
     /// The position after the header or the last record.
@@ -205,10 +207,11 @@ impl RecordReader {
         self.input.is_record_read
     }
 
-    /// What the user should be told about how the input is read.
+    /// What the user should be told about how the input is read. Reading records may append a few
+    /// more notes.
     #[must_use]
     pub fn notes(&self) -> &[String] {
-        &self.notes
+        &self.input.notes
     }
 
     /// The next record; `None` at the end. A malformed record is an error and is never skipped.

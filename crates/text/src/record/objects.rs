@@ -2,25 +2,20 @@
 //!
 //! Values are stored verbatim, which preserves number precision and field order.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 
 use super::input::TextInput;
-use super::{Fields, Kind, find_name};
-use crate::{Decode, TextError, from_base64, from_hex};
+use super::members::{Member, Members};
+use super::{Fields, Kind};
+use crate::TextError;
 
-/// Maximum number of field names in an error message.
-const NAMED_MAX: usize = 12;
-
-/// The unparsed fields of an object.
-type Members<'a> = BTreeMap<String, &'a RawValue>;
-
-/// Parser state: whether the objects are inside an array.
+/// Parser state.
 pub(super) struct Objects {
+    /// Whether the objects are inside an array.
     is_list: bool,
+    /// Whether the next object is the first of the input.
+    pub(super) is_first: bool,
 }
 
 impl Objects {
@@ -31,12 +26,12 @@ impl Objects {
         if is_list {
             input.advance();
         }
-        Ok(Self { is_list })
+        Ok(Self { is_list, is_first: true })
     }
 
     /// The key and the value of the next object.
     pub(super) fn next(
-        &self,
+        &mut self,
         input: &mut TextInput,
         fields: &Fields,
     ) -> Result<Option<(Bytes, Bytes, Kind)>, TextError> {
@@ -66,29 +61,53 @@ impl Objects {
         }
         read_object(input)?;
         input.is_record_read = true;
+        let is_first = std::mem::take(&mut self.is_first);
         let text = input.record();
         input.check_text(text)?;
-        let members: Members<'_> =
-            serde_json::from_slice(text).map_err(|e| syntax_error(input, &e))?;
-        let key = member(&members, &fields.key).map_err(|why| input.refuse(why))?;
-        if key.is_empty() && !fields.allows_empty_keys {
-            return Err(input.refuse("the key is empty"));
+        let members = Members::parse(text).map_err(|e| syntax_error(input, &e))?;
+        let key = members.find(&fields.key).map_err(|why| input.refuse(why))?;
+        let may_be_table =
+            is_first && !self.is_list && key.is_none_or(Member::is_nested) && members.is_table();
+        let pair = pair_of(&members, key, text, fields).map_err(|why| input.refuse(why));
+        // Only the end of the input tells a table from a first record with a composite key.
+        if may_be_table && skip(input, b"")?.is_none() {
+            input.is_record_read = false;
+            let lack = pair.err().map(|lack| format!(" ({lack})")).unwrap_or_default();
+            return Err(TextError::invalid(format!(
+                "the input is one JSON object that seems to hold a whole table{lack}: write an \
+                 object for each row, in pandas with reset_index().to_json(orient=\"records\"); \
+                 put [ ] around a single record"
+            )));
         }
-        let value = match &fields.value {
-            Some(name) => member(&members, name).map_err(|why| input.refuse(why))?,
-            None => Bytes::copy_from_slice(text),
-        };
-        let kind = kind_of(&members).map_err(|why| input.refuse(why))?;
-        Ok(Some((key, value, kind)))
+        pair.map(Some)
     }
 }
 
-fn kind_of(members: &Members<'_>) -> Result<Kind, String> {
+/// The key, value and kind of the object `text`.
+fn pair_of(
+    members: &Members<'_>,
+    key: Option<Member<'_>>,
+    text: &[u8],
+    fields: &Fields,
+) -> Result<(Bytes, Bytes, Kind), String> {
+    let member = key.ok_or_else(|| members.lacks(&fields.key))?;
+    let key = member.text()?;
+    if !fields.allows_empty_keys && (key.is_empty() || member.is_missing()) {
+        let what = if key.is_empty() { "empty".into() } else { String::from_utf8_lossy(&key) };
+        return Err(format!("the key is {what}: give the record a key, or remove it"));
+    }
+    let value = match &fields.value {
+        Some(name) => {
+            let remedy = "Spark writes null fields only with ignoreNullFields=False";
+            let lack = || format!("{} ({remedy})", members.lacks(name));
+            members.find(name)?.ok_or_else(lack)?.text()?
+        }
+        None => Bytes::copy_from_slice(text),
+    };
     let [time, kind] = Kind::FIELDS.map(|name| {
-        let found = members.get(name).filter(|value| value.get() != "null");
-        found.map_or(Ok(Bytes::new()), |value| text_of(value))
+        members.exact(name)?.filter(|it| !it.is_missing()).map_or(Ok(Bytes::new()), Member::text)
     });
-    Kind::parse([&time?, &kind?])
+    Ok((key, value, Kind::parse([&time?, &kind?])?))
 }
 
 /// Skips whitespace and `others`, and peeks at the next byte.
@@ -147,34 +166,4 @@ fn syntax_error(input: &TextInput, error: &serde_json::Error) -> TextError {
     let text = error.to_string();
     let text = text.split(" at line ").next().unwrap_or_default();
     TextError::invalid(format!("line {line}, column {}: {text}", error.column()))
-}
-
-/// Extracts a field: the content of a string, or any other value as JSON. Fields with the suffix
-/// `_base64` or `_hex` are decoded.
-fn member(members: &Members<'_>, name: &str) -> Result<Bytes, String> {
-    if let Some(value) = members.get(name) {
-        return text_of(value);
-    }
-    for (ending, decode) in [("_base64", from_base64 as Decode), ("_hex", from_hex)] {
-        if let Some(value) = members.get(&format!("{name}{ending}")) {
-            let text = String::from_utf8_lossy(&text_of(value)?).into_owned();
-            return decode(&text);
-        }
-    }
-    let names: Vec<&str> = members.keys().map(String::as_str).collect();
-    let found = find_name(names.iter().copied(), name).map_err(|why| why.to_string())?;
-    if let Some(found) = found {
-        return text_of(members[names[found]]);
-    }
-    let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
-    let names = names[..names.len().min(NAMED_MAX)].join(", ");
-    Err(format!("the object has no field \"{name}\"; it has: {names}{more}"))
-}
-
-fn text_of(value: &RawValue) -> Result<Bytes, String> {
-    let json = value.get();
-    match json.starts_with('"') {
-        true => serde_json::from_str::<String>(json).map(Bytes::from).map_err(|e| e.to_string()),
-        false => Ok(Bytes::copy_from_slice(json.as_bytes())),
-    }
 }

@@ -267,6 +267,7 @@ fn fuzz_records() {
         (CSV, "key,value\r\na,\"1,\"\"2\"\"\"\nb,2\n"),
         (CSV, "sep=;\nkey;value\na;1\n"),
         (TSV, "key\tvalue\na\t1\n"),
+        (JSONL, r#"{"key": {"0": NaN, "1": "\"NaN"}, "value": {"0": -Infinity, "1": 2}}"#),
         (JSONL, "{\"key\": \"a\", \"value\": {\"b\": [1, null]}}\n"),
         (JSONL, "[{\"key\": 1, \"value\": \"\\u00e9\"},\n {\"key\": \"b\", \"value\": 2}]"),
     ];
@@ -283,4 +284,95 @@ fn fuzz_records() {
             Ok::<_, TextError>(())
         });
     }
+}
+
+#[test]
+fn a_missing_json_key_is_refused() {
+    for key in ["null", "NaN"] {
+        let text = format!("{{\"key\":\"null\",\"value\":1}}\n{{\"key\":{key},\"value\":2}}");
+        refused(text.as_bytes(), JSONL, &["line 2", &format!("the key is {key}")]);
+    }
+    refused(br#"{"key_hex":null,"value":1}"#, JSONL, &["null"]);
+}
+
+#[test]
+fn a_whole_table_in_one_object_is_refused() {
+    for text in [
+        r#"{"key":{"0":"a","1":"b"},"value":{"0":1,"1":null}}"#,
+        r#"{"key": ["a", "b"], "value": [1, NaN]}"#,
+        r#"{"value":{"a":1,"b":2}}"#,
+        r#"{"0":{"key":"a","value":1},"1":{"key":"b","value":2}}"#,
+        r#"{"columns":["key","value"],"index":[0],"data":[["a",1]]}"#,
+    ] {
+        refused(text.as_bytes(), JSONL, &["whole table", "orient=\"records\""]);
+    }
+    let record = r#"{"key":[1],"value":[2]}"#;
+    assert_eq!(read(format!("[{record}]").as_bytes(), JSONL), pairs(&[("[1]", "[2]")]));
+    assert_eq!(read(record.repeat(2).as_bytes(), JSONL), pairs(&[("[1]", "[2]"); 2]));
+    assert!(read(br#"{"key":{"$oid":"5f"},"value":"a"}"#, JSONL).is_ok());
+}
+
+#[test]
+fn numbers_that_only_python_writes_are_kept() {
+    let text = br#"{"n": NaN, "key": "\\\"NaN", "value": [-Infinity, Infinity]}"#;
+    assert_eq!(read(text, JSONL), pairs(&[(r#"\\\"NaN"#, "[-Infinity, Infinity]")]));
+    refused(br#"{"key": "a", "value": 1NaN}"#, JSONL, &["line 1, column 24"]);
+}
+
+#[test]
+fn a_name_that_occurs_twice_loses_no_value() {
+    refused(br#"{"key":"a","value":1,"key":"b"}"#, JSONL, &["two fields", "\"key\""]);
+    assert_eq!(read(br#"{"key":"a","value":1,"key":"a"}"#, JSONL), pairs(&[("a", "1")]));
+    let whole = read_with(b"key,n,n\na,1,1\nb,1,2\n", (CSV, Charset::Detect), fields(None));
+    assert!(whole.unwrap_err().starts_with("line 3: two columns are named \"n\""));
+}
+
+/// The notes after all records were read, or the error.
+fn doubts(text: &str, format: FileFormat) -> String {
+    let (stream, format) = (Cursor::new(text.to_owned()), (format, Charset::Detect));
+    let mut reader = RecordReader::of_stream(stream, format, fields(Some("value"))).unwrap();
+    loop {
+        match reader.next_pair() {
+            Ok(Some(_)) => {}
+            Ok(None) => return reader.notes().join("\n"),
+            Err(error) => return error.to_string(),
+        }
+    }
+}
+
+#[test]
+fn backslashes_of_spark_are_read_with_the_flag_and_reported_without() {
+    for (written, value) in [
+        (r#""a 27\" screen""#, r#"a 27" screen"#),
+        (r#""27\"""#, r#"27""#),
+        (r#""\"""#, r#"""#),
+        (r#""a\",b""#, r#"a",b"#),
+        (r#""{\"a\":\"\"}""#, r#"{"a":""}"#),
+        (r#""a\\\"b""#, r#"a\"b"#),
+        ("\"C:\\\\a\nb\\\\\"", "C:\\a\nb\\"),
+    ] {
+        for (format, separator) in [(CSV, ','), (TSV, '\t')] {
+            let text = format!("key{separator}value\na{separator}{written}\nb{separator}C:\\\n");
+            let spark = Fields { quotes: Some(Quotes::Backslash), ..fields(Some("value")) };
+            let found = read_with(text.as_bytes(), (format, Charset::Detect), spark);
+            let value = value.as_bytes().escape_ascii().to_string();
+            assert_eq!(found, pairs(&[("a", &value), ("b", r"C:\\")]), "{text}");
+            let said = doubts(&text, format);
+            assert!(said.contains("--quotes backslash"), "{text}: {said}");
+        }
+    }
+    assert_eq!(doubts("key,value\na,\"C:\\a,b\\\"\nb,\"{\"\"a\\\"\"\"\"}\"\n", CSV), "");
+}
+
+#[test]
+fn rows_that_may_be_misread_get_one_note() {
+    for (text, note) in [
+        ("key|value|n\na|two\nlines|4\n", "line 2: values in the row: 2, in the header: 3"),
+        ("key|value\na|\"quoted\"\nb|\"too\"\n", "line 2: the quotes around a value are removed"),
+        ("key,value\na,1\nkey,value\nb,2\n", "line 3: the row repeats the header"),
+    ] {
+        let said = doubts(text, CSV);
+        assert!(said.starts_with(note) && said.lines().count() == 1, "{said}");
+    }
+    refused(b"a|1\nb|2\n", CSV, &["needs a header", "-header"]);
 }
