@@ -38,6 +38,8 @@ pub(crate) struct InputOptions {
     pub(crate) decimal: Option<[u8; 2]>,
     /// Whether the functions are of no use with keys alone.
     pub(crate) needs_values: bool,
+    /// Whether the values are added up, so that a missing one counts as 0.
+    pub(crate) is_summed: bool,
     /// Serves `s3://`.
     pub(crate) store: Option<Arc<dyn ObjectStore>>,
 }

@@ -183,6 +183,11 @@ impl Attempt<'_> {
         loop {
             let error = match run(&skipped) {
                 Err(error) if reasons.len() < self.skip_max as usize => error,
+                Err(JobError::BadRecord { file, offset, cause }) if self.skip_max == 0 => {
+                    let cause = format!("{cause}; --skip-bad N leaves out up to N bad records");
+                    let error = JobError::BadRecord { file, offset, cause };
+                    return Err(self.in_file(error, split, folder));
+                }
                 result => return result.map_err(|error| self.in_file(error, split, folder)),
             };
             let found = match &error {

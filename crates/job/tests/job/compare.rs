@@ -140,7 +140,7 @@ fn errors_name_the_file_and_the_cause() {
     assert_eq!(
         error(Job::new("sum")),
         "m0 failed: bad record in in at byte 4: the value \"many\" is not a number like \
-         12 or -1234.5"
+         12 or -1234.5; --skip-bad N leaves out up to N bad records"
     );
     let programs = Job::programs("echo broken >&2; exit 3", Some("sum"));
     assert_eq!(

@@ -286,3 +286,18 @@ fn tables_of_spark_and_pandas_are_read_or_explained() {
     assert_eq!(run(&dir, spark).unwrap(), "C:\\\\a,b\n", "one backslash, escaped in the line");
     assert_fails(run(&dir, keys("pandas.json").skip_bad(1)), "whole table");
 }
+
+#[test]
+fn sum_leaves_out_the_missing_values_of_a_table() {
+    let dir = folder(&[
+        ("in/1.csv", b"key,value\na,12\na,\na,NULL\nb,\n"),
+        (
+            "in/2.jsonl",
+            br#"{"key":"a","value":null} {"key":"a","value":NaN} {"key":"a","value":30}"#,
+        ),
+        ("lines", b"a\t12\na\t\n"),
+    ]);
+    let sum = Job::new("sum").input("in").option("key", "key");
+    assert_eq!(run(&dir, sum).unwrap(), "a\t42\nb\t0\n");
+    assert_fails(run(&dir, Job::new("sum").input("lines")), "--skip-bad N");
+}

@@ -193,10 +193,10 @@ impl Functions {
             let earlier = std::mem::replace(&mut program.options, options.commands.clone());
             program.options.inherited.extend(earlier.inherited);
         }
-        let needs_values =
-            matches!((&self.map, &self.reduce), (Map::Tagged, _) | (Map::Pairs, Some(Reduce::Sum)));
+        let is_summed = matches!((&self.map, &self.reduce), (Map::Pairs, Some(Reduce::Sum)));
+        let needs_values = is_summed || matches!(self.map, Map::Tagged);
         let store = self.input.store.take();
-        Self { input: InputOptions { needs_values, store, ..options.input }, ..self }
+        Self { input: InputOptions { needs_values, is_summed, store, ..options.input }, ..self }
     }
 
     /// Reads and writes `s3://` through this store.

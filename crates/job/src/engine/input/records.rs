@@ -11,11 +11,15 @@ use crate::engine::decimal::Decimal;
 use crate::engine::escape;
 use crate::engine::options::InputOptions;
 
+/// How programs write a missing number.
+const MISSING: [&[u8]; 3] = [b"", b"null", b"nan"];
+
 /// The records of one file.
 pub(crate) struct RecordLines {
     reader: RecordReader,
     name: String,
     has_values: bool,
+    is_summed: bool,
     decimal: Option<[u8; 2]>,
     line: Cursor<Vec<u8>>,
     /// Where `line` starts among all lines.
@@ -48,6 +52,7 @@ impl RecordLines {
             reader,
             name: file.name.clone(),
             has_values,
+            is_summed: options.is_summed,
             decimal: options.decimal,
             line: Cursor::default(),
             offset: 0,
@@ -89,6 +94,10 @@ impl RecordLines {
     }
 
     fn with_plain_number(&self, pair: Pair) -> Result<Pair, String> {
+        let is_missing = |it: &&[u8]| pair.value.trim_ascii().eq_ignore_ascii_case(it);
+        if self.is_summed && MISSING.iter().any(is_missing) {
+            return Ok(Pair { value: "0".into(), ..pair });
+        }
         let Some(signs) = self.decimal.filter(|_| self.has_values) else { return Ok(pair) };
         match plain_number(&pair.value, signs) {
             Some(number) => Ok(Pair { value: number.into(), ..pair }),
