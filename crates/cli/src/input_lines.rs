@@ -3,11 +3,12 @@
 use std::io::Read as _;
 
 use atoll_client::Bytes;
-use atoll_text::{Charset, Lines};
+use atoll_text::{Charset, Decode, Lines};
 use clap::Args;
 
 use super::exit::Problem;
 use super::output::note;
+use super::text::Encoding;
 
 /// How lines are read.
 #[derive(Args)]
@@ -24,25 +25,47 @@ pub(super) struct LineArgs {
 /// Reads standard input.
 pub(super) struct InputLines {
     lines: Lines<'static>,
+    decode: Option<Decode>,
+    /// The number of the last line that was read.
+    number: u64,
     skips_blank: bool,
     has_warned: bool,
 }
 
 impl LineArgs {
-    pub(super) fn open(&self) -> Result<InputLines, Problem> {
+    pub(super) fn open(&self, encoding: Encoding) -> Result<InputLines, Problem> {
         let lines = Lines::new(std::io::stdin(), self.encoding.unwrap_or_default());
         let lines = lines.map_err(|e| Problem::local("read of standard input", &e))?;
-        Ok(InputLines { lines, skips_blank: self.skip_blank, has_warned: false })
+        Ok(InputLines {
+            lines,
+            decode: encoding.decoder(),
+            number: 0,
+            skips_blank: self.skip_blank,
+            has_warned: false,
+        })
     }
 }
 
 impl InputLines {
-    pub(super) fn next_line(&mut self) -> Result<Option<Vec<u8>>, Problem> {
-        self.lines.next_line().map_err(|e| Problem::local("read of standard input", &e))
+    /// The next line, which has a body unless it is left out. `None` at the end.
+    pub(super) fn next_line(&mut self) -> Result<Option<Option<Bytes>>, Problem> {
+        let line = self.lines.next_line();
+        let line = line.map_err(|e| Problem::local("read of standard input", &e))?;
+        let Some(line) = line else { return Ok(None) };
+        self.number += 1;
+        if !self.keeps(&line) {
+            return Ok(Some(None));
+        }
+        let body = match self.decode {
+            None => line.into(),
+            Some(decode) => decode(&String::from_utf8_lossy(line.trim_ascii()))
+                .map_err(|why| Problem::usage(format!("line {}: {why}", self.number)))?,
+        };
+        Ok(Some(Some(body)))
     }
 
     /// Whether a line becomes a message.
-    pub(super) fn keeps(&mut self, line: &[u8]) -> bool {
+    fn keeps(&mut self, line: &[u8]) -> bool {
         let is_blank = line.trim_ascii().is_empty();
         if is_blank && !self.skips_blank && !std::mem::replace(&mut self.has_warned, true) {
             note!("blank lines become messages too: --skip-blank leaves them out");

@@ -15,7 +15,7 @@ use time::format_description::well_known::Rfc3339;
 use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
-use super::input_lines::{LineArgs, read_stdin};
+use super::input_lines::{InputLines, LineArgs, read_stdin};
 use super::message::{Start, StreamName, print};
 use super::output::{Format, Printer, note, print_line, print_lines, table};
 use super::text::{Encoding, TextArgs};
@@ -124,7 +124,7 @@ struct PublishArgs {
     /// Message body [default: read from standard input]
     #[arg(conflicts_with = "lines")]
     body: Option<OsString>,
-    /// Publish each line of standard input as a message
+    /// Publish each line of standard input as a message; --hex and --base64 decode each line
     #[arg(long, conflicts_with = "id")]
     lines: bool,
     #[command(flatten)]
@@ -293,8 +293,8 @@ impl PublishArgs {
             delay_ms: self.delay.map_or(0, millis),
         };
         if self.lines {
-            return publish_lines(&stream, &template, &self.line_options, self.at.data.format())
-                .await;
+            let input = self.line_options.open(encoding)?;
+            return publish_lines(&stream, &template, input, self.at.data.format()).await;
         }
         let body = match &self.body {
             Some(body) => encoding.decode(body)?,
@@ -317,27 +317,26 @@ fn print_appended((partition, it): (Option<u32>, Appended), format: Format) -> R
     format.print(object, text)
 }
 
-/// Publishes in batches; the order of lines is kept.
+/// Publishes in batches and in order, up to the end or a malformed line.
 async fn publish_lines(
     stream: &Stream,
     template: &NewMessage,
-    options: &LineArgs,
+    mut input: InputLines,
     format: Format,
 ) -> Result<(), Problem> {
     const LINES: usize = 500;
     const BYTES: u64 = 1 << 19;
     let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0_u64);
-    let mut input = options.open()?;
     loop {
-        let line = input.next_line()?;
-        let is_last = line.is_none();
-        if let Some(line) = line.filter(|line| input.keeps(line)) {
-            let message = NewMessage { body: Bytes::from(line), ..template.clone() };
+        let line = input.next_line();
+        let is_last = !matches!(line, Ok(Some(_)));
+        if let Ok(Some(Some(body))) = &line {
+            let message = NewMessage { body: body.clone(), ..template.clone() };
             bytes += message.cost();
             batch.push(message);
         }
         // The next read may block for any time, as after `tail -f`.
-        let is_drained = !input.has_line_ready();
+        let is_drained = is_last || !input.has_line_ready();
         if batch.len() >= LINES || bytes >= BYTES || (is_drained && !batch.is_empty()) {
             count += batch.len() as u64;
             bytes = 0;
@@ -351,6 +350,7 @@ async fn publish_lines(
             }
         }
         if is_last {
+            line.map_err(|problem| problem.with(&format!("; {count} messages are published")))?;
             break;
         }
     }

@@ -115,3 +115,19 @@ async fn jobs_on_nodes_read_tables_and_logs_that_grow() {
     let failure = rotated.done().await.expect_err("the job fails");
     assert!(failure.message.contains("rotated was changed after"), "{failure}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn encoded_lines_are_decoded_and_doubtful_rows_reported() {
+    let cluster = Cluster::start(1, &[]).await;
+    let sh = crate::cli::shell(&cluster);
+    sh.text(&["stream", "create", "s"]);
+    sh.run_with(&["stream", "publish", "cw==", "--base64", "--lines"], b"YQpi\r\n");
+    let ran = sh.run_with(&["stream", "publish", "73", "--hex", "--lines"], b"00ff\nhello\n61\n");
+    assert_eq!(ran.code, 2, "{}", ran.err);
+    assert!(ran.err.contains("line 2") && ran.err.contains("1 messages are"), "{}", ran.err);
+    assert_eq!(sh.text(&["stream", "read", "73", "--hex"]), "610a62\n00ff\n");
+
+    let ran = sh.run_with(&["import", "-"], b"key,value\na,1\nkey,value\n");
+    assert!(ran.code == 0 && ran.err.contains("line 3: the row repeats"), "{}", ran.err);
+    sh.fails(&["import", "."], 6, &["is a folder", "part-*"]);
+}
