@@ -11,7 +11,7 @@ use crate::cluster_status::{age, size};
 use crate::connect::ConnectArgs;
 use crate::exit::Problem;
 use crate::output::{Format, note, print_line, table};
-use crate::quantity::{bytes, duration};
+use crate::quantity::{self, bytes};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Switch {
@@ -48,16 +48,16 @@ struct Limits {
     #[arg(long, value_name = "RATE")]
     split_load: Option<u64>,
     /// Time that a shard must exceed --split-load before it splits, for example 30s
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
     split_after: Option<Duration>,
     /// Merge shards that were small and idle for this long
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
     merge_after: Option<Duration>,
     /// Replace the replicas of a node that is down for this long
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
     replace_after: Option<Duration>,
     /// Wait this long before moving replicas to a node that joined or restarted
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
     join_delay: Option<Duration>,
     /// Bytes of snapshots that a node may send per second, for example 50MiB; 0: no limit
     #[arg(long, value_parser = bytes, value_name = "SIZE")]
@@ -69,7 +69,7 @@ struct Limits {
     #[arg(long, value_parser = bytes, value_name = "SIZE")]
     rebalance_size: Option<u64>,
     /// Time that a node must exceed its share of load or bytes before shards leave it
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
     rebalance_after: Option<Duration>,
 }
 
@@ -88,9 +88,9 @@ pub(crate) struct DrainArgs {
     connect: ConnectArgs,
     /// Node id
     node: u64,
-    /// Seconds to wait; the drain continues afterwards. 0 only starts it [default: until done]
-    #[arg(long, value_name = "SECONDS", conflicts_with = "cancel")]
-    wait: Option<u64>,
+    /// Time to wait; the drain continues afterwards. 0 only starts it [default: until done]
+    #[arg(long, value_name = "TIME", conflicts_with = "cancel", value_parser = quantity::time)]
+    wait: Option<Duration>,
     /// Cancel the drain and allow new replicas on the node
     #[arg(long)]
     cancel: bool,
@@ -195,12 +195,12 @@ impl DrainArgs {
         let drain = client.drain(NodeId(node));
         let (replicas, text) = if self.cancel {
             (drain.cancel().await?, "can get replicas again".to_owned())
-        } else if self.wait == Some(0) {
+        } else if self.wait == Some(Duration::ZERO) {
             (drain.start().await?, "is draining: atoll cluster moves shows the progress".to_owned())
         } else {
             let mut lines = ProgressLines::default();
             let drain = drain.on_progress(move |it| note!("{}", lines.line(&it, Instant::now())));
-            drain.wait(self.wait.map_or(Duration::MAX, Duration::from_secs)).run().await?;
+            drain.wait(self.wait.unwrap_or(Duration::MAX)).run().await?;
             (0, format!("is drained: atoll cluster remove {node} takes it out of the cluster"))
         };
         let object = json!({ "node": node, "draining": !self.cancel, "replicas": replicas });

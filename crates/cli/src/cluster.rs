@@ -5,6 +5,7 @@ mod check;
 use std::time::Duration;
 
 use atoll_client::{Descriptor, NodeId, ReplicaMember, Role, ShardId};
+use atoll_text::quantity;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -92,9 +93,9 @@ struct ChangeArgs {
     /// Change only this shard
     #[arg(long)]
     shard: Option<u64>,
-    /// Seconds to wait for each shard; the change continues afterwards
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
-    wait: u64,
+    /// Time to wait for each shard; the change continues afterwards
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = quantity::time)]
+    wait: Duration,
 }
 
 impl ClusterArgs {
@@ -180,10 +181,8 @@ impl ChangeArgs {
     async fn run(self, change: Change) -> Result<(), Problem> {
         let client = self.connect.client().await?;
         let mut last_printed = None;
-        let mut changing = client
-            .change_members(NodeId(self.node))
-            .wait(Duration::from_secs(self.wait))
-            .tell(move |progress| {
+        let mut changing =
+            client.change_members(NodeId(self.node)).wait(self.wait).tell(move |progress| {
                 if last_printed.as_ref() != Some(&progress) {
                     note!("shard {}: {}", progress.shard, progress.text);
                     last_printed = Some(progress);

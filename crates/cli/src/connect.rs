@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_client::{Client, Code, Failure, Keyspace, Options, Secret, Tls};
 use atoll_cluster::catalog::region::Region;
+use atoll_text::quantity;
 use atoll_transport::tls::NODE_NAME;
 use clap::Args;
 
@@ -50,9 +51,9 @@ pub(crate) struct EndpointArgs {
     /// to the peer ports
     #[arg(long, hide_short_help = true, help_heading = HEADING)]
     as_node: bool,
-    /// Request timeout, including retries [default: 10, or 2 if no node is reachable]
-    #[arg(long, value_name = "SECONDS", help_heading = HEADING)]
-    timeout: Option<f64>,
+    /// Request timeout, including retries [default: 10s, or 2s if no node is reachable]
+    #[arg(long, value_name = "TIME", help_heading = HEADING, value_parser = quantity::time)]
+    timeout: Option<Duration>,
 }
 
 /// Connection flags and output format.
@@ -154,7 +155,7 @@ impl EndpointArgs {
             builder = builder.login(&user, password_of(&user, password_file)?);
         }
         let options = match self.timeout {
-            Some(timeout) => Options { timeout: seconds("--timeout", timeout)?, ..options },
+            Some(timeout) => Options { timeout, ..options },
             None => {
                 builder = builder.silence_max(DISCOVERY_TIMEOUT);
                 Options { timeout: TIMEOUT, connect_timeout: CONNECT_TIMEOUT, ..options }
@@ -162,12 +163,6 @@ impl EndpointArgs {
         };
         builder.options(options).connect().await.map_err(explain)
     }
-}
-
-/// A flag's seconds as a duration.
-pub(crate) fn seconds(flag: &str, value: f64) -> Result<Duration, Problem> {
-    Duration::try_from_secs_f64(value)
-        .map_err(|error| Problem::usage(format!("invalid {flag} {value}: {error}")))
 }
 
 /// Parses `--region`. An empty name, such as that of an empty variable, is none.

@@ -18,7 +18,6 @@ use rustix::process::Signal;
 use tokio::sync::{Semaphore, broadcast, watch};
 use tokio::task::{JoinError, JoinSet};
 
-use super::connect::seconds;
 use super::exit::{Ended, Problem};
 use super::message::{Start, StreamName, print};
 use super::output::{Printer, note};
@@ -50,19 +49,19 @@ pub(super) struct ConsumeArgs {
     #[arg(long, value_name = "COUNT")]
     prefetch: Option<u64>,
     /// Acknowledgement timeout, for example 10m: the command is ended and the delivery has failed
-    #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
     hold: Option<Duration>,
     /// Start offset of a new consumer, or with partitions a position such as 0:17,1:4 [default: the
     /// start of a work stream, otherwise the end]
     #[arg(long, value_name = "OFFSET", value_parser = Start::parse)]
     from: Option<Start>,
-    /// Seconds without a keepalive until this worker's messages are redelivered, at least 2
-    #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
-    ttl: f64,
-    /// Seconds between sending TERM and KILL to a command that lost its message (0.5 with --by-key
+    /// Time without a keepalive until this worker's messages are redelivered, at least 2s
+    #[arg(long, default_value = "15s", value_name = "TIME", value_parser = quantity::time)]
+    ttl: Duration,
+    /// Time between sending TERM and KILL to a command that lost its message (0.5s with --by-key
     /// or if the next command waits), and that commands have to exit when the worker is stopped
-    #[arg(long, default_value_t = 5.0, value_name = "SECONDS")]
-    grace: f64,
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = quantity::time)]
+    grace: Duration,
     /// Give the command this cluster, user and keyspace, for nested atoll commands
     #[arg(long, requires = "command")]
     pass_connection: bool,
@@ -86,9 +85,9 @@ impl ConsumeArgs {
     async fn consume(&self, stream: &atoll_client::Stream) -> Result<Ended, Problem> {
         let mut consumer = stream.consumer(self.at.text.encoding().decode(&self.consumer)?);
         let prefetch = self.prefetch.unwrap_or(if self.command.is_empty() { 16 } else { 1 });
-        let grace = seconds("--grace", self.grace)?;
+        let grace = self.grace;
         consumer = consumer.prefetch(prefetch);
-        consumer = consumer.ttl(seconds("--ttl", self.ttl)?);
+        consumer = consumer.ttl(self.ttl);
         if self.by_key {
             consumer = consumer.by_key();
         }

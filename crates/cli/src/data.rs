@@ -10,11 +10,11 @@ use atoll_client::{
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 use atoll_state_machine::{Expiry, Write};
+use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
 
 use super::confirm::{confirm, has_terminal};
-use super::connect::seconds;
 use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
@@ -120,10 +120,7 @@ async fn put_copies_with_ttl(
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = match text.parse() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
-        Err(_) => atoll_text::quantity::duration(text)?,
-    };
+    let ttl = quantity::time(text)?;
     if ttl.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(ttl) }
 }
 
@@ -133,9 +130,9 @@ struct FreshnessArgs {
     /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
-    /// Allow a result that is stale by at most this many seconds
-    #[arg(long, value_name = "SECONDS", conflicts_with = "stale")]
-    max_age: Option<f64>,
+    /// Allow a result that is stale by at most this time, for example 5s
+    #[arg(long, value_name = "TIME", conflicts_with = "stale", value_parser = quantity::time)]
+    max_age: Option<Duration>,
     /// Read at this revision of the shard
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
@@ -144,7 +141,7 @@ struct FreshnessArgs {
 impl FreshnessArgs {
     fn consistency(self) -> Result<Consistency, Problem> {
         Ok(match self.max_age {
-            Some(age) => Consistency::Stale { max: Some(seconds("--max-age", age)?) },
+            Some(age) => Consistency::Stale { max: Some(age) },
             None if self.stale => Consistency::Stale { max: None },
             None => Consistency::Linearizable,
         })

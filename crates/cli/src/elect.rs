@@ -1,10 +1,13 @@
 //! `elect`.
 
+use std::time::Duration;
+
 use atoll_client::{Election, Leadership};
+use atoll_text::quantity;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::{DataArgs, seconds};
+use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::id_json;
 use super::supervised_command::{SupervisedCommandArgs, interrupted, unless_interrupted};
@@ -35,9 +38,9 @@ pub struct ElectArgs {
     /// With --observe: exit after this many updates
     #[arg(long, requires = "observe")]
     count: Option<u64>,
-    /// Maximum seconds to campaign [default: no limit]
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<f64>,
+    /// Maximum time to campaign [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
+    wait: Option<Duration>,
     #[command(flatten)]
     supervised: SupervisedCommandArgs,
 }
@@ -53,9 +56,9 @@ impl ElectArgs {
                 false => self.show_leader(&election).await,
             };
         };
-        election = election.ttl(self.supervised.ttl()?);
+        election = election.ttl(self.supervised.ttl());
         if let Some(wait) = self.wait {
-            election = election.wait(seconds("--wait", wait)?);
+            election = election.wait(wait);
         }
         let value = self.text.encoding().decode(value)?;
         let leader = unless_interrupted(&client, "campaigning", election.campaign(value)).await?;

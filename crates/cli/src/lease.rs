@@ -1,11 +1,14 @@
 //! `lease`.
 
+use std::time::Duration;
+
 use atoll_client::{Bytes, Include, LeaseId, Leases};
 use atoll_cluster::lease_walk::grants_in_all_shards;
+use atoll_text::quantity;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::connect::{DataArgs, seconds};
+use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line, print_lines};
 use super::supervised_command::interrupted;
@@ -24,8 +27,9 @@ enum LeaseCommand {
     Grant {
         #[command(flatten)]
         at: ShardArgs,
-        /// Time to live in seconds, at least 2
-        ttl: f64,
+        /// Time to live, for example 30s; at least 2s
+        #[arg(value_parser = quantity::time)]
+        ttl: Duration,
         /// Lease id [default: generated]
         #[arg(long)]
         id: Option<u64>,
@@ -110,8 +114,7 @@ impl LeaseArgs {
     }
 }
 
-async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem> {
-    let ttl = seconds("TTL", ttl)?;
+async fn grant(at: &ShardArgs, ttl: Duration, id: Option<u64>) -> Result<Ended, Problem> {
     let keyspace = at.data.keyspace().await?;
     let chosen = id.map(LeaseId);
     let (id, ttl) = at.leases_in(&keyspace).grant_only(chosen, ttl).await?;

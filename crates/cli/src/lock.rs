@@ -1,10 +1,13 @@
 //! `lock`.
 
+use std::time::Duration;
+
 use atoll_client::{Busy, LockInfo, Mode, TryAcquireResult};
+use atoll_text::quantity;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::{DataArgs, seconds};
+use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line};
 use super::supervised_command::{SupervisedCommandArgs, unless_interrupted};
@@ -22,16 +25,17 @@ pub struct LockArgs {
     /// Acquire the lock in shared mode
     #[arg(long)]
     shared: bool,
-    /// Maximum seconds to wait [default: no limit]
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<f64>,
+    /// Maximum time to wait [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
+    wait: Option<Duration>,
     /// Do not wait; exit with 3 if the lock is held
     #[arg(long = "try", conflicts_with = "wait")]
     attempt: bool,
-    /// Seconds to keep the lock unavailable after its holder's session expires, for resources that
+    /// Time to keep the lock unavailable after its holder's session expires, for resources that
     /// cannot check fencing tokens
-    #[arg(long = "lock-delay", alias = "delay", default_value_t = 0.0, value_name = "SECONDS")]
-    delay: f64,
+    #[arg(long = "lock-delay", alias = "delay", default_value = "0s")]
+    #[arg(value_name = "TIME", value_parser = quantity::time)]
+    delay: Duration,
     /// Show holders and waiters
     #[arg(long, conflicts_with_all = ["shared", "wait", "attempt", "command"])]
     show: bool,
@@ -47,12 +51,12 @@ impl LockArgs {
         if self.show {
             return show(lock.info().await?, self.data.format());
         }
-        lock = lock.ttl(self.supervised.ttl()?).lock_delay(seconds("--lock-delay", self.delay)?);
+        lock = lock.ttl(self.supervised.ttl()).lock_delay(self.delay);
         if self.shared {
             lock = lock.shared();
         }
         if let Some(wait) = self.wait {
-            lock = lock.wait(seconds("--wait", wait)?);
+            lock = lock.wait(wait);
         }
         let acquire = async {
             match self.attempt {

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use atoll_client::{Client, Region, RegionPolicy};
+use atoll_text::quantity;
 use clap::{ArgGroup, Args, ValueEnum};
 
 use crate::balance::ProgressLines;
@@ -48,9 +49,9 @@ pub(crate) struct PlaceArgs {
     /// Clear the policy
     #[arg(long, conflicts_with_all = ["home", "only", "survive", "read_in"])]
     anywhere: bool,
-    /// Seconds to wait; the moves continue afterwards. 0 only starts them [default: until done]
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<u64>,
+    /// Time to wait; the moves continue afterwards. 0 only starts them [default: until done]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
+    wait: Option<Duration>,
 }
 
 fn region(name: &str) -> Result<Region, String> {
@@ -79,12 +80,12 @@ impl PlaceArgs {
             )));
         }
         let place = client.place_keyspace(name, policy);
-        if self.wait == Some(0) {
+        if self.wait == Some(Duration::ZERO) {
             place.start().await?;
             return Ok(());
         }
         let mut lines = ProgressLines::default();
         let place = place.on_progress(move |it| note!("{}", lines.line(&it, Instant::now())));
-        Ok(place.wait(self.wait.map_or(Duration::MAX, Duration::from_secs)).run().await?)
+        Ok(place.wait(self.wait.unwrap_or(Duration::MAX)).run().await?)
     }
 }

@@ -1,9 +1,12 @@
 //! `semaphore`.
 
+use std::time::Duration;
+
 use atoll_client::TryAcquireResult;
+use atoll_text::quantity;
 use clap::Args;
 
-use super::connect::{DataArgs, seconds};
+use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::lock::show;
 use super::output::note;
@@ -29,9 +32,9 @@ pub struct SemaphoreArgs {
     /// Number of permits to acquire
     #[arg(long, short = 'n', default_value_t = 1)]
     permits: u64,
-    /// Maximum seconds to wait [default: no limit]
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<f64>,
+    /// Maximum time to wait [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
+    wait: Option<Duration>,
     /// Do not wait; exit with 3 if too few permits are available
     #[arg(long = "try", conflicts_with = "wait")]
     attempt: bool,
@@ -60,9 +63,9 @@ impl SemaphoreArgs {
             }
             return show(info, self.data.format());
         }
-        semaphore = semaphore.ttl(self.supervised.ttl()?);
+        semaphore = semaphore.ttl(self.supervised.ttl());
         if let Some(wait) = self.wait {
-            semaphore = semaphore.wait(seconds("--wait", wait)?);
+            semaphore = semaphore.wait(wait);
         }
         let acquire = async {
             match self.attempt {

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use atoll_client::{Client, Code, Failure};
+use atoll_text::quantity;
 use clap::Args;
 
 use crate::balance::ProgressLines;
@@ -18,9 +19,9 @@ pub(crate) struct SetReplicasArgs {
     pub(crate) name: String,
     /// Replicas of each shard, an odd number with raft
     replicas: u32,
-    /// Stop waiting after this many seconds; 0 returns at once [default: no limit]
-    #[arg(long, value_name = "SECONDS")]
-    wait: Option<u64>,
+    /// Stop waiting after this time; 0 returns at once [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
+    wait: Option<Duration>,
 }
 
 impl SetReplicasArgs {
@@ -28,7 +29,7 @@ impl SetReplicasArgs {
         let (name, started) = (&self.name, Instant::now());
         let (mut moves, mut lines) = (client.follow_moves(), ProgressLines::default());
         client.set_replicas(name, self.replicas).await?;
-        if self.wait == Some(0) {
+        if self.wait == Some(Duration::ZERO) {
             return Ok(());
         }
         loop {
@@ -36,7 +37,7 @@ impl SetReplicasArgs {
             if shards.is_empty() {
                 return Ok(());
             }
-            if self.wait.is_some_and(|wait| started.elapsed() >= Duration::from_secs(wait)) {
+            if self.wait.is_some_and(|wait| started.elapsed() >= wait) {
                 let text = format!(
                     "{} shards of keyspace {name} do not have {} replicas yet; the changes continue",
                     shards.len(),

@@ -86,7 +86,7 @@ struct CreateArgs {
     #[arg(long, conflicts_with = "max_age")]
     work: bool,
     /// Maximum age of retained messages, for example 12h or 7d
-    #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
+    #[arg(long, value_name = "AGE", value_parser = quantity::time)]
     max_age: Option<Duration>,
     /// Maximum size of the stream, for example 10GiB
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = quantity::bytes)]
@@ -142,7 +142,7 @@ struct PublishArgs {
     #[arg(long = "header", short = 'H', value_name = "NAME=VALUE")]
     headers: Vec<String>,
     /// Delay delivery to consumers, for example 30s or 2h
-    #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
+    #[arg(long, value_name = "TIME", value_parser = quantity::time)]
     delay: Option<Duration>,
 }
 
@@ -155,7 +155,7 @@ struct ReadArgs {
     #[arg(long, value_name = "OFFSET", value_parser = Start::parse, conflicts_with = "since")]
     from: Option<Start>,
     /// Start at the first message newer than this, for example 30m or 1h
-    #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
+    #[arg(long, value_name = "AGE", value_parser = quantity::time)]
     since: Option<Duration>,
     /// Start at the first message appended at or after this time (RFC 3339)
     #[arg(long, value_name = "TIME", value_parser = rfc3339, conflicts_with_all = ["from", "since"])]
@@ -257,7 +257,7 @@ impl UpdateArgs {
 }
 
 fn age_limit(text: &str) -> Result<u64, String> {
-    limit_or_none(text, quantity::duration(text).map(millis))
+    limit_or_none(text, quantity::time(text).map(millis))
 }
 
 fn count_limit(text: &str) -> Result<u64, String> {

@@ -14,13 +14,14 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use atoll_client::{Bytes, Client, Failure, HeldLock, LeaseState, Mode};
+use atoll_text::quantity;
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{broadcast, oneshot};
 
-use super::connect::{DataArgs, seconds};
+use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::{GUARD, with_guard};
 use super::output::{Format, note};
@@ -28,20 +29,20 @@ use super::output::{Format, note};
 /// The child process and its supervision flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SupervisedCommandArgs {
-    /// Session TTL: seconds without a keepalive until the lock is released, at least 2
-    #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
-    ttl: f64,
-    /// Seconds between sending TERM and KILL to the command if the lock is lost
-    #[arg(long, default_value_t = 5.0, value_name = "SECONDS")]
-    grace: f64,
+    /// Session TTL: time without a keepalive until the lock is released, at least 2s
+    #[arg(long, default_value = "15s", value_name = "TIME", value_parser = quantity::time)]
+    ttl: Duration,
+    /// Time between sending TERM and KILL to the command if the lock is lost
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = quantity::time)]
+    grace: Duration,
     /// Command to run [default: hold until interrupted]
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl SupervisedCommandArgs {
-    pub(crate) fn ttl(&self) -> Result<Duration, Problem> {
-        seconds("--ttl", self.ttl)
+    pub(crate) fn ttl(&self) -> Duration {
+        self.ttl
     }
 
     /// Reports the grant of `name`, runs the command or waits for a signal if there is none, then
@@ -58,7 +59,7 @@ impl SupervisedCommandArgs {
             Format::Json => note!("{}", json!({ "held": name, "token": token })),
             Format::Table => note!("holding {name} with token {token}"),
         }
-        let grace = seconds("--grace", self.grace)?;
+        let grace = self.grace;
         let ended = match self.command.split_first() {
             Some((program, args)) => {
                 let mut command = Command::new(program);

@@ -59,3 +59,49 @@ fn error_chain(error: &anyhow::Error) -> String {
     }
     text
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use clap::{Arg, Command};
+
+    /// Whether a flag seems to take a time, by its type, its names or its help.
+    fn takes_time(arg: &Arg) -> bool {
+        const WORDS: &str =
+            "ttl wait timeout delay age grace interval duration hold after seconds milliseconds";
+        let names = arg.get_value_names().unwrap_or_default().join(" ");
+        let mut text = format!("{} {names}", arg.get_id()).to_lowercase();
+        if arg.get_help().is_some_and(|help| help.to_string().starts_with("Seconds")) {
+            text += " seconds";
+        }
+        let has_word =
+            text.split(['_', '-', ' ']).any(|it| WORDS.split(' ').any(|word| word == it));
+        let is_duration = arg.get_value_parser().type_id() == std::any::TypeId::of::<Duration>();
+        arg.get_action().takes_values() && (has_word || is_duration)
+    }
+
+    /// Returns the number of flags that take a time.
+    fn check_times(command: &Command) -> usize {
+        let flags: Vec<&Arg> = command.get_arguments().filter(|arg| takes_time(arg)).collect();
+        for flag in &flags {
+            let place = format!("{} {}", command.get_name(), flag.get_id());
+            let parse = |text| {
+                let alone = Arg::new("time").value_parser(flag.get_value_parser().clone());
+                let parsed = Command::new("atoll").arg(alone).try_get_matches_from(["", text]);
+                let parsed = parsed.unwrap_or_else(|error| panic!("{place}: {error}"));
+                parsed.try_get_one::<Duration>("time").ok().flatten().copied()
+            };
+            for text in ["90", "90s", "1.5m", "1m30s", "90000ms"] {
+                assert!(parse(text).is_none_or(|time| time.as_secs() == 90), "{place} {text}");
+            }
+        }
+        flags.len() + command.get_subcommands().map(check_times).sum::<usize>()
+    }
+
+    #[test]
+    fn every_flag_reads_a_time_in_the_same_way() {
+        let flags = check_times(&super::program());
+        assert!(flags > 100, "only {flags} flags were found");
+    }
+}

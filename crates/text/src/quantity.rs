@@ -23,6 +23,20 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     multiply(number, factor, "bytes")?.ok_or_else(|| "it is larger than 16 EiB".to_owned())
 }
 
+/// Parses the time in a flag of a client command: a [`duration`], or a number of seconds.
+///
+/// # Errors
+/// As [`duration`]; also for a negative number.
+pub fn time(text: &str) -> Result<Duration, String> {
+    let parsed = match text.trim().parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds)
+            .map(|time| time.min(Duration::from_millis(u64::MAX)))
+            .map_err(|_| "it is negative or too long".to_owned()),
+        Err(_) => duration(text),
+    };
+    parsed.map_err(|why| format!("{why}; write a time like 500ms, 30s, 5m, 12h or 7d"))
+}
+
 /// Parses a duration: `200ms`, `10s`, `1.5h`, `7d`, `1m30s`, `5 minutes`.
 ///
 /// # Errors
@@ -100,8 +114,19 @@ mod tests {
     }
 
     #[test]
+    fn a_time_without_a_unit_is_in_seconds() {
+        for text in ["1.5", "1.500", "15e-1", "1500ms"] {
+            assert_eq!(time(text), Ok(Duration::from_millis(1500)), "{text}");
+        }
+        for text in ["", "-1", "inf", "nan", "1e30", "1m30"] {
+            assert!(time(text).unwrap_err().contains("30s"), "{text}");
+        }
+    }
+
+    #[test]
     fn fuzz_quantities() {
         atoll_fuzz::check_text(&["1.5GiB", "10 kB"], bytes);
         atoll_fuzz::check_text(&["1.5s", "20ms", "3d"], duration);
+        atoll_fuzz::check_text(&["1.5", "1e3", "3d"], time);
     }
 }

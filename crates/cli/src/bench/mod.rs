@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_base::{Histogram, Rng};
 use atoll_client::{Bytes, Cached, Failure, Keys, Keyspace, Options};
+use atoll_text::quantity;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -44,9 +45,10 @@ pub struct BenchArgs {
     /// Number of concurrent clients
     #[arg(long, short = 'c', default_value_t = 64, value_parser = client_count())]
     clients: u32,
-    /// Duration in seconds
-    #[arg(long, short = 'd', default_value_t = 10.0)]
-    duration: f64,
+    /// Duration, for example 30s
+    #[arg(long, short = 'd', default_value = "10s")]
+    #[arg(value_name = "TIME", value_parser = quantity::time)]
+    duration: Duration,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -84,8 +86,7 @@ struct Stats {
 
 impl BenchArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let duration = Duration::try_from_secs_f64(self.duration)
-            .map_err(|e| Problem::usage(format!("--duration {}: {e}", self.duration)))?;
+        let duration = self.duration;
         let options = Options {
             connections_per_node: usize::from(self.connections),
             in_flight_max: 100_000,
