@@ -1,6 +1,7 @@
 //! S3 and compatible stores (`docs/s3.md`), as an [`ObjectStore`]. Endpoint, region and credentials
 //! come from the `AWS_*` variables of this process.
 
+mod connector;
 mod reader;
 mod requests;
 mod upload;
@@ -20,12 +21,15 @@ use object_store::{
 };
 use tonic::transport::Uri;
 
+use self::connector::Connector;
 use self::reader::ObjectReader;
 use self::requests::Requests;
 use self::upload::PartUpload;
 
 /// How long a failing request is repeated.
 const RETRY_TIME: Duration = Duration::from_secs(60);
+/// How long a response may stall. It leaves room for retries within [`RETRY_TIME`].
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Objects that a listing passes to its caller at a time.
 const LIST_BATCH: usize = 1000;
 
@@ -110,14 +114,54 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
     }
 }
 
+/// Refuses settings with which the library would ask EC2's metadata service for a key, if
+/// `AWS_EC2_METADATA_DISABLED` forbids that. The library ignores the variable.
+fn check_key_source(builder: &AmazonS3Builder, metadata_disabled: &str) -> Result<(), String> {
+    let is_true = |text: &str| {
+        ["true", "1", "on", "yes", "y"].iter().any(|it| it.eq_ignore_ascii_case(text.trim()))
+    };
+    let sources: [&[Setting]; 5] = [
+        &[Setting::AccessKeyId],
+        &[Setting::SecretAccessKey],
+        &[Setting::WebIdentityTokenFile, Setting::RoleArn],
+        &[Setting::ContainerCredentialsRelativeUri],
+        &[Setting::ContainerCredentialsFullUri, Setting::ContainerAuthorizationTokenFile],
+    ];
+    let is_set = |setting| builder.get_config_value(setting).is_some();
+    let has_source = sources.iter().any(|settings| settings.iter().all(is_set));
+    let is_unsigned =
+        builder.get_config_value(&Setting::SkipSignature).is_some_and(|it| is_true(&it));
+    if has_source || is_unsigned || !is_true(metadata_disabled) {
+        return Ok(());
+    }
+    Err("there is no key, and AWS_EC2_METADATA_DISABLED forbids asking the host for one: set \
+         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_SKIP_SIGNATURE=true for a public \
+         bucket"
+        .to_owned())
+}
+
+/// The HTTP client takes the process's provider. One that is installed already stays.
+fn install_provider() {
+    #[allow(deprecated, reason = "the other provider needs a large C library")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// Only the time limits retries. The library's default of ten is used up within seconds.
+fn retries() -> RetryConfig {
+    RetryConfig { retry_timeout: RETRY_TIME, max_retries: 1000, ..RetryConfig::default() }
+}
+
 impl Bucket {
     fn new(name: &str) -> io::Result<Self> {
-        // The HTTP client takes the process's provider. One that is installed already stays.
-        #[allow(deprecated, reason = "the other provider needs a large C library")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let retry = RetryConfig { retry_timeout: RETRY_TIME, ..RetryConfig::default() };
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(name).with_retry(retry);
-        check_settings(&builder).map_err(|it| io::Error::new(io::ErrorKind::InvalidInput, it))?;
+        install_provider();
+        let mut builder = AmazonS3Builder::from_env()
+            .with_bucket_name(name)
+            .with_retry(retries())
+            .with_http_connector(Connector { read_timeout: READ_TIMEOUT });
+        let invalid = |why| io::Error::new(io::ErrorKind::InvalidInput, why);
+        check_settings(&builder).map_err(invalid)?;
+        let disabled = std::env::var("AWS_EC2_METADATA_DISABLED").unwrap_or_default();
+        check_key_source(&builder, &disabled).map_err(invalid)?;
         if endpoint(&builder).is_some_and(|it| it.starts_with("http://")) {
             builder = builder.with_allow_http(true);
         }
@@ -241,6 +285,9 @@ fn explained(error: Error) -> io::Error {
     if text.contains("/latest/api/token") {
         whole += "; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY unless this host has a role";
     }
+    if whole.contains("No CA certificates") {
+        whole += "; install the package ca-certificates, or set SSL_CERT_FILE";
+    }
     io::Error::new(kind, whole)
 }
 
@@ -258,6 +305,26 @@ mod tests {
         }
         assert!(check(Setting::Token, "token\n").unwrap_err().starts_with("AWS_SESSION_TOKEN"));
         assert!(check(Setting::Region, "eu west").is_err());
+    }
+
+    #[test]
+    fn the_metadata_service_is_not_asked_if_it_is_disabled() {
+        let check = |settings: &[Setting], disabled| {
+            let set = |builder: AmazonS3Builder, it: &Setting| builder.with_config(*it, "true");
+            check_key_source(&settings.iter().fold(AmazonS3Builder::new(), set), disabled)
+        };
+        for settings in [&[][..], &[Setting::RoleArn], &[Setting::ContainerCredentialsFullUri]] {
+            assert!(check(settings, "True").unwrap_err().contains("AWS_ACCESS_KEY_ID"));
+            assert_eq!((check(settings, "false"), check(settings, "")), (Ok(()), Ok(())));
+        }
+        for settings in [
+            &[Setting::AccessKeyId, Setting::SecretAccessKey][..],
+            &[Setting::WebIdentityTokenFile, Setting::RoleArn],
+            &[Setting::ContainerCredentialsRelativeUri],
+            &[Setting::SkipSignature],
+        ] {
+            assert_eq!(check(settings, "true"), Ok(()), "{settings:?}");
+        }
     }
 
     #[test]

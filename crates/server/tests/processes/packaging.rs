@@ -78,6 +78,9 @@ fn manifests_have_valid_settings_and_schema() {
     assert!(manifests.contains(concat!("image: atoll:", env!("CARGO_PKG_VERSION"))));
     let rust = concat!("rust:", env!("CARGO_PKG_RUST_VERSION"));
     assert!(read(packaging("Containerfile")).contains(rust));
+    for file in ["Containerfile", "deb/build"] {
+        assert!(read(packaging(file)).contains("ca-certificates"), "S3 needs them in {file}");
+    }
 
     let folder = tempfile::tempdir().unwrap();
     let settings = manifests.split_once("atoll.toml: |").unwrap().1.split_once("---").unwrap().0;

@@ -79,6 +79,8 @@ async fn jobs_read_and_write_objects_without_a_shared_folder() {
     setup.expect(count, 2, "s3://lake/jobs/counts/ is not empty").await;
     let some = "job local wordcount --input s3://lake/jobs/*/day/{7,10?}.txt";
     setup.expect(some, 0, "tea\t11\n").await;
+    let no_roots = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/nonexistent")];
+    setup.expect_with(some, &no_roots, 0, "tea\t11\n").await;
     let chained = "job run sum --input s3://lake/jobs/counts --output keyspace:totals";
     setup.expect(chained, 0, "2 lines").await;
     assert_eq!(done(&setup.cluster, &["get", "-k", "totals", "tea"]).await, "1101");
