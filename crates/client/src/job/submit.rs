@@ -37,8 +37,8 @@ struct Prepared {
 fn prepare(
     mut job: Job,
     (shards, regions): (Vec<ShardRange>, JobRegions),
-    slots: u32,
-    attempts_max: u32,
+    (slots, attempts_max): (u32, u32),
+    failed_writers: &[String],
     format: ClusterFormat,
 ) -> Result<Prepared, Failure> {
     let store = crate::s3::store();
@@ -47,7 +47,9 @@ fn prepare(
         format.require(ClusterFormat::V3, "jobs with s3://")?;
     }
     job.output_url()
-        .map_or(Ok(()), |url| ObjectOutput::new(&*store, url).check())
+        .map_or(Ok(()), |url| {
+            ObjectOutput::new(&*store, url).with_failed_jobs(failed_writers).check()
+        })
         .map_err(refused)?;
     if job.has_options() {
         format.require(ClusterFormat::V3, "options of jobs")?;
@@ -146,7 +148,9 @@ impl Jobs {
         let regions = self.regions(&job).await?;
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
         let format = self.keyspace.client().catalog().format();
-        let prepare = move || prepare(job, (shards, regions), slots, attempts_max, format);
+        let failed = if job.output_url().is_some() { self.failed_writers().await } else { vec![] };
+        let prepare =
+            move || prepare(job, (shards, regions), (slots, attempts_max), &failed, format);
         let prepared = tokio::task::spawn_blocking(prepare).await;
         let Prepared { mut record, input } = prepared.map_err(panicked)??;
         let id = self.take_number().await?;
@@ -166,6 +170,22 @@ impl Jobs {
         }
         submitted?;
         Ok(JobHandle { _snapshot: snapshot, ..self.get(id) })
+    }
+
+    /// The name with which a job reserves its output in an object store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn writer_name(&self, id: JobId) -> String {
+        format!("job {id} of cluster {:x}", self.keyspace.client().catalog().unique_id())
+    }
+
+    /// The [names](Self::writer_name) of the failed jobs, whose output another job may replace.
+    /// Empty if the jobs can't be listed: a folder that is not empty is then refused.
+    #[doc(hidden)]
+    pub async fn failed_writers(&self) -> Vec<String> {
+        let jobs = self.list().await.unwrap_or_default().into_iter();
+        let failed = jobs.filter(|(_, job)| job.record.phase == Phase::Failed);
+        failed.map(|(id, _)| self.writer_name(id)).collect()
     }
 
     /// The regions that the job's inputs allow. Refuses it if there are none, or too few nodes for

@@ -137,11 +137,16 @@ fn upload(
     progress: &Progress,
 ) -> Result<(), JobError> {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    output.reserve(&format!("the local job {}-{now}", std::process::id()))?;
-    parts.iter().enumerate().try_for_each(|(number, path)| {
-        let file = File::open(path).map_err(JobError::io("open", path))?;
-        output.upload(number, file, progress)
-    })
+    let job = format!("the local job {}-{now}", std::process::id());
+    output.reserve(&job)?;
+    let uploaded = output.remove_parts_from(parts.len()).and_then(|()| {
+        parts.iter().enumerate().try_for_each(|(number, path)| {
+            let file = File::open(path).map_err(JobError::io("open", path))?;
+            output.upload(number, file, progress)
+        })
+    });
+    // If the store refuses this too, the next job names the remedy.
+    uploaded.inspect_err(|_| drop(output.give_up(&job)))
 }
 
 fn copy(path: &Path, out: &mut dyn io::Write) -> Result<(), JobError> {

@@ -134,6 +134,16 @@ async fn job_fails_if_its_input_is_replaced_or_its_output_is_taken() {
     assert!(errors.contains("s3://lake/jobs/a failed: the object was replaced"), "{errors}");
     assert!(errors.contains("job 9 has not finished writing"), "{errors}");
     assert!(setup.s3.get("jobs/out-b/part-00000").is_err());
+
+    // What the first job would have left after a failure during its upload.
+    let failed = jobs.list().await.unwrap()[0].0;
+    setup.upload("jobs/out-a/_STARTED", jobs.writer_name(failed));
+    setup.upload("jobs/out-a/part-0000[0-1]", "old\n");
+    setup
+        .expect("job run sort --input s3://lake/jobs/a --output s3://lake/jobs/out-a", 0, "")
+        .await;
+    assert_eq!(setup.s3.get("jobs/out-a/part-00000").unwrap(), "new\n");
+    assert!(setup.s3.get("jobs/out-a/part-00001").is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

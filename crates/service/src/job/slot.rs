@@ -113,8 +113,10 @@ impl Slot {
                 collect::into_file(&self.open_inputs(), &file, &self.progress)?
             }
             Task::Collect if let Some(output) = self.job.object_output() => {
-                let cluster = self.client.catalog().unique_id();
-                output.reserve(&format!("job {} of cluster {cluster:x}", self.job.id))?;
+                let jobs = self.client.jobs();
+                let failed = self.runtime.block_on(jobs.failed_writers());
+                output.with_failed_jobs(&failed).reserve(&jobs.writer_name(self.job.id))?;
+                output.remove_parts_from(self.inputs.len())?;
                 collect::into_objects(&self.open_inputs(), output, &self.progress)?;
                 PartSummary::default()
             }
