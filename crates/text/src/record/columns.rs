@@ -17,7 +17,8 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use super::input::TextInput;
-use super::{Fields, FileFormat, Kind, Spaces, find_name};
+use super::name::find_name;
+use super::{Fields, FileFormat, Kind, Spaces};
 use crate::{TextError, escaped};
 
 /// Number of rows searched for the header.

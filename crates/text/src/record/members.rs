@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::find_name;
+use super::name::find_name;
 use crate::{Decode, from_base64, from_hex};
 
 /// Maximum number of field names in an error message.

@@ -4,6 +4,7 @@ mod attributes;
 mod columns;
 mod input;
 mod members;
+mod name;
 mod objects;
 #[cfg(test)]
 mod tests;
@@ -227,32 +228,5 @@ impl RecordReader {
         };
         let (line, end) = (input.line(), input.position());
         Ok(found.map(|(key, value, kind)| Pair { key, value, kind, line, end }))
-    }
-}
-
-/// The index of `wanted` in `names`: an exact match, or else a unique match that ignores case and
-/// surrounding spaces.
-fn find_name<'a>(
-    names: impl Iterator<Item = &'a str> + Clone,
-    wanted: &str,
-) -> Result<Option<usize>, TextError> {
-    let simple = |name: &str| name.trim().to_lowercase();
-    let places = |is_it: &dyn Fn(&str) -> bool| {
-        let all = names.clone().enumerate().filter(|(_, name)| is_it(name));
-        all.map(|(position, _)| position).collect::<Vec<usize>>()
-    };
-    let mut found = places(&|name| name == wanted);
-    if found.is_empty() {
-        let wanted = simple(wanted);
-        found = places(&|name| simple(name) == wanted);
-    }
-    match found[..] {
-        [] => Ok(None),
-        [only] => Ok(Some(only)),
-        [first, second, ..] => Err(TextError::invalid(format!(
-            "\"{wanted}\" is ambiguous, column {} or column {}: rename one of them",
-            first + 1,
-            second + 1
-        ))),
     }
 }
