@@ -85,7 +85,7 @@ class Stream:
             start: Where a new consumer begins, as for `read`; by default a work stream's start and another's end.
             by_key: Messages of one key are processed one at a time, in order.
             tries: The failures after which a message becomes a dead letter: 5 by default, 0 for no limit.
-            hold: The time after which an unacknowledged message counts as failed.
+            hold: The time for which the program may have a message. Then the message counts as failed.
             ttl: The time after which other workers get the messages of one that does not respond.
         """
         options = {"prefetch": prefetch, "start": start, "by_key": by_key, "tries": tries, "hold": hold, "ttl": ttl}
@@ -123,7 +123,7 @@ class Delivery:
     def __init__(self, message: Message, failures: int, native: _native.Delivery, worker: "Worker") -> None:
         self._native = native
         # Collecting the worker would give the message to another one.
-        self._worker = worker
+        self._worker: Worker | None = worker
         self.message = message
         self.failures = failures
 
@@ -132,16 +132,21 @@ class Delivery:
         return self.message.body
 
     def ack(self) -> None:
-        """Marks the message as done. `Transaction.ack` does so together with writes."""
+        """Marks the message as done. `Transaction.ack` does so together with writes.
+
+        After an error the worker still has the message, and the call can be repeated.
+        """
         run(self._native.ack())
+        self._worker = None
 
     def nak(self, delay: Seconds | None = None) -> None:
         """Reports a failure. The message comes again after `delay`, or after a time that doubles with each failure."""
         run(self._native.nak(delay))
+        self._worker = None
 
 
 class Worker(Feed[Delivery]):
-    """A member of a consumer. When it is closed, other workers get its unacknowledged messages."""
+    """A member of a consumer. When it or its client is closed, other workers get its unacknowledged messages."""
 
     def next(self, timeout: Seconds | None = None) -> Delivery | None:
         delivery = run(self._cursor.next(timeout))
