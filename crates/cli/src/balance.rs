@@ -48,16 +48,16 @@ struct Limits {
     #[arg(long, value_name = "RATE")]
     split_load: Option<u64>,
     /// Time that a shard must exceed --split-load before it splits, for example 30s
-    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::duration, value_name = "TIME")]
     split_after: Option<Duration>,
     /// Merge shards that were small and idle for this long
-    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::duration, value_name = "TIME")]
     merge_after: Option<Duration>,
     /// Replace the replicas of a node that is down for this long
-    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::duration, value_name = "TIME")]
     replace_after: Option<Duration>,
     /// Wait this long before moving replicas to a node that joined or restarted
-    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::duration, value_name = "TIME")]
     join_delay: Option<Duration>,
     /// Bytes of snapshots that a node may send per second, for example 50MiB; 0: no limit
     #[arg(long, value_parser = bytes, value_name = "SIZE")]
@@ -69,7 +69,7 @@ struct Limits {
     #[arg(long, value_parser = bytes, value_name = "SIZE")]
     rebalance_size: Option<u64>,
     /// Time that a node must exceed its share of load or bytes before shards leave it
-    #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+    #[arg(long, value_parser = quantity::duration, value_name = "TIME")]
     rebalance_after: Option<Duration>,
 }
 

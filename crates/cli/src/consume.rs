@@ -15,7 +15,7 @@ use std::time::Duration;
 use atoll_client::{Bytes, Code, Consumer, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX};
 use clap::Args;
 use rustix::process::Signal;
-use tokio::sync::{Semaphore, broadcast, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::task::{JoinError, JoinSet};
 
 use super::exit::{Ended, Problem};
@@ -138,8 +138,9 @@ impl ConsumeArgs {
         let mut latest: BTreeMap<Exclusive, watch::Sender<()>> = BTreeMap::new();
         // A worker has a message of each partition. Those above the limit stay in its queue, where
         // they cannot fail and idle workers can take them.
-        let mut tasks_max = u64::MAX;
+        let permits = Arc::new(Semaphore::new(usize::try_from(prefetch).unwrap_or(1)));
         while left > 0 || !tasks.is_empty() {
+            let next = async { (Arc::clone(&permits).acquire_owned().await, worker.next().await) };
             tokio::select! {
                 biased;
                 Ok(signal) = received.recv() => {
@@ -150,12 +151,10 @@ impl ConsumeArgs {
                     let _ = runner.signals.send(signal);
                 }
                 Some(done) = tasks.join_next() => task_result(done)?,
-                next = worker.next(), if left > 0 && (tasks.len() as u64) < tasks_max => {
+                (permit, next) = next, if left > 0 => {
                     let Some(delivery) = next.transpose()? else { break };
                     left -= 1;
-                    if delivery.partition().is_some() {
-                        tasks_max = prefetch;
-                    }
+                    let permit = permit.ok().filter(|_| delivery.partition().is_some());
                     let runner = Arc::clone(runner);
                     if self.command.is_empty() {
                         // Print before spawning the task, to keep the order.
@@ -167,7 +166,8 @@ impl ConsumeArgs {
                     latest.retain(|_, task| !task.is_closed());
                     let earlier = latest.insert(Exclusive::of(&delivery), sender);
                     earlier.iter().for_each(|task| task.send_replace(()));
-                    tasks.spawn(async move { runner.process(delivery, earlier, replaced).await });
+                    let held = (delivery, permit);
+                    tasks.spawn(async move { runner.process(held, earlier, replaced).await });
                 }
             }
         }
@@ -253,7 +253,7 @@ impl Runner {
     /// `replaced` changes when a later task waits for this one.
     async fn process(
         &self,
-        delivery: Delivery,
+        (delivery, permit): (Delivery, Option<OwnedSemaphorePermit>),
         earlier: Option<watch::Sender<()>>,
         replaced: watch::Receiver<()>,
     ) -> Result<(), Problem> {
@@ -267,7 +267,7 @@ impl Runner {
             slot = self.slots.acquire().await.ok();
             self.waiting.send_modify(|waiting| *waiting -= 1);
         }
-        let code = self.run_command(&delivery, replaced).await?;
+        let code = self.run_command(&delivery, permit, replaced).await?;
         drop(slot);
         match code {
             Some(code) => return self.settle(delivery, code).await,
@@ -278,10 +278,12 @@ impl Runner {
         Ok(())
     }
 
-    /// Returns the exit code; `None` if the message was lost or the worker is stopping.
+    /// Returns the exit code; `None` if the message was lost or the worker is stopping. `permit`
+    /// is given up as soon as the worker may take its next message.
     async fn run_command(
         &self,
         delivery: &Delivery,
+        permit: Option<OwnedSemaphorePermit>,
         mut replaced: watch::Receiver<()>,
     ) -> Result<Option<u8>, Problem> {
         let (mut signals, mut is_stopping) =
@@ -305,6 +307,7 @@ impl Runner {
                 return Ok(None);
             }
         };
+        drop(permit);
         if code.is_some() && !*self.is_stopping.borrow() {
             return Ok(code);
         }

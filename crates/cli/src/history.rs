@@ -19,7 +19,7 @@ pub(crate) struct HistoryArgs {
     /// Keyspace name
     name: String,
     /// Keep history for this long, for example 30m, 24h or 7d
-    #[arg(long, value_name = "TIME", value_parser = quantity::time, group = "limits")]
+    #[arg(long, value_name = "TIME", value_parser = quantity::duration, group = "limits")]
     keep: Option<Duration>,
     /// Keep at most this much history per shard, for example 2GiB
     #[arg(long, value_name = "SIZE", value_parser = quantity::bytes, conflicts_with_all = OTHERS)]

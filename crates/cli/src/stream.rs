@@ -86,7 +86,7 @@ struct CreateArgs {
     #[arg(long, conflicts_with = "max_age")]
     work: bool,
     /// Maximum age of retained messages, for example 12h or 7d
-    #[arg(long, value_name = "AGE", value_parser = quantity::time)]
+    #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
     max_age: Option<Duration>,
     /// Maximum size of the stream, for example 10GiB
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = quantity::bytes)]
@@ -257,7 +257,7 @@ impl UpdateArgs {
 }
 
 fn age_limit(text: &str) -> Result<u64, String> {
-    limit_or_none(text, quantity::time(text).map(millis))
+    limit_or_none(text, quantity::duration(text).map(millis))
 }
 
 fn count_limit(text: &str) -> Result<u64, String> {

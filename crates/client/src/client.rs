@@ -28,7 +28,7 @@ use crate::subjects::SubjectConnection;
 
 /// How long `close` takes at most, and the part of that time that workers have to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Cloning is cheap; all clones share connections, shard map and limits.
 /// Everything stops when the last clone, and the last handle made from one, is dropped.

@@ -66,6 +66,9 @@ mod tests {
 
     use clap::{Arg, Command};
 
+    /// In these commands, a number that was meant as days would remove data or replicas.
+    const NEED_A_UNIT: &[&str] = &["create", "update", "history", "balance"];
+
     /// Whether a flag seems to take a time, by its type, its names or its help.
     fn takes_time(arg: &Arg) -> bool {
         const WORDS: &str =
@@ -89,6 +92,9 @@ mod tests {
             let parse = |text| {
                 let alone = Arg::new("time").value_parser(flag.get_value_parser().clone());
                 let parsed = Command::new("atoll").arg(alone).try_get_matches_from(["", text]);
+                if text == "90" && parsed.is_err() && NEED_A_UNIT.contains(&command.get_name()) {
+                    return None;
+                }
                 let parsed = parsed.unwrap_or_else(|error| panic!("{place}: {error}"));
                 parsed.try_get_one::<Duration>("time").ok().flatten().copied()
             };

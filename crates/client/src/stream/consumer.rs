@@ -300,8 +300,7 @@ impl Poller {
         };
         membership.end();
         acks.finish().await;
-        let last = membership.last_command(has_crashed == Some(true));
-        let left = membership.stream.command(last).await;
+        let left = membership.leave(has_crashed == Some(true)).await;
         // `Client::close` waits for this.
         drop(client_closed);
         if has_crashed.is_none() {
@@ -508,6 +507,13 @@ impl Consumer {
         let place = (self.name.clone(), self.has_partitions.then_some(at));
         let acks = self.members[at as usize].acks.clone();
         Delivery::new(place, (membership, acks), (given, held_since), running)
+    }
+
+    /// Whether a cancelled [`Consumer::next`] was waiting for other messages to be settled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn waits_for_settlement(&self) -> bool {
+        self.first.as_ref().is_some_and(|it| it.waits_since.is_some())
     }
 
     /// The bytes of the messages that wait for [`Consumer::next`]: with partitions 16 MiB at most.

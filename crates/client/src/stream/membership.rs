@@ -160,8 +160,25 @@ impl Membership {
         }
     }
 
-    /// Returns the command that removes the worker.
-    pub(super) fn last_command(&self, has_crashed: bool) -> StreamOp {
+    /// Removes the worker. After a transient error a task repeats that, since other workers may keep
+    /// the session alive.
+    pub(super) async fn leave(self: &Arc<Self>, has_crashed: bool) -> Result<(), Failure> {
+        let op = self.last_command(has_crashed);
+        let left = self.stream.command(op.clone()).await.map(drop);
+        if left.as_ref().is_err_and(is_transient) {
+            let this = Arc::clone(self);
+            tokio::spawn(async move {
+                while this.session.lease_state() != LeaseState::Lost
+                    && this.stream.command(op.clone()).await.is_err_and(|it| is_transient(&it))
+                {
+                    sleep(RETRY_BACKOFF).await;
+                }
+            });
+        }
+        left
+    }
+
+    fn last_command(&self, has_crashed: bool) -> StreamOp {
         if has_crashed && self.reports {
             return self.op(self.progress().report(WorkerState::Crashed));
         }

@@ -3,21 +3,38 @@
 //!
 //! The wait has a limit, since a program may need several messages before it acknowledges any.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{Delivery as Given, Token};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::membership::Membership;
 
 const WAIT_MAX: Duration = Duration::from_secs(3600);
+/// How often a wait checks whether the worker has lost the messages that it waits for.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A message that the program has.
+struct Task {
+    is_suspect: bool,
+    hold_ends_at: Option<Instant>,
+    membership: Arc<Membership>,
+}
+
+impl Task {
+    fn is_lost(&self) -> bool {
+        self.membership.is_over() || self.hold_ends_at.is_some_and(|it| it <= Instant::now())
+    }
+}
 
 /// The messages of all partitions that the program has and has not settled.
 #[derive(Default)]
 struct Counts {
-    all: usize,
+    all: BTreeMap<u64, Task>,
+    last_number: u64,
     suspects: usize,
     /// The limit of a wait for the latest suspect.
     wait: Duration,
@@ -27,7 +44,10 @@ struct Counts {
 
 impl Counts {
     fn admits(&self, is_suspect: bool) -> bool {
-        self.is_overdue || (if is_suspect { self.all } else { self.suspects }) == 0
+        let is_in_the_way = |it: &Task| (is_suspect || it.is_suspect) && !it.is_lost();
+        self.is_overdue
+            || !is_suspect && self.suspects == 0
+            || !self.all.values().any(is_in_the_way)
     }
 }
 
@@ -56,39 +76,54 @@ impl Isolation {
         }
         let wait = if given.is_suspect { self.wait_for(given) } else { self.counts.borrow().wait };
         let deadline = *since.get_or_insert_with(Instant::now) + wait;
+        if Instant::now() >= deadline {
+            return self.counts.send_modify(|it| it.is_overdue = true);
+        }
         let mut counts = self.counts.subscribe();
-        if timeout_at(deadline, counts.wait_for(|it| it.admits(given.is_suspect))).await.is_err() {
-            self.counts.send_modify(|it| it.is_overdue = true);
+        while timeout(CHECK_INTERVAL, counts.wait_for(|it| it.admits(given.is_suspect)))
+            .await
+            .is_err()
+        {
+            if Instant::now() >= deadline {
+                self.counts.send_modify(|it| it.is_overdue = true);
+            }
         }
     }
 
     /// Counts a message that the program gets.
     pub(super) fn start(&self, given: &Given, membership: Arc<Membership>) -> Running {
+        let hold = (given.hold_ms > 0).then(|| Duration::from_millis(given.hold_ms));
+        let hold_ends_at = hold.and_then(|it| Instant::now().checked_add(it));
+        let mut number = 0;
         self.counts.send_modify(|it| {
-            it.all += 1;
+            it.last_number += 1;
+            number = it.last_number;
+            it.all.insert(number, Task { is_suspect: given.is_suspect, hold_ends_at, membership });
             if given.is_suspect {
                 (it.suspects, it.wait) = (it.suspects + 1, self.wait_for(given));
             }
         });
-        let (token, is_suspect) = (given.token, given.is_suspect);
-        Running { counts: self.counts.clone(), membership, token, is_suspect }
+        Running { counts: self.counts.clone(), number, token: given.token }
     }
 }
 
 /// The program works on a message until this is dropped.
 pub(super) struct Running {
     counts: watch::Sender<Counts>,
-    membership: Arc<Membership>,
+    number: u64,
     token: Token,
-    is_suspect: bool,
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.membership.progress().on_settled(self.token);
+        let mut task = None;
         self.counts.send_modify(|it| {
-            (it.all, it.suspects) = (it.all - 1, it.suspects - usize::from(self.is_suspect));
+            task = it.all.remove(&self.number);
+            it.suspects -= task.iter().filter(|it| it.is_suspect).count();
             it.is_overdue = false;
         });
+        if let Some(task) = task {
+            task.membership.progress().on_settled(self.token);
+        }
     }
 }

@@ -91,7 +91,10 @@ impl<'a> ObjectOutput<'a> {
         let claim = format!("{STARTED}-after-{:08x}", crc32c(failed.as_bytes()));
         self.create(&claim, job)?;
         if self.read(&claim)?.is_none_or(|first| first != job) {
-            return Ok(());
+            return Err(JobError::Refused(format!(
+                "another job writes to {}; if none runs, delete the object {claim} there",
+                self.folder
+            )));
         }
         // Another job may have taken the folder over, and removed its claim.
         if self.read(STARTED)?.is_some_and(|owner| owner == failed) {

@@ -255,6 +255,8 @@ async fn consume(
         }
     };
     let mut has_gap = false;
+    let mut prune_timer = tokio::time::interval(Duration::from_millis(200));
+    prune_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (is_broken, mut status) = loop {
         tokio::select! {
             next = consumer.next() => match next {
@@ -283,6 +285,12 @@ async fn consume(
                     break (true, Some(refused(failure)));
                 }
             },
+            // A suspect may wait for a message that a transaction has acknowledged.
+            _ = prune_timer.tick(), if !held.is_empty() => {
+                if consumer.waits_for_settlement() {
+                    held.prune().await;
+                }
+            }
             () = sender.closed() => break (true, None),
             () = &mut stopped => break (false, Some(stopping())),
         }

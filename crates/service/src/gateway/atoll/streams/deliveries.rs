@@ -66,12 +66,16 @@ impl Deliveries {
         Ok(self.by_token.remove(&token))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_token.is_empty()
+    }
+
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Delivery> + use<> {
         std::mem::take(&mut self.by_token).into_values()
     }
 
     /// Keeps the newest delivery of each message that is still unacknowledged.
-    async fn prune(&mut self) {
+    pub(super) async fn prune(&mut self) {
         let Ok((total, partitions)) = self.stream.status_with_partitions().await else { return };
         let mut open = BTreeSet::new();
         for (partition, status) in (0..).map(Some).zip(partitions).chain([(None, total)]) {
