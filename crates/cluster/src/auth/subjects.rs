@@ -2,8 +2,8 @@
 //!
 //! A subject is open to all users until it is protected: it matches the pattern of a permission of
 //! any role, or it feeds a stream. Then subscribing needs `read` and publishing `write`, on such a
-//! pattern or on such a stream. An advisory of JetStream is also protected by the stream that it is
-//! about.
+//! pattern or on such a stream. An advisory of JetStream is protected too, and whoever may read the
+//! stream that it is about may receive it.
 //!
 //! Responses go to inboxes, `_INBOX.<random>...`. Once a role has a permission on subjects, they
 //! are hidden from subscriptions that don't name them. Only a pattern that names an inbox protects
@@ -41,6 +41,8 @@ pub struct Protection {
     streams: Vec<StreamName>,
     /// It is an inbox that no protecting pattern names.
     is_open_inbox: bool,
+    /// For an advisory: the stream that it is about.
+    about: Option<StreamName>,
 }
 
 /// What a publisher does with a protected subject.
@@ -153,10 +155,18 @@ impl ProtectedSubjects {
         let about = stream_of_advisory(subject).filter(|_| self.source.0.mode != AuthMode::Off);
         (is_hidden || !found.is_empty() || about.is_some()).then(|| Protection {
             subject: subject.to_owned(),
-            streams: found.iter().filter_map(|(_, stream)| stream.clone()).chain(about).collect(),
+            streams: found.iter().filter_map(|(_, stream)| stream.clone()).collect(),
+            about,
             is_open_inbox: names_inbox(subject)
                 && !found.iter().any(|(it, _)| names_inbox(it.as_str())),
         })
+    }
+
+    /// Returns the protected advisories that a member of a queue could be chosen for.
+    #[must_use]
+    pub fn advisories_of_queue(&self, pattern: &Pattern, queue: Option<&str>) -> Option<Pattern> {
+        queue.filter(|_| self.source.0.mode != AuthMode::Off)?;
+        pattern.intersection(&Pattern::new("$JS.EVENT.ADVISORY.CONSUMER.>").ok()?)
     }
 
     /// Checks a subscription. Each message is checked again ([`Protection::check_delivery`]), so a
@@ -184,6 +194,12 @@ impl ProtectedSubjects {
                 protected.extend(pattern.intersection(other));
             }
         }
+        let may_read = |part: &Pattern| {
+            stream_of_advisory(part.as_str()).is_some_and(|it| {
+                !matches!(&*it.1, b"*" | b">") && check_stream(rights, Action::Read, &it).is_ok()
+            })
+        };
+        protected.extend(self.advisories_of_queue(pattern, queue).filter(|it| !may_read(it)));
         let refused = protected.iter().find(|part| match queue {
             Some(_) => !allowed.iter().any(|it| it.covers(part)),
             None => *part == pattern && allowed.iter().all(|it| it.intersection(part).is_none()),
@@ -199,6 +215,9 @@ impl Protection {
     /// What the subscriber lacks.
     pub fn check_delivery(&self, rights: &Rights, pattern: &Pattern) -> Result<(), Denied> {
         if self.is_open_inbox && names_inbox(pattern.as_str()) {
+            return Ok(());
+        }
+        if self.about.as_ref().is_some_and(|it| check_stream(rights, Action::Read, it).is_ok()) {
             return Ok(());
         }
         self.check(rights, Action::Read)

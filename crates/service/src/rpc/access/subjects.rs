@@ -46,7 +46,7 @@ impl Login {
         pattern: &Pattern,
         queue: Option<&str>,
     ) -> Result<(), Failure> {
-        if protected.is_empty() {
+        if protected.is_empty() && protected.advisories_of_queue(pattern, queue).is_none() {
             return Ok(());
         }
         self.check("subscribe", |rights| protected.check_subscription(rights, pattern, queue))

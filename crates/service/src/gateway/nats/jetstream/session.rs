@@ -26,6 +26,8 @@ use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
 use crate::rpc::access::Stage;
 
+/// How long the advisory of a termination may hold up the other requests of its connection.
+const ADVISORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Push consumers that a session remembers.
 const PUSHING_MAX: usize = 1000;
 /// A call that has waited so long is refused: its client has given up.
@@ -135,11 +137,21 @@ impl Session {
             let settled = async {
                 let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
-                let reported = self.node.advisories.report_terminated(&consumer, &all);
-                // Without its advisory a termination has no effect (JETSTREAM-6).
-                let refused = reported.await.err().map(|_| Verdict::Term);
-                let accepted = all.iter().filter(|it| Some(it.verdict) != refused);
-                consumer.settle(accepted.map(|it| (it.offset, it.verdict)).collect()).await?;
+                let verdicts = all.iter().map(|it| (it.offset, it.verdict));
+                let (terminated, others) =
+                    verdicts.partition::<Vec<_>, _>(|(_, it)| *it == Verdict::Term);
+                if !others.is_empty() {
+                    consumer.settle(others).await?;
+                }
+                let mut refused = None;
+                if !terminated.is_empty() {
+                    let reported = self.node.advisories.report_terminated(&consumer, &all);
+                    match timeout(ADVISORY_TIMEOUT, reported).await {
+                        Ok(Ok(())) => consumer.settle(terminated).await?,
+                        // Without its advisory a termination has no effect (JETSTREAM-6).
+                        _ => refused = Some(Verdict::Term),
+                    }
+                }
                 if all.iter().any(|it| matches!(it.verdict, Verdict::Nak { .. })) {
                     self.node.check_used_up(&consumer);
                 }
