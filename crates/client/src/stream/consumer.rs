@@ -545,14 +545,21 @@ impl Consumer {
         left
     }
 
-    async fn stop(self, tell: fn(oneshot::Sender<()>)) -> Result<(), Failure> {
-        drop(self.receiver);
+    async fn stop(mut self, tell: fn(oneshot::Sender<()>)) -> Result<(), Failure> {
+        self.receiver.close();
         let stop = |Member { stop, task, .. }| {
             tell(stop);
             task
         };
-        let ended = join_all(self.members.into_iter().map(stop)).await;
+        let ended = join_all(self.members.drain(..).map(stop)).await;
         ended.into_iter().try_for_each(|it| it.map_err(task_ended)?)
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        // Each of them leaves.
+        self.members.clear();
     }
 }
 
