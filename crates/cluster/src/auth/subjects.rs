@@ -166,6 +166,8 @@ impl ProtectedSubjects {
     #[must_use]
     pub fn advisories_of_queue(&self, pattern: &Pattern, queue: Option<&str>) -> Option<Pattern> {
         queue.filter(|_| self.source.0.mode != AuthMode::Off)?;
+        // Released programs join queues on `>` without a permission for advisories.
+        pattern.as_str().strip_prefix("$JS.")?;
         pattern.intersection(&Pattern::new("$JS.EVENT.ADVISORY.CONSUMER.>").ok()?)
     }
 
