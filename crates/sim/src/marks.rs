@@ -60,6 +60,7 @@ pub const ALL: &[&str] = &[
     "a merge was cancelled",
     "a merged shard was deleted without being absorbed",
     "a message was published twice and appended once",
+    "a message went from a busy worker to an idle one",
     "a new leader started a deadline in full",
     "a new primary waited for the old one's read lease",
     "a new replica waits for its first snapshot",
