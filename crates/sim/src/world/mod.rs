@@ -223,6 +223,10 @@ impl World {
             Due::Event(event) => self.dispatch(event),
         }
         while let Some((child, catalog)) = self.record.finished_splits.pop() {
+            // The keyspace was dropped after the planner read the catalog, so its commit will fail.
+            if self.observer.catalog.live_shard(child.shard).is_none() {
+                continue;
+            }
             // An engine that is lost after its node's report is like one lost after the split.
             let engine_of = |node| {
                 let SimNode { engine, lost_engine, .. } = &self.nodes[index(node)];
