@@ -129,6 +129,8 @@ bugs! {
     IncarnationKept,
     /// Leaderless quorums count replicas of other epochs.
     EpochsIgnored,
+    /// A leaderless replica that lost its engine accepts an older descriptor.
+    EpochForgotten,
     /// A new or rebuilt leaderless replica counts as synced at once.
     SyncSkipped,
     /// A quorum read returns before a majority has what it read.

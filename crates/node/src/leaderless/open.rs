@@ -53,7 +53,8 @@ pub(super) fn first_phase(
     };
     let mut records = Vec::new();
     if let Err(reason) = &checked {
-        if !is_log_complete && descriptor.members.iter().all(|m| m.node == turn.config.node) {
+        // A learner may lack acknowledged writes.
+        if !is_log_complete && members_of(descriptor).voters == [turn.config.node] {
             return Err(format!("{reason}, and there is no other replica to rebuild it from"));
         }
         tracing::warn!(shard = shard.0, reason, "leaderless replica is rebuilt from its peers");

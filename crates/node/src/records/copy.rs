@@ -1,16 +1,20 @@
 //! A copy of the replica records that must outlive the engine, for the driver to keep beside it.
 //!
 //! The log of a node that lost its engine still has its votes, but does not show which replicas
-//! were deleted, which lost their log, and who votes in a group whose log is compacted.
+//! were deleted, which lost their log, and who votes in a group whose log is compacted. The log
+//! of a leaderless replica does not show its epoch, so the copy has its whole descriptor. Otherwise
+//! a catalog that lags could take the replica back to an epoch in which it is a quorum by itself
+//! (LEADERLESS-7).
 //!
 //! * **RECORDS-1** A persist is reported to the lanes only when a copy from after its request is
 //!   durable. Logs are compacted and dropped only after such a report, so the copy covers them.
 
 use std::collections::BTreeMap;
 
-use atoll_base::ShardId;
 use atoll_base::checksum::crc32c;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{ShardId, injected_bug};
+use atoll_cluster::Protocol;
 use atoll_raft::Membership;
 use atoll_storage::engine::EngineOp;
 use atoll_storage::{ReadView, Tree, WriteBatch};
@@ -52,7 +56,11 @@ impl RecordsCopy {
         }
         let kept = self.records.entry((shard, FORMER)).or_default();
         if letter == DESCRIPTOR {
-            self.has_peers |= decode_descriptor(shard, &value)?.members.len() > 1;
+            let descriptor = decode_descriptor(shard, &value)?;
+            self.has_peers |= descriptor.members.len() > 1;
+            if descriptor.protocol == Protocol::Leaderless && !injected_bug!(EpochForgotten) {
+                self.records.insert((shard, letter), value);
+            }
         } else if let Ok(new) = Membership::decode(&value) {
             self.has_peers |= new.members.len() > 1;
             // A replayed log passes through configurations that are older than the restored one.

@@ -3,10 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use crate::lanes::{Cluster, DATA, SECOND};
-use atoll_base::{NodeId, ShardId};
-use atoll_cluster::{RequestBody, plan};
+use atoll_base::{NodeId, ShardId, VersionVector};
+use atoll_cluster::plan::{KeyspaceSpec, members};
+use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, Protocol, RequestBody, plan};
 use atoll_node::Maintenance;
 use atoll_node::records::RecordsCopy;
+use atoll_raft::Role;
+use atoll_state_machine::Write;
 use atoll_storage::{Engine, MemEngine};
 
 const ONE: NodeId = NodeId(1);
@@ -32,6 +35,52 @@ fn assert_rebuilt(cluster: &mut Cluster, shard: ShardId) {
     cluster.run(10 * SECOND);
     let hashes = [ONE, TWO, THREE].map(|id| cluster.nodes[&id].lane.check(shard).unwrap().unwrap());
     assert_eq!(hashes, [hashes[0]; 3]);
+}
+
+/// Returns a leaderless shard with one write, its only voter, and its learner.
+fn leaderless_shard_with_learner(cluster: &mut Cluster) -> (ShardId, NodeId, NodeId) {
+    let (protocol, shard) = (Protocol::Leaderless, ShardId(3));
+    let spec =
+        KeyspaceSpec { protocol, replicas: Some(1), shards: Some(1), ..KeyspaceSpec::new("carts") };
+    cluster.change(|catalog| Ok(Some(plan::create_keyspace(catalog, &spec)?.txn)));
+    cluster.run(3 * SECOND);
+    let voter = cluster.descriptor(shard).members[0].node;
+    let op = LeaderlessOp::Write(vec![Write::Add { key: "a".into(), amount: 1 }]);
+    let write = LeaderlessRequest { op, copies: Copies::Quorum, after: VersionVector::EMPTY };
+    cluster.ask(voter, shard, RequestBody::Leaderless(write)).unwrap();
+    let learner = if voter == ONE { TWO } else { ONE };
+    cluster.change(|catalog| members::add(catalog, shard, learner, Role::Learner));
+    cluster.run(3 * SECOND);
+    (shard, voter, learner)
+}
+
+#[test]
+fn only_leaderless_voter_does_not_serve_without_its_data() {
+    let mut cluster = cluster(0);
+    let (shard, voter, _) = leaderless_shard_with_learner(&mut cluster);
+    lose_engine(&mut cluster, voter);
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.status(voter, shard).state, "quarantined");
+}
+
+#[test]
+fn leaderless_replica_keeps_its_epoch() {
+    let mut cluster = cluster(0);
+    let (shard, voter, learner) = leaderless_shard_with_learner(&mut cluster);
+    let old = cluster.descriptor(shard);
+    cluster.change(|catalog| members::promote(catalog, shard, learner));
+    cluster.run(3 * SECOND);
+    cluster.cut.insert(voter);
+    lose_engine(&mut cluster, voter);
+    cluster.describe(voter, vec![old.clone()]);
+    cluster.run(3 * SECOND);
+    let status = cluster.status(voter, shard);
+    assert_eq!((status.epoch, status.state), (old.epoch.next(), "rebuilding"));
+    cluster.cut.clear();
+    cluster.run(10 * SECOND);
+    let digests = [voter, learner].map(|id| cluster.nodes[&id].lane.leaderless_digest(shard));
+    assert_eq!(cluster.status(voter, shard).state, "leaderless");
+    assert_eq!(digests[0], digests[1]);
 }
 
 #[test]

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{NodeId, ShardId, Timestamp, VersionVector};
+use atoll_base::{Epoch, NodeId, ShardId, Timestamp, VersionVector};
 use atoll_cluster::{
     CallerId, Copies, LeaderlessRequest, RequestBody, ResponseBody, ShardRequest, ShardResponse,
 };
 use atoll_replica::{ExchangeBody, ExchangeMessage};
 use atoll_storage::LogRecord;
 
-use crate::check::Violation;
 use crate::check::versions::Versions;
+use crate::check::{Violation, require};
 
 /// A request that a node has not answered.
 struct Pending {
@@ -37,6 +37,8 @@ pub(crate) struct LeaderlessObserver {
     pending: BTreeMap<NodeId, BTreeMap<(CallerId, u64), Pending>>,
     /// The updates that each replica has shown to others.
     pub(super) shown: BTreeMap<NodeId, VersionVector>,
+    /// The epoch of each node's last message.
+    epochs: BTreeMap<NodeId, Epoch>,
 }
 
 impl LeaderlessObserver {
@@ -95,7 +97,12 @@ impl LeaderlessObserver {
         Ok(())
     }
 
-    pub(super) fn on_message(&mut self, node: NodeId, message: &ExchangeMessage) {
+    pub(super) fn on_message(
+        &mut self,
+        node: NodeId,
+        epoch: Epoch,
+        message: &ExchangeMessage,
+    ) -> Result<(), Violation> {
         self.quiet_inspections = 0;
         self.shown.entry(node).or_default().merge(&message.has);
         self.count(match message.body {
@@ -103,6 +110,10 @@ impl LeaderlessObserver {
             ExchangeBody::FetchReply { .. } => "repairs from a log",
             _ => "messages",
         });
+        let before = self.epochs.insert(node, epoch).unwrap_or(epoch);
+        require(before <= epoch, "epochs", || {
+            format!("LEADERLESS-7: node {node} went back from epoch {before} to {epoch}")
+        })
     }
 
     pub(super) fn crashed(&mut self, node: NodeId) {

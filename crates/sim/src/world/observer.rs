@@ -191,8 +191,8 @@ impl Observer {
     }
 
     fn message(&mut self, node: NodeId, message: &PeerMessage) -> Result<(), Violation> {
-        if let PeerBody::Leaderless(message) = &message.body {
-            self.leaderless.on_message(node, message);
+        if let PeerBody::Leaderless(body) = &message.body {
+            self.leaderless.on_message(node, message.epoch, body)?;
         }
         let PeerBody::Raft(Message { from, to, term, body }) = &message.body else { return Ok(()) };
         let (shard, term) = (message.shard, *term);

@@ -31,7 +31,7 @@ fn leaderless_checker_catches_injected_bugs() {
     use atoll_base::injected_bug::InjectedBug as Bug;
 
     let rows: &[&str] = &["replay", "convergence"];
-    let bugs: [(Bug, &[&str]); 10] = [
+    let bugs: [(Bug, &[&str]); 11] = [
         (Bug::CausalOrderIgnored, rows),
         (Bug::SnapshotReplacesRows, rows),
         (Bug::SnapshotRevivesRows, rows),
@@ -42,6 +42,7 @@ fn leaderless_checker_catches_injected_bugs() {
         (Bug::SessionIgnored, &["session"]),
         (Bug::RetiredWithWrites, &["lost update"]),
         (Bug::EpochsIgnored, &["quorum"]),
+        (Bug::EpochForgotten, &["epochs"]),
     ];
     let is_missed = |(bug, checkers): &(Bug, &[&str])| {
         // Few seeds catch this bug, so the search begins near one that has.
