@@ -130,6 +130,10 @@ refusals! {
     AuthNotEnabled = PreconditionFailed, "authentication is not enabled";
     /// The name or the password of a login is wrong.
     LoginFailed = Unauthenticated, "authentication failed, invalid user ID or password";
+    /// A client without a certificate called a node with TLS and without users.
+    CertificateRequired = Unauthenticated,
+        "call refused: users are not enabled, so a client certificate is required (tls.crt and \
+         tls.key in --tls-dir)";
     /// The caller has to log in again.
     InvalidToken { cause: &'a str } = Unauthenticated, "invalid auth token: {cause}";
 }

@@ -354,7 +354,10 @@ impl Client {
         let last = inner.outcome.borrow().failure.clone();
         Err(last.unwrap_or_else(|| {
             let limit = inner.options.timeout;
-            let text = format!("no node returned the shard map within {limit:?}");
+            let seeds = inner.map.load().seeds.clone();
+            let seeds: Vec<_> = seeds.iter().map(|seed| seed.address.as_str()).collect();
+            let seeds = seeds.join(", ");
+            let text = format!("no node returned the shard map within {limit:?}; tried {seeds}");
             Failure::new(Code::Unreachable, text)
         }))
     }

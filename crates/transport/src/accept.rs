@@ -30,7 +30,7 @@ use tonic::transport::server::Connected;
 use crate::tls::{Callers, Tls, TlsIdentity};
 
 /// The HTTP/2 connection preface (RFC 9113, 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Prefixes of HTTP/1 requests.
 const HTTP1: [&[u8]; 7] =

@@ -10,6 +10,7 @@
 //! - [`accept`](accept()): connection limits and protocol detection for listeners.
 //! - [`fatal`]: aborting a node that has lost a thread or task.
 //! - [`limits`]: size limits and timeouts for both ends of a connection.
+//! - [`wrong_port`]: what listens at an address where a client can open no session.
 
 pub mod accept;
 pub mod call;
@@ -23,6 +24,7 @@ pub mod outbox;
 mod shared_stream;
 pub mod status;
 pub mod tls;
+pub mod wrong_port;
 
 pub use accept::{AcceptLimits, Accepted, AcceptedProtocols, ConnectInfo, Protocol, accept};
 pub use connect::connect;

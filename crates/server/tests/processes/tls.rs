@@ -164,7 +164,7 @@ async fn clients_may_use_tls_1_2_and_nodes_may_not() {
     let (at, key) = (cluster.client_address(1), ["-d", r#"{"key":"YQ=="}"#]);
     let check = |said: String, part: &str| assert!(said.contains(part), "{part}: {said}");
     check(post("app", "localhost", &at, "kv/put", &key), "revision");
-    check(post("none", "localhost", &at, "kv/put", &key), "user name is empty");
+    check(post("none", "localhost", &at, "kv/put", &key), "a client certificate is required");
     for address in [&at, &cluster.peer_address(1)] {
         check(post("127.0.0.1", "node.atoll", address, "kv/put", &key), "protocol version");
     }
@@ -285,6 +285,69 @@ async fn certificates_identify_users_and_nodes() {
     let sent = format!("CONNECT {login}\r\nSUB a 1\r\nPUB a 300000\r\n{payload}\r\n");
     assert_eq!(nats::exchange(&mut stream, &sent), "MSG a 1 300000");
     assert!(nats::exchange(&mut stream, "") == payload);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn setting_admits_clients_without_a_certificate_until_users_are_enforced() {
+    let mut cluster = Cluster::prepare(2, &["--tls-dir=c/127.0.0.1", "--tls-allow-anonymous"]);
+    create_authority(&cluster, "c");
+    fs::write(cluster.folder().join("pw"), "secret").unwrap();
+    cluster.start_all();
+    for node in cluster.all() {
+        client(&cluster, &cluster.client_address(node), "c/none").await;
+    }
+    let tls = Tls::load(&cluster.folder().join("c/none")).unwrap();
+    let token =
+        atoll_transport::link::request_node_token(&cluster.peer_address(1), Some(&tls)).await;
+    assert!(token.is_err(), "the peer port stays closed");
+    for (line, code, text) in [
+        ("put k v --tls-dir=c/none", 0, ""),
+        ("get k", 4, "requires TLS"),
+        ("auth enable --observe --new-password-file=pw --tls-dir=c/none", 0, ""),
+        ("get k --tls-dir=c/none", 0, "v"),
+        ("auth enable --tls-dir=c/root", 0, "enabled"),
+        ("get k --tls-dir=c/none", 3, "log in"),
+        ("get k --tls-dir=c/none --user=root --password-file=pw", 0, "v"),
+    ] {
+        expect(&cluster, line, code, text).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_at_a_wrong_port_is_told_what_listens_there() {
+    let mut ports = Ports::new();
+    let nats = [(); 2].map(|()| format!("127.0.0.1:{}", ports.reserve()));
+    let mut plain = Cluster::prepare(1, &[&format!("--nats-listen={}", nats[0])]);
+    let flags = ["--tls-dir=c/127.0.0.1", &format!("--nats-listen={}", nats[1])];
+    let mut secure = Cluster::prepare(1, &flags);
+    create_authority(&secure, "c");
+    plain.start_all();
+    secure.start_all();
+    plain.node_ready(1).await;
+    client(&secure, &secure.endpoints(), "c/root").await;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent_address = silent.local_addr().unwrap().to_string();
+    let tls = Tls::load(&secure.folder().join("c/root")).unwrap();
+    let cases = [
+        (plain.peer_address(1), None, "a peer port"),
+        (plain.http_address(1), None, "an HTTP port"),
+        (nats[0].clone(), None, "a NATS port"),
+        (secure.client_address(1), None, "requires TLS"),
+        (plain.client_address(1), Some(&tls), "may have no TLS"),
+        (secure.peer_address(1), Some(&tls), "a peer port"),
+        (secure.http_address(1), Some(&tls), "the HTTP port"),
+        (nats[1].clone(), Some(&tls), "a NATS port"),
+        (silent_address.clone(), None, &silent_address),
+    ];
+    let checks = cases.iter().map(|(address, tls, text)| {
+        eventually(text, LONG, async move || {
+            let options = Options { timeout: Duration::from_secs(1), ..Options::default() };
+            let builder = Client::builder().addresses([address]).tls(tls.cloned());
+            let failure = builder.options(options).connect().await.err().expect("no session");
+            failure.message.contains(text).then_some(()).ok_or(failure.message)
+        })
+    });
+    futures_util::future::join_all(checks).await;
 }
 
 #[test]

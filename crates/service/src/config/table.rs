@@ -34,6 +34,7 @@ pub(crate) struct NodeConfig {
     pub(crate) tls_node_name: String,
     /// The certificates that these three settings name.
     pub(crate) tls: Option<Tls>,
+    pub(crate) tls_allow_anonymous: bool,
     pub(crate) insecure_listen: bool,
     pub(crate) lanes: u16,
     pub(crate) worker_threads: usize,
@@ -306,6 +307,15 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Name that identifies node certificates. A certificate valid for it has full access.",
         |c, v| value::dns_name(v).map(|it| c.tls_node_name = it),
     ),
+    Setting {
+        name: "tls_allow_anonymous",
+        default: Some("false"),
+        allowed: "true or false",
+        about: "Until users are enforced, serve TLS clients that have no certificate: any client \
+                that reaches the ports can read and write all data.",
+        kind: Kind::Switch,
+        set: |c, v| value::switch(v).map(|it| c.tls_allow_anonymous = it),
+    },
     Setting {
         name: "insecure_listen",
         default: Some("false"),

@@ -121,6 +121,9 @@ pub(super) fn reason(error: &rustls::Error) -> String {
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
         ) => "the other side refused tls.crt: its ca.crt lacks the certificate's authority".into(),
+        rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
+            "this port serves another protocol: it may be the HTTP port".to_owned()
+        }
         other => other.to_string(),
     }
 }

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, NodeId, Time};
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_transport::call::{decode_answer, encode_call};
@@ -17,7 +17,7 @@ use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, WireL
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
-use atoll_transport::{Tls, connect};
+use atoll_transport::{Tls, connect, wrong_port};
 use atoll_wire::v1::{ClientFrame, ClusterStatusRequest, ServerFrame};
 use bytes::Bytes;
 use futures_util::future::select_ok;
@@ -212,22 +212,34 @@ impl RemoteLink {
     /// Only an open session shows that the way works: a proxy may accept any connection.
     async fn connect_directly(&self) -> Result<Connection, Failure> {
         let start = std::time::Instant::now();
-        let refusal = || self.links.tls.as_ref()?.refusal_since(start);
-        let channel = self.links.connect(&self.address).await.map_err(|cause| {
-            let cause = refusal().unwrap_or(cause);
-            Failure::new(Code::Unreachable, format!("connect failed: {cause}"))
-        })?;
-        let (calls, stream) = self.open(&channel, None).await.map_err(|mut failure| {
-            if let Some(reason) = refusal() {
-                failure.message = reason;
-            } else if self.links.tls.is_none() && failure.happened == Happened::Maybe {
-                failure.message += " (a node with TLS closes plain connections)";
-            }
-            failure
-        })?;
+        let attempt = async {
+            let channel = self.links.connect(&self.address).await.map_err(|cause| {
+                Failure::new(Code::Unreachable, format!("connect failed: {cause}"))
+            })?;
+            Ok((self.open(&channel, None).await?, channel))
+        };
+        let ((calls, stream), channel) = match attempt.await {
+            Ok(opened) => opened,
+            Err(failure) => return Err(self.explain(failure, start).await),
+        };
         let _channel = self.links.directory.on_connected(&self.address, channel);
         let answers = RemoteResponses { stream, _channel };
         Ok(Connection { calls: Box::new(calls), answers: Box::new(answers) })
+    }
+
+    /// Names the certificate or the port, if that made the attempt fail which began at `start`.
+    async fn explain(&self, mut failure: Failure, start: std::time::Instant) -> Failure {
+        let tls = self.links.tls.as_ref();
+        // The catalog has the right ports, so only an address that the user gave can be wrong.
+        let may_be_wrong = self.links.directory.node(&self.address).is_none()
+            && matches!(failure.code, Code::Unreachable | Code::Indeterminate | Code::Internal)
+            && start.elapsed() < wrong_port::TIMEOUT;
+        if let Some(reason) = tls.and_then(|tls| tls.refusal_since(start)) {
+            failure.message = reason;
+        } else if may_be_wrong && let Some(port) = wrong_port::describe(&self.address, tls).await {
+            port.clone_into(&mut failure.message);
+        }
+        failure
     }
 
     async fn find_relay(&self) -> Option<Connection> {

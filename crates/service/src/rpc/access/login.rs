@@ -92,8 +92,13 @@ impl Remote {
     /// Returns whether unary calls need no check.
     pub(crate) fn is_unrestricted(&self) -> bool {
         self.access.stage() == Stage::Confirmed
-            && self.identity != TlsIdentity::Anonymous
+            && !self.lacks_certificate()
             && self.access.mode() == AuthMode::Off
+    }
+
+    /// Returns whether the caller is refused unless it logs in.
+    fn lacks_certificate(&self) -> bool {
+        self.identity == TlsIdentity::Anonymous && !self.access.tls_allow_anonymous
     }
 
     /// Returns whether a read of etcd's default keyspace is allowed. Logs nothing.
@@ -153,10 +158,9 @@ impl Remote {
             (TlsIdentity::Plain, Some(token), _) if is_node_token(token) => {
                 Ok(level(Level::Node, AuthMode::Off))
             }
-            (TlsIdentity::Anonymous, _, AuthMode::Off) => Err(refused(
-                "call refused: users are not enabled, so a client certificate is required \
-                 (tls.crt and tls.key in --tls-dir)",
-            )),
+            (_, _, AuthMode::Off) if self.lacks_certificate() => {
+                Err(Refusal::CertificateRequired.into())
+            }
             (_, _, AuthMode::Off) => Ok(level(Level::Root, mode)),
             (_, Some(token), _) => {
                 let invalid = |cause| Failure::from(Refusal::InvalidToken { cause });
@@ -181,7 +185,9 @@ impl Remote {
                     certificate, use --as-node"
                 ))
             }),
-            (TlsIdentity::Plain, None, AuthMode::Observe) => Ok(level(Level::User, mode)),
+            (_, None, AuthMode::Observe) if !self.lacks_certificate() => {
+                Ok(level(Level::User, mode))
+            }
             (TlsIdentity::Plain | TlsIdentity::Anonymous, None, _) => Err(refused(LOG_IN)),
         }
     }

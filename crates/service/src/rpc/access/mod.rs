@@ -63,6 +63,7 @@ pub(crate) struct Access {
     peer_address: String,
     etcd_keyspace: String,
     unconfirmed_writes: bool,
+    tls_allow_anonymous: bool,
     /// No service accepts a larger message.
     message_bytes_max: usize,
     floor: Floor,
@@ -97,6 +98,7 @@ impl Access {
             client,
             peer_address: own.map_or(&config.peer_listen, |own| &own.peer).clone(),
             unconfirmed_writes: config.unconfirmed_writes,
+            tls_allow_anonymous: config.tls_allow_anonymous,
             etcd_keyspace: config.etcd_keyspace.clone(),
             message_bytes_max: config.message_bytes_max.max(config.etcd_request_bytes_max),
             floor: Floor::read(&config.data),

@@ -38,6 +38,8 @@ refusals! {
     not_leader = FailedPrecondition, "not leader";
     bad_transferee = FailedPrecondition, "bad leader transferee";
     no_user = InvalidArgument, "user name is empty";
+    no_certificate = InvalidArgument,
+        "a client certificate is required, unless users or tls_allow_anonymous are enabled";
     permission_denied = PermissionDenied, "permission denied";
     permission_not_given = InvalidArgument, "permission not given";
     no_leader = Unavailable, "no leader";
@@ -94,6 +96,7 @@ fn translate(refusal: Refusal<'_>) -> Option<Status> {
         Refusal::KeyNotFound => return Some(key_not_found()),
         Refusal::LeaseNotFound { .. } => return Some(lease_not_found()),
         Refusal::DuplicateKey => return Some(duplicate_key()),
+        Refusal::CertificateRequired => return Some(no_certificate()),
         Refusal::UserExists { .. }
         | Refusal::UserNotFound { .. }
         | Refusal::RoleExists { .. }
