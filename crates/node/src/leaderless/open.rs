@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::running::Running;
 use super::state::{members_of, random};
 use crate::error_text::text_of;
-use crate::records::INITIAL_EPOCH;
+use crate::records::{INITIAL_EPOCH, former};
 use crate::turn::TurnContext;
 
 /// Writes the state of an initial member.
@@ -45,10 +45,14 @@ pub(super) fn first_phase(
         return Ok(Phase::Retiring(store));
     }
     let is_log_ahead = (!is_stored || merge.is_some()) && log.last_index() > applied;
-    let is_log_complete = damaged.is_none() && !is_stored && log.first_index() == LogIndex(1);
+    // A merged snapshot leaves no trace in the log, and only a later epoch can bring a peer.
+    let is_log_complete = (damaged.is_none() && !is_stored)
+        && (log.first_index() == LogIndex(1) && descriptor.epoch == INITIAL_EPOCH);
+    let has_lost_state =
+        !is_stored && former(turn.engine.as_ref(), shard).map_err(|e| text_of(&e))?.is_some();
     let checked = match damaged {
         Some(reason) => Err(reason),
-        None if is_log_ahead => Err("its engine lost data".to_owned()),
+        None if is_log_ahead || has_lost_state => Err("its engine lost data".to_owned()),
         None => UpdateLog::check(&log, applied, &has).map_err(|error| error.to_string()),
     };
     let mut records = Vec::new();

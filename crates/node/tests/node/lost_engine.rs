@@ -48,6 +48,7 @@ fn leaderless_shard_with_learner(cluster: &mut Cluster) -> (ShardId, NodeId, Nod
     let op = LeaderlessOp::Write(vec![Write::Add { key: "a".into(), amount: 1 }]);
     let write = LeaderlessRequest { op, copies: Copies::Quorum, after: VersionVector::EMPTY };
     cluster.ask(voter, shard, RequestBody::Leaderless(write)).unwrap();
+    cluster.run(3 * SECOND);
     let learner = if voter == ONE { TWO } else { ONE };
     cluster.change(|catalog| members::add(catalog, shard, learner, Role::Learner));
     cluster.run(3 * SECOND);
@@ -61,6 +62,20 @@ fn only_leaderless_voter_does_not_serve_without_its_data() {
     lose_engine(&mut cluster, voter);
     cluster.run(3 * SECOND);
     assert_eq!(cluster.status(voter, shard).state, "quarantined");
+}
+
+#[test]
+fn only_leaderless_voter_does_not_take_its_empty_log_for_all_data() {
+    let mut cluster = cluster(0);
+    let (shard, first, second) = leaderless_shard_with_learner(&mut cluster);
+    assert_eq!(cluster.status(second, shard).last_index.0, 0, "it got a snapshot");
+    cluster.change(|catalog| members::promote(catalog, shard, second));
+    cluster.run(3 * SECOND);
+    cluster.change(|catalog| members::remove(catalog, shard, first));
+    cluster.run(3 * SECOND);
+    lose_engine(&mut cluster, second);
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.status(second, shard).state, "quarantined");
 }
 
 #[test]

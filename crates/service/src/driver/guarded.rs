@@ -89,7 +89,11 @@ impl GuardedEngine {
         if format >= ClusterFormat::V3 && copy_of(&inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
-        Ok(Self { inner, records, guard })
+        // The last run may have ended after it persisted the engine and before it wrote the file.
+        match records.persist(&inner) {
+            Ok(_) | Err(EngineError::DiskFull { .. }) => Ok(Self { inner, records, guard }),
+            Err(error) => Err(error),
+        }
     }
 }
 
