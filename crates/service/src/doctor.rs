@@ -28,6 +28,10 @@ pub fn check_host(file: &Path) -> Vec<Finding> {
         let text = "insecure_listen allows connections without TLS: use tls_dir instead";
         findings.push(Finding::warn("settings", text));
     }
+    if config.tls_allow_anonymous {
+        let text = "tls_allow_anonymous gives any client all rights unless users are enforced";
+        findings.push(Finding::warn("settings", text));
+    }
     findings.extend(config.tls.as_ref().and_then(|tls| tls.expires_at()).map(check_certificate));
     match check_disk(&config) {
         Ok(disk) => findings.extend(disk),

@@ -93,6 +93,9 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
             "insecure_listen: any client that reaches this node can read and write all data"
         );
     }
+    if config.tls_allow_anonymous {
+        tracing::warn!("tls_allow_anonymous: without users, any client has all rights");
+    }
     let listeners = Listeners::bind(&config).await?;
     let (id, data) = (config.node_id, config.data.clone());
     let members = config.bootstrap.to_string();

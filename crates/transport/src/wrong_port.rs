@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::accept::PREFACE;
-use crate::tls::{LINK, Tls};
+use crate::tls::{H2, Tls};
 
 /// A wrong port fails an attempt within this time. It also limits [`describe`].
 pub const TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,29 +22,31 @@ pub async fn describe(address: &str, tls: Option<&Tls>) -> Option<&'static str> 
 
 async fn probe(address: &str, tls: Option<&Tls>) -> Option<&'static str> {
     const HTTP: &str = "this is an HTTP port; clients use the client port";
-    match (&first_bytes(address, PREFACE).await?[..], tls) {
+    let connect = async || TcpStream::connect(address).await.ok();
+    match (&first_bytes(connect().await?, PREFACE).await[..], tls) {
         (b"INFO ", _) => Some("this is a NATS port; clients use the client port"),
         (b"HTTP/", _) => Some(HTTP),
         // An HTTP server may close the connection, but so does a node that is stopping.
         ([], _) => {
-            (first_bytes(address, b"HEAD / HTTP/1.0\r\n\r\n").await? == b"HTTP/").then_some(HTTP)
+            let response = first_bytes(connect().await?, b"HEAD / HTTP/1.0\r\n\r\n").await;
+            (response == b"HTTP/").then_some(HTTP)
         }
         (bytes, _) if !bytes.starts_with(ALERT) => None,
         (_, None) => Some("this port requires TLS, but no certificates are configured (--tls-dir)"),
         (_, Some(tls)) => {
             let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
-            tls.connect(host, LINK, TcpStream::connect(address).await.ok()?).await.ok()??;
-            Some("this is a peer port; clients use the client port")
+            let stream = tls.connect(host, H2, connect().await?).await.ok()??;
+            let is_closed = first_bytes(stream, PREFACE).await.is_empty();
+            is_closed.then_some("closed after the TLS handshake, as a peer port does to clients")
         }
     }
 }
 
 /// Returns the first five bytes of the response, or fewer if the connection ends before.
-async fn first_bytes(address: &str, request: &[u8]) -> Option<Vec<u8>> {
-    let mut stream = TcpStream::connect(address).await.ok()?;
-    stream.write_all(request).await.ok()?;
+async fn first_bytes(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> Vec<u8> {
     let mut response = Vec::new();
     // A reset is like the end of the connection.
+    let _ = stream.write_all(request).await;
     let _ = stream.take(5).read_to_end(&mut response).await;
-    Some(response)
+    response
 }

@@ -48,12 +48,6 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
 
 fn released_about_users(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
     vec![
-        (
-            CertificateRequired,
-            Unauthenticated,
-            "call refused: users are not enabled, so a client certificate is required (tls.crt and \
-             tls.key in --tls-dir)",
-        ),
         (UserNameEmpty, InvalidArgument, "user name is empty"),
         (UserExists { user: name }, AlreadyExists, "user name already exists: NAME"),
         (UserNotFound { user: name }, NotFound, "user name not found: NAME"),
@@ -94,6 +88,12 @@ fn released_about_users(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         ),
         (AuthNotEnabled, PreconditionFailed, "authentication is not enabled"),
         (LoginFailed, Unauthenticated, "authentication failed, invalid user ID or password"),
+        (
+            CertificateRequired,
+            Unauthenticated,
+            "call refused: users are not enabled, so a client certificate is required (tls.crt and \
+             tls.key in --tls-dir)",
+        ),
         (InvalidToken { cause: name }, Unauthenticated, "invalid auth token: NAME"),
     ]
 }

@@ -312,7 +312,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         default: Some("false"),
         allowed: "true or false",
         about: "Until users are enforced, serve TLS clients that have no certificate: any client \
-                that reaches the ports can read and write all data.",
+                that reaches the ports has all rights.",
         kind: Kind::Switch,
         set: |c, v| value::switch(v).map(|it| c.tls_allow_anonymous = it),
     },
