@@ -201,7 +201,8 @@ impl ProtectedSubjects {
                 !matches!(&*it.1, b"*" | b">") && check_stream(rights, Action::Read, &it).is_ok()
             })
         };
-        protected.extend(self.advisories_of_queue(pattern, queue).filter(|it| !may_read(it)));
+        protected.extend(self.advisories_of_queue(pattern, queue));
+        protected.retain(|it| !may_read(it));
         let refused = protected.iter().find(|part| match queue {
             Some(_) => !allowed.iter().any(|it| it.covers(part)),
             None => *part == pattern && allowed.iter().all(|it| it.intersection(part).is_none()),
