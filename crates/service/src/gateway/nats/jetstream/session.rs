@@ -146,11 +146,11 @@ impl Session {
                 let mut refused = None;
                 if !terminated.is_empty() {
                     let reported = self.node.advisories.report_terminated(&consumer, &all);
-                    match timeout(ADVISORY_TIMEOUT, reported).await {
-                        Ok(Ok(())) => consumer.settle(terminated).await?,
-                        // Without its advisory a termination has no effect (JETSTREAM-6).
-                        _ => refused = Some(Verdict::Term),
-                    }
+                    // Without its advisory a termination has no effect (JETSTREAM-6).
+                    let is_settled =
+                        matches!(timeout(ADVISORY_TIMEOUT, reported).await, Ok(Ok(())))
+                            && consumer.settle(terminated).await.is_ok();
+                    refused = (!is_settled).then_some(Verdict::Term);
                 }
                 if all.iter().any(|it| matches!(it.verdict, Verdict::Nak { .. })) {
                     self.node.check_used_up(&consumer);
