@@ -90,7 +90,7 @@ impl<'a> ObjectOutput<'a> {
     fn take_over(&self, failed: &str, job: &str) -> Result<(), JobError> {
         let claim = format!("{STARTED}-after-{:08x}", crc32c(failed.as_bytes()));
         self.create(&claim, job)?;
-        if self.read(&claim)?.is_none_or(|first| first != job) {
+        if self.read(&claim)?.is_some_and(|first| first != job) {
             return Err(JobError::Refused(format!(
                 "another job writes to {}; if none runs, delete the object {claim} there",
                 self.folder
