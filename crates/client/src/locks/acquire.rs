@@ -28,7 +28,7 @@ pub(crate) struct AcquireSpec {
     pub(crate) keyspace: Keyspace,
     pub(crate) name: Bytes,
     pub(crate) mode: Mode,
-    /// How long it may wait; `None`: forever.
+    /// How long it may wait; `None`: forever. With zero it does not enter the queue.
     pub(crate) wait: Option<Duration>,
     pub(crate) value: Bytes,
     pub(crate) ttl: Duration,
@@ -36,11 +36,6 @@ pub(crate) struct AcquireSpec {
 }
 
 impl AcquireSpec {
-    /// Sets the wait limit, to at least 1 ms: the protocol uses milliseconds, and 0 means no wait.
-    pub(crate) fn wait_at_most(&mut self, at_most: Duration) {
-        self.wait = Some(at_most.max(Duration::from_millis(1)));
-    }
-
     pub(crate) fn new(keyspace: &Keyspace, name: Bytes, mode: Mode) -> Self {
         Self {
             keyspace: keyspace.clone(),

@@ -56,7 +56,7 @@ impl Keyspace {
 impl Election {
     /// Limits how long a campaign waits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.spec.wait_at_most(at_most);
+        self.spec.wait = Some(at_most);
         self
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_api::{Busy, Guard, Mode, Token};
 use atoll_base::{Code, Failure, Happened, LeaseId};
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::acquire::{AcquireSpec, release};
 use super::tracked_lease::LeaseState;
@@ -14,6 +15,8 @@ use crate::kv::keyspace::Keyspace;
 
 /// Timeout of the background release on drop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A wait up to this limit may be over before the shard has responded, even for a free lock.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// A lock or semaphore permits held by this client. Renewed automatically until released, dropped
 /// or lost.
@@ -81,15 +84,24 @@ impl HeldLock {
         }))
     }
 
-    /// For a request that waits; only one that does not wait gets `Busy`.
+    /// Waits for the lock. A short wait begins with a request that does not enter the queue.
     pub(crate) async fn acquire(spec: &AcquireSpec) -> Result<Self, Failure> {
-        let Busy { held, waiting, .. } = match Self::try_acquire(spec).await? {
-            TryAcquireResult::Held(held) => return Ok(held),
-            TryAcquireResult::Busy(busy) => busy,
+        let (began, limit) = (Instant::now(), spec.wait.unwrap_or(Duration::MAX));
+        let mut wait = if limit <= SHORT_WAIT { Some(Duration::ZERO) } else { spec.wait };
+        let Busy { held, waiting, .. } = loop {
+            let busy = match Self::try_acquire(&AcquireSpec { wait, ..spec.clone() }).await? {
+                TryAcquireResult::Held(held) => return Ok(held),
+                TryAcquireResult::Busy(busy) => busy,
+            };
+            let left = limit.saturating_sub(began.elapsed());
+            if left.is_zero() || wait != Some(Duration::ZERO) {
+                break busy;
+            }
+            wait = Some(left);
         };
         let name = spec.name.escape_ascii();
         let text = format!("lock {name} has {held} holders and {waiting} waiters");
-        Err(Failure::new(Code::PreconditionFailed, text).with_happened(Happened::No))
+        Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
     }
 
     /// The lock's name.

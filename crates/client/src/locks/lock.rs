@@ -48,9 +48,11 @@ impl Lock {
         self
     }
 
-    /// Limits how long to wait for the lock. There is no limit by default.
+    /// Limits how long to wait for the lock. There is no limit by default. A free lock is granted
+    /// also with a limit of zero: with a limit of up to a second, the first request may take the
+    /// keyspace's timeout.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.spec.wait_at_most(at_most);
+        self.spec.wait = Some(at_most);
         self
     }
 

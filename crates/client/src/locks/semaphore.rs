@@ -47,7 +47,7 @@ impl Keyspace {
 impl Semaphore {
     /// Limits how long to wait for permits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.spec.wait_at_most(at_most);
+        self.spec.wait = Some(at_most);
         self
     }
 

@@ -215,6 +215,21 @@ async fn cancelled_request_leaves_the_queue() {
     held.release().await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_short_wait_gets_a_free_lock_from_a_slow_shard() {
+    let fake = Fake::new(1);
+    for wait in [Duration::ZERO, Duration::from_millis(1)] {
+        let client = fake.client().await;
+        (0..3).for_each(|_| fake.fault(Fault::Refuse(Code::Overloaded)));
+        let held = client.lock("m").wait(wait).acquire().await.unwrap();
+        let failure = client.lock("m").wait(wait).acquire().await.unwrap_err();
+        assert_eq!(failure.code, Code::DeadlineExceeded);
+        settle().await;
+        assert_eq!(fake.waiting(SHARD, "m"), 0);
+        held.release().await.unwrap();
+    }
+}
+
 /// A waiter whose session expired queues again with a new session.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_survives_its_session() {
