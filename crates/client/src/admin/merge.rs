@@ -35,6 +35,6 @@ impl Client {
     ) -> Result<Descriptor, Failure> {
         let (key, wait) = (key.into(), self.inner().options.timeout);
         self.operate(Goal::Merge(keyspace.to_owned(), key.clone()), wait, &mut |_, _| ()).await?;
-        self.inner().map.load().find(keyspace, &key).cloned()
+        self.inner().map.load().find(keyspace.into(), &key).cloned()
     }
 }

@@ -170,7 +170,7 @@ impl Cached {
         let shared = &self.shared;
         shared.misses.fetch_add(1, Ordering::Relaxed);
         // By name, so that gets go on while the cache changes over to a restored keyspace.
-        let dest = Where::Key { keyspace: shared.keyspace.name(), key };
+        let dest = Where::Key { keyspace: shared.keyspace.target(), key };
         let (consistency, sent) = (Consistency::Linearizable, now());
         let body = RequestBody::Get { key: key.clone(), at: None, consistency };
         let inner = shared.keyspace.inner();

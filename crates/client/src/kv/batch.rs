@@ -99,7 +99,7 @@ impl Batch {
     pub async fn commit(self) -> Result<BatchResponse, Failure> {
         let deadline = self.keyspace.deadline();
         if let Some(key) = self.steps.keys().next() {
-            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            let dest = Where::Key { keyspace: self.keyspace.target(), key };
             if self.keyspace.inner().locate(dest, deadline).await?.protocol == Protocol::Leaderless
             {
                 let writes = self.steps.into_iter().map(|(key, value)| match value {
@@ -130,7 +130,7 @@ impl Batch {
         // A conditional put has its key and value twice, and takes three of a transaction's parts.
         let (mut bytes, weight) = (0, 1 + usize::from(self.skips_unchanged));
         for (key, value) in &self.steps {
-            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            let dest = Where::Key { keyspace: self.keyspace.target(), key };
             let shard = self.keyspace.inner().locate(dest, deadline).await?.shard;
             let cost = weight * (key.len() + value.as_ref().map_or(0, Bytes::len));
             let fits = parts.last().is_some_and(|(last, steps)| {
@@ -179,7 +179,7 @@ fn commit_part(
         };
         let keys = Keys::between(first, successor(&last));
         let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
-        let dest = Where::Keys { keyspace: &keyspace.name, keys: &keys };
+        let dest = Where::Keys { keyspace: keyspace.target(), keys: &keys };
         let failure = match keyspace.inner().command(dest, op, deadline).await {
             Err(failure) if failure.code == Code::StaleEpoch && then.len() > 1 => failure,
             // An earlier attempt was applied, and its reply is not needed.

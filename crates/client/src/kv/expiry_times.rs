@@ -57,7 +57,7 @@ impl Keyspace {
     ) -> Result<(GetResponse, Option<SystemTime>), Failure> {
         let (key, ReadOptions { at, consistency }) = (key.into(), options);
         let query = RangeQuery { at, ..RangeQuery::new(key.clone(), KeyEnd::Single) };
-        let dest = Where::Key { keyspace: &self.name, key: &key };
+        let dest = Where::Key { keyspace: self.target(), key: &key };
         let body = RequestBody::ExpiringRange { query, consistency };
         let (shard, response) = self.send(dest, body, self.deadline()).await?;
         let (mut page, stored, staleness) =

@@ -23,7 +23,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
-        let dest = Where::Key { keyspace: &self.name, key: &FIRST };
+        let dest = Where::Key { keyspace: self.target(), key: &FIRST };
         Ok(self.inner().read(dest, body, self.deadline()).await?.1)
     }
 
@@ -34,7 +34,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put`].
     pub async fn apply(&self, op: Op) -> Result<Reply, Failure> {
-        let dest = Where::Key { keyspace: &self.name, key: &FIRST };
+        let dest = Where::Key { keyspace: self.target(), key: &FIRST };
         let Applied { reply, .. } = self.inner().command(dest, op, self.deadline()).await?;
         Ok(reply)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, PutOp, Reply};
-use atoll_base::{Code, Failure, Happened, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use super::leaderless::session::LeaderlessOptions;
 use crate::client::Client;
 use crate::rpc::call::{Applied, Inner, Where, unexpected};
 use crate::rpc::keys::Keys;
+use crate::rpc::map::KeyspaceRef;
 
 /// A handle to a keyspace. Cloning is cheap.
 ///
@@ -24,6 +25,9 @@ use crate::rpc::keys::Keys;
 pub struct Keyspace {
     pub(crate) client: Client,
     pub(crate) name: Arc<str>,
+    /// Set in the handles of scans, locks and other things that outlive a call. They never reach
+    /// another keyspace that has taken the name.
+    pub(crate) bound_id: Option<KeyspaceId>,
     timeout: Option<Duration>,
     guards: Arc<[Guard]>,
     pub(crate) user: Option<Arc<str>>,
@@ -88,6 +92,7 @@ impl Client {
         Keyspace {
             client: self.clone(),
             name: Arc::from(name),
+            bound_id: None,
             timeout: None,
             guards: Arc::new([]),
             user: None,
@@ -107,6 +112,22 @@ impl Keyspace {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    pub(crate) fn target(&self) -> KeyspaceRef<'_> {
+        KeyspaceRef { name: &self.name, id: self.bound_id }
+    }
+
+    /// A handle whose requests go to the keyspace with this id.
+    pub(crate) fn bound_to(&self, id: KeyspaceId) -> Self {
+        Self { bound_id: Some(id), ..self.clone() }
+    }
+
+    /// Whether a request to keyspace `id` has failed only because this handle means another one by
+    /// now. It should then be repeated.
+    pub(crate) fn has_moved_from(&self, id: KeyspaceId, failure: &Failure) -> bool {
+        (failure.code, failure.happened) == (Code::NotFound, Happened::No)
+            && self.inner().map.load().id_of(self.target()).is_ok_and(|now| now != id)
     }
 
     /// Sets the timeout of calls through this handle, including retries.
@@ -241,7 +262,7 @@ impl Keyspace {
         options: ReadOptions,
     ) -> Result<GetResponse, Failure> {
         let key = key.into();
-        let dest = Where::Key { keyspace: &self.name, key: &key };
+        let dest = Where::Key { keyspace: self.target(), key: &key };
         let ReadOptions { at, consistency } = options;
         let body = RequestBody::Get { key: key.clone(), at, consistency };
         match self.send(dest, body, self.deadline()).await? {
@@ -316,7 +337,7 @@ impl Keyspace {
                 break;
             }
             let part = keys.clip(&shard.start, shard.end.as_ref());
-            let dest = Where::Keys { keyspace: &self.name, keys: &part };
+            let dest = Where::Keys { keyspace: self.target(), keys: &part };
             match self.send_command(dest, delete(&part), deadline).await {
                 Ok(applied) => all.add(applied)?,
                 // The shard was split meanwhile.
@@ -404,10 +425,10 @@ impl Keyspace {
             return Ok(Vec::new());
         }
         // Finding the first key's shard makes sure that the map knows the keyspace.
-        let dest = Where::Key { keyspace: &self.name, key: keys.start() };
+        let dest = Where::Key { keyspace: self.target(), key: keys.start() };
         self.inner().locate(dest, deadline).await?;
         let map = self.inner().map.load();
-        map.find_range(&self.name, keys.start(), keys.end().map(|e| &e[..]))
+        map.find_range(self.target(), keys.start(), keys.end().map(|e| &e[..]))
     }
 
     /// Applies a command with a caller-supplied id to the shard that holds `key`. Intended for
@@ -418,7 +439,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put`]; `SessionExpired` if the shard has dropped the id's session.
     pub async fn carry_out(&self, key: &Bytes, command: Command) -> Result<Reply, Failure> {
-        let dest = Where::Key { keyspace: &self.name, key };
+        let dest = Where::Key { keyspace: self.target(), key };
         let Command { id, op } = command;
         let op = match op {
             op @ (Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
@@ -432,7 +453,7 @@ impl Keyspace {
     }
 
     async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
-        let dest = Where::Key { keyspace: &self.name, key };
+        let dest = Where::Key { keyspace: self.target(), key };
         self.send_command(dest, self.guard(op), self.deadline()).await
     }
 }

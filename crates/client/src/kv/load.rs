@@ -206,7 +206,7 @@ impl Loader {
     }
 
     async fn send(&self, key: &Bytes, data: LoadData) -> Result<(), Failure> {
-        let shard = Where::Key { keyspace: self.keyspace.name(), key };
+        let shard = Where::Key { keyspace: self.keyspace.target(), key };
         let op = Op::Load(LoadOp { revision: self.revision, data });
         self.keyspace.inner().command(shard, op, self.keyspace.deadline()).await.map(drop)
     }

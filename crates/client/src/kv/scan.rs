@@ -13,10 +13,11 @@ use super::expiry_times::ExpiryTimes;
 use super::fan_out::sum_of;
 use super::keyspace::Keyspace;
 use super::read_ahead::{self, ReadAhead};
-use super::snapshot::{HistoryPin, check_not_replaced};
+use super::snapshot::HistoryPin;
 use super::versions::remaining_after;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
+use crate::rpc::map::KeyspaceRef;
 
 /// The default page size in keys.
 const PAGE_KEYS: u64 = 1000;
@@ -26,7 +27,8 @@ const PAGE_KEYS: u64 = 1000;
 /// Each shard is read at the revision of its first page, so different shards are read at different
 /// times. It holds one page in memory. In a snapshot, and in a cluster with regions, it also reads up
 /// to 16 MiB of small shards ahead, so a later shard may be read up to 5 s before an earlier one.
-/// The keyspace handle's timeout applies per page.
+/// The keyspace handle's timeout applies per page. All pages come from one keyspace: if that is
+/// replaced after the first page, the scan fails with `NotFound`.
 ///
 /// ```no_run
 /// # use atoll_client::{Client, Failure, Keys};
@@ -241,7 +243,9 @@ impl Scan {
         };
         let deadline = self.keyspace.deadline();
         if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
+            let id = shards[0].keyspace;
             let (page, times, more) = self.merged_page(query, (shards, limit), deadline).await?;
+            self.keyspace.bound_id = Some(id);
             self.read_expiry((page.shard, &page.kvs), times).await?;
             self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
             self.rest =
@@ -257,6 +261,7 @@ impl Scan {
             self.rest = None;
             return Ok(None);
         };
+        self.keyspace.bound_id = Some(section.keyspace);
         self.read_expiry((section.shard, &page.kvs), times).await?;
         self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
         if page.more.is_some() || !read_ahead::is_small(&page) {
@@ -294,13 +299,24 @@ impl Scan {
         if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
             return Ok(buffered + self.merged_count(query, &shards).await?);
         }
-        let rests = self.rests(&rest, usize::MAX, deadline).await?;
+        loop {
+            let (id, mut bound) = (self.keyspace.id().await?, self.of(rest.clone()));
+            bound.keyspace.bound_id = Some(id);
+            match bound.count_shards(&rest, deadline).await {
+                Err(failure) if self.keyspace.has_moved_from(id, &failure) => {}
+                count => return Ok(buffered + count?),
+            }
+        }
+    }
+
+    async fn count_shards(&self, rest: &Keys, deadline: Instant) -> Result<u64, Failure> {
+        let rests = self.rests(rest, usize::MAX, deadline).await?;
         let mut counts = Vec::new();
         for (at, part) in rests.iter().enumerate() {
             let end = rests.get(at + 1).map(Keys::start).or(rest.end());
             counts.push(self.of(part.clip(part.start(), end)).count_in_order());
         }
-        Ok(buffered + sum_of(counts).await?)
+        sum_of(counts).await
     }
 
     /// Counts one section after the other.
@@ -495,18 +511,16 @@ impl Scan {
             let query = change(self.query(rest, &section));
             let part = rest.clip(section.keys.start(), section.keys.end());
             let body = self.request(query, self.consistency);
-            let dest = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
-            let response = self.keyspace.inner().read(dest, body, deadline).await;
-            if let Some((id, _)) = self.snapshot {
-                check_not_replaced(&self.keyspace, id)?;
-            }
-            match response {
+            let keyspace = KeyspaceRef { id: Some(section.keyspace), ..self.keyspace.target() };
+            let dest = Where::Keys { keyspace, keys: &part };
+            match self.keyspace.inner().read(dest, body, deadline).await {
                 Ok((_, body)) => {
                     let page = body.into_page().map_err(|other| unexpected("a range", &other))?;
                     return Ok(Some((section, page)));
                 }
                 // The shard was split meanwhile.
                 Err(failure) if failure.code == Code::StaleEpoch => {}
+                Err(failure) if self.keyspace.has_moved_from(section.keyspace, &failure) => {}
                 Err(failure) => return Err(failure),
             }
         }

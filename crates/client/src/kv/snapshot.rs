@@ -1,6 +1,6 @@
 //! Consistent point-in-time reads across shards and keyspaces.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::rpc::backoff::Backoff;
 use crate::rpc::call::Inner;
 use crate::rpc::keys::Keys;
+use crate::rpc::map::{KeyspaceRef, replaced};
 
 /// Interval for renewing a snapshot's history pins, which shards keep for one minute.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
@@ -51,7 +52,7 @@ pub struct Snapshot {
 pub struct SnapshotPart {
     /// The keyspace's name.
     pub keyspace: String,
-    /// The shard.
+    /// The shard. It also tells the keyspace from a later one of its name, unless it is 0.
     pub shard: ShardId,
     /// Its keys.
     pub range: KeyRange,
@@ -118,14 +119,41 @@ impl Client {
     /// fail with `Compacted` where the history was trimmed in between.
     ///
     /// # Errors
-    /// `NotFound` for an unknown keyspace.
+    /// `NotFound` for a keyspace that was dropped, renamed or replaced since. Also if the shards
+    /// of all its given parts were merged away long ago, which never happens to the first part.
     pub async fn resume_snapshot(&self, saved: Vec<SnapshotPart>) -> Result<Snapshot, Failure> {
-        let deadline = self.default_deadline();
-        let mut parts = Vec::with_capacity(saved.len());
-        for part in saved {
-            parts.push((self.inner().keyspace_id(&part.keyspace, deadline).await?, part));
+        let (deadline, mut ids) = (self.default_deadline(), BTreeMap::new());
+        for name in saved.iter().map(|part| part.keyspace.clone()).collect::<BTreeSet<_>>() {
+            let parts = saved.iter().filter(|part| part.keyspace == name);
+            let shards = parts.map(|part| part.shard).filter(|it| *it != ShardId::default());
+            let id = self.keyspace_of_shards(&name, &shards.collect::<Vec<_>>(), deadline).await?;
+            ids.insert(name, id);
         }
-        Ok(self.hold(parts))
+        Ok(self.hold(saved.into_iter().map(|part| (ids[&part.keyspace], part)).collect()))
+    }
+
+    /// The id of the keyspace `name`, if it is the one that had these shards. The catalog forgets
+    /// merged shards, so one of them is enough.
+    async fn keyspace_of_shards(
+        &self,
+        name: &str,
+        shards: &[ShardId],
+        deadline: Instant,
+    ) -> Result<KeyspaceId, Failure> {
+        let inner = self.inner();
+        let has_them = |id: KeyspaceId| {
+            let map = inner.map.load();
+            let mut known = shards.iter().filter_map(|shard| map.catalog.shard(*shard));
+            shards.is_empty() || known.any(|at| at.record.descriptor.keyspace == id)
+        };
+        let id = inner.keyspace_id(name, deadline).await?;
+        if has_them(id) {
+            return Ok(id);
+        }
+        // The snapshot may have been taken with a newer catalog.
+        inner.newest_map(deadline).await?;
+        let id = inner.keyspace_id(name, deadline).await?;
+        if has_them(id) { Ok(id) } else { Err(replaced(name)) }
     }
 
     /// Asks the leaders of these keyspaces to delay new writes, for 2 s at most (200 ms in builds
@@ -165,9 +193,10 @@ async fn pin(
     deadline: Instant,
 ) -> Result<(), Failure> {
     let mut requests = Vec::new();
-    for (_, part) in parts {
+    for (id, part) in parts {
+        let keyspace = KeyspaceRef { name: &part.keyspace, id: Some(*id) };
         let KeyRange { start, end } = &part.range;
-        let found = inner.map.load().find_range(&part.keyspace, start, end.as_deref());
+        let found = inner.map.load().find_range(keyspace, start, end.as_deref());
         for shard in found.unwrap_or_default() {
             let Some(range) = part.range.intersection(&shard.range()) else { continue };
             requests.push(send(inner, shard.shard, keep_history(&range, part.revision), deadline));
@@ -229,7 +258,7 @@ impl Snapshot {
             let text = format!("the snapshot does not include keyspace {name}");
             return Err(Failure::new(Code::NotFound, text));
         };
-        let (keyspace, held) = (self.client.keyspace(name), Arc::clone(&self.held));
+        let (keyspace, held) = (self.client.keyspace(name).bound_to(*id), Arc::clone(&self.held));
         Ok(SnapshotKeyspace { keyspace, held, id: *id })
     }
 }
@@ -251,18 +280,6 @@ impl SnapshotKeyspace {
         let key = key.into();
         let at = self.held.part(self.id, &key).map(|part| part.revision);
         let options = ReadOptions { consistency: Consistency::Linearizable, at };
-        let response = self.keyspace.get_with(key, options).await;
-        check_not_replaced(&self.keyspace, self.id)?;
-        Ok(response?.kv)
+        Ok(self.keyspace.get_with(key, options).await?.kv)
     }
-}
-
-/// Checks, after a read by name, that the name still belongs to the snapshot's keyspace.
-pub(crate) fn check_not_replaced(keyspace: &Keyspace, id: KeyspaceId) -> Result<(), Failure> {
-    let name = keyspace.name();
-    if keyspace.inner().map.load().catalog.keyspace(name).is_some_and(|at| at.record.id == id) {
-        return Ok(());
-    }
-    let text = format!("keyspace {name} was dropped or replaced after the snapshot was taken");
-    Err(Failure::new(Code::NotFound, text))
 }

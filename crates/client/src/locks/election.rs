@@ -188,7 +188,7 @@ impl Observation {
     async fn connect(&mut self) -> Result<(), Failure> {
         let deadline = Instant::now() + WAIT_MAX;
         let inner = self.keyspace.inner();
-        let dest = Where::Key { keyspace: &self.keyspace.name, key: &self.name };
+        let dest = Where::Key { keyspace: self.keyspace.target(), key: &self.name };
         let route = inner.locate(dest, deadline).await?;
         let body = RequestBody::Observe { lock: self.name.clone() };
         match inner.watch(&route, body, deadline) {

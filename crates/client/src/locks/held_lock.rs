@@ -69,14 +69,14 @@ impl std::fmt::Debug for HeldLock {
 
 impl HeldLock {
     pub(crate) async fn try_acquire(spec: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
-        let id = spec.keyspace.id().await?;
         let (lock_session, token) = match spec.acquire().await? {
             Ok(granted) => granted,
             Err(busy) => return Ok(TryAcquireResult::Busy(busy)),
         };
+        let id = lock_session.keyspace();
         let guard = Guard { keyspace: id, lock: spec.name.clone(), token };
         Ok(TryAcquireResult::Held(Self {
-            keyspace: spec.keyspace.clone(),
+            keyspace: spec.keyspace.bound_to(id),
             mode: spec.mode,
             guard,
             lock_session,

@@ -25,7 +25,10 @@ impl Keyspace {
     /// # Errors
     /// `NotFound` when there is no such keyspace.
     pub async fn id(&self) -> Result<KeyspaceId, Failure> {
-        self.inner().keyspace_id(&self.name, self.deadline()).await
+        match self.bound_id {
+            Some(_) => self.inner().map.load().id_of(self.target()),
+            None => self.inner().keyspace_id(&self.name, self.deadline()).await,
+        }
     }
 
     pub(crate) async fn part_key(&self, key: &Bytes) -> Result<PartKey, Failure> {
@@ -111,7 +114,7 @@ impl Keyspace {
     /// As [`Keyspace::get`].
     pub async fn lock_info(&self, lock: &Bytes) -> Result<Option<LockInfo>, Failure> {
         let (dest, body) = (
-            Where::Key { keyspace: &self.name, key: lock },
+            Where::Key { keyspace: self.target(), key: lock },
             RequestBody::Lock { lock: lock.clone() },
         );
         match self.inner().read(dest, body, self.deadline()).await?.1 {
@@ -130,7 +133,7 @@ impl Keyspace {
             let text = "the command does not name a lock";
             return Err(Failure::new(Code::InvalidArgument, text));
         };
-        let dest = Where::Key { keyspace: &self.name, key: &lock };
+        let dest = Where::Key { keyspace: self.target(), key: &lock };
         let applied = self.inner().command(dest, Op::Lock(op), self.deadline()).await?;
         match applied.reply {
             Reply::Lock(reply) => Ok(reply),
@@ -156,7 +159,7 @@ impl Keyspace {
             }
             Wait::Forever => (deadline, deadline),
         };
-        let dest = Where::Key { keyspace: &self.name, key: &op.claim.lock };
+        let dest = Where::Key { keyspace: self.target(), key: &op.claim.lock };
         // All attempts carry the same lock request id, which keeps the queue position across nodes
         // and connections.
         let command = || {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_base::{LeaseId, ShardId};
+use atoll_base::{KeyspaceId, LeaseId, ShardId};
 
 use super::tracked_lease::{LeaseState, TrackedLease};
 
@@ -27,6 +27,10 @@ pub(crate) struct LockSession {
 impl LockSession {
     pub(crate) fn session(&self) -> LeaseId {
         self.tracked_lease.lease
+    }
+
+    pub(crate) fn keyspace(&self) -> KeyspaceId {
+        self.tracked_lease.home.keyspace
     }
 
     /// Returns a request number that is unique within the session.

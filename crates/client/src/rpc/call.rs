@@ -24,7 +24,7 @@ pub(crate) use atoll_cluster::call::unexpected;
 use super::ids::{CommandIdGuard, random};
 use super::keys::Keys;
 use super::link::Connector;
-use super::map::{Outcome, Route, ShardMap};
+use super::map::{KeyspaceRef, Outcome, Route, ShardMap};
 use super::node_connection::{CallSpec, WatchStream};
 use super::options::Options;
 use crate::rpc::link::RemoteLinks;
@@ -61,15 +61,15 @@ pub(crate) struct Inner {
 /// Selects the shard of a request.
 #[derive(Clone, Copy)]
 pub(crate) enum Where<'a> {
-    /// The shard serving this key, by keyspace name.
-    Key { keyspace: &'a str, key: &'a Bytes },
+    /// The shard serving this key.
+    Key { keyspace: KeyspaceRef<'a>, key: &'a Bytes },
     /// The shard serving this key, by keyspace id.
     Part(&'a PartKey),
     /// The shard that owns this key in the catalog, even while its parent still serves it. For
     /// requests that carry no key: the epoch then guarantees the range.
     Owner(&'a PartKey),
     /// The single shard that holds the whole range.
-    Keys { keyspace: &'a str, keys: &'a Keys },
+    Keys { keyspace: KeyspaceRef<'a>, keys: &'a Keys },
     /// A shard by id.
     Shard(ShardId),
 }
@@ -298,7 +298,7 @@ impl Inner {
             return Ok(id);
         }
         let any = Bytes::from_static(&[0]);
-        self.locate(Where::Key { keyspace: name, key: &any }, deadline).await?;
+        self.locate(Where::Key { keyspace: name.into(), key: &any }, deadline).await?;
         id()
     }
 

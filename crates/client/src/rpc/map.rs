@@ -142,6 +142,20 @@ pub(crate) struct Route {
     pub(crate) child: Option<Arc<ShardState>>,
 }
 
+/// The keyspace of a request.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyspaceRef<'a> {
+    pub(crate) name: &'a str,
+    /// If set, it selects the keyspace, whichever has the name by now.
+    pub(crate) id: Option<KeyspaceId>,
+}
+
+impl<'a> From<&'a str> for KeyspaceRef<'a> {
+    fn from(name: &'a str) -> Self {
+        Self { name, id: None }
+    }
+}
+
 /// The cluster as this client knows it.
 #[derive(Default)]
 pub(crate) struct ShardMap {
@@ -246,10 +260,22 @@ impl ShardMap {
         })
     }
 
-    /// The shard that a key of the named keyspace belongs to.
-    pub(crate) fn find(&self, keyspace: &str, key: &[u8]) -> Result<&Descriptor, Failure> {
-        let known = self.catalog.require_keyspace(keyspace)?;
-        self.find_in(known.record.id, key)
+    /// The id of a keyspace that exists.
+    pub(crate) fn id_of(&self, keyspace: KeyspaceRef<'_>) -> Result<KeyspaceId, Failure> {
+        match keyspace.id {
+            None => Ok(self.catalog.require_keyspace(keyspace.name)?.record.id),
+            Some(id) if self.catalog.has_dropped(id) => Err(replaced(keyspace.name)),
+            Some(id) => Ok(id),
+        }
+    }
+
+    /// The shard that a key of the keyspace belongs to.
+    pub(crate) fn find(
+        &self,
+        keyspace: KeyspaceRef<'_>,
+        key: &[u8],
+    ) -> Result<&Descriptor, Failure> {
+        self.find_in(self.id_of(keyspace)?, key)
     }
 
     /// The shard that a key of a keyspace belongs to.
@@ -274,15 +300,14 @@ impl ShardMap {
         }
     }
 
-    /// The shards of the named keyspace between two keys, in key order.
+    /// The shards of the keyspace between two keys, in key order.
     pub(crate) fn find_range(
         &self,
-        keyspace: &str,
+        keyspace: KeyspaceRef<'_>,
         start: &[u8],
         end: Option<&[u8]>,
     ) -> Result<Vec<Descriptor>, Failure> {
-        let known = self.catalog.require_keyspace(keyspace)?;
-        let found = self.catalog.shards_in(known.record.id, start, end).cloned();
+        let found = self.catalog.shards_in(self.id_of(keyspace)?, start, end).cloned();
         let whole = |mut shard: Descriptor| {
             if shard.protocol.is_hashed() {
                 // It may hold any key of the range.
@@ -367,6 +392,11 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     pub(crate) const NONE: Self = Self { served: 0, failure: None };
+}
+
+/// The failure of something that was begun in a keyspace which no longer exists.
+pub(crate) fn replaced(name: &str) -> Failure {
+    Failure::new(Code::NotFound, format!("keyspace {name} was dropped or replaced meanwhile"))
 }
 
 fn no_shard(shard: ShardId) -> Failure {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{Command, DeliveryId, Op, StreamOp, StreamStep, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, Happened};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, KeyspaceId};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
 use futures_util::StreamExt;
@@ -24,7 +24,12 @@ const QUEUE_MAX: usize = 1024;
 /// How long a worker that leaves waits for its acknowledgements.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Ack = (DeliveryId, oneshot::Sender<Result<(), Failure>>);
+struct Ack {
+    /// The keyspace in which the message was delivered.
+    keyspace: Option<KeyspaceId>,
+    delivery: DeliveryId,
+    sender: oneshot::Sender<Result<(), Failure>>,
+}
 
 /// The queue of an [`AckTask`].
 #[derive(Clone)]
@@ -39,8 +44,9 @@ pub(super) struct AckTask {
 impl AckQueue {
     pub(super) async fn ack(&self, stream: &Stream, delivery: DeliveryId) -> Result<(), Failure> {
         let (sender, result) = oneshot::channel();
-        if let Err(refused) = self.0.try_send((delivery, sender)) {
-            return send_one(stream, refused.into_inner().0).await;
+        let keyspace = stream.keyspace.bound_id;
+        if let Err(refused) = self.0.try_send(Ack { keyspace, delivery, sender }) {
+            return send_one(stream, refused.into_inner().delivery).await;
         }
         // The task's runtime may have stopped. A batch and its fallback take a timeout each.
         let deadline = stream.keyspace.deadline();
@@ -91,11 +97,17 @@ async fn run(stream: Stream, mut queue: mpsc::Receiver<Ack>, mut stopped: onesho
 }
 
 async fn send(stream: &Stream, batch: Vec<Ack>) {
-    let shared = send_together(stream, &batch).await;
-    let finish = async |(delivery, sender): Ack| {
+    let of =
+        |keyspace: Option<_>| keyspace.map_or_else(|| stream.clone(), |id| stream.bound_to(id));
+    let keyspace = batch.first().and_then(|it| it.keyspace);
+    let shared = match batch.iter().all(|it| it.keyspace == keyspace) {
+        true => send_together(&of(keyspace), &batch).await,
+        false => None,
+    };
+    let finish = async |Ack { keyspace, delivery, sender }| {
         let result = match &shared {
             Some(result) => result.clone(),
-            None => send_one(stream, delivery).await,
+            None => send_one(&of(keyspace), delivery).await,
         };
         // The caller may have been cancelled.
         let _ = sender.send(result);
@@ -110,10 +122,10 @@ async fn send_together(stream: &Stream, batch: &[Ack]) -> Option<Result<(), Fail
     if batch.len() == 1 || keyspace.inner().map.load().catalog.format() < ClusterFormat::V3 {
         return None;
     }
-    let step = |(delivery, _): &Ack| TxnStep::Stream(StreamStep::Ack(delivery.clone()));
+    let step = |it: &Ack| TxnStep::Stream(StreamStep::Ack(it.delivery.clone()));
     let (compares, otherwise) = (Vec::new(), Vec::new());
     let txn = Op::Txn(TxnOp { compares, then: batch.iter().map(step).collect(), otherwise });
-    let dest = Where::Key { keyspace: &keyspace.name, key: &home };
+    let dest = Where::Key { keyspace: keyspace.target(), key: &home };
     let command = Command::anonymous(txn);
     let mut call = Call::command(&command).ending_on(Code::Conflict);
     let body = |_: &_| RequestBody::Command(command.clone());

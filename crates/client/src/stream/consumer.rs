@@ -241,15 +241,18 @@ impl ConsumerBuilder {
                 hold_ms: self.hold_ms(),
                 reports,
             });
-            match self.stream.command(join).await {
+            // The tokens of its deliveries mean other messages in a later keyspace of this name.
+            let stream = self.stream.bound_to(session.keyspace());
+            match stream.command(join).await {
                 Ok(StreamReply::Joined { .. }) => {
-                    let names = (self.stream.clone(), self.consumer.clone());
+                    let names = (stream, self.consumer.clone());
                     return Ok(Arc::new(Membership::new(names, session, worker, reports)));
                 }
                 Ok(other) => return Err(unexpected("a join", &other)),
                 Err(failure) if let Some(Refusal::LeaseNotFound { .. }) = Refusal::of(&failure) => {
                     session.mark_lost();
                 }
+                Err(failure) if keyspace.has_moved_from(session.keyspace(), &failure) => {}
                 Err(failure) => return Err(failure),
             }
         }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::acks::AckQueue;
 use super::membership::Membership;
 use super::suspects::Running;
+use crate::kv::keyspace::Keyspace;
 use crate::locks::LeaseState;
 use crate::rpc::clock::millis;
 
@@ -153,8 +154,9 @@ impl Delivery {
         DeliveryId { stream, token: self.given.token, ..self.id.clone() }
     }
 
-    pub(crate) fn keyspace(&self) -> &str {
-        self.membership.stream.keyspace.name()
+    /// The keyspace in which the message was delivered.
+    pub(crate) fn keyspace(&self) -> &Keyspace {
+        &self.membership.stream.keyspace
     }
 
     pub(crate) fn settlement(&self) -> Arc<Settlement> {

@@ -22,7 +22,7 @@ use atoll_api::{
     Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
     StreamStatus, StreamUpdate, dead_letters_of, stream_home,
 };
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, KeyspaceId};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -346,6 +346,11 @@ impl Stream {
         }
     }
 
+    /// The stream of this name in the keyspace with this id.
+    fn bound_to(&self, id: KeyspaceId) -> Self {
+        Self { keyspace: self.keyspace.bound_to(id), name: self.name.clone() }
+    }
+
     /// The routing key of the stream.
     fn home(&self) -> Bytes {
         stream_home(&self.name)
@@ -353,7 +358,7 @@ impl Stream {
 
     async fn command(&self, op: StreamOp) -> Result<StreamReply, Failure> {
         let home = self.home();
-        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let deadline = self.keyspace.deadline();
         match self.keyspace.inner().command(dest, Op::Stream(op), deadline).await?.reply {
             Reply::Stream(reply) => Ok(reply),
@@ -371,7 +376,7 @@ impl Stream {
         deadline: tokio::time::Instant,
     ) -> Result<StreamQueryResponse, Failure> {
         let home = self.home();
-        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let body = RequestBody::Stream(query);
         match self.keyspace.inner().read(dest, body, deadline).await? {
             (_, ResponseBody::Stream(response)) => Ok(response),

@@ -176,7 +176,7 @@ impl Stream {
 
     pub(super) fn record(&self) -> Option<Partitions> {
         let map = self.keyspace.inner().map.load();
-        let parent = map.catalog.keyspace(&self.keyspace.name)?.record.id;
+        let parent = map.id_of(self.keyspace.target()).ok()?;
         map.catalog.partitioned().get(parent, &self.name).cloned()
     }
 
@@ -205,7 +205,7 @@ impl Stream {
     /// One partition, with the timeout of this handle.
     pub(super) fn at(&self, record: &Partitions, partition: u32) -> Self {
         let mut keyspace = self.keyspace.clone();
-        keyspace.name = record.keyspace_name().into();
+        (keyspace.name, keyspace.bound_id) = (record.keyspace_name().into(), None);
         Self { keyspace, name: record.name_of(&self.name, partition) }
     }
 

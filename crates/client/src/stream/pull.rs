@@ -51,7 +51,7 @@ impl Stream {
             return Err(self.unsupported("JetStream's API"));
         }
         let home = self.home();
-        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let op = Op::Stream(StreamOp::Pull { stream: self.name.clone(), op });
         match self.keyspace.inner().command(dest, op, self.keyspace.deadline()).await?.reply {
             Reply::Pull(reply) => Ok(reply),

@@ -29,8 +29,7 @@ impl ReadCursor {
             true => Instant::now() + POLL_TIMEOUT,
             false => self.stream.keyspace.deadline(),
         };
-        let query = StreamQuery::Messages(self.query.clone());
-        match self.stream.query_until(query, deadline).await {
+        match self.query_until(deadline).await {
             Ok(StreamQueryResponse::Messages { page, resume }) => {
                 // Gaps in a work stream are not counted: those messages were acknowledged.
                 if let ReadFrom::Offset(from @ 1..) = self.query.from {
@@ -45,6 +44,23 @@ impl ReadCursor {
             Ok(other) => Err(unexpected("a read of a stream", &other)),
             Err(failure) if failure.code == Code::DeadlineExceeded && self.query.waits => Ok(None),
             Err(failure) => Err(failure),
+        }
+    }
+
+    /// After the first page, the cursor stays in that page's keyspace: its offset means nothing in
+    /// another one.
+    async fn query_until(&mut self, deadline: Instant) -> Result<StreamQueryResponse, Failure> {
+        loop {
+            let id = self.stream.keyspace.id().await?;
+            let query = StreamQuery::Messages(self.query.clone());
+            match self.stream.bound_to(id).query_until(query, deadline).await {
+                Err(failure) if self.stream.keyspace.has_moved_from(id, &failure) => {}
+                Ok(page @ StreamQueryResponse::Messages { .. }) => {
+                    self.stream.keyspace.bound_id = Some(id);
+                    return Ok(page);
+                }
+                other => return other,
+            }
         }
     }
 }

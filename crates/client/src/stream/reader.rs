@@ -122,8 +122,8 @@ impl MessageReader {
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `NotFound` if the stream was deleted, even if it was recreated. The call may be repeated
-    /// after an error.
+    /// `NotFound` if the stream was deleted, even if it was recreated, or if its keyspace was
+    /// replaced. The call may be repeated after an error.
     pub async fn next(&mut self) -> Option<Result<Message, Failure>> {
         loop {
             if let Some(message) = self.page.pop_front() {

@@ -133,8 +133,9 @@ impl Client {
             let parent = map.catalog.stream_in(name).map(|(parent, _)| parent);
             keyspaces.iter().any(|it| it == name || Some(*it) == parent)
         };
-        let shards =
-            all.filter(is_meant).flat_map(|it| map.find_range(it, b"", None).unwrap_or_default());
+        let shards = all
+            .filter(is_meant)
+            .flat_map(|it| map.find_range(it.into(), b"", None).unwrap_or_default());
         let resolved = |shard| self.inner().read(shard, RequestBody::AwaitResolved, deadline);
         join_all(shards.map(|it| resolved(Where::Shard(it.shard)))).await;
     }

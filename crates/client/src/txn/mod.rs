@@ -12,7 +12,7 @@ pub(crate) mod transaction;
 use std::sync::Arc;
 
 use atoll_api::{Compare, KeyEnd, NewMessage, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep};
-use atoll_base::{Failure, KeyspaceId, Revision, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::txn::Plan;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -57,6 +57,8 @@ pub struct Txn {
     otherwise: Vec<(usize, TxnStep)>,
     /// The deliveries acknowledged in each branch.
     acknowledged: Vec<(Branch, Arc<Settlement>)>,
+    /// The keyspaces in which the acknowledged messages were delivered.
+    delivered_in: Vec<Keyspace>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,7 @@ impl Keyspace {
             then: Vec::new(),
             otherwise: Vec::new(),
             acknowledged: Vec::new(),
+            delivered_in: Vec::new(),
         }
     }
 
@@ -180,8 +183,9 @@ impl Txn {
     #[must_use]
     pub fn ack(mut self, delivery: &Delivery) -> Self {
         self.acknowledged.push((self.branch, delivery.settlement()));
+        self.delivered_in.push(delivery.keyspace().clone());
         let (current, ack) = (self.current, StreamStep::Ack(delivery.own_id()));
-        Self { current, ..self.keyspace(delivery.keyspace()).step(TxnStep::Stream(ack)) }
+        Self { current, ..self.keyspace(delivery.keyspace().name()).step(TxnStep::Stream(ack)) }
     }
 
     /// Marks the deliveries of the executed branch as acknowledged.
@@ -212,7 +216,9 @@ impl Txn {
     async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
         let mut ids: Vec<KeyspaceId> = Vec::new();
         for name in &self.keyspaces {
-            ids.push(self.home.inner().keyspace_id(name, deadline).await?);
+            let id = self.home.inner().keyspace_id(name, deadline).await?;
+            check_deliveries(&self.delivered_in, name, id)?;
+            ids.push(id);
         }
         let steps = |steps: &[(usize, TxnStep)]| -> Vec<(KeyspaceId, TxnStep)> {
             steps.iter().map(|(at, step)| (ids[*at], step.clone())).collect()
@@ -224,6 +230,15 @@ impl Txn {
             guards: self.home.guards().to_vec(),
         })
     }
+}
+
+/// Refuses the acknowledgement of a message that was delivered in an earlier keyspace of this name.
+fn check_deliveries(delivered_in: &[Keyspace], name: &str, id: KeyspaceId) -> Result<(), Failure> {
+    if delivered_in.iter().all(|it| it.name() != name || it.bound_id == Some(id)) {
+        return Ok(());
+    }
+    let text = format!("ack refused: keyspace {name} was replaced after the message was delivered");
+    Err(Failure::new(Code::PreconditionFailed, text))
 }
 
 /// Converts a range for a step. A one-key range becomes a single key, which is cheaper to lock.

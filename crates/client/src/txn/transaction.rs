@@ -21,11 +21,12 @@ use super::contention::Contention;
 use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
+use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
 use crate::stream::Settlement;
-use crate::txn::span;
+use crate::txn::{check_deliveries, span};
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
 #[derive(Clone)]
@@ -43,6 +44,8 @@ struct State {
     guards: Vec<Guard>,
     /// To be set for deliveries once their acks are committed.
     settled: Vec<Arc<Settlement>>,
+    /// The keyspaces in which those messages were delivered.
+    delivered_in: Vec<Keyspace>,
 }
 
 /// Cached reads and buffered writes for one keyspace.
@@ -109,10 +112,11 @@ impl Client {
 
     /// Commits the transaction. Returns `Some` with the reason if it must be retried.
     async fn commit(&self, state: State, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
-        let State { keyspaces, unchanged, guards, settled } = state;
+        let State { keyspaces, unchanged, guards, settled, delivered_in } = state;
         let mut then = Vec::new();
         for (name, changes) in keyspaces {
             let id = self.inner().keyspace_id(&name, terms.deadline).await?;
+            check_deliveries(&delivered_in, &name, id)?;
             then.extend(changes.into_steps().into_iter().map(|step| (id, step)));
         }
         if then.is_empty() {
@@ -320,8 +324,10 @@ impl Transaction {
     /// the transaction fails with `PreconditionFailed`.
     pub fn ack(&self, delivery: &Delivery) {
         let step = StreamStep::Ack(delivery.own_id());
-        self.with(delivery.keyspace(), |changes| changes.messages.push(step));
-        self.lock().settled.push(delivery.settlement());
+        self.with(delivery.keyspace().name(), |changes| changes.messages.push(step));
+        let mut state = self.lock();
+        state.settled.push(delivery.settlement());
+        state.delivered_in.push(delivery.keyspace().clone());
     }
 
     /// Makes the writes conditional on a lock, as

@@ -110,7 +110,7 @@ impl Keyspace {
     /// The shards of a hash-partitioned keyspace that may hold any of `keys`.
     pub(crate) async fn hashed_shards(&self, keys: &Keys) -> Result<VecDeque<ShardId>, Failure> {
         if *keys == Keys::one(keys.start().clone()) {
-            let dest = Where::Key { keyspace: &self.name, key: keys.start() };
+            let dest = Where::Key { keyspace: self.target(), key: keys.start() };
             return Ok([self.inner().locate(dest, self.deadline()).await?.shard].into());
         }
         Ok(self.shards(keys, self.deadline()).await?.iter().map(|shard| shard.shard).collect())

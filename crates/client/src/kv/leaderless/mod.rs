@@ -70,7 +70,7 @@ impl Keyspace {
                 let text = "write_all takes single keys: use delete_range for a range";
                 return Err(Failure::new(Code::InvalidArgument, text));
             }
-            let dest = Where::Key { keyspace: &self.name, key: write.key() };
+            let dest = Where::Key { keyspace: self.target(), key: write.key() };
             let parts = shards.entry(self.inner().locate(dest, deadline).await?.shard).or_default();
             match parts.last_mut() {
                 Some((bytes, part))
@@ -110,7 +110,7 @@ impl Keyspace {
                 "the request must name exactly one key",
             ));
         };
-        let dest = Where::Key { keyspace: &self.name, key };
+        let dest = Where::Key { keyspace: self.target(), key };
         Ok(self.request(dest, op, self.deadline()).await?.1)
     }
 

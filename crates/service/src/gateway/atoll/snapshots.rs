@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
 use atoll_client::{Client, KeyRange, Keys, Snapshot, SnapshotPart};
 use atoll_cluster::plan::SHARDS_OF_CLUSTER_MAX;
 use atoll_cluster::request::HISTORY_KEPT_FOR;
@@ -147,20 +147,13 @@ async fn resume(client: &Client, mut parts: Vec<pb::SnapshotPart>) -> Result<Sna
         let text = "a snapshot needs parts as Take has returned them, each of them once";
         return Err(Failure::new(Code::InvalidArgument, text));
     }
-    let decode = |part: &pb::SnapshotPart| SnapshotPart {
-        keyspace: part.keyspace.clone(),
-        // History is held by range.
-        shard: ShardId::default(),
-        range: KeyRange { start: part.start.clone(), end: part.end.clone() },
-        revision: Revision(part.revision),
-    };
     let has_id = |catalog: &atoll_cluster::Catalog, part: &pb::SnapshotPart| {
         catalog.keyspace(&part.keyspace).is_some_and(|at| at.record.id.0 == part.keyspace_id)
     };
-    let catalog = client.catalog();
+    let mut catalog = client.catalog();
     if !parts.iter().all(|part| has_id(&catalog, part)) {
         // Another node may have taken the snapshot with a newer catalog.
-        let catalog = client.newest_catalog().await?;
+        catalog = client.newest_catalog().await?;
         if let Some(pb::SnapshotPart { keyspace, .. }) =
             parts.iter().find(|it| !has_id(&catalog, it))
         {
@@ -169,5 +162,14 @@ async fn resume(client: &Client, mut parts: Vec<pb::SnapshotPart>) -> Result<Sna
             return Err(Failure::new(Code::NotFound, text));
         }
     }
+    let decode = |part: &pb::SnapshotPart| SnapshotPart {
+        keyspace: part.keyspace.clone(),
+        // History is held by range, so any shard of the keyspace will do.
+        shard: catalog
+            .shard_of(KeyspaceId(part.keyspace_id), &part.start)
+            .map_or(ShardId::default(), |it| it.shard),
+        range: KeyRange { start: part.start.clone(), end: part.end.clone() },
+        revision: Revision(part.revision),
+    };
     client.resume_snapshot(parts.iter().map(decode).collect()).await
 }
