@@ -199,11 +199,14 @@ impl MessageReader {
         self.partitions.as_ref().map(PartitionReader::partition)
     }
 
-    /// Where [`ReadBuilder::resume`] continues after the last message or page. `None` before the
-    /// first read, and for a stream without partitions.
+    /// Where [`ReadBuilder::resume`] continues after the last message or page. Before the first read
+    /// it is the position that the reader was given. `None` without one, and for a stream without
+    /// partitions.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
-        let reader = self.partitions.as_ref()?;
+        let Some(reader) = &self.partitions else {
+            return Some(self.resume.clone()).filter(|it| *it != StreamPosition::default());
+        };
         Some(match self.page.front() {
             Some(unread) => reader.position().with(reader.partition(), unread.offset),
             None => reader.position(),
