@@ -40,7 +40,7 @@ from .errors import (
     Timeout,
     Unavailable,
 )
-from .values import CacheStats, Entry, Event, Message, Published, SnapshotPart, SubjectMessage
+from .values import CacheStats, ConsumerInfo, Entry, Event, Message, Published, SnapshotPart, StreamInfo, SubjectMessage
 
 __all__ = [
     "AlreadyExists",
@@ -49,6 +49,7 @@ __all__ = [
     "Client",
     "Compacted",
     "Conflict",
+    "ConsumerInfo",
     "Delivery",
     "DevCluster",
     "Election",
@@ -72,6 +73,7 @@ __all__ = [
     "Snapshot",
     "SnapshotPart",
     "Stream",
+    "StreamInfo",
     "SubjectMessage",
     "Subscription",
     "Timeout",

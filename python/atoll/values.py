@@ -47,6 +47,28 @@ class Published(NamedTuple):
     duplicate: bool
 
 
+class ConsumerInfo(NamedTuple):
+    """A consumer. `waiting` messages have no worker yet; `held` ones are with a worker and not acknowledged."""
+
+    name: bytes
+    waiting: int
+    held: int
+    failures: int
+    workers: int
+
+
+class StreamInfo(NamedTuple):
+    """The size, options and consumers of a stream. With partitions, sizes are sums and limits apply to each."""
+
+    messages: int
+    bytes: int
+    work: bool
+    max_age: float | None
+    max_bytes: int
+    max_messages: int | None
+    consumers: list[ConsumerInfo]
+
+
 class SubjectMessage(NamedTuple):
     """A message of publish-subscribe. A response to it is published to `reply`."""
 
@@ -57,7 +79,7 @@ class SubjectMessage(NamedTuple):
 
 
 class SnapshotPart(NamedTuple):
-    """The keys that were one shard when a snapshot was taken."""
+    """The keys that were one shard when a snapshot was taken. `shard` tells the keyspace from a later one."""
 
     keyspace: str
     shard: int

@@ -50,9 +50,12 @@ pub(crate) fn connect(
 
 #[pymethods]
 impl Client {
-    fn close(&self) -> PyResult<Call> {
+    fn close(&self, has_crashed: bool) -> PyResult<Call> {
         self.0.call(|client| async move {
-            client.close().await;
+            match has_crashed {
+                true => client.close_after_crash().await,
+                false => client.close().await,
+            }
             Ok(())
         })
     }

@@ -1,6 +1,8 @@
 //! Everything that Python iterates over.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use atoll_client::{
     Bytes, Consumer, Event, EventKind, Failure, MessageReader, Observation, Received, Scan,
@@ -11,10 +13,11 @@ use tokio::sync::{Mutex, watch};
 
 use crate::call::{Call, Output};
 use crate::convert::Seconds;
+use crate::delivery::Delivery;
 use crate::jobs::JobOutput;
 use crate::keyspace::entry;
 use crate::process::Owned;
-use crate::streams::{Delivery, message};
+use crate::streams::message;
 
 /// A source of items, which another thread or task may close while it is read.
 #[pyclass(frozen, generic)]
@@ -23,6 +26,7 @@ pub(crate) struct Cursor(Owned<Arc<Shared>>);
 struct Shared {
     source: Mutex<Option<Box<Source>>>,
     is_closed: watch::Sender<bool>,
+    has_crashed: AtomicBool,
 }
 
 #[allow(clippy::large_enum_variant, reason = "it is boxed as a whole")]
@@ -31,7 +35,8 @@ pub(crate) enum Source {
     Watch(Watch),
     Election(Observation),
     Messages(MessageReader),
-    Consumer(Consumer),
+    /// With the worker's time to live.
+    Consumer(Consumer, Duration),
     Subscription(Subscription),
     JobOutput(JobOutput),
 }
@@ -39,13 +44,15 @@ pub(crate) enum Source {
 impl Cursor {
     pub(crate) fn new<T>(owner: &Owned<T>, source: Source) -> Self {
         let source = Mutex::new(Some(Box::new(source)));
-        Self(owner.with(Arc::new(Shared { source, is_closed: watch::Sender::new(false) })))
+        let (is_closed, has_crashed) = Default::default();
+        Self(owner.with(Arc::new(Shared { source, is_closed, has_crashed })))
     }
 }
 
 #[pymethods]
 impl Cursor {
-    /// The next item; `None` at the end, after `close`, and after `timeout`.
+    /// The next item; `None` at the end, after `close`, and after `timeout`. A watch returns its
+    /// position after `timeout`.
     fn next(&self, timeout: Option<Seconds>) -> PyResult<Call> {
         let owner = self.0.with(());
         self.0.call(|shared| async move {
@@ -67,7 +74,7 @@ impl Cursor {
                 biased;
                 _ = is_closed.wait_for(|it| *it) => None,
                 item = next => Some(item),
-                () = timed_out => Some(Ok(None)),
+                () = timed_out => Some(Ok(shared.progress())),
             };
             match item {
                 Some(item) => item,
@@ -76,8 +83,12 @@ impl Cursor {
         })
     }
 
-    fn close(&self) -> PyResult<Call> {
-        self.0.call(|shared| async move { shared.close().await })
+    /// With `has_crashed`, the messages that a worker has handed out fail.
+    fn close(&self, has_crashed: bool) -> PyResult<Call> {
+        self.0.call(|shared| async move {
+            shared.has_crashed.fetch_or(has_crashed, Ordering::Relaxed);
+            shared.close().await
+        })
     }
 }
 
@@ -101,8 +112,19 @@ impl Shared {
         self.is_closed.send_replace(true);
         let source = self.source.try_lock().ok().and_then(|mut source| source.take());
         match source.map(|source| *source) {
-            Some(Source::Consumer(consumer)) => consumer.close().await,
+            Some(Source::Consumer(consumer, _)) if self.has_crashed.load(Ordering::Relaxed) => {
+                consumer.close_after_crash(Vec::new()).await
+            }
+            Some(Source::Consumer(consumer, _)) => consumer.close().await,
             _ => Ok(()),
+        }
+    }
+
+    /// A watch's position advances without events too. An old one may be compacted.
+    fn progress(&self) -> Option<Output> {
+        match self.source.try_lock().ok()?.as_deref()? {
+            Source::Watch(watch) => Some(Output::new((None::<u8>, watch.position().to_string()))),
+            _ => None,
         }
     }
 }
@@ -129,11 +151,15 @@ impl Source {
                     Output::new((message(it, reader.partition()), reader.skipped(), position))
                 })
             }
-            Self::Consumer(consumer) => consumer.next().await.transpose()?.map(|mut delivery| {
-                let (message, failures) =
-                    (message(delivery.take_message(), delivery.partition()), delivery.failures());
-                Output::new((message, failures, Delivery::new(&owner, delivery)))
-            }),
+            Self::Consumer(consumer, ttl) => {
+                consumer.next().await.transpose()?.map(|mut delivery| {
+                    let (message, failures) = (
+                        message(delivery.take_message(), delivery.partition()),
+                        delivery.failures(),
+                    );
+                    Output::new((message, failures, Delivery::new(&owner, delivery, *ttl)))
+                })
+            }
             Self::Subscription(subscription) => Some(match subscription.next().await? {
                 Received::Message(it) => Output::new((subject_message(it), 0)),
                 Received::Lost(count) => Output::new((None::<u8>, count)),

@@ -180,6 +180,10 @@ impl Keyspace {
         Ok(Cursor::new(&self.0, Source::Election(self.0.get()?.election(name).observe())))
     }
 
+    fn streams(&self) -> PyResult<Call> {
+        self.0.call(|it| async move { it.streams().await })
+    }
+
     fn stream(&self, name: Data) -> PyResult<Stream> {
         Ok(Stream(self.0.with(self.0.get()?.stream(name))))
     }

@@ -10,6 +10,7 @@ mod call;
 mod client;
 mod convert;
 mod cursor;
+mod delivery;
 mod jobs;
 mod keyspace;
 mod locks;
@@ -24,10 +25,12 @@ mod _native {
         call::{Call, Wakeups},
         client::{Client, Snapshot, connect},
         cursor::Cursor,
+        delivery::Delivery,
         jobs::Job,
         keyspace::{Cache, Keyspace, Scan},
         locks::{Held, Lease},
-        streams::{Delivery, Stream},
+        process::runtime_socket,
+        streams::Stream,
         transaction::{Attempts, Transaction},
     };
 }

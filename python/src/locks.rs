@@ -84,6 +84,15 @@ impl Held {
         self.guard.token.0
     }
 
+    fn name(&self) -> String {
+        String::from_utf8_lossy(&self.guard.lock).into_owned()
+    }
+
+    /// False in a forked child.
+    fn is_held(&self) -> bool {
+        self.valid_for().is_ok_and(|seconds| seconds > 0.0)
+    }
+
     fn valid_for(&self) -> PyResult<f64> {
         let holding = lock_mutex(self.holding.get()?);
         Ok(holding.as_ref().map_or(0.0, |it| it.lock().valid_for().as_secs_f64()))
@@ -128,6 +137,14 @@ impl Lease {
     fn is_lost(&self) -> PyResult<bool> {
         let lease = lock_mutex(&self.lease.get()?.1);
         Ok(lease.as_ref().is_none_or(|it| it.lease_state() == LeaseState::Lost))
+    }
+
+    fn let_expire(&self) {
+        if let Ok((_, slot)) = self.lease.get()
+            && let Some(lease) = lock_mutex(slot).take()
+        {
+            lease.let_expire();
+        }
     }
 
     fn revoke(&self) -> PyResult<Call> {

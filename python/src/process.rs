@@ -3,15 +3,17 @@
 //! A forked child has the parent's objects but not its threads, and their locks may be held for
 //! good. So the child neither uses nor drops them, and starts a runtime of its own.
 
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
+use tokio::net::UnixDatagram;
 use tokio::runtime::{Builder, Runtime};
 
-/// The runtime, and the id of the process that started it. Locked only with the GIL, which `fork`
-/// holds too.
-static RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
+/// The runtime, the id of the process that started it, and its [`runtime_socket`]. Locked only with
+/// the GIL, which `fork` holds too.
+static RUNTIME: Mutex<Option<(u32, &'static Runtime, RawFd)>> = Mutex::new(None);
 
 /// A value that only the process which created it may use.
 pub(crate) struct Owned<T> {
@@ -25,14 +27,17 @@ impl Owned<()> {
     pub(crate) fn start(_: Python<'_>) -> PyResult<Self> {
         let (mut current, process) = (lock(&RUNTIME), std::process::id());
         let runtime = match *current {
-            Some((owner, runtime)) if owner == process => runtime,
+            Some((owner, runtime, _)) if owner == process => runtime,
             _ => {
                 let mut builder = Builder::new_multi_thread();
                 builder.worker_threads(1).thread_name("atoll").enable_all();
-                Box::leak(Box::new(builder.build()?))
+                let runtime: &Runtime = Box::leak(Box::new(builder.build()?));
+                let _context = runtime.enter();
+                let socket = Box::leak(Box::new(UnixDatagram::unbound()?));
+                *current = Some((process, runtime, socket.as_raw_fd()));
+                runtime
             }
         };
-        *current = Some((process, runtime));
         Ok(Self { value: Some(()), process, runtime })
     }
 }
@@ -69,6 +74,12 @@ impl<T> Drop for Owned<T> {
             std::mem::forget(value);
         }
     }
+}
+
+/// An unused socket that the runtime polls. A forked child finds the runtime's connections by it.
+#[pyfunction]
+pub(crate) fn runtime_socket() -> Option<RawFd> {
+    lock(&RUNTIME).map(|(.., socket)| socket)
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

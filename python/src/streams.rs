@@ -1,24 +1,19 @@
 //! Streams and their consumers.
 
-use std::sync::{Arc, Mutex};
-
 use atoll_client::{
-    Bytes, Failure, Header, Message, NewMessage, Retention, StreamOptions, StreamPosition,
+    Bytes, ConsumerInfo, Header, Message, NewMessage, Retention, StreamOptions, StreamPosition,
+    StreamStatus, StreamUpdate,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Data, Seconds, ended, set};
+use crate::convert::{Data, Seconds, set};
 use crate::cursor::{Cursor, Source};
-use crate::process::{Owned, lock};
+use crate::process::Owned;
 
 #[pyclass(frozen)]
 pub(crate) struct Stream(pub(crate) Owned<atoll_client::Stream>);
-
-/// A delivery, until it is acknowledged or reported as failed.
-#[pyclass(frozen)]
-pub(crate) struct Delivery(pub(crate) Owned<Arc<Mutex<Option<atoll_client::Delivery>>>>);
 
 /// The arguments of a publish.
 pub(crate) struct Publish(pub(crate) NewMessage);
@@ -36,6 +31,15 @@ pub(crate) struct CreateOptions {
 
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
+pub(crate) struct UpdateOptions {
+    max_age: Option<Seconds>,
+    max_bytes: Option<u64>,
+    max_messages: Option<u64>,
+    subjects: Option<Vec<String>>,
+}
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
 pub(crate) struct ConsumeOptions {
     prefetch: u64,
     start: Option<Start>,
@@ -45,7 +49,7 @@ pub(crate) struct ConsumeOptions {
     ttl: Seconds,
 }
 
-/// Where to begin: an offset, or the text of a position.
+/// Where to begin: an offset, or the text of an offset or position.
 pub(crate) enum Start {
     Offset(u64),
     Position(StreamPosition),
@@ -55,11 +59,11 @@ impl FromPyObject<'_, '_> for Start {
     type Error = PyErr;
 
     fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        match value.extract::<&str>().map(str::parse::<StreamPosition>) {
-            Ok(Ok(position)) => Ok(Self::Position(position)),
-            Ok(Err(error)) => Err(PyValueError::new_err(error.to_string())),
-            Err(_) => value.extract().map(Self::Offset),
+        let Ok(text) = value.extract::<&str>() else { return value.extract().map(Self::Offset) };
+        if let Ok(offset) = text.trim().parse() {
+            return Ok(Self::Offset(offset));
         }
+        text.parse().map(Self::Position).map_err(|error| PyValueError::new_err(error.to_string()))
     }
 }
 
@@ -108,6 +112,43 @@ impl Stream {
         })
     }
 
+    fn update(&self, given: UpdateOptions) -> PyResult<Call> {
+        let mut update = StreamUpdate::default();
+        update.max_age_ms = given.max_age.map(Seconds::millis);
+        (update.max_bytes, update.max_messages) = (given.max_bytes, given.max_messages);
+        if update == StreamUpdate::default() && given.subjects.is_none() {
+            let text = "give max_age, max_bytes, max_messages or subjects; 0 removes a limit";
+            return Err(PyValueError::new_err(text));
+        }
+        self.0.call(|it| async move {
+            if update != StreamUpdate::default() {
+                it.update(update).await?;
+            }
+            match given.subjects {
+                Some(subjects) => it.set_subjects(&subjects).await,
+                None => Ok(()),
+            }
+        })
+    }
+
+    /// The fields of `atoll.StreamInfo`.
+    fn info(&self) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let StreamStatus { info, messages, .. } = it.status().await?;
+            let StreamOptions { retention, max_age_ms, max_bytes, max_messages } = info.options;
+            let consumer =
+                |it: ConsumerInfo| (it.name, it.waiting, it.held, it.failures, it.workers);
+            let consumers: Vec<_> = info.consumers.into_iter().map(consumer).collect();
+            let (work, max_age) =
+                (retention == Retention::Work, max_age_ms.map(|ms| ms as f64 / 1e3));
+            Ok(((messages, info.bytes, work, max_age, max_bytes, max_messages), consumers))
+        })
+    }
+
+    fn delete_consumer(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete_consumer(name).await })
+    }
+
     fn delete(&self) -> PyResult<Call> {
         self.0.call(|it| async move { it.delete().await })
     }
@@ -147,35 +188,7 @@ impl Stream {
             let worker = set(worker, tries, |it, tries| it.tries(tries));
             let worker = set(worker, hold, |it, hold| it.hold(hold.0));
             let worker = if by_key { worker.by_key() } else { worker };
-            Ok(Cursor::new(&owner, Source::Consumer(worker.start().await?)))
+            Ok(Cursor::new(&owner, Source::Consumer(worker.start().await?, ttl.0)))
         })
     }
-}
-
-impl Delivery {
-    pub(crate) fn new(owner: &Owned<()>, delivery: atoll_client::Delivery) -> Self {
-        Self(owner.with(Arc::new(Mutex::new(Some(delivery)))))
-    }
-}
-
-#[pymethods]
-impl Delivery {
-    fn ack(&self) -> PyResult<Call> {
-        self.0.call(|slot| async move {
-            let delivery = lock(&slot).take().ok_or_else(settled)?;
-            delivery.try_ack().await.inspect_err(|_| *lock(&slot) = Some(delivery))
-        })
-    }
-
-    fn nak(&self, delay: Option<Seconds>) -> PyResult<Call> {
-        self.0.call(|slot| async move {
-            let delivery = lock(&slot).take().ok_or_else(settled)?;
-            let result = delivery.try_nak(delay.map(|it| it.0)).await;
-            result.inspect_err(|_| *lock(&slot) = Some(delivery))
-        })
-    }
-}
-
-pub(crate) fn settled() -> Failure {
-    ended("ack or nak was already called for this message")
 }

@@ -11,9 +11,10 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::call::Call;
 use crate::convert::{Data, Range, exception};
+use crate::delivery::Delivery;
 use crate::locks::{Held, Lease};
-use crate::process::{Owned, lock};
-use crate::streams::{Delivery, Publish, settled};
+use crate::process::Owned;
+use crate::streams::Publish;
 
 #[pyclass(frozen)]
 pub(crate) struct Attempts(Owned<Arc<Mutex<State>>>);
@@ -23,14 +24,16 @@ pub(crate) struct Transaction(Owned<atoll_client::Transaction>);
 
 struct State {
     retries: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
-    started: mpsc::Receiver<(atoll_client::Transaction, oneshot::Sender<()>)>,
-    /// Commits the current attempt; dropping it reports that the function raised.
-    commit: Option<oneshot::Sender<()>>,
+    started: mpsc::Receiver<(atoll_client::Transaction, oneshot::Sender<Outcome>)>,
+    /// Ends the current attempt.
+    commit: Option<oneshot::Sender<Outcome>>,
 }
 
+type Outcome = Result<(), Failure>;
+
 /// Stands for the function's exception, which Python keeps.
-fn raised() -> Failure {
-    Failure::new(Code::Internal, "the function raised an exception").with_happened(Happened::No)
+fn raised(code: Code) -> Failure {
+    Failure::new(code, "the function raised an exception").with_happened(Happened::No)
 }
 
 impl Attempts {
@@ -40,7 +43,7 @@ impl Attempts {
             let (commit, committed) = oneshot::channel();
             // The previous attempt was received before it ended, so there is room.
             let _ = start.try_send((transaction, commit));
-            async { committed.await.map_err(|_| raised()) }
+            async { committed.await.unwrap_or_else(|_| Err(raised(Code::Internal))) }
         };
         let retries = Box::pin(async move { client.transaction(attempt).await });
         Ok(Self(owner.with(Arc::new(Mutex::new(State { retries, started, commit: None })))))
@@ -50,17 +53,19 @@ impl Attempts {
 #[pymethods]
 impl Attempts {
     /// Ends the current attempt, if there is one. Returns the next, or `None` if this one counts.
-    fn next(&self, has_succeeded: bool) -> PyResult<Call> {
+    /// `is_late` says that the function has raised a timeout, which conflicts may have caused.
+    fn next(&self, has_succeeded: bool, is_late: bool) -> PyResult<Call> {
         let owner = self.0.with(());
+        let raised = raised(if is_late { Code::DeadlineExceeded } else { Code::Internal });
         self.0.call(|state| async move {
             let State { retries, started, commit } = &mut *state.lock().await;
-            if let Some(commit) = commit.take().filter(|_| has_succeeded) {
-                let _ = commit.send(());
+            if let Some(commit) = commit.take() {
+                let _ = commit.send(if has_succeeded { Ok(()) } else { Err(raised.clone()) });
             }
             tokio::select! {
                 biased;
                 result = retries => match result {
-                    Err(failure) if failure != raised() => Err(failure),
+                    Err(failure) if failure != raised => Err(failure),
                     _ => Ok(None),
                 },
                 Some((transaction, next)) = started.recv() => {
@@ -107,9 +112,7 @@ impl Transaction {
     }
 
     fn ack(&self, py: Python<'_>, delivery: &Delivery) -> PyResult<()> {
-        let transaction = self.0.get()?;
-        let acknowledged = lock(delivery.0.get()?).as_ref().map(|it| transaction.ack(it));
-        acknowledged.ok_or_else(|| exception(py, settled()))
+        delivery.ack_in(self.0.get()?)?.map_err(|failure| exception(py, failure))
     }
 
     fn guarded_by(&self, held: &Held) -> PyResult<()> {

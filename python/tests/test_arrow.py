@@ -36,3 +36,14 @@ def test_errors_reach_the_reader(db, keys):
     with pytest.raises(pyarrow.ArrowException, match="missing"):
         pyarrow.table(db.keyspace("missing").scan())
     assert pyarrow.table(keys.scan("none")).num_rows == 0
+
+
+def test_put_many_takes_a_series_and_refuses_what_is_no_pairs(keys):
+    table = {"key": ["ab", "cd"], "value": ["12", "34"]}
+    rows = [{"key": "ab", "value": "12"}]
+    for wrong in (pandas.DataFrame(table), polars.DataFrame(table), pyarrow.table(table), ["ab"], rows, [{"a", "b"}]):
+        with pytest.raises(TypeError, match="put_many"):
+            keys.put_many(wrong)
+    keys.put_many(pandas.Series({"berlin": "DE"}))
+    keys.put_many(pandas.DataFrame(table).to_numpy())
+    assert [entry[:2] for entry in keys.scan()] == [(b"ab", b"12"), (b"berlin", b"DE"), (b"cd", b"34")]

@@ -1,3 +1,5 @@
+import itertools
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -23,6 +25,27 @@ def test_lock_excludes_and_fences(keys):
         for key in ("a", "same shard as the lock"):
             with pytest.raises(atoll.PreconditionFailed):
                 guarded.put(key, "3")
+
+
+def test_free_lock_is_granted_without_a_wait(cluster, keys):
+    keys.semaphore("slots").set_limit(1)
+    for wait in (0, 0.0001):
+        with cluster.connect() as own:
+            mine = own.keyspace(keys.name)
+            with mine.lock("report", wait=wait), pytest.raises(atoll.Timeout):
+                keys.lock("report", wait=wait)
+            mine.semaphore("slots").acquire(wait=wait).release()
+            mine.election("primary").campaign("me", wait=wait).release()
+
+
+def test_lock_without_a_variable_warns(keys):
+    for acquire in (keys.lock, lambda name: keys.election(name).campaign("me")):
+        with pytest.warns(RuntimeWarning, match="'report' is released.*keep it in a variable"):
+            acquire("report")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        keys.lock("report").release()
+    assert caught == []
 
 
 def test_semaphore_and_election(keys):
@@ -82,6 +105,27 @@ def test_writes_that_would_be_dropped_raise(db, keys):
         db.transaction(lambda tx: tx).put(keys, "a", "1")
 
 
+def test_lazy_result_is_evaluated_before_the_commit(db, keys):
+    db.transaction(lambda tx: map(lambda key: tx.put(keys, key, "1"), "ab"))
+    _, values = db.transaction(lambda tx: ((tx.put(keys, key, "2") for key in "yz"), map(int, tx.scan(keys).values())))
+    assert list(values) == [1, 1]
+    assert [entry[:2] for entry in keys.scan()] == [(b"a", b"1"), (b"b", b"1"), (b"y", b"2"), (b"z", b"2")]
+
+
+def test_conflicts_are_the_cause_also_if_the_time_ends_in_the_function(cluster, keys):
+    attempts = itertools.count()
+
+    def lose(tx):
+        if next(attempts) > 0:
+            raise atoll.Timeout("the read was not sent", "deadline_exceeded", "no", "now", 0)
+        tx.put(keys, "b", tx.get(keys, "a") or "")
+        keys.put("a", "changed")
+
+    with pytest.raises((atoll.Conflict, atoll.Timeout)) as raised:
+        cluster.connect().transaction(lose)
+    assert raised.type is atoll.Conflict
+
+
 def test_ack_writes_and_lock_are_one_transaction(db, keys):
     jobs = keys.stream("jobs")
     jobs.create(work=True)
@@ -127,6 +171,35 @@ def test_reader_counts_removed_messages(keys):
     for _ in range(5):
         log.publish("later")
     assert (reader.next().offset, reader.skipped) == (5, 3)
+
+
+@pytest.mark.parametrize("partitions", [None, 4])
+def test_stored_position_of_a_reader_repeats_nothing(keys, partitions):
+    clicks = keys.stream("clicks")
+    clicks.create(partitions=partitions)
+    for new in (0, 20, 0, 0, 5):
+        for number in range(new):
+            clicks.publish("home", key=str(number))
+        with clicks.read(keys.get("position")) as reader:
+            assert len(list(reader)) == new
+        keys.delete("position") if reader.position is None else keys.put("position", reader.position)
+
+
+def test_stream_is_updated_and_described(db, keys):
+    log = keys.stream("log")
+    log.create(max_age=3600)
+    log.consume("auditor").close()
+    for _ in range(3):
+        log.publish("entry")
+    log.update(max_messages=2, max_age=0, subjects=[keys.name])
+    info = log.info()
+    assert (info.messages, info.work, info.max_age, info.max_messages) == (2, False, None, 2)
+    assert [(it.name, it.waiting, it.workers) for it in info.consumers] == [(b"auditor", 2, 0)]
+    assert b'"seq":4' in db.request(keys.name, "entry").body
+    log.delete_consumer("auditor")
+    assert log.info().consumers == [] and b"log" in keys.streams()
+    with pytest.raises(ValueError, match="give max_age"):
+        log.update()
 
 
 def test_partitions_keep_the_order_of_a_key(db, keys):

@@ -78,6 +78,24 @@ def test_keys_end_with_their_lease(keys):
     assert [entry.key for entry in keys.scan()] == [b"a"] and lease.is_lost
 
 
+def test_lease_without_a_variable_expires_after_its_ttl(keys):
+    with keys.watch() as watch:
+        keys.put("long", "up", lease=keys.lease(600))
+        keys.put("brief", "up", lease=keys.lease(5))
+        assert [watch.next(60)[:2] for _ in range(3)] == [(b"long", b"up"), (b"brief", b"up"), (b"brief", None)]
+
+
+def test_position_of_a_watch_advances_without_events(keys):
+    with keys.watch("quiet/") as watch:
+        first = watch.position
+        while watch.position == first:
+            keys.put("other", "1")
+            assert watch.next(timeout=0.1) is None
+    keys.put("position", watch.position)
+    keys.put("quiet/1", "1")
+    assert keys.watch("quiet/", position=keys.get("position")).next(60).key == b"quiet/1"
+
+
 def test_counters_and_sets(db, name):
     db.create_keyspace(name, protocol="leaderless", shards=2)
     weak = db.keyspace(name, copies="quorum")

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -100,6 +101,83 @@ def test_forked_child_connects_again_and_leaves_the_parent_alone(cluster, db, ke
     assert [process.exitcode for process in children] == [0, 0]
     assert keys.scan("child/").count() == 2
     keys.guarded_by(held[0]).put("key", "still held")
+    held[0].release()
+
+
+def program(cluster, source, *arguments):
+    """The arguments of `subprocess` for a program that is connected as `db`."""
+    source = f"import os, sys, atoll\ndb = atoll.connect()\n{textwrap.dedent(source)}"
+    environment = os.environ | {"ATOLL_ENDPOINTS": ",".join(cluster.endpoints)}
+    return {"args": [sys.executable, "-c", source, *arguments], "env": environment}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the sockets of the runtime")
+def test_forked_child_keeps_no_subscription_of_its_dead_parent(cluster, db, name):
+    source = """
+        subscription = db.subscribe(sys.argv[1], queue="billing")
+        if os.fork() == 0:
+            print(flush=True)
+            sys.stdin.read()
+        os._exit(0)
+    """
+    with subprocess.Popen(**program(cluster, source, name), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        parent.wait()
+        # A node closes a silent connection after 30 seconds at the earliest.
+        with pytest.raises(atoll.NotFound, match="no responders"):
+            for _ in range(20):
+                with suppress(atoll.Timeout):
+                    db.request(name, "", timeout=1)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "send(db)",
+        "send(atoll.connect()); os._exit(0)",
+        "import multiprocessing as m\n"
+        "m.get_context('fork').Process(target=lambda: send(keep(atoll.connect()))).start()",
+        "import asyncio\nasync def main():\n db = keep(await atoll.aio.connect())\n"
+        " for n in range(500): await db.publish(sys.argv[1], str(n))\nasyncio.run(main())",
+    ],
+    ids=["exit", "collected", "multiprocessing", "asyncio"],
+)
+def test_messages_published_just_before_the_end_arrive(cluster, db, name, source):
+    functions = """
+        kept = []
+        def keep(db):
+            kept.append(db)
+            return db
+        def send(db):
+            for n in range(500):
+                db.publish(sys.argv[1], str(n))
+    """
+    with db.subscribe(name) as subscription:
+        subprocess.run(**program(cluster, textwrap.dedent(functions) + source, name), check=True)
+        assert [int(subscription.next(timeout=30).body) for _ in range(500)] == list(range(500))
+
+
+@pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
+def test_greenlets_take_a_lock_in_turn(cluster, keys, patch):
+    source = f"""
+        {patch}
+        import gevent
+        keys = db.keyspace(sys.argv[1])
+        def count():
+            with keys.lock("count"):
+                before = int(keys.get("count") or 0)
+                gevent.idle()
+                keys.put("count", str(before + 1))
+        with keys.lock("count"):
+            killed = gevent.spawn(count)
+            gevent.idle()
+            killed.kill()
+        others = [gevent.spawn(count) for _ in range(5)]
+        count()
+        gevent.joinall(others, raise_error=True)
+    """
+    subprocess.run(**program(cluster, source, keys.name), check=True, timeout=60)
+    assert keys.get("count") == b"6"
 
 
 def test_every_order_is_charged_once_while_workers_are_killed(cluster, db):

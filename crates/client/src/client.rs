@@ -42,8 +42,9 @@ pub(crate) struct Shared {
     lease_keeper: Arc<LeaseKeeper>,
     subjects: SubjectConnection,
     publishers: Publishers,
-    /// Tells the workers of consumers to leave. Each keeps its receiver until it has left.
-    workers: watch::Sender<()>,
+    /// Tells the workers of consumers to leave, and whether the program has crashed. Each keeps its
+    /// receiver until it has left.
+    workers: watch::Sender<bool>,
     catalog_watcher: JoinHandle<()>,
     keepalive_task: JoinHandle<()>,
 }
@@ -91,8 +92,19 @@ impl Client {
     /// and waits for committed transactions to release their locks. Call it before exiting;
     /// otherwise locks are held until their TTL expires. Takes at most two seconds.
     pub async fn close(&self) {
+        self.shared.workers.send_replace(false);
+        self.end_sessions().await;
+    }
+
+    /// As [`Client::close`], for a program that ends with an error: the messages that it has fail.
+    #[doc(hidden)]
+    pub async fn close_after_crash(&self) {
+        self.shared.workers.send_replace(true);
+        self.end_sessions().await;
+    }
+
+    async fn end_sessions(&self) {
         let sessions = async {
-            self.shared.workers.send_replace(());
             let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.shared.workers.closed()).await;
             self.lease_keeper().close(self.inner()).await;
         };
@@ -101,7 +113,7 @@ impl Client {
     }
 
     /// Returns what changes when the client is closed. `close` waits until it is dropped.
-    pub(crate) fn register_worker(&self) -> watch::Receiver<()> {
+    pub(crate) fn register_worker(&self) -> watch::Receiver<bool> {
         self.shared.workers.subscribe()
     }
 
@@ -293,7 +305,7 @@ impl ClientBuilder {
                 lease_keeper,
                 subjects,
                 publishers,
-                workers: watch::Sender::new(()),
+                workers: watch::Sender::new(false),
                 catalog_watcher,
                 keepalive_task,
             }),

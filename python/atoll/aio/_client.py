@@ -1,22 +1,27 @@
 """The client of a cluster."""
 
 import inspect
+import itertools
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 from .. import _native
-from ..errors import Error
+from .._process import Outbox
+from ..errors import Error, Timeout
 from ..values import Data, Seconds, SnapshotPart, SubjectMessage
-from ._feed import Resource
+from ._feed import Resource, has_crashed
 from ._jobs import Job
 from ._keyspace import Cache, Keyspace, Snapshot
 from ._run import MaybeAwaitable, Opening, opening, resolve, run
+from ._streams import Delivery
 from ._subjects import Subscription
 from ._transaction import Transaction
 
 T = TypeVar("T")
+# These call a function or advance another iterator only when they are iterated.
+_LAZY = (map, filter, zip, enumerate, itertools.starmap, itertools.chain)
 
 
 def connect(
@@ -61,7 +66,7 @@ class Client(Resource):
 
     def __init__(self, native: _native.Client) -> None:
         self._open: _native.Client | None = native
-        self._has_published = False
+        self._outbox: Outbox | None = None
 
     @property
     def _native(self) -> _native.Client:
@@ -72,15 +77,24 @@ class Client(Resource):
     async def close(self) -> None:
         """Flushes, and releases this client's locks and messages.
 
-        Keyspaces and other objects that were made from it stay usable, and the connections end with the last of them.
+        Its workers then raise PreconditionFailed. Keyspaces and other objects that were made from it stay usable, and
+        the connections end with the last of them.
         """
+        await self._close(has_crashed=False)
+
+    async def __aexit__(self, *error: object) -> None:
+        await (self._close(has_crashed=True) if has_crashed(error) else self.close())
+
+    async def _close(self, *, has_crashed: bool) -> None:
         native, self._open = self._open, None
+        outbox, self._outbox = self._outbox, None
         if native is not None:
             try:
-                if self._has_published:
+                if outbox is not None:
+                    outbox.flushed = outbox.published
                     await run(native.flush())
             finally:
-                await run(native.close())
+                await run(native.close(has_crashed))
 
     def keyspace(
         self, name: str = "default", *, copies: Literal["one", "quorum", "all", "local"] | None = None
@@ -124,15 +138,18 @@ class Client(Resource):
         """Calls `function`, commits its reads and writes atomically, and returns its result.
 
         After a conflict the function is called again, so it must have no other effects. If it raises, nothing is
-        written.
+        written. A lazy result, such as a `map`, is evaluated before the commit.
         """
         attempts = self._native.transaction()
         result: T | None = None
         error: Exception | None = None
+        acked: list[Delivery] = []
         while True:
             try:
-                native = await run(attempts.next(error is None))
+                native = await run(attempts.next(error is None, isinstance(error, Timeout) and error.happened == "no"))
             except Error as failure:
+                for delivery in acked:
+                    delivery._native.on_failed_transaction()
                 raise failure from error
             if native is None:
                 break
@@ -144,6 +161,12 @@ class Client(Resource):
                 error = raised
             finally:
                 transaction._open = None
+                acked = list(dict.fromkeys(acked + transaction._acked))
+        for delivery in acked:
+            if error is None and delivery in transaction._acked:
+                delivery._worker = None
+            elif isinstance(error, Error):
+                delivery._native.on_failed_transaction()
         if error is not None:
             raise error
         return cast(T, result)
@@ -153,7 +176,10 @@ class Client(Resource):
         return opening(self._native.snapshot(keyspaces), Snapshot)
 
     def resume_snapshot(self, parts: Iterable[SnapshotPart]) -> Opening[Snapshot]:
-        """Opens a snapshot, for example in another process, from all its `parts` or all of some keyspaces."""
+        """Opens a snapshot, for example in another process, from all its `parts` or all of some keyspaces.
+
+        Raises NotFound if a keyspace was dropped, renamed or replaced since.
+        """
         ordered = sorted(parts, key=lambda part: (part.keyspace, part.start))
         starts = {(part.keyspace, part.start) for part in ordered}
         needed = {(part.keyspace, key) for part in ordered for key in (b"", part.end) if key is not None}
@@ -170,9 +196,14 @@ class Client(Resource):
     async def publish(
         self, subject: str, body: Data, *, headers: Mapping[str, str] | None = None, reply: str | None = None
     ) -> None:
-        """Sends a message to the present subscribers, at most once. `flush` waits until it has left."""
-        self._has_published = True
-        await run(self._native.publish(subject, body, list((headers or {}).items()), reply))
+        """Sends a message to the present subscribers, at most once.
+
+        `flush` waits until it has left; so do `close` and the orderly end of the program.
+        """
+        call = self._native.publish(subject, body, list((headers or {}).items()), reply)
+        outbox = self._outbox = self._outbox or Outbox(self._native)
+        await run(call)
+        outbox.published += 1
 
     async def request(
         self, subject: str, body: Data, *, headers: Mapping[str, str] | None = None, timeout: Seconds | None = None
@@ -186,7 +217,11 @@ class Client(Resource):
 
     async def flush(self) -> None:
         """Waits until the node has forwarded all messages of `publish`."""
+        outbox = self._outbox
+        published = outbox.published if outbox else 0
         await run(self._native.flush())
+        if outbox:
+            outbox.flushed = published
 
     async def submit_job(
         self,
@@ -232,4 +267,11 @@ def _finished(result: T) -> T:
         raise TypeError("the transaction's coroutine would not run: it needs atoll.aio, and must be awaited")
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the transaction's generator would not run: return a list")
-    return result
+    return cast(T, _evaluated(result))
+
+
+def _evaluated(result: Any) -> Any:
+    """Runs the lazy iterators in a result while their writes can still be committed."""
+    if type(result) is tuple:
+        return tuple(_evaluated(item) for item in result)
+    return iter(list(result)) if isinstance(result, _LAZY) or inspect.isgenerator(result) else result

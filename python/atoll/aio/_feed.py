@@ -23,6 +23,11 @@ class Resource(ABC):
         await self.close()
 
 
+def has_crashed(error: tuple[object, ...]) -> bool:
+    """Whether a `with` ends by an error. Ctrl-C, `sys.exit` and the cancellation of a task are orderly ends."""
+    return any(isinstance(part, Exception) for part in error)
+
+
 class Feed(Resource, Generic[T]):
     """Items that arrive over time. Iterating waits for each, until the feed ends or is closed."""
 
@@ -35,7 +40,7 @@ class Feed(Resource, Generic[T]):
 
     async def close(self) -> None:
         """Ends the feed, also for another thread or task that waits for an item."""
-        await run(self._cursor.close())
+        await run(self._cursor.close(False))
 
     def __aiter__(self) -> Self:
         return self

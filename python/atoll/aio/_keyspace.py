@@ -1,14 +1,15 @@
 """Keys and values."""
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Set
+from typing import Any
 
 from .. import _native
 from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart
 from ._feed import Feed, Resource
 from ._locks import Election, HeldLock, Lease, Semaphore
 from ._run import Opening, opening, run
-from ._streams import Stream
+from ._streams import Stream, position_text
 
 
 class Keyspace:
@@ -57,9 +58,11 @@ class Keyspace:
         await run(self._native.put(key, value, ttl, None if lease is None else lease._native))
 
     async def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
-        """Sets many keys with few requests. Unlike a transaction, it may fail in part."""
-        items = pairs.items() if isinstance(pairs, Mapping) else pairs
-        await run(self._native.put_many([(key, value) for key, value in items]))
+        """Sets many keys with few requests. Unlike a transaction, it may fail in part.
+
+        `pairs` is a dict, a pandas Series with the keys as its index, or (key, value) pairs.
+        """
+        await run(self._native.put_many(list(_pairs(pairs))))
 
     async def delete(self, key: Data) -> bool:
         """Deletes a key, and returns whether it existed."""
@@ -90,10 +93,10 @@ class Keyspace:
         *,
         start: Data | None = None,
         end: Data | None = None,
-        position: str | None = None,
+        position: str | bytes | None = None,
     ) -> "Opening[Watch]":
         """Receives all later changes of a range, or those after the `position` of an earlier watch of it."""
-        return opening(self._native.watch((prefix, start, end), position), lambda started: Watch(*started))
+        return opening(self._native.watch((prefix, start, end), position_text(position)), lambda it: Watch(*it))
 
     async def add(self, key: Data, amount: int = 1) -> None:
         """Adds to a counter of a leaderless keyspace. Concurrent additions all count."""
@@ -116,7 +119,7 @@ class Keyspace:
         return set(await run(self._native.elements(key)))
 
     def lease(self, ttl: Seconds = 15, *, key: Data | None = None) -> Opening[Lease]:
-        """Grants a lease, which is renewed until it is closed or this process ends.
+        """Grants a lease, which is renewed while the program refers to it and has not closed it.
 
         With `key` it is valid in that key's shard only. Without, it is valid for all keys.
         """
@@ -125,9 +128,10 @@ class Keyspace:
     def lock(
         self, name: Data, *, shared: bool = False, wait: Seconds | None = None, ttl: Seconds = 15
     ) -> Opening[HeldLock]:
-        """Waits for a lock in a fair queue, and raises Timeout after `wait`.
+        """Waits for a lock in a fair queue, and raises Timeout after `wait`. With 0 it takes only a free lock.
 
-        The cluster releases it if this process does not respond for `ttl`. It is not reentrant.
+        Use the result in `with`, or keep it. The cluster releases the lock if this process does not respond for `ttl`.
+        It is not reentrant.
         """
         return opening(self._native.lock((name, wait, ttl), shared), HeldLock)
 
@@ -139,11 +143,26 @@ class Keyspace:
         """Returns an election, without a request."""
         return Election(self._native, name)
 
+    async def streams(self) -> list[bytes]:
+        """Returns the names of all streams, in order, with those of dead letters."""
+        return await run(self._native.streams())
+
     def stream(self, name: Data) -> Stream:
         """Returns a stream, without a request."""
         if self._guards:
             raise ValueError("a guard covers keys only: publish in a transaction with `guarded_by`")
         return Stream(self._native.stream(name), self.name, name)
+
+
+def _pairs(given: Any) -> Iterator[tuple[Data, Data]]:
+    """Refuses what would unpack into something else than keys and values."""
+    if (columns := getattr(given, "columns", None)) is not None and not callable(columns):
+        raise TypeError('put_many got a table: give it two columns, as in zip(table["key"], table["value"])')
+    for pair in given.items() if hasattr(given, "items") else given:
+        if type(pair) is not tuple and isinstance(pair, str | bytes | Mapping | Set):
+            raise TypeError(f"put_many needs a dict or (key, value) pairs, got an item of type {type(pair).__name__}")
+        key, value = pair
+        yield key, value
 
 
 def stated_range(
@@ -201,8 +220,11 @@ class Watch(Feed[Event]):
             self.position = self._position_after
             if (changes := await run(self._cursor.next(timeout))) is None:
                 return None
-            self._events.extend(Event(*event) for event in changes[0])
-            self._position_after = changes[1]
+            events, self._position_after = changes
+            if events is None:
+                self.position = self._position_after
+                return None
+            self._events.extend(Event(*event) for event in events)
         if len(self._events) == 1:
             self.position = self._position_after
         return self._events.popleft()

@@ -1,6 +1,8 @@
 """Locks, semaphores, elections and leases."""
 
-from collections.abc import AsyncIterator
+import sys
+import warnings
+from collections.abc import AsyncIterator, Callable
 from typing import Self
 
 from .. import _native
@@ -10,7 +12,9 @@ from ._run import Opening, opening, run
 
 
 class HeldLock(Resource):
-    """A lock, or permits of a semaphore. It is renewed until it is released or garbage collected.
+    """A lock, or permits of a semaphore. It is renewed until it is released.
+
+    Use it in `with`, or keep it in a variable: garbage collection releases it, with a RuntimeWarning.
 
     A paused process can lose it unawares. Let the cluster check it with `guarded_by`, or give other systems `token`.
     """
@@ -18,6 +22,15 @@ class HeldLock(Resource):
     def __init__(self, native: _native.Held) -> None:
         self._native = native
         self._is_used = False
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and self._native.is_held():
+            warnings.warn(
+                f"{self._native.name()!r} is released, because nothing refers to its {type(self).__name__}: "
+                "use it in `with`, or keep it in a variable until you call release()",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
     async def __aenter__(self) -> Self:
         if self._is_used:
@@ -91,10 +104,16 @@ class Election:
 
 
 class Lease(Resource):
-    """Keys that are put with it are deleted when it is closed or garbage collected, or this process ends."""
+    """Keys that are put with it are deleted when it is closed.
+
+    It is renewed while the program refers to it. Afterwards, and when this process ends, it expires after its ttl.
+    """
 
     def __init__(self, native: _native.Lease) -> None:
         self._native = native
+
+    def __del__(self) -> None:
+        self._native.let_expire()
 
     @property
     def is_lost(self) -> bool:

@@ -2,11 +2,14 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from typing import TypeVar
 
 from .. import _native
-from ..values import Data, Message, Published, Seconds
-from ._feed import Feed
+from ..values import ConsumerInfo, Data, Message, Published, Seconds, StreamInfo
+from ._feed import Feed, has_crashed
 from ._run import Opening, opening, run
+
+T = TypeVar("T")
 
 
 class Stream:
@@ -38,6 +41,30 @@ class Stream:
         limits = {"max_age": max_age, "max_bytes": max_bytes, "max_messages": max_messages}
         await run(self._native.create({"work": work, "subjects": subjects, "partitions": partitions, **limits}))
 
+    async def update(
+        self,
+        *,
+        max_age: Seconds | None = None,
+        max_bytes: int | None = None,
+        max_messages: int | None = None,
+        subjects: Sequence[str] | None = None,
+    ) -> None:
+        """Changes the options that are given. A `max_age` or `max_messages` of 0 removes that limit.
+
+        Above its new limits a work stream refuses messages, and any other stream removes its oldest ones.
+        """
+        limits = {"max_age": max_age, "max_bytes": max_bytes, "max_messages": max_messages}
+        await run(self._native.update({"subjects": subjects, **limits}))
+
+    async def info(self) -> StreamInfo:
+        """Returns the size, the options and the consumers."""
+        stream, consumers = await run(self._native.info())
+        return StreamInfo(*stream, [ConsumerInfo(*consumer) for consumer in consumers])
+
+    async def delete_consumer(self, consumer: Data) -> None:
+        """Deletes a consumer that has no workers. A work stream keeps no messages for it any more."""
+        await run(self._native.delete_consumer(consumer))
+
     async def delete(self) -> None:
         """Deletes the stream with its messages and consumers."""
         await run(self._native.delete())
@@ -62,16 +89,18 @@ class Stream:
         """Moves dead letters back into the stream, and returns their number."""
         return await run(self._native.redrive(limit))
 
-    def read(self, start: int | str | None = None, *, follow: bool = False) -> "Reader":
+    def read(self, start: int | str | bytes | None = None, *, follow: bool = False) -> "Reader":
         """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages."""
-        return Reader(self._native.read(start, follow))
+        reader = Reader(self._native.read(position_text(start), follow))
+        reader.position = None if start is None else str(position_text(start))
+        return reader
 
     def consume(
         self,
         consumer: Data,
         *,
         prefetch: int = 16,
-        start: int | str | None = None,
+        start: int | str | bytes | None = None,
         by_key: bool = False,
         tries: int | None = None,
         hold: Seconds | None = None,
@@ -87,8 +116,13 @@ class Stream:
             hold: The time for which the program may have a message. Then the message counts as failed.
             ttl: The time after which other workers get the messages of one that does not respond.
         """
-        options = {"prefetch": prefetch, "start": start, "by_key": by_key, "tries": tries, "hold": hold, "ttl": ttl}
-        return opening(self._native.consume(consumer, options), Worker)
+        options = {"prefetch": prefetch, "by_key": by_key, "tries": tries, "hold": hold, "ttl": ttl}
+        return opening(self._native.consume(consumer, {"start": position_text(start), **options}), Worker)
+
+
+def position_text(position: T | bytes) -> T | str:
+    """A position that was stored in a key comes back as bytes."""
+    return position.decode() if isinstance(position, bytes) else position
 
 
 class Reader(Feed[Message]):
@@ -96,7 +130,7 @@ class Reader(Feed[Message]):
 
     Attributes:
         skipped: The number of messages that were removed before they were read. The logger "atoll" warns of them.
-        position: With partitions: where a new reader continues after the last message.
+        position: Where a new reader continues after the last message. Before the first one it is this reader's start.
     """
 
     skipped = 0
@@ -108,8 +142,9 @@ class Reader(Feed[Message]):
         if item[1] > self.skipped:
             logging.getLogger("atoll").warning("%s messages were removed before they were read", item[1] - self.skipped)
             self.skipped = item[1]
-        self.position = item[2]
-        return Message(*item[0])
+        message = Message(*item[0])
+        self.position = item[2] or str(message.offset + 1)
+        return message
 
 
 class Delivery:
@@ -133,7 +168,7 @@ class Delivery:
     async def ack(self) -> None:
         """Marks the message as done. `Transaction.ack` does so together with writes.
 
-        After an error the worker still has the message, and the call can be repeated.
+        After an error the call can be repeated within the worker's `ttl`. Otherwise the message comes again.
         """
         await run(self._native.ack())
         self._worker = None
@@ -145,7 +180,13 @@ class Delivery:
 
 
 class Worker(Feed[Delivery]):
-    """A member of a consumer. When it or its client is closed, other workers get its unacknowledged messages."""
+    """A member of a consumer. When it or its client is closed, other workers get its unacknowledged messages.
+
+    If an exception ends its `with` or that of its client, the messages that the program has count as failed.
+    """
+
+    async def __aexit__(self, *error: object) -> None:
+        await (run(self._cursor.close(True)) if has_crashed(error) else self.close())
 
     async def next(self, timeout: Seconds | None = None) -> Delivery | None:
         delivery = await run(self._cursor.next(timeout))

@@ -20,6 +20,7 @@ class Transaction:
     def __init__(self, native: _native.Transaction) -> None:
         self._open: _native.Transaction | None = native
         self._guards: set[HeldLock] = set()
+        self._acked: list[Delivery] = []
 
     @property
     def _native(self) -> _native.Transaction:
@@ -82,6 +83,7 @@ class Transaction:
     def ack(self, delivery: Delivery) -> None:
         """Acknowledges a message. If another worker has it by then, the transaction raises PreconditionFailed."""
         self._native.ack(delivery._native)
+        self._acked.append(delivery)
 
     def guarded_by(self, held: HeldLock) -> None:
         """Makes the writes conditional: they raise PreconditionFailed if the lock is not held at the commit."""

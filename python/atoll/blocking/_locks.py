@@ -1,7 +1,9 @@
 # Generated from atoll/aio by generate.py. Do not edit.
 """Locks, semaphores, elections and leases."""
 
-from collections.abc import Iterator
+import sys
+import warnings
+from collections.abc import Callable, Iterator
 from typing import Self
 
 from .. import _native
@@ -11,7 +13,9 @@ from ._run import opening, run
 
 
 class HeldLock(Resource):
-    """A lock, or permits of a semaphore. It is renewed until it is released or garbage collected.
+    """A lock, or permits of a semaphore. It is renewed until it is released.
+
+    Use it in `with`, or keep it in a variable: garbage collection releases it, with a RuntimeWarning.
 
     A paused process can lose it unawares. Let the cluster check it with `guarded_by`, or give other systems `token`.
     """
@@ -19,6 +23,15 @@ class HeldLock(Resource):
     def __init__(self, native: _native.Held) -> None:
         self._native = native
         self._is_used = False
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and self._native.is_held():
+            warnings.warn(
+                f"{self._native.name()!r} is released, because nothing refers to its {type(self).__name__}: "
+                "use it in `with`, or keep it in a variable until you call release()",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
     def __enter__(self) -> Self:
         if self._is_used:
@@ -92,10 +105,16 @@ class Election:
 
 
 class Lease(Resource):
-    """Keys that are put with it are deleted when it is closed or garbage collected, or this process ends."""
+    """Keys that are put with it are deleted when it is closed.
+
+    It is renewed while the program refers to it. Afterwards, and when this process ends, it expires after its ttl.
+    """
 
     def __init__(self, native: _native.Lease) -> None:
         self._native = native
+
+    def __del__(self) -> None:
+        self._native.let_expire()
 
     @property
     def is_lost(self) -> bool:

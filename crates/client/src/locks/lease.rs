@@ -196,6 +196,11 @@ impl Lease {
     pub async fn lost(&self) {
         self.tracked_lease.lost().await;
     }
+
+    /// Stops the renewals without revoking the lease. Its keys stay until its TTL has passed.
+    pub fn let_expire(mut self) {
+        self.at_drop = AtDrop::Leave;
+    }
 }
 
 impl Drop for Lease {

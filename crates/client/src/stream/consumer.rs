@@ -288,7 +288,7 @@ impl Poller {
         self,
         mut membership: Arc<Membership>,
         acks: AckTask,
-        (mut stopped, mut client_closed): (oneshot::Receiver<()>, watch::Receiver<()>),
+        (mut stopped, mut client_closed): (oneshot::Receiver<()>, watch::Receiver<bool>),
     ) -> Result<(), Failure> {
         let work = async {
             self.work(&mut membership).await;
@@ -303,7 +303,7 @@ impl Poller {
         };
         membership.end();
         acks.finish().await;
-        let left = membership.leave(has_crashed == Some(true)).await;
+        let left = membership.leave(has_crashed.unwrap_or_else(|| *client_closed.borrow())).await;
         // `Client::close` waits for this.
         drop(client_closed);
         if has_crashed.is_none() {
