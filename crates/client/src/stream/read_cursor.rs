@@ -52,7 +52,9 @@ impl ReadCursor {
     async fn query_until(&mut self, deadline: Instant) -> Result<StreamQueryResponse, Failure> {
         loop {
             let id = self.stream.keyspace.id().await?;
-            let query = StreamQuery::Messages(self.query.clone());
+            // A poll that ends without a message would not bind the cursor.
+            let waits = self.query.waits && self.stream.keyspace.bound_id.is_some();
+            let query = StreamQuery::Messages(MessagesQuery { waits, ..self.query.clone() });
             match self.stream.bound_to(id).query_until(query, deadline).await {
                 Err(failure) if self.stream.keyspace.has_moved_from(id, &failure) => {}
                 Ok(page @ StreamQueryResponse::Messages { .. }) => {
