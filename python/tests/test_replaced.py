@@ -49,13 +49,14 @@ def test_scan_does_not_continue_in_the_new_keyspace(db, keys, new):
 
 def test_other_client_begins_its_reads_in_the_new_keyspace(cluster, db, keys, new):
     reads = (
-        lambda mine: mine.scan().count(),
-        lambda mine: len(list(mine.scan())),
-        lambda mine: 3000 * len(list(mine.stream("jobs").read())),
+        lambda mine: mine.scan().count() == 3001,
+        lambda mine: {entry.value for entry in mine.scan()} == {b"new"},
+        lambda mine: [message.body for message in mine.stream("jobs").read()] == [b"new"],
     )
+    new.put("extra", "new")
     others = [cluster.connect().keyspace(keys.name) for _ in reads]
     db.rename_keyspace(new.name, keys.name, replace=True)
-    assert [read(other) for read, other in zip(reads, others)] == [3000] * 3
+    assert [read(other) for read, other in zip(reads, others)] == [True] * 3
 
 
 def test_reader_does_not_continue_in_the_new_keyspace(db, keys, new):
@@ -73,7 +74,7 @@ def test_old_delivery_acknowledges_no_message_of_the_new_keyspace(db, keys, new)
         db.rename_keyspace(new.name, keys.name, replace=True)
         with pytest.raises(atoll.PreconditionFailed, match="replaced"):
             db.transaction(lambda tx: tx.ack(old))
-        with pytest.raises(atoll.NotFound, match="replaced"):
+        with pytest.raises(atoll.PreconditionFailed, match="replaced"):
             old.ack()
         assert [message.body for message in keys.stream("jobs").read()] == [kept.body]
 

@@ -130,6 +130,15 @@ impl Keyspace {
             && self.inner().map.load().id_of(self.target()).is_ok_and(|now| now != id)
     }
 
+    /// Reports a lock or a delivery as lost if it has gone with its keyspace.
+    pub(crate) fn lost_if_replaced(&self, mut failure: Failure) -> Failure {
+        let is_dropped = |id| self.inner().map.load().catalog.has_dropped(id);
+        if failure.code == Code::NotFound && self.bound_id.is_some_and(is_dropped) {
+            failure.code = Code::PreconditionFailed;
+        }
+        failure
+    }
+
     /// Sets the timeout of calls through this handle, including retries.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {

@@ -195,5 +195,5 @@ pub(crate) async fn release(
     token: Token,
 ) -> Result<(), Failure> {
     let op = LockOp::Release { lock: lock.clone(), session, token };
-    keyspace.lock_command(op).await.map(drop)
+    keyspace.lock_command(op).await.map(drop).map_err(|it| keyspace.lost_if_replaced(it))
 }

@@ -125,7 +125,8 @@ impl Leader {
         let (session, token) = (self.holding.session(), self.holding.token());
         let (lock, value) = (self.holding.name().clone(), value.into());
         let op = LockOp::Proclaim { lock, session, token, value };
-        self.holding.keyspace().lock_command(op).await.map(drop)
+        let keyspace = self.holding.keyspace();
+        keyspace.lock_command(op).await.map(drop).map_err(|it| keyspace.lost_if_replaced(it))
     }
 
     /// Resigns. When this returns, the next candidate is the leader.

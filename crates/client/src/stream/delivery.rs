@@ -213,10 +213,11 @@ impl Delivery {
             unsettled.verdict = verdict;
         }
         let stream = &self.membership.stream;
-        let mut result = match verdict {
+        let result = match verdict {
             Verdict::Ack => self.acks.ack(stream, self.own_id()).await,
             Verdict::Nak(_) => stream.command(self.op(verdict)).await.map(drop),
         };
+        let mut result = result.map_err(|it| stream.keyspace.lost_if_replaced(it));
         let mut state = self.settlement.lock();
         match (&mut result, &mut *state) {
             (Err(failure), Some(unsettled)) if failure.code != Code::PreconditionFailed => {
