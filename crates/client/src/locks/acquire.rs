@@ -52,6 +52,8 @@ impl AcquireSpec {
     /// queues again at the back with a new session.
     pub(crate) async fn acquire(&self) -> Result<Result<(Arc<LockSession>, Token), Busy>, Failure> {
         let deadline = self.wait.map(|wait| Instant::now() + wait.min(WAIT_MAX));
+        // A request that does not wait still has time to replace a session that has ended.
+        let retry_until = if self.is_try() { Some(self.keyspace.deadline()) } else { deadline };
         loop {
             let soon = self.keyspace.deadline();
             let until = match deadline {
@@ -99,7 +101,7 @@ impl AcquireSpec {
             let session = lock_session.session();
             tracing::debug!(%session, %failure, "retrying the lock request in a new session");
             lock_session.tracked_lease.lose();
-            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            if retry_until.is_some_and(|it| it <= Instant::now()) {
                 return Err(self.session_ended(lock_session.session()));
             }
         }
