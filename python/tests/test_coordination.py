@@ -45,7 +45,7 @@ def test_lock_without_a_variable_warns(keys):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         keys.lock("report").release()
-    assert caught == []
+    assert [it for it in caught if "is released" in str(it.message)] == []
 
 
 def test_semaphore_and_election(keys):

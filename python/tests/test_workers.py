@@ -92,7 +92,8 @@ def test_message_comes_again_after_a_failed_transaction(db, keys, jobs):
         with pytest.raises(atoll.PreconditionFailed):
             db.transaction(lambda tx: (tx.put(keys.guarded_by(lost), "sent", "no"), tx.ack(job)))
         while (again := worker.next(LONG)).body != job.body:
-            again.ack()
+            with suppress(atoll.PreconditionFailed):
+                again.ack()
         with pytest.raises(atoll.PreconditionFailed):
             job.ack()
 

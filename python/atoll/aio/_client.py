@@ -165,7 +165,7 @@ class Client(Resource):
         for delivery in acked:
             if error is None and delivery in transaction._acked:
                 delivery._worker = None
-            elif isinstance(error, Error):
+            elif error is not None:
                 delivery._native.on_failed_transaction()
         if error is not None:
             raise error
