@@ -100,7 +100,10 @@ fn prepare(
         error: String::new(),
         job,
     };
-    Ok(Prepared { record, input: JobInput { splits, files, checksums, regions } })
+    Ok(Prepared {
+        record,
+        input: JobInput { splits, files, checksums, regions, keyspaces: Vec::new() },
+    })
 }
 
 fn text(path: &std::path::Path) -> Result<String, Failure> {
@@ -152,7 +155,10 @@ impl Jobs {
         let prepare =
             move || prepare(job, (shards, regions), (slots, attempts_max), &failed, format);
         let prepared = tokio::task::spawn_blocking(prepare).await;
-        let Prepared { mut record, input } = prepared.map_err(panicked)??;
+        let Prepared { mut record, mut input } = prepared.map_err(panicked)??;
+        if format >= ClusterFormat::V4 {
+            input.keyspaces = snapshot.iter().flat_map(Snapshot::keyspace_ids).collect();
+        }
         let id = self.take_number().await?;
         // Nodes treat a folder with this name as owned by the job.
         let name = format!("{id}-{:08x}", random() as u32);

@@ -119,7 +119,9 @@ impl Keyspace {
     }
 
     /// A handle whose requests go to the keyspace with this id.
-    pub(crate) fn bound_to(&self, id: KeyspaceId) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bound_to(&self, id: KeyspaceId) -> Self {
         Self { bound_id: Some(id), ..self.clone() }
     }
 

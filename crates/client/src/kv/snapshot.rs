@@ -230,6 +230,10 @@ impl Snapshot {
         self.held.parts.iter().map(|(_, part)| part)
     }
 
+    pub(crate) fn keyspace_ids(&self) -> BTreeMap<String, KeyspaceId> {
+        self.held.parts.iter().map(|(id, part)| (part.keyspace.clone(), *id)).collect()
+    }
+
     /// Keeps its history for a minute from now, also if it is dropped: for a process that will
     /// [resume](Client::resume_snapshot) it.
     ///

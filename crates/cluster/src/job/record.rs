@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use atoll_base::NodeId;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{KeyspaceId, NodeId};
 use atoll_job::{InputFile, Job, PartSummary, ShardRange, Split, SplitRange, Work};
 use bytes::Bytes;
 
@@ -17,6 +17,8 @@ const VERSION: u8 = 1;
 const VERSION_WITH_CHECKSUMS: u8 = 2;
 /// Format 3: [`JobInput::regions`], followed by an input of an earlier version.
 const VERSION_WITH_REGIONS: u8 = 3;
+/// Format 4: [`JobInput::keyspaces`], followed by an input of an earlier version.
+const VERSION_WITH_KEYSPACES: u8 = 4;
 
 /// The number of a job, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -353,6 +355,9 @@ pub struct JobInput {
     pub checksums: Vec<u32>,
     /// What the policies of the input keyspaces allowed when the job was submitted.
     pub regions: JobRegions,
+    /// The input keyspaces, so that no task reads another one that has taken a name. Empty before
+    /// cluster format 4.
+    pub keyspaces: Vec<(String, KeyspaceId)>,
 }
 
 impl JobInput {
@@ -360,6 +365,11 @@ impl JobInput {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::default();
+        if !self.keyspaces.is_empty() {
+            out.u8(VERSION_WITH_KEYSPACES).list(&self.keyspaces, |(name, id), out| {
+                out.bytes(name.as_bytes()).varint(id.0.into());
+            });
+        }
         if !self.regions.policy.is_empty() {
             self.regions.write(out.u8(VERSION_WITH_REGIONS));
         }
@@ -389,6 +399,15 @@ impl JobInput {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (bytes, keyspaces) = if bytes.first() == Some(&VERSION_WITH_KEYSPACES) {
+            let mut input = Reader::new(bytes.slice(1..));
+            let keyspaces = input.list("keyspaces", |input| {
+                Ok((input.string("keyspace")?, KeyspaceId(input.varint_u32("keyspace id")?)))
+            })?;
+            (input.rest(), keyspaces)
+        } else {
+            (bytes, Vec::new())
+        };
         let (bytes, regions) = if bytes.first() == Some(&VERSION_WITH_REGIONS) {
             let mut input = Reader::new(bytes.slice(1..));
             let regions = JobRegions::read(&mut input)?;
@@ -426,7 +445,7 @@ impl JobInput {
         let files =
             input.list("files", |input| Ok((input.string("name")?, input.bytes("content")?)))?;
         input.finish("job input")?;
-        Ok(Self { splits, files, checksums, regions })
+        Ok(Self { splits, files, checksums, regions, keyspaces })
     }
 }
 

@@ -137,7 +137,7 @@ fn records_keep_their_bytes() {
     let shard = ShardRange { keyspace, input: 1, start: "s".into(), end, revision: 7 };
     let splits = vec![Split { ranges, shards: vec![shard] }];
     let (files, mut regions) = (vec![("f".into(), "c".into())], super::JobRegions::default());
-    let input = JobInput { splits, files, checksums: Vec::new(), regions: regions.clone() };
+    let input = JobInput { splits, files, regions: regions.clone(), ..JobInput::default() };
     let bytes = input.encode();
     assert_eq!(
         &bytes[..],
@@ -154,5 +154,9 @@ fn records_keep_their_bytes() {
     (regions.policy.only, regions.replicas) = (["eu".parse().unwrap()].into(), Some(1));
     let (earlier, input) = (input.encode(), JobInput { regions, ..input });
     assert_eq!(input.encode(), [b"\x03\0\x01\x02eu\0\0\x01", &earlier[..]].concat());
+    assert_eq!(JobInput::decode(input.encode()).unwrap(), input);
+    let keyspaces = vec![("in".to_owned(), atoll_base::KeyspaceId(7))];
+    let (earlier, input) = (input.encode(), JobInput { keyspaces, ..input });
+    assert_eq!(input.encode(), [b"\x04\x01\x02in\x07", &earlier[..]].concat());
     assert_eq!(JobInput::decode(input.encode()).unwrap(), input);
 }

@@ -84,6 +84,29 @@ async fn maps_run_at_their_shards_and_read_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_does_not_read_the_keyspace_that_has_replaced_its_input() {
+    let cluster = Cluster::start(1, &["--job-slots=1", "--job-programs"]).await;
+    let client = cluster.client(LONG).await;
+    // Both keyspaces have the same revisions.
+    for name in ["in", "next"] {
+        let keyspace = cluster.keyspace(&client, name, &["m"]).await.0;
+        for key in ["a", "z"] {
+            keyspace.put(key, name).await.expect("a put");
+        }
+    }
+    let job = Job::programs(&after_gate(&cluster, "map"), None).input("keyspace:in");
+    let job = client.jobs().run_with(job.output("keyspace:out"), 1).await.expect("it is accepted");
+    reaches(&client, job.id(), "maps", |state| state.claims.len() == 1).await;
+    client.replace_keyspace("next", "in").await.expect("it is replaced");
+    open_gate(&cluster, "map");
+    match within("the job", LONG, job.done()).await {
+        Err(failure) => assert!(failure.message.contains("replaced"), "{failure}"),
+        // The second task has read its shard before the node deleted it.
+        Ok(_) => assert!(pairs(&client, "out").await.iter().all(|(_, value)| value == "in")),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_of_a_dead_node_are_computed_again() {
     let (mut cluster, client) = start(3).await;
     let (map, reduce) = (after_gate(&cluster, "map"), after_gate(&cluster, "reduce"));

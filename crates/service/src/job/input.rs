@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use atoll_base::KeyspaceId;
 use atoll_client::{
     Client, Code, Failure, KeyRange, Keyspace, NodeId, Revision, Role, ShardId, Snapshot,
     SnapshotPart,
@@ -21,6 +22,7 @@ pub(super) struct PreparedJob {
     pub(super) splits: Vec<Split>,
     /// For each range of each split, or none.
     checksums: Vec<u32>,
+    keyspaces: Vec<(String, KeyspaceId)>,
     pub(super) functions: Functions,
     pub(super) limits: JobLimits,
     pub(super) regions: JobRegions,
@@ -49,11 +51,11 @@ impl PreparedJob {
             };
             input.extend_from_slice(&page.value);
         }
-        let JobInput { splits, files, checksums, regions } = match JobInput::decode(input.freeze())
-        {
-            Ok(input) => input,
-            Err(error) => return Ok(Err(error.to_string())),
-        };
+        let JobInput { splits, files, checksums, regions, keyspaces } =
+            match JobInput::decode(input.freeze()) {
+                Ok(input) => input,
+                Err(error) => return Ok(Err(error.to_string())),
+            };
         let _snapshot = hold_history(keyspace.client(), &splits).await?;
         let mut catalog = keyspace.client().catalog();
         if regions.policy.is_empty() && catalog.balance().regions().next().is_some() {
@@ -73,6 +75,7 @@ impl PreparedJob {
                 record,
                 splits,
                 checksums,
+                keyspaces,
                 functions,
                 limits,
                 regions: regions.unwrap_or_default(),
@@ -103,7 +106,7 @@ impl PreparedJob {
             self.check_staging()?;
         }
         for (map, split) in (0..).zip(&self.splits) {
-            let is_local = |range| local_shard(catalog, node, range).is_some();
+            let is_local = |range| self.local_shard(catalog, node, range).is_some();
             let fit = match self.check_files(map) {
                 Ok(()) if split.shards.iter().all(is_local) => Fit::Local,
                 Ok(()) => Fit::Remote,
@@ -115,6 +118,23 @@ impl PreparedJob {
             self.fits.push(fit);
         }
         Ok(self)
+    }
+
+    /// The keyspace of a range, unless the job was submitted before cluster format 4.
+    pub(super) fn keyspace_id(&self, range: &ShardRange) -> Option<KeyspaceId> {
+        self.keyspaces.iter().find(|(name, _)| *name == range.keyspace).map(|(_, id)| *id)
+    }
+
+    /// The shard in which a range starts, if `node` has its data.
+    pub(super) fn local_shard(
+        &self,
+        catalog: &Catalog,
+        node: NodeId,
+        range: &ShardRange,
+    ) -> Option<ShardId> {
+        let by_name = || Some(catalog.keyspace(&range.keyspace)?.record.id);
+        let shard = catalog.shard_of(self.keyspace_id(range).or_else(by_name)?, &range.start)?;
+        (shard.role_of(node)? != Role::Witness).then_some(shard.shard)
     }
 
     pub(super) fn fit(&self, task: Task) -> Fit {
@@ -220,12 +240,6 @@ impl PreparedJob {
         }
         Err(format!("{} is in no folder of the setting job_folders", real.display()))
     }
-}
-
-/// The shard in which a range starts, if `node` has its data.
-pub(super) fn local_shard(catalog: &Catalog, node: NodeId, range: &ShardRange) -> Option<ShardId> {
-    let shard = catalog.shard_of(catalog.keyspace(&range.keyspace)?.record.id, &range.start)?;
-    (shard.role_of(node)? != Role::Witness).then_some(shard.shard)
 }
 
 async fn hold_history(client: &Client, splits: &[Split]) -> Result<Option<Snapshot>, Failure> {

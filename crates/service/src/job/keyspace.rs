@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use atoll_client::{
-    Client, Consistency, Failure, KeyEnd, KeyValue, Keys, NodeId, RangeQuery, Revision, ShardId,
+    Consistency, Failure, KeyEnd, KeyValue, Keys, Keyspace, NodeId, RangeQuery, Revision, ShardId,
 };
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_job::{ShardRange, escape};
@@ -19,7 +19,7 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads a range at its revision as text, from the thread of a slot.
 pub(super) struct ShardLines {
-    client: Client,
+    keyspace: Keyspace,
     runtime: Handle,
     range: ShardRange,
     /// This node's replica of the range, if it has one.
@@ -31,13 +31,13 @@ pub(super) struct ShardLines {
 
 impl ShardLines {
     pub(super) fn new(
-        client: Client,
+        keyspace: Keyspace,
         runtime: Handle,
         range: ShardRange,
         local: Option<(NodeId, ShardId)>,
     ) -> Self {
         let next = Some(range.start.clone());
-        Self { client, runtime, range, local, next, page: io::Cursor::default() }
+        Self { keyspace, runtime, range, local, next, page: io::Cursor::default() }
     }
 
     /// A page, and where the next one starts.
@@ -49,7 +49,7 @@ impl ShardLines {
             let query = RangeQuery { at, limit, bytes_max, ..RangeQuery::new(start.clone(), end) };
             // A revision is the same on all replicas; one that has not reached it refuses.
             let body = RequestBody::Range { query, consistency: Consistency::Stale { max: None } };
-            let response = self.client.ask_node(node, shard, body, LOCAL_TIMEOUT).await;
+            let response = self.keyspace.client().ask_node(node, shard, body, LOCAL_TIMEOUT).await;
             if let Ok(ResponseBody::Range { page, .. }) = response {
                 return Ok((page.kvs, page.more));
             }
@@ -58,7 +58,7 @@ impl ShardLines {
             Some(end) => Keys::between(start, end),
             None => Keys::from(start),
         };
-        let scan = self.client.keyspace(&self.range.keyspace).scan(keys).at(revision);
+        let scan = self.keyspace.scan(keys).at(revision);
         let mut scan = scan.page_keys(PAGE_KEYS).page_bytes(PAGE_BYTES);
         let pairs = scan.next_page().await?.map(|page| page.kvs).unwrap_or_default();
         Ok((pairs, scan.remaining().map(|keys| keys.start().clone())))

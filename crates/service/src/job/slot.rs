@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::collect;
-use super::input::{PreparedJob, local_shard, log_text};
+use super::input::{PreparedJob, log_text};
 use super::keyspace::ShardLines;
 use super::results::TaskResult;
 
@@ -146,9 +146,13 @@ impl Slot {
         job.check_files(number).map_err(JobError::Function)?;
         job.check_unchanged(number).map_err(JobError::Function)?;
         let open = |range: &ShardRange| -> Result<Box<dyn Read + Send>, JobError> {
-            let local = local_shard(&self.client.catalog(), node, range).map(|shard| (node, shard));
-            let (client, runtime) = (self.client.clone(), self.runtime.clone());
-            Ok(Box::new(ShardLines::new(client, runtime, range.clone(), local)))
+            let local =
+                job.local_shard(&self.client.catalog(), node, range).map(|shard| (node, shard));
+            let mut keyspace = self.client.keyspace(&range.keyspace);
+            if let Some(id) = job.keyspace_id(range) {
+                keyspace = keyspace.bound_to(id);
+            }
+            Ok(Box::new(ShardLines::new(keyspace, self.runtime.clone(), range.clone(), local)))
         };
         let attempt = Attempt { keyspaces: Some(&open), ..self.attempt("m", number) };
         if job.record.is_map_only {
