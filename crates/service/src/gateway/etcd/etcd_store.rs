@@ -44,7 +44,8 @@ pub(super) struct EtcdStore {
 impl EtcdStore {
     pub(super) fn new(ctx: Arc<NodeContext>, shard: ShardId) -> Self {
         let number = AtomicU64::default;
-        let (newest, term, leader) = (AtomicU64::new(1), number(), number());
+        // A response may come before the first refresh, and etcd has no term below 1.
+        let (newest, term, leader) = (AtomicU64::new(1), AtomicU64::new(1), number());
         Self {
             ctx,
             shard,
