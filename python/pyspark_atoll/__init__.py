@@ -140,6 +140,8 @@ def _may_store(db: atoll.Client, key: str) -> bool:
                 db.create_keyspace(ACTIONS, shards=1)
         db.keyspace(ACTIONS).put(key, "", ttl=1)
         db.keyspace(ACTIONS).get(key)
+    except (atoll.Timeout, atoll.Unavailable):
+        raise
     except atoll.Error as error:
         logging.getLogger("atoll").warning('reading with one task, unless the option snapshot is "first": %s', error)
         return False
