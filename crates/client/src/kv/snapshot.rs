@@ -230,6 +230,7 @@ impl Snapshot {
         self.held.parts.iter().map(|(_, part)| part)
     }
 
+    #[cfg(feature = "jobs")]
     pub(crate) fn keyspace_ids(&self) -> BTreeMap<String, KeyspaceId> {
         self.held.parts.iter().map(|(id, part)| (part.keyspace.clone(), *id)).collect()
     }
