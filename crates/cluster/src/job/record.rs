@@ -356,7 +356,7 @@ pub struct JobInput {
     /// What the policies of the input keyspaces allowed when the job was submitted.
     pub regions: JobRegions,
     /// The input keyspaces, so that no task reads another one that has taken a name. Empty before
-    /// cluster format 4.
+    /// cluster format 4, and from older clients.
     pub keyspaces: Vec<(String, KeyspaceId)>,
 }
 

@@ -120,7 +120,7 @@ impl PreparedJob {
         Ok(self)
     }
 
-    /// The keyspace of a range, unless the job was submitted before cluster format 4.
+    /// The keyspace of a range, if the input of the job has its id.
     pub(super) fn keyspace_id(&self, range: &ShardRange) -> Option<KeyspaceId> {
         self.keyspaces.iter().find(|(name, _)| *name == range.keyspace).map(|(_, id)| *id)
     }
@@ -252,7 +252,7 @@ async fn hold_history(client: &Client, splits: &[Split]) -> Result<Option<Snapsh
     };
     let parts = splits.iter().flat_map(|split| split.shards.clone()).map(part).collect();
     match client.resume_snapshot(parts).await {
-        // The map tasks will fail, and report it.
+        // The keyspace was dropped or renamed. A map task that can't read it reports that.
         Err(failure) if failure.code == Code::NotFound => Ok(None),
         snapshot => snapshot.map(Some),
     }
