@@ -77,7 +77,10 @@ struct Limits {
 pub(crate) struct HotArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// Show this many shards
+    /// Show the busiest keys and their callers instead of shards
+    #[arg(long)]
+    keys: bool,
+    /// Show this many shards or keys
     #[arg(long, default_value_t = 10, value_name = "N")]
     limit: usize,
 }
@@ -210,6 +213,9 @@ impl DrainArgs {
 
 impl HotArgs {
     pub(crate) async fn run(self) -> Result<(), Problem> {
+        if self.keys {
+            return crate::diagnostics::hot_keys(&self.connect, self.limit).await;
+        }
         let shards = self.connect.client().await?.hot_shards(self.limit).await?;
         if self.connect.output == Format::Json {
             return print_line(serde_json::Value::from_iter(shards.iter().map(|it| {

@@ -14,6 +14,7 @@ use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
 use crate::balance::{BalanceArgs, DrainArgs, HotArgs, MovesArgs};
 use crate::cluster_status::{self, Width};
+use crate::diagnostics::{EventsArgs, RecentArgs};
 
 /// `atoll cluster`.
 #[derive(Args)]
@@ -43,8 +44,12 @@ enum ClusterCommand {
     Drain(DrainArgs),
     /// Show the moves, splits and merges in progress
     Moves(MovesArgs),
-    /// Show the busiest shards, and why each stays where it is
+    /// Show the busiest shards, and why each stays where it is; or the busiest keys
     Hot(HotArgs),
+    /// List the latest slow requests, their callers, and where their time went
+    Slow(RecentArgs),
+    /// List what has happened: restarts, elections, moves, drops, restores and large deletions
+    Events(EventsArgs),
     /// List the changes of members, splits and merges that run or have run, or cancel one
     Operations {
         #[command(flatten)]
@@ -119,6 +124,8 @@ impl ClusterArgs {
             ClusterCommand::Drain(args) => args.run().await?,
             ClusterCommand::Moves(args) => args.run().await?,
             ClusterCommand::Hot(args) => args.run().await?,
+            ClusterCommand::Slow(args) => args.slow().await?,
+            ClusterCommand::Events(args) => args.run().await?,
             ClusterCommand::Operations { connect, cancel } => operations(connect, cancel).await?,
             ClusterCommand::Upgrade(connect) => {
                 let client = connect.client().await?;

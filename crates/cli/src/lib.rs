@@ -17,6 +17,7 @@ mod consume;
 mod context;
 mod copies;
 mod data;
+mod diagnostics;
 pub mod doctor;
 mod elect;
 mod exit;
@@ -110,6 +111,8 @@ pub enum Command {
     Keyspace(keyspace::KeyspaceArgs),
     /// Show cluster status and manage its members
     Cluster(cluster::ClusterArgs),
+    /// List the connections of clients, or close one
+    Clients(diagnostics::ClientsArgs),
     /// Create, verify and restore backups
     Backup(backup::BackupArgs),
     /// Enable or disable access control
@@ -190,6 +193,7 @@ async fn dispatch(command: Command) -> Result<Ended, Problem> {
         Command::Job(args) => args.run().await,
         Command::Keyspace(args) => args.run().await,
         Command::Cluster(args) => args.run().await,
+        Command::Clients(args) => args.run().await,
         Command::Auth(args) => args.run().await,
         Command::User(args) => args.run().await,
         Command::Role(args) => args.run().await,

@@ -155,6 +155,7 @@ pub struct ClientBuilder {
     network: Option<RemoteLinks>,
     tls: Option<Tls>,
     credentials: Credentials,
+    name: Option<String>,
     is_node: bool,
     silence_max: Option<Duration>,
     region: Option<Region>,
@@ -190,6 +191,14 @@ impl ClientBuilder {
     #[must_use]
     pub fn region(mut self, region: Option<Region>) -> Self {
         self.region = region;
+        self
+    }
+
+    /// Names this client in `atoll clients` and in the slow log. The default is the variable
+    /// `ATOLL_CLIENT_NAME`, or else the program's name and process id.
+    #[must_use]
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
         self
     }
 
@@ -279,7 +288,8 @@ impl ClientBuilder {
             let links = RemoteLinks::new(options.message_bytes_max, options.connect_timeout);
             let credentials =
                 if self.is_node { Credentials::node(self.tls.clone()) } else { self.credentials };
-            links.with_tls(self.tls).with_credentials(credentials.in_region(self.region.as_ref()))
+            let credentials = credentials.named(self.name).in_region(self.region.as_ref());
+            links.with_tls(self.tls).with_credentials(credentials)
         });
         let remote = self.links.unwrap_or_else(|| Arc::new(network.clone()));
         let links: Arc<dyn Connector> = Arc::new(Overlay { local: self.local, remote });

@@ -66,6 +66,8 @@ mod txn;
 pub use admin::auth::AuthResponse;
 pub use admin::balance::{Balancer, Drain, MoveFeed};
 pub use admin::check::ClusterCheck;
+#[doc(hidden)]
+pub use admin::diagnostics;
 pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
 pub use admin::regions::{Place, RoundTrips};
@@ -130,6 +132,8 @@ pub use locks::{
 };
 pub use rpc::keys::Keys;
 pub use rpc::link::{self, NodeInfo};
+#[doc(hidden)]
+pub use rpc::observer;
 pub use rpc::options::Options;
 #[doc(hidden)]
 pub use stream::pull;

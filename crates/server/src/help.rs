@@ -7,7 +7,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Keys and values", "put get delete scan history watch txn counter set import export"),
     ("Coordination", "lock semaphore elect lease"),
     ("Messages and jobs", "pub sub request stream job"),
-    ("Operate a cluster", "keyspace compact cluster backup doctor"),
+    ("Operate a cluster", "keyspace compact cluster clients backup doctor"),
     ("Security", "auth user role certs"),
     ("Tools", "context bench sim completions"),
 ];

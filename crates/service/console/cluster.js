@@ -1,7 +1,7 @@
 // The Cluster tab: nodes, shards and leader changes, and in `atoll dev` the buttons for faults.
 
 import { request } from './api.js';
-import { byId, element, setText, size } from './dom.js';
+import { age, byId, element, setText, size } from './dom.js';
 import { count, showPlots } from './plots.js';
 
 const EVENTS_MAX = 100;
@@ -31,12 +31,6 @@ function note(text) {
   list.prepend(line);
   while (list.children.length > EVENTS_MAX) list.lastChild.remove();
 }
-
-const age = (ms) => {
-  const minutes = Math.floor(ms / 60000);
-  if (minutes < 1) return `${Math.floor(ms / 1000)} s`;
-  return minutes < 120 ? `${minutes} min` : `${Math.floor(minutes / 60)} h`;
-};
 
 function card(id) {
   if (cards.has(id)) return cards.get(id);

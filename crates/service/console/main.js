@@ -1,5 +1,6 @@
 // Tabs, login and the connection. The address holds the state: #keys?keyspace=orders&prefix=eu/
 
+import { activity } from './activity.js';
 import { repeat, request, stream } from './api.js';
 import { showCluster, showHealth } from './cluster.js';
 import { byId, element, setText, showNext } from './dom.js';
@@ -7,7 +8,7 @@ import { keys } from './keys.js';
 import { jobs, locks, streams } from './lists.js';
 import { watch } from './watch.js';
 
-const TABS = { cluster() {}, keys, watch, locks, streams, jobs };
+const TABS = { cluster() {}, keys, watch, locks, streams, jobs, activity };
 
 let tab = 'cluster';
 let tabRequests = new AbortController();
@@ -29,7 +30,7 @@ function openTab() {
     byId(`${target}-rows`)?.replaceChildren();
   }
   byId('editor').close();
-  byId('filter').hidden = tab === 'cluster' || tab === 'jobs';
+  byId('filter').hidden = ['cluster', 'jobs', 'activity'].includes(tab);
   byId('new-key').hidden = tab !== 'keys';
   byId('prefix').value = selection.prefix;
   showKeyspaces(selection.keyspace);

@@ -7,10 +7,13 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 use crate::config::NodeConfig;
+use crate::diagnostics::Kind;
 use crate::driver::{Node, NodeContext, StartError};
+use crate::gateway::metrics::VERSION;
 use crate::gateway::{self, Gateways};
 use crate::rpc::peer_port::PeerPort;
 use crate::tasks::Tasks;
+use crate::tasks::event_file::EventFile;
 
 /// Why a node can't run.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +72,7 @@ pub(crate) struct Instance {
     addresses: Addresses,
     gateways: Gateways,
     pub(crate) tasks: Tasks,
+    events: Arc<EventFile>,
     shutdown_timeout: Duration,
 }
 
@@ -93,10 +97,14 @@ impl Instance {
         let Listeners { client, http, nats, .. } = listeners;
         let own = gateway::own_client(config, &ctx).map_err(InstanceError::Client)?;
         let mut tasks = Tasks::start(config, &ctx, &own);
+        let events = EventFile::open(&config.data, &ctx.diagnostics);
+        let started = format!("node {} started, version {VERSION}", ctx.node);
+        ctx.diagnostics.events.add(Kind::Node, &started);
+        tasks.spawn("the writer of events", events.clone().run());
         let ports = ((client, peer_port), http, nats);
         let gateways = Gateways::start(config, ctx, own, registry, ports, &mut tasks);
         let shutdown_timeout = config.shutdown_timeout;
-        Ok(Self { node, addresses, gateways, tasks, shutdown_timeout })
+        Ok(Self { node, addresses, gateways, tasks, events, shutdown_timeout })
     }
 
     pub(crate) fn addresses(&self) -> Addresses {
@@ -123,6 +131,13 @@ impl Instance {
         self.node.withdraw();
         self.gateways.stop(self.shutdown_timeout).await;
         self.tasks.stop().await;
+        let (ctx, events) = (self.node.ctx().clone(), self.events);
+        ctx.diagnostics.events.add(Kind::Node, &format!("node {} stopped", ctx.node));
+        let closed = tokio::task::spawn_blocking(move || {
+            events.close();
+            ctx.diagnostics.shut_down();
+        });
+        let _ = closed.await;
         self.node.stop().await;
     }
 }

@@ -10,11 +10,13 @@
 //! | `rpc` | HTTP/2 connections, gRPC frames, access control |
 //! | `tasks`, `job` | background work: operations, recovery, scrubs; MapReduce tasks |
 //! | `driver` | the threads of the lanes and the log, the data folder, links to peers |
+//! | `diagnostics` | records of requests, clients and events, for operators |
 //! | `config` | settings |
 
 mod backoff;
 mod config;
 pub mod dev;
+mod diagnostics;
 pub mod doctor;
 mod driver;
 mod fnv;

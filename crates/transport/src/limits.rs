@@ -17,6 +17,8 @@ pub const RELAY_TO: &str = "atoll-relay-to";
 /// The header in which a relaying node names the session's user, or nobody. The response repeats
 /// it, since older builds would serve the session with the rights of the node.
 pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
+/// The header in which a client names itself. Without it, the header `user-agent` counts.
+pub const CLIENT_NAME: &str = "atoll-client-name";
 /// The header in which a client names its region.
 pub const REGION: &str = "atoll-region";
 

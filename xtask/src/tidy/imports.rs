@@ -15,7 +15,7 @@ const CYCLE_FILES_MAX: usize = 3;
 const ORDER: &[(&str, &str)] = &[
     ("atoll_client", "rpc kv locks stream txn subjects admin job backup"),
     ("atoll_node", "config records strict leaderless lane offline"),
-    ("atoll_service", "fnv config driver job tasks rpc gateway instance serve dev"),
+    ("atoll_service", "fnv config diagnostics driver job tasks rpc gateway instance serve dev"),
 ];
 
 type Graph = BTreeMap<Path, BTreeSet<Path>>;

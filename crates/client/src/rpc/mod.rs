@@ -14,4 +14,5 @@ pub mod link;
 pub(crate) mod map;
 mod near_read;
 pub(crate) mod node_connection;
+pub mod observer;
 pub(crate) mod options;

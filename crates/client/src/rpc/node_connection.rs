@@ -38,6 +38,7 @@ pub(crate) use self::watch::{WatchItem, WatchStream};
 use self::slots::{Notice, Slot, Slots};
 use super::ids::random;
 use super::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
+use super::observer::{Attempt, StageTimes};
 use super::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
@@ -142,6 +143,24 @@ impl NodeConnection {
         request: CallSpec,
         new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
     ) -> Result<ResponseBody, Failure> {
+        let attempt = Attempt::begin(request.shard, &request.body);
+        let (response, stages) = match self.send(request, new_leader).await {
+            Ok(Notice::Response(response, stages)) => (response, stages),
+            Ok(Notice::Slow(_)) => {
+                (Err(self.shared.closed(Happened::Maybe)), StageTimes::default())
+            }
+            Err(failure) => (Err(failure), StageTimes::default()),
+        };
+        attempt.end(&response, stages);
+        response
+    }
+
+    /// Returns the last notice of a call.
+    async fn send<'a>(
+        &self,
+        request: CallSpec,
+        new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
+    ) -> Result<Notice, Failure> {
         let _permit = self.admit(&request).await?;
         let (tx, rx) = oneshot::channel();
         let slot = Slot::Call { deadline: request.deadline, sent: false, slow_at: None, tx };
@@ -158,10 +177,7 @@ impl NodeConnection {
             };
         }
         std::mem::forget(abandon); // the slot is free already
-        match notice {
-            Ok(Notice::Response(response)) => response,
-            _ => Err(self.shared.closed(Happened::Maybe)),
-        }
+        notice.map_err(|_| self.shared.closed(Happened::Maybe))
     }
 
     /// Starts a watch or an election observation. The first item reports its start or an error.
@@ -291,7 +307,7 @@ impl Shared {
         batch.retain(|call| state.slots.mark_sent(call.id));
     }
 
-    fn deliver(&self, replies: &mut Vec<Reply>) {
+    fn deliver(&self, replies: &mut Vec<Reply>, mut stages: Vec<StageTimes>) {
         let mut done = Vec::with_capacity(replies.len());
         let mut cancelled = false;
         let mut state = self.lock();
@@ -307,12 +323,16 @@ impl Shared {
                         cancelled = true;
                     }
                 }
-                Some(Slot::Call { .. }) => done.extend(state.slots.remove(id).map(|s| (s, body))),
+                Some(Slot::Call { .. }) => {
+                    done.extend(state.slots.remove(id).map(|s| (id, s, body)))
+                }
             }
         }
         drop(state);
-        for (slot, body) in done {
-            slot.finish(body);
+        stages.sort_unstable_by_key(|it| it.id);
+        for (id, slot, body) in done {
+            let found = stages.binary_search_by_key(&id, |it| it.id);
+            slot.finish_with(body, found.map(|at| stages[at]).unwrap_or_default());
         }
         if cancelled {
             self.wake.notify_one();
@@ -447,7 +467,7 @@ async fn serve(shared: &Shared, connection: Connection) -> Failure {
         let mut replies = Vec::new();
         loop {
             match answers.receive(&mut replies).await {
-                Ok(()) => shared.deliver(&mut replies),
+                Ok(()) => shared.deliver(&mut replies, answers.take_stages()),
                 Err(failure) => return failure,
             }
         }
@@ -485,7 +505,7 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
         }
         batch.clear();
         if !refused.is_empty() {
-            shared.deliver(&mut refused);
+            shared.deliver(&mut refused, Vec::new());
         }
     }
 }

@@ -29,6 +29,7 @@ mod copies;
 mod damage;
 mod dead_member;
 mod dev;
+mod diagnostics;
 mod disk_full;
 mod distances;
 mod doctor;

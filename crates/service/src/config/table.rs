@@ -40,6 +40,8 @@ pub(crate) struct NodeConfig {
     pub(crate) worker_threads: usize,
     pub(crate) log_level: String,
     pub(crate) log_format: LogFormat,
+    /// Zero if no request counts as slow.
+    pub(crate) slow_request_time: Duration,
     pub(crate) connections_max: usize,
     pub(crate) http_connections_max: usize,
     pub(crate) requests_in_flight_max: usize,
@@ -356,6 +358,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         };
         Ok(())
     }),
+    setting(
+        "slow_request_time",
+        Some("100ms"),
+        "0s to 1h",
+        "Requests that take this long are logged and listed by `atoll cluster slow`. 0s turns that \
+         off.",
+        |c, v| timed(v, MS(0), MS(3_600_000)).map(|time| c.slow_request_time = time),
+    ),
     setting(
         "connections_max",
         Some("10000"),

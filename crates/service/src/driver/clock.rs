@@ -17,7 +17,11 @@ impl Clock {
 
     /// Nanoseconds since the node started.
     pub(crate) fn now(&self) -> Time {
-        Time::ZERO.after(self.start.elapsed())
+        self.at(Instant::now())
+    }
+
+    pub(crate) fn at(&self, instant: Instant) -> Time {
+        Time::ZERO.after(instant - self.start)
     }
 
     /// Wall-clock time; zero if the clock is before 1970.

@@ -43,6 +43,7 @@ use super::subjects::Subjects;
 use super::threads::{self, Running};
 use super::{format, founding};
 use crate::config::NodeConfig;
+use crate::diagnostics::Diagnostics;
 use crate::spawn::{Scope, spawn};
 
 /// How long a stopping node waits for its leadership transfers.
@@ -367,8 +368,13 @@ pub(super) fn ctx(
         ..LinkSettings::default()
     };
     let subjects = Arc::<Subjects>::default();
-    let inbox =
-        PeerInbox { lanes: lanes.clone(), metrics: metrics.clone(), subjects: subjects.clone() };
+    let diagnostics = Arc::new(Diagnostics::new(config));
+    let inbox = PeerInbox {
+        lanes: lanes.clone(),
+        metrics: metrics.clone(),
+        subjects: subjects.clone(),
+        diagnostics: diagnostics.clone(),
+    };
     let runtime = tokio::runtime::Handle::current();
     let links =
         Links::new(identity, settings, Arc::new(inbox), runtime).with_tls(config.tls.clone());
@@ -383,6 +389,7 @@ pub(super) fn ctx(
         // Each lane bounds its own writes in flight.
         log: Mailbox::new(usize::MAX),
         log_segment_bytes: config.wal_segment_bytes,
+        log_synced_at: std::time::Instant::now().into(),
         // One request per lane and one drop per keyspace at a time.
         maintenance: Mailbox::new(usize::MAX),
         unsettled: Reports::new(),
@@ -398,6 +405,7 @@ pub(super) fn ctx(
         )),
         disk_full: DiskFullState::default(),
         metrics,
+        diagnostics,
         raft_counts: RaftCounts::new(count),
         replica_stats: Default::default(),
         subjects,

@@ -1,9 +1,9 @@
 //! State shared by the threads and tasks of one node.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
@@ -31,6 +31,7 @@ use super::snapshot_pacer::SnapshotPacer;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
 use super::work::{LogJob, MaintenanceJob};
+use crate::diagnostics::Diagnostics;
 
 /// The queues, registries and counters of one node. Nothing here blocks.
 pub(crate) struct NodeContext {
@@ -44,6 +45,8 @@ pub(crate) struct NodeContext {
     pub(crate) links: Arc<Links>,
     pub(super) log: Mailbox<LogJob>,
     pub(super) log_segment_bytes: u64,
+    /// When the last write to the log became durable.
+    pub(super) log_synced_at: Mutex<Instant>,
     pub(super) maintenance: Mailbox<MaintenanceJob>,
     /// Abandoned transactions that lanes report.
     pub(super) unsettled: Reports,
@@ -56,6 +59,7 @@ pub(crate) struct NodeContext {
     pub(crate) request_budget: Arc<RequestBudget>,
     pub(crate) disk_full: DiskFullState,
     pub(crate) metrics: Metrics,
+    pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) raft_counts: RaftCounts,
     pub(crate) replica_stats: ReplicaStats,
     pub(crate) subjects: Arc<Subjects>,
@@ -139,6 +143,7 @@ impl NodeContext {
     /// Applies a catalog fetched from other nodes.
     pub(crate) fn adopt(&self, catalog: Catalog) {
         self.catalog.adopt(catalog, &self.links, &self.lanes);
+        self.catalog.with(|catalog| self.diagnostics.on_catalog(catalog));
         self.catalog.with(|catalog| self.subjects.on_catalog(catalog));
     }
 
@@ -168,6 +173,7 @@ impl NodeContext {
     /// Applies catalog events of the local replica.
     pub(super) fn on_catalog(&self, events: Vec<Event>) {
         self.catalog.on_events(events, &self.links, &self.lanes);
+        self.catalog.with(|catalog| self.diagnostics.on_catalog(catalog));
         self.catalog.with(|catalog| self.subjects.on_catalog(catalog));
     }
 
@@ -182,6 +188,9 @@ impl NodeContext {
     pub(super) fn on_leaders(&self, leaders: Vec<(ShardId, Option<NodeId>)>) {
         for (shard, leader) in &leaders {
             tracing::debug!(shard = shard.0, leader = leader.map(|node| node.0), "leader");
+            if *leader == Some(self.node) {
+                self.diagnostics.events.on_elected(*shard);
+            }
         }
         let leading = self.catalog.on_leaders(leaders, self.node);
         self.metrics.leader_replicas.set(leading as i64);
@@ -220,6 +229,7 @@ pub(super) struct PeerInbox {
     pub(super) lanes: Arc<Lanes>,
     pub(super) metrics: Metrics,
     pub(super) subjects: Arc<Subjects>,
+    pub(super) diagnostics: Arc<Diagnostics>,
 }
 
 impl PeerSink for PeerInbox {
@@ -233,6 +243,7 @@ impl PeerSink for PeerInbox {
     fn liveness(&self, node: NodeId, alive: bool) {
         let state = if alive { "up" } else { "down" };
         tracing::info!(peer = node.0, state, "peer");
+        self.diagnostics.events.on_peer(node, alive);
         self.lanes.broadcast(|| Input::PeerLiveness { node, alive });
         self.subjects.peer_alive(node, alive);
     }

@@ -39,7 +39,10 @@ impl NodeContext {
             let body =
                 Ok(ResponseBody::NodeHealth(NodeHealth { reached: reached.collect(), not_ready }));
             let response = ShardResponse { origin: request.origin, id: request.id, body };
-            self.origins.route(&mut vec![response]).into_iter().for_each(|slow| self.detach(slow));
+            self.origins
+                .route(&mut vec![response], Vec::new())
+                .into_iter()
+                .for_each(|slow| self.detach(slow));
         }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{PoisonError, RwLock};
 use std::time::Instant;
 
 use atoll_cluster::{CallerId, ShardResponse};
+use atoll_wire::v1::StageTimes;
 use tokio::sync::mpsc;
 
 use super::response_memory::CallerBytes;
@@ -22,12 +23,24 @@ pub(crate) struct Batch {
     /// When they left their lane.
     pub(crate) left_at: Instant,
     pub(crate) memory: ResponseMemory,
+    /// The times of the responses that were delayed, in the order of their ids.
+    pub(crate) stages: Vec<StageTimes>,
 }
 
 impl Batch {
     /// Stamps the batch with the current time.
     pub(crate) fn now(answers: Vec<ShardResponse>) -> Self {
-        Self { answers, left_at: Instant::now(), memory: ResponseMemory::default() }
+        Self {
+            answers,
+            left_at: Instant::now(),
+            memory: ResponseMemory::default(),
+            stages: Vec::new(),
+        }
+    }
+
+    pub(crate) fn stages_of(&self, id: u64) -> StageTimes {
+        let found = self.stages.binary_search_by_key(&id, |it| it.id);
+        found.map(|at| self.stages[at]).unwrap_or_default()
     }
 }
 
@@ -78,8 +91,13 @@ impl ResponseRouter {
     }
 
     /// Delivers a turn's responses in order. Returns the callers disconnected for a full queue.
-    pub(crate) fn route(&self, answers: &mut Vec<ShardResponse>) -> Vec<CallerId> {
+    pub(crate) fn route(
+        &self,
+        answers: &mut Vec<ShardResponse>,
+        mut stages: Vec<(CallerId, StageTimes)>,
+    ) -> Vec<CallerId> {
         let Some(first) = answers.first().map(|a| a.origin) else { return Vec::new() };
+        stages.sort_unstable_by_key(|(origin, it)| (*origin, it.id));
         let mut slow = Vec::new();
         let left_at = Instant::now();
         {
@@ -87,8 +105,10 @@ impl ResponseRouter {
             let mut send = |origin: CallerId, mut batch: Vec<ShardResponse>| {
                 let Some((queue, held)) = queues.get(&origin) else { return };
                 let memory = ResponseMemory::admit(&mut batch, held);
+                let own = stages[stages.partition_point(|it| it.0 < origin)..].iter();
+                let stages = own.take_while(|it| it.0 == origin).map(|it| it.1).collect();
                 if let Err(mpsc::error::TrySendError::Full(_)) =
-                    queue.try_send(Batch { answers: batch, left_at, memory })
+                    queue.try_send(Batch { answers: batch, left_at, memory, stages })
                 {
                     slow.push(origin);
                 }
@@ -140,7 +160,7 @@ mod tests {
                 answer(one, turn + 10),
                 answer(CallerId(99), 1),
             ];
-            let slow = origins.route(&mut answers);
+            let slow = origins.route(&mut answers, Vec::new());
             assert_eq!(slow, if turn == 2 { vec![two] } else { vec![] });
             let ids: Vec<u64> =
                 a.answers.try_recv().unwrap().answers.iter().map(|x| x.id).collect();

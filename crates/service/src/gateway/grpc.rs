@@ -8,6 +8,7 @@ use atoll_client::link::LocalLink;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::stub::v1::admin_server::AdminServer;
 use atoll_transport::stub::v1::coordination_server::CoordinationServer;
+use atoll_transport::stub::v1::diagnostics_server::DiagnosticsServer;
 use atoll_transport::stub::v1::jobs_server::JobsServer;
 use atoll_transport::stub::v1::kv_server::KvServer;
 use atoll_transport::stub::v1::session_server::SessionServer;
@@ -110,6 +111,7 @@ pub(super) fn serve(
                 .max_encoding_message_size(bytes_max),
         )
         .add_service(AdminServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
+        .add_service(DiagnosticsServer::from_arc(atoll.clone()))
         .add_service(JobsServer::from_arc(atoll).max_decoding_message_size(bytes_max))
         .add_service(health)
         .add_service(reflection);

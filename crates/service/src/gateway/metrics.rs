@@ -16,6 +16,7 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Registers the metrics that are collected at scrape time.
 pub(crate) fn register(registry: &mut Registry, ctx: &Arc<NodeContext>) {
     registry.register_collector(Box::new(NodeCollector { ctx: Arc::downgrade(ctx) }));
+    registry.register_collector(Box::new(ctx.diagnostics.latencies.clone()));
 }
 
 /// Collects the counters of other components.

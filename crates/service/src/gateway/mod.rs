@@ -27,6 +27,7 @@ pub(crate) use self::grpc::own_client;
 pub(crate) use crate::rpc::in_flight::InFlight;
 
 use crate::config::NodeConfig;
+use crate::diagnostics::Background;
 use crate::driver::NodeContext;
 use crate::rpc::etcd::handled::HandledCalls;
 use crate::rpc::peer_port::PeerPort;
@@ -70,7 +71,7 @@ impl Gateways {
             ctx.clone(),
             own.clone(),
         );
-        tasks.spawn("node registration", announce);
+        tasks.spawn("node registration", Background::run(&ctx.diagnostics, announce));
         let access =
             crate::rpc::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         health_metrics::start(&ctx, own.clone(), &mut registry, tasks);

@@ -21,6 +21,7 @@ pub(crate) mod frames;
 mod gzip;
 pub(crate) mod in_flight;
 pub(crate) mod peer_port;
+pub(crate) mod recorded;
 pub(crate) mod response;
 pub(crate) mod service;
 pub(crate) mod serving;

@@ -24,8 +24,10 @@ use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
 use super::gzip;
 use super::in_flight::InFlight;
+use super::recorded;
 use super::response::{OutgoingBody, ResponseFuture};
 use super::stream::{IncomingCall, answer};
+use crate::diagnostics::ObservedCall;
 use crate::spawn::{Scope, spawn};
 
 /// All gRPC services, as one connection sees them.
@@ -125,6 +127,7 @@ impl Service {
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let counted = self.handled.begin(request.uri().path());
+        let record = recorded::begin(&self.remote, &request);
         let reservation = CallReservation::default();
         let access = &self.remote.access;
         let budget = access.ctx.request_budget.clone();
@@ -138,7 +141,12 @@ impl Service {
         };
         async move {
             let _reservation = reservation;
-            let response = call.await;
+            let response = match record {
+                Some((record, scope)) => {
+                    ObservedCall::run(record, scope, call, recorded::failure).await
+                }
+                None => call.await,
+            };
             match counted {
                 Some(counted) => counted.end_with(response),
                 None => response,

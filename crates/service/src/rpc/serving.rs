@@ -15,6 +15,7 @@ use tonic::transport::server::Connected as _;
 
 use super::connection;
 use super::service::Service;
+use crate::diagnostics::Port;
 use crate::spawn::{Scope, spawn_in};
 
 /// An HTTP/1 connection is closed after this time without a request. It is no usual keepalive
@@ -44,10 +45,14 @@ pub(crate) async fn serve(
         let (service, limits, stop) =
             (service.for_caller(accepted.connect_info()), limits.clone(), stop.clone());
         spawn_in(&mut connections, Scope::Isolated, async move {
-            match accepted.protocol() {
-                Protocol::Get => serve_http1(accepted, service, stop).await,
-                _ => connection::serve(accepted, service, &limits, stop).await,
-            }
+            let remote = service.remote.clone();
+            let serve = async {
+                match accepted.protocol() {
+                    Protocol::Get => serve_http1(accepted, service, stop).await,
+                    _ => connection::serve(accepted, service, &limits, stop).await,
+                }
+            };
+            remote.serve(Port::Client, Box::pin(serve)).await;
         });
     }
     while connections.join_next().await.is_some() {}

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use atoll_client::observer::inherited;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -29,7 +30,7 @@ pub(crate) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
     produce: impl FnOnce(Responder<T>) -> F,
 ) -> Response<Answers<T>> {
     let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-    let producing = produce(Responder(sender.clone()));
+    let producing = inherited(produce(Responder(sender.clone())));
     let task = crate::spawn::spawn(Scope::Isolated, async move {
         let ended = tokio::select! {
             ended = producing => ended,

@@ -4,6 +4,7 @@ mod auto_compaction;
 mod backup_run;
 pub(crate) mod backups;
 mod dropped_shards;
+pub(crate) mod event_file;
 mod fencing_marks;
 pub(crate) mod register_node;
 pub(crate) mod scrub;
@@ -15,6 +16,7 @@ use atoll_client::Client;
 use tokio::task::JoinSet;
 
 use crate::config::NodeConfig;
+use crate::diagnostics::Background;
 use crate::driver::{NodeContext, balance, write_in_sync};
 use crate::spawn::{Scope, spawn_in};
 use crate::{job, remote_catalog};
@@ -38,7 +40,8 @@ impl Tasks {
         tasks.spawn("automatic compaction", auto_compaction::run(config(), ctx()));
         tasks.spawn("the sweep of fencing marks", fencing_marks::run(ctx(), client()));
         tasks.spawn("the cleanup of dropped shards", dropped_shards::run(ctx(), client()));
-        tasks.spawn("the balancer", balance(config(), ctx(), client()));
+        let balancer = balance(config(), ctx(), client());
+        tasks.spawn("the balancer", Background::run(&ctx().diagnostics, balancer));
         tasks
     }
 

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::admin::operation::Runner;
 use crate::client::Client;
+use crate::rpc::observer::inherited;
 
 /// The pause between rounds doubles from the first value to the second while nothing changes.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -80,10 +81,10 @@ impl Balancer {
             let is_resize = matches!(action, Action::Split { .. } | Action::Merge { .. });
             let tasks = if is_resize { &mut self.resizes } else { &mut steps };
             let client = self.client.clone();
-            tasks.spawn(async move {
+            tasks.spawn(inherited(async move {
                 let result = client.execute_action(&action).await;
                 (action, result)
-            });
+            }));
         }
         while let Some(step) = steps.join_next().await {
             if let Ok((_, Err(failure))) = step {
@@ -122,7 +123,7 @@ async fn run_operations(client: Client) {
         for it in unfinished(&map.catalog) {
             let (client, key) = (client.clone(), (it.id, it.goal.to_string()));
             if running.insert(key.clone()) {
-                tasks.spawn(async move {
+                tasks.spawn(inherited(async move {
                     let (planner, tell) = (OperationPlanner::new(it), &mut |_, _| ());
                     let result =
                         client.drive(planner, Runner::ThisClient, Duration::MAX, tell).await;
@@ -130,7 +131,7 @@ async fn run_operations(client: Client) {
                     tracing::info!(id = key.0, goal = key.1, failure, "operation stopped");
                     tokio::time::sleep(PAUSE_MIN).await;
                     key
-                });
+                }));
             }
         }
         tokio::select! {

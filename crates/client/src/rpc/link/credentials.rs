@@ -7,7 +7,7 @@ use atoll_base::{Code, Failure};
 use atoll_cluster::auth::Secret;
 use atoll_cluster::catalog::region::Region;
 use atoll_transport::Tls;
-use atoll_transport::limits::REGION;
+use atoll_transport::limits::{CLIENT_NAME, REGION};
 use atoll_transport::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
 };
@@ -20,11 +20,14 @@ use tonic::{Request, Status};
 
 /// How long a connection waits for the login of another, whose node may be silent.
 const LOGIN_WAIT: Duration = Duration::from_millis(500);
+/// The rest of a client's name is left out.
+const NAME_CHARS_MAX: usize = 100;
 
 /// Obtains tokens and renews them. The default has none.
 #[derive(Clone, Default)]
 pub struct Credentials {
     source: Option<Arc<Source>>,
+    name: Option<AsciiMetadataValue>,
     region: Option<AsciiMetadataValue>,
 }
 
@@ -44,6 +47,7 @@ enum Source {
 pub struct CallToken {
     token: Option<AsciiMetadataValue>,
     member: Option<AsciiMetadataValue>,
+    name: Option<AsciiMetadataValue>,
     region: Option<AsciiMetadataValue>,
 }
 
@@ -57,6 +61,9 @@ impl CallToken {
         let mut request = Request::new(message);
         if let Some(member) = self.member {
             request.metadata_mut().insert(MEMBER_METADATA, member);
+        }
+        if let Some(name) = self.name {
+            request.metadata_mut().insert(CLIENT_NAME, name);
         }
         if let Some(region) = self.region {
             request.metadata_mut().insert(REGION, region);
@@ -91,13 +98,25 @@ impl Credentials {
     }
 
     fn of(source: Source) -> Self {
-        Self { source: Some(Arc::new(source)), region: None }
+        Self { source: Some(Arc::new(source)), ..Self::default() }
     }
 
     /// Also names the caller's region in each call.
     #[must_use]
     pub fn in_region(self, region: Option<&Region>) -> Self {
         Self { region: region.and_then(|it| it.as_str().parse().ok()), ..self }
+    }
+
+    /// Also names the client in each call. Without a name, the variable `ATOLL_CLIENT_NAME` counts,
+    /// or else the program's name and process id.
+    pub(crate) fn named(self, name: Option<String>) -> Self {
+        let name = name.or_else(|| std::env::var("ATOLL_CLIENT_NAME").ok()).unwrap_or_else(|| {
+            let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+            format!("{}[{}]", program.file_name().unwrap_or_default().display(), std::process::id())
+        });
+        let name: String =
+            name.chars().filter(|it| !it.is_control()).take(NAME_CHARS_MAX).collect();
+        Self { name: AsciiMetadataValue::try_from(name.as_bytes()).ok(), ..self }
     }
 
     pub(crate) fn is_node(&self) -> bool {
@@ -113,7 +132,9 @@ impl Credentials {
         channel: &Channel,
         call: impl Fn(CallToken) -> F,
     ) -> Result<T, Failure> {
-        let call = |token| call(CallToken { region: self.region.clone(), ..token });
+        let call = |token| {
+            call(CallToken { name: self.name.clone(), region: self.region.clone(), ..token })
+        };
         let Some(source) = &self.source else {
             return call(CallToken::default()).await.map_err(failure);
         };

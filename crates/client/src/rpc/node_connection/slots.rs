@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_base::{Failure, Happened, ShardId};
 use atoll_cluster::ResponseBody;
 use atoll_cluster::routing::LeaderSearch;
+use atoll_wire::v1::StageTimes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ const UNATTENDED: u32 = u32::MAX;
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are responses")]
 pub(super) enum Notice {
-    Response(Result<ResponseBody, Failure>),
+    Response(Result<ResponseBody, Failure>, StageTimes),
     /// The call is slow, and its response will arrive here. This saves a timer per call.
     Slow(oneshot::Receiver<Notice>),
 }
@@ -41,9 +42,14 @@ pub(super) enum Slot {
 impl Slot {
     /// Delivers the final response.
     pub(super) fn finish(self, response: Result<ResponseBody, Failure>) {
+        self.finish_with(response, StageTimes::default());
+    }
+
+    /// As `finish`, with the times that the node has reported.
+    pub(super) fn finish_with(self, response: Result<ResponseBody, Failure>, stages: StageTimes) {
         match self {
             // The caller may be gone.
-            Self::Call { tx, .. } => drop(tx.send(Notice::Response(response))),
+            Self::Call { tx, .. } => drop(tx.send(Notice::Response(response, stages))),
             Self::Watch { feed, .. } => _ = feed.push(response),
         }
     }

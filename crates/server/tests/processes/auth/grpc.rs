@@ -19,22 +19,22 @@ const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKey
     Admin/ListOperations Admin/RoundTrips \
     Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/KeepAlive \
     Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome \
-    Kv/Leaderless Kv/Transact";
+    Kv/Leaderless Kv/Transact Diagnostics/Inspect Diagnostics/CloseClient";
 
 /// A connection and a token.
 #[derive(Clone)]
-pub(super) struct Caller {
-    pub(super) channel: Channel,
+pub(crate) struct Caller {
+    pub(crate) channel: Channel,
     pub(super) token: String,
 }
 
 impl Caller {
-    fn anonymous(address: &str) -> Self {
+    pub(crate) fn anonymous(address: &str) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
         Self { channel: endpoint.connect_lazy(), token: String::new() }
     }
 
-    pub(super) async fn log_in(address: &str, user: &str) -> Self {
+    pub(crate) async fn log_in(address: &str, user: &str) -> Self {
         Self::anonymous(address).authenticate(user, PASSWORD).await.expect("a login")
     }
 
@@ -44,7 +44,7 @@ impl Caller {
         Ok(Self { token: auth.authenticate(request).await?.into_inner().token, ..self })
     }
 
-    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if !self.token.is_empty() {
             let bearer = format!("Bearer {}", self.token).parse().expect("ASCII");
@@ -54,7 +54,7 @@ impl Caller {
     }
 
     /// The value takes several frames.
-    pub(super) async fn put(&self, key: &'static str) -> Result<(), Status> {
+    pub(crate) async fn put(&self, key: &'static str) -> Result<(), Status> {
         let (key, value) = (key.into(), vec![7; 100_000].into());
         let put = self.request(pb::PutRequest { key, value, ..Default::default() });
         stub::kv_client::KvClient::new(self.channel.clone()).put(put).await.map(drop)

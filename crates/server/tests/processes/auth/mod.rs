@@ -2,7 +2,7 @@
 
 mod bulk;
 mod cli;
-mod grpc;
+pub(crate) mod grpc;
 mod leases;
 mod library;
 pub(crate) mod nats;

@@ -63,7 +63,7 @@ pub(super) async fn start(ports: &mut Ports) -> (Cluster, String, Client) {
     (cluster, address, root)
 }
 
-pub(super) fn login_line(user: &str) -> String {
+pub(crate) fn login_line(user: &str) -> String {
     format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"{PASSWORD}\",\"verbose\":false}}\r\n")
 }
 

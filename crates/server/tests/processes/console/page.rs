@@ -151,3 +151,26 @@ async fn watch_resumes_and_other_origins_are_refused() {
     page.open(&format!("http://{console}/version"));
     assert_eq!(page.script(&script), json!([200, 200, 403]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn activity_shows_keys_and_names_as_text_and_closes_a_client() {
+    let Some(page) = Browser::start().await else { return };
+    let cluster = Cluster::start(1, &["--slow-request-time=1ms"]).await;
+    let client = atoll_client::Client::builder().addresses([cluster.endpoints()]).name(MARKUP);
+    let client = client.connect().await.unwrap();
+    let data = client.keyspace("default");
+    for number in 0..300 {
+        data.put(format!("{MARKUP}{}", number.min(120)), "").await.unwrap();
+    }
+    data.delete_in_batches(atoll_client::Keys::prefix("<img")).await.unwrap();
+    page.open(&format!("http://{}/#activity", cluster.http_address(1)));
+    for table in ["slow", "hot_keys", "clients", "events"] {
+        page.shows(&format!("#{table}-rows"), MARKUP).await;
+    }
+    page.shows("#events-rows", "deleted 121 keys").await;
+    assert_eq!(page.script("return document.querySelector('body img')"), json!(null));
+    page.audit("activity");
+    let id = page.shows("#clients-rows td", "1-").await;
+    page.press_on(&format!("[aria-label='Close client {id}']"), ENTER).await;
+    page.shows("#notice", &format!("Client {id} is disconnected")).await;
+}

@@ -3,7 +3,7 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, NodeId, Rng};
 use atoll_cluster::auth::{ProtectedSubjects, Protection, SubjectUse};
@@ -21,6 +21,7 @@ use super::feed::{Feed, NotStored};
 use super::lookups::LOOKUP_SUBJECT;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
+use crate::diagnostics::{Api, Call, Record, Requester};
 
 /// Size of a connection's match cache, in subjects.
 const MATCH_CACHE_SIZE: usize = 512;
@@ -37,6 +38,10 @@ pub(crate) struct SubjectConnection {
     protected: Arc<ProtectedSubjects>,
     outgoing: Outgoing,
     published: u64,
+    /// The client that publishes; `None` for the node itself and for peers.
+    requester: Option<(Arc<Requester>, Api)>,
+    /// The messages and bytes of this batch that go to no stream, and so have no record.
+    unrecorded: (u64, u64),
     /// Subscriptions were added that peers may not know yet.
     has_new: bool,
 }
@@ -88,8 +93,16 @@ impl SubjectConnection {
             protected: Arc::default(),
             outgoing: Outgoing::default(),
             published: 0,
+            requester: None,
+            unrecorded: (0, 0),
             has_new: false,
         }
+    }
+
+    /// From now on its messages count for this client.
+    pub(crate) fn set_requester(&mut self, requester: Arc<Requester>, api: Api) {
+        requester.connection.count(api, (0, 0), Instant::now());
+        self.requester = Some((requester, api));
     }
 
     /// From now on `subscriber` gets no messages of this connection.
@@ -140,9 +153,15 @@ impl SubjectConnection {
         let count =
             matches.live.publish(&mut self.rng, &mut self.outgoing.sending(message, &matches));
         self.unsubscribe_ended();
+        if matches.feeds.is_empty() {
+            self.unrecorded = (self.unrecorded.0 + 1, self.unrecorded.1 + message.size() as u64);
+        }
         for feed in &matches.feeds {
+            let record = self.requester.clone().map(|(requester, api)| {
+                Record::new(requester, Call { api, name: "Publish", waits: false }, Instant::now())
+            });
             let checked = check(SubjectUse::Store(message.subject, &feed.name));
-            match checked.and_then(|()| feed.push(message, &check_purge)) {
+            match checked.and_then(|()| feed.push(message, record, &check_purge)) {
                 Ok(true) => self.outgoing.full_feed = Some(feed.clone()),
                 Ok(false) => {}
                 Err(failure) => self.report_stored(feed, message.reply, Err((&failure).into())),
@@ -322,6 +341,9 @@ impl SubjectConnection {
         ];
         for (total, count) in counts.into_iter().filter(|(_, count)| **count > 0) {
             total.fetch_add(std::mem::take(count), Relaxed);
+        }
+        if let Some((requester, api)) = self.requester.as_ref().filter(|_| self.unrecorded.0 > 0) {
+            requester.connection.count(*api, std::mem::take(&mut self.unrecorded), Instant::now());
         }
         self.outgoing.peers_due.retain(|peer| peer.flush() == Fill::Full);
         let fills = self.outgoing.subscribers_due.drain(..).map(|subscriber| subscriber.flush());

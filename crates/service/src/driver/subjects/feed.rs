@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use atoll_base::{ClusterFormat, Code, Failure, Happened};
 use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
@@ -19,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::{SubjectConnection, Subjects};
+use crate::diagnostics::{Record, SharedWork};
 use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
 use crate::spawn::{Scope, spawn_in};
@@ -28,7 +30,7 @@ const QUEUE_BYTES_HIGH: u64 = 4 << 20;
 /// Messages are rejected at this many queued bytes for all streams.
 const NODE_BYTES_MAX: u64 = 256 << 20;
 /// Bytes counted per queued message, in addition to its content.
-const MESSAGE_OVERHEAD: u64 = 256;
+const MESSAGE_OVERHEAD: u64 = 512;
 /// The header with the deduplication id.
 const ID_HEADER: &str = "Nats-Msg-Id";
 /// The header with the stream that must store the message.
@@ -74,11 +76,17 @@ pub(super) struct Feed {
 
 #[derive(Default)]
 struct Queue {
-    /// With their reply subjects.
-    messages: VecDeque<(Conditional, String)>,
+    messages: VecDeque<(Conditional, Publisher)>,
     bytes: u64,
     /// The stream has no subjects any more.
     is_closed: bool,
+}
+
+/// Who waits for a queued message.
+struct Publisher {
+    reply: String,
+    /// With the size of the message.
+    record: Option<(Record, u64)>,
 }
 
 /// Why a message was not stored: JetStream's code and description.
@@ -140,9 +148,16 @@ impl Feed {
     pub(super) fn push(
         &self,
         message: &Message<'_>,
+        record: Option<Record>,
         check_purge: impl Fn(&StreamName) -> Result<(), Failure>,
     ) -> Result<bool, Failure> {
-        let queued = (stream_message(message, &self.name.1)?, message.reply.to_owned());
+        let stored = stream_message(message, &self.name.1)?;
+        let traceparent = || {
+            let mut headers = stored.message.headers.iter();
+            headers.find(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")).map(|it| &it.1[..])
+        };
+        let record = record.map(|it| (it.traced(traceparent), message.size() as u64));
+        let queued = (stored, Publisher { reply: message.reply.to_owned(), record });
         if queued.0.rollup == Rollup::All {
             check_purge(&self.name)?;
         }
@@ -177,24 +192,29 @@ impl Feed {
     async fn run(self: Arc<Self>, subjects: Arc<Subjects>, client: Client) {
         let mut connection = SubjectConnection::new(subjects.clone());
         let stream = client.keyspace(&self.name.0).stream(self.name.1.clone());
-        while let Some((messages, replies)) = self.take() {
+        while let Some((messages, publishers)) = self.take() {
             if messages.is_empty() {
                 self.filled.notified().await;
                 continue;
             }
-            let results = match subjects.feeds.has_conditions.load(Relaxed) {
-                true => publish(&stream, messages).await,
-                false => publish_before_format_3(&stream, messages).await,
-            };
-            for (reply, result) in replies.iter().zip(results) {
-                connection.report_stored(&self, reply, result);
+            let (work, results) = SharedWork::run(async {
+                match subjects.feeds.has_conditions.load(Relaxed) {
+                    true => publish(&stream, messages).await,
+                    false => publish_before_format_3(&stream, messages).await,
+                }
+            })
+            .await;
+            let now = Instant::now();
+            for (Publisher { reply, record }, result) in publishers.into_iter().zip(results) {
+                connection.report_stored(&self, &reply, result);
+                record.into_iter().for_each(|(record, bytes)| work.finish(record, bytes, now));
             }
             connection.end_batch().await;
         }
     }
 
     /// Dequeues a batch for one publish; `None` once the queue is closed and empty.
-    fn take(&self) -> Option<(Vec<Conditional>, Vec<String>)> {
+    fn take(&self) -> Option<(Vec<Conditional>, Vec<Publisher>)> {
         let mut queue = lock(&self.queue);
         if queue.is_closed && queue.messages.is_empty() {
             return None;
@@ -314,7 +334,7 @@ async fn publish_before_format_3(
     are_plain.into_iter().map(result).collect()
 }
 
-fn size((it, reply): &(Conditional, String)) -> u64 {
+fn size((it, Publisher { reply, .. }): &(Conditional, Publisher)) -> u64 {
     let id_bytes = it.last_id.as_ref().map_or(0, Bytes::len);
     it.message.cost() + (id_bytes + reply.len()) as u64 + MESSAGE_OVERHEAD
 }

@@ -2,21 +2,24 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use atoll_base::LaneId;
 use atoll_cluster::scrub::ScrubResponse;
-use atoll_cluster::{ResponseBody, ShardResponse};
+use atoll_cluster::{CallerId, ResponseBody, ShardResponse};
 use atoll_node::{Lane, Output};
 use atoll_transport::fatal::AbortOnPanic;
+use atoll_wire::v1::StageTimes;
 
 use super::running::Running;
+use super::stages::StageTimer;
 use super::traffic::TrafficLog;
 use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::work::{LogJob, MaintenanceJob};
+use crate::mutex::lock;
 
 /// Starts a thread that runs `lane` until its queue is closed and empty.
 pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
@@ -28,6 +31,7 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
     let _guard = AbortOnPanic("a lane");
     let (inputs, output) = (&mut Vec::new(), &mut Output::default());
     let mut traffic = TrafficLog::default();
+    let mut timer = StageTimer::new(ctx.diagnostics.stage_time_min());
     loop {
         let timeout = lane.next_deadline().map(|at| at.since(ctx.now()));
         let taken = ctx.lanes.mailbox(id).take(inputs, timeout);
@@ -45,9 +49,9 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
             Taken::Closed => return,
         }
         let began = Instant::now();
-        if let Taken::Items(waited) = taken {
-            traffic.on_inputs(inputs, began.checked_sub(waited).unwrap_or(began));
-        }
+        let waited = if let Taken::Items(waited) = taken { waited } else { Duration::ZERO };
+        traffic.on_inputs(inputs, began.checked_sub(waited).unwrap_or(began));
+        timer.on_inputs(inputs, waited, || *lock(&ctx.log_synced_at));
         let wall = Clock::wall();
         lane.step(ctx.clock.now(), wall, inputs, output);
         let stepped = Instant::now();
@@ -56,14 +60,16 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
         }
         lane.serve(output);
         let turned = Instant::now();
-        observe(&ctx.metrics.lane_turn, turned - began);
+        let took = turned - began;
+        observe(&ctx.metrics.lane_turn, took);
         ctx.metrics.turns.inc();
         if let Some(partners) = lane.take_partners() {
             ctx.lanes.on_partners(id, partners, &ctx.links);
         }
         traffic.on_responses(&output.answers, turned, wall);
         complete_usage(&mut output.answers, &traffic, ctx);
-        process_output(output, id, ctx);
+        let stages = timer.on_output(output, took, turned);
+        process_output(output, stages, id, ctx);
         observe(&ctx.metrics.lane_output, turned.elapsed());
     }
 }
@@ -80,10 +86,15 @@ fn complete_usage(responses: &mut [ShardResponse], traffic: &TrafficLog, ctx: &N
 
 /// Processes a turn's outputs in the order that `Output` requires. Responses go first: sending to
 /// peers is slower, and a turn with responses rarely sends more than a commit index.
-fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
+fn process_output(
+    output: &mut Output,
+    stages: Vec<(CallerId, StageTimes)>,
+    lane: LaneId,
+    ctx: &NodeContext,
+) {
     if !output.answers.is_empty() {
         ctx.metrics.responses.inc_by(output.answers.len() as u64);
-        for slow in ctx.origins.route(&mut output.answers) {
+        for slow in ctx.origins.route(&mut output.answers, stages) {
             ctx.lanes.caller_gone(slow);
         }
         output.answers.clear();

@@ -4,6 +4,7 @@ pub(super) mod lane;
 pub(super) mod log;
 pub(super) mod maintenance;
 mod running;
+mod stages;
 mod traffic;
 
 pub(super) use running::Running;

@@ -2,6 +2,7 @@
 
 mod admin;
 mod coordination;
+mod diagnostics;
 mod expiry;
 mod jobs;
 mod kv;

@@ -11,6 +11,7 @@
 //! stops, when its calls in flight are answered. Its watches end with it.
 
 mod deferred;
+mod records;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,7 +19,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client::Client;
@@ -33,9 +34,10 @@ use atoll_state_machine::{
 };
 use atoll_transport::call::{decode_call, encode_answer};
 use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, RELAY_TO, RELAYED_USER};
+use atoll_transport::node_token::MEMBER_METADATA;
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::session_server;
-use atoll_wire::v1::{Call, ClientFrame, ServerFrame};
+use atoll_wire::v1::{Call, ClientFrame, ServerFrame, StageTimes};
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::Stream;
@@ -43,8 +45,10 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deferred::Deferred;
+use self::records::Records;
 use super::Services;
 use super::old_clients::OldClients;
+use crate::diagnostics::{Requester, Role, WatchGuard};
 use crate::driver::{Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, observe};
 use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
@@ -75,6 +79,9 @@ struct Session {
     long: Mutex<LongCalls>,
     /// By the ids of calls in flight.
     reservations: Mutex<BTreeMap<u64, Reservation>>,
+    /// The client claims to be a node. That node records the requests, and gets their stages.
+    is_member: bool,
+    records: Records,
 }
 
 /// A session's blocking and streaming calls.
@@ -90,10 +97,10 @@ struct LongCalls {
 
 /// A watch or observation. Its call is in flight until it is established; later events do not count
 /// as responses.
-#[derive(Clone, Copy)]
 struct Watched {
     shard: ShardId,
     is_established: bool,
+    _counted: WatchGuard,
 }
 
 impl Drop for Session {
@@ -135,6 +142,8 @@ impl session_server::Session for Services {
             is_closing: AtomicBool::new(false),
             long: Mutex::default(),
             reservations: Mutex::default(),
+            is_member: relayed_user.is_none() && request.metadata().contains_key(MEMBER_METADATA),
+            records: Records::default(),
         });
         let frames = request.into_inner();
         spawn(
@@ -148,6 +157,7 @@ impl session_server::Session for Services {
             batches: Vec::new(),
             waiting: VecDeque::new(),
             memory: Vec::new(),
+            stages: BTreeMap::new(),
             frame_bytes_max: self.message_bytes_max - self.message_bytes_max / 8,
         }) as Self::OpenStream);
         if let Some(to) = relay_to {
@@ -254,7 +264,8 @@ impl Session {
         let mut refused = Vec::new();
         let mut to_defer = Vec::new();
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
-        let now = self.ctx.now();
+        let (now, began) = (self.ctx.now(), Instant::now());
+        let requester = access.requester().filter(|it| !self.is_member || it.role != Role::Node);
         let mut requests = Vec::with_capacity(calls.len());
         for (call, bytes) in calls {
             let id = call.id;
@@ -264,7 +275,8 @@ impl Session {
                     let reservation = self.ctx.request_budget.reserve(Pool::Sessions, bytes)?;
                     lock(&self.reservations).insert(id, reservation);
                 }
-                self.admit(&request)?;
+                self.admit(&request, requester)?;
+                requester.inspect(|it| self.records.begin(it, &request, began));
                 self.old_client.iter().for_each(|old| old.on_request(&request));
                 Ok((request, verdict))
             });
@@ -304,7 +316,11 @@ impl Session {
     }
 
     /// Counts a request against its limit, or rejects it.
-    fn admit(&self, request: &ShardRequest) -> Result<(), Failure> {
+    fn admit(
+        &self,
+        request: &ShardRequest,
+        requester: Option<&Arc<Requester>>,
+    ) -> Result<(), Failure> {
         let id = request.id;
         if request.body.may_wait() {
             let mut long = lock(&self.long);
@@ -317,11 +333,18 @@ impl Session {
         if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
             return Err(self.too_many("calls in flight"));
         }
-        self.in_flight.fetch_add(1, Ordering::SeqCst);
         if request.body.keeps_coming() {
-            let watched = Watched { shard: request.shard, is_established: false };
+            let shard = request.shard;
+            let _counted = match requester {
+                // The catalog's watch is not the application's.
+                Some(it) if shard == ShardId::SYSTEM => it.admit_watch(Some(shard))?,
+                Some(it) => it.admit_watch(Some(shard))?.listed(&it.connection),
+                None => WatchGuard::default(),
+            };
+            let watched = Watched { shard, is_established: false, _counted };
             lock(&self.long).watches.insert(id, watched);
         }
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
         if let RequestBody::CancelWatch { watch } = request.body {
             lock(&self.long).cancels.insert(id, watch);
         }
@@ -334,8 +357,7 @@ impl Session {
         let credit = |shard| WatchCredit { origin: self.origin, watch: answer.id, shard };
         match &answer.body {
             Ok(ResponseBody::Watch(_)) => {
-                let watched = lock(&self.long).watches.get(&answer.id).copied();
-                credits.extend(watched.map(|w| credit(w.shard)));
+                credits.extend(lock(&self.long).watches.get(&answer.id).map(|w| credit(w.shard)));
                 false
             }
             Ok(ResponseBody::WatchStarted { .. }) => {
@@ -391,6 +413,8 @@ struct ServerFrames {
     waiting: VecDeque<ShardResponse>,
     /// Counts `waiting`.
     memory: Vec<ResponseMemory>,
+    /// The times of responses in `waiting`, if the client is a node.
+    stages: BTreeMap<u64, StageTimes>,
     frame_bytes_max: usize,
 }
 
@@ -408,11 +432,16 @@ impl Stream for ServerFrames {
             if got == 0 {
                 return Poll::Ready(None);
             }
+            let now = Instant::now();
             // The first one has waited longest.
             if let Some(first) = this.batches.first() {
-                observe(&this.session.ctx.metrics.reply, first.left_at.elapsed());
+                observe(&this.session.ctx.metrics.reply, now - first.left_at);
             }
             for batch in this.batches.drain(..) {
+                this.session.records.finish(&batch, now);
+                if this.session.is_member {
+                    this.stages.extend(batch.stages.into_iter().map(|it| (it.id, it)));
+                }
                 this.waiting.extend(batch.answers);
                 this.memory.push(batch.memory);
             }
@@ -430,7 +459,7 @@ impl ServerFrames {
     fn next_frame(&mut self) -> ServerFrame {
         let mut answers = Vec::with_capacity(self.waiting.len());
         let (mut bytes, mut done) = (0, 0);
-        let mut credits = Vec::new();
+        let (mut credits, mut stages) = (Vec::new(), Vec::new());
         while let Some(answer) = self.waiting.front() {
             let size = response_bytes(answer);
             if bytes + size > self.frame_bytes_max && !answers.is_empty() {
@@ -442,6 +471,7 @@ impl ServerFrames {
             }
             bytes += size;
             done += usize::from(self.session.on_response(&answer, &mut credits));
+            stages.extend(self.stages.remove(&answer.id));
             answers.push(encode_answer(answer));
         }
         if self.waiting.is_empty() {
@@ -449,7 +479,7 @@ impl ServerFrames {
         }
         self.session.in_flight.fetch_sub(done, Ordering::SeqCst);
         self.session.ctx.credit(credits);
-        ServerFrame { answers }
+        ServerFrame { answers, stages }
     }
 
     fn too_large(&self, answer: &ShardResponse, size: usize) -> Failure {

@@ -25,6 +25,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
+use crate::diagnostics::Api;
 use crate::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
 use crate::mutex::lock;
 use crate::rpc::access::Login;
@@ -49,11 +50,13 @@ impl subjects_server::Subjects for Services {
         let (login, all) = (login_of(&request)?, self.ctx.subjects.buffered().clone());
         let subscriber =
             Arc::new(GrpcSubscriber { login: login.clone(), all, state: Mutex::default() });
+        let mut connection = SubjectConnection::new(self.ctx.subjects.clone());
+        connection.set_requester(login.requester(), Api::Grpc);
         let reader = Reader {
             login,
             protected: self.ctx.subjects.protected(),
             ctx: self.ctx.clone(),
-            connection: SubjectConnection::new(self.ctx.subjects.clone()),
+            connection,
             subscriber: subscriber.clone(),
             subscriptions: std::collections::BTreeMap::new(),
             reads_denied: request.metadata().contains_key(READS_DENIED),

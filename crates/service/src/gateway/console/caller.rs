@@ -56,6 +56,11 @@ impl Caller {
         Ok(self.client.keyspace(name).on_behalf_of(&user))
     }
 
+    /// Returns a client, and the user whom it must name to the service `Diagnostics`.
+    pub(super) fn as_viewer(&self) -> Result<(&Client, Option<String>), ApiError> {
+        Ok((&self.client, self.login.as_ref().map(Login::name_for_relay).transpose()?.flatten()))
+    }
+
     pub(super) fn jobs(&self) -> Result<Jobs, ApiError> {
         if let Some(login) = &self.login {
             login.check_root(CALL)?;

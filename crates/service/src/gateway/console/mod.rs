@@ -4,6 +4,7 @@
 //! Everything below `/api/` goes through [`guard`], so that pages of other sites can neither read
 //! nor change anything. Text of users reaches the page as JSON and is shown as text.
 
+mod activity;
 mod caller;
 mod error;
 mod escape;
@@ -43,6 +44,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/", "text/html; charset=utf-8", include_str!("../../../console/index.html")),
     ("/console/style.css", "text/css; charset=utf-8", include_str!("../../../console/style.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("../../../console/icon.svg")),
+    ("/console/activity.js", SCRIPT, include_str!("../../../console/activity.js")),
     ("/console/api.js", SCRIPT, include_str!("../../../console/api.js")),
     ("/console/cluster.js", SCRIPT, include_str!("../../../console/cluster.js")),
     ("/console/dom.js", SCRIPT, include_str!("../../../console/dom.js")),
@@ -57,6 +59,8 @@ const FILES: &[(&str, &str, &str)] = &[
 pub(crate) fn routes(live: Arc<Live>) -> Router {
     let api = Router::new()
         .route("/api/login", post(caller::log_in).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)))
+        .route("/api/activity", get(activity::list))
+        .route("/api/close-client", post(activity::close))
         .route("/api/cluster", get(cluster))
         .route("/api/keys", post(keys::list))
         .route("/api/key", post(keys::get))

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_base::{Epoch, Failure};
 use atoll_cluster::routing::as_follower_read;
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use atoll_wire::etcd::etcdserverpb as pb;
+use atoll_wire::v1::StageTimes;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -26,17 +27,20 @@ use tonic::codegen::http;
 use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT};
 use super::range::Plan;
 use super::{Etcd, LEADER_METADATA, check};
+use crate::diagnostics::{Api, Call, Record, Requester};
 use crate::driver::{Attached, Batch, NodeContext, observe};
 use crate::rpc::access::Remote;
 use crate::rpc::deadline::{GRPC_TIMEOUT, timeout_in};
 use crate::rpc::etcd::translate::{self, KEYSPACE_METADATA};
 use crate::rpc::frames::{is_plain, one_message};
 use crate::rpc::in_flight::InFlightGuard;
+use crate::rpc::recorded::{Began, set_name, traceparent};
 use crate::rpc::response::{Whole, grpc_head};
 use crate::rpc::service::{CallBatch, Service};
 use crate::rpc::stream::IncomingCall;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+const CALL: Call = Call { api: Api::Etcd, name: "KV.Range", waits: false };
 /// Limit on batched reads per node. Further ones take the general path, which queues them.
 const READS_MAX: usize = 4096;
 
@@ -73,6 +77,15 @@ impl ResponseQueue {
 struct Waiting {
     call: IncomingCall,
     plan: Plan,
+    record: Record,
+}
+
+impl Waiting {
+    /// The general path makes a record of its own, which includes the time so far.
+    fn fall_back(mut self, service: &Service) {
+        self.call.head.extensions.insert(Began(self.record.began()));
+        service.spawn(self.call, ());
+    }
 }
 
 /// A slab with reusable indexes.
@@ -131,7 +144,7 @@ impl Reads {
         &mut self,
         head: &http::request::Parts,
         message: Bytes,
-    ) -> Option<(Arc<EtcdStore>, Plan, RequestBody)> {
+    ) -> Option<(Arc<EtcdStore>, Plan, RequestBody, Arc<Requester>)> {
         // Scanning the few headers is faster than two lookups.
         let mut names = head.headers.keys().map(http::HeaderName::as_str);
         if names.any(|name| matches!(name, KEYSPACE_METADATA | LEADER_METADATA)) {
@@ -140,16 +153,14 @@ impl Reads {
         let wire = pb::RangeRequest::decode(message).ok()?;
         check::range(&wire).ok()?;
         let end = translate::range_end(&wire.key, wire.range_end.clone());
-        if !self.remote.may_read(&head.headers, &wire.key, &end) {
-            return None;
-        }
+        let requester = self.remote.reader(&head.headers, &wire.key, &end)?;
         if self.store.is_none() {
             self.store = self.etcd.default_store();
         }
         let store = self.store.clone().filter(|store| store.reads_locally())?;
         let plan = Plan::new(wire);
         let body = as_follower_read(&plan.single_request()?)?;
-        Some((store, plan, body))
+        Some((store, plan, body, requester))
     }
 
     fn submit(&mut self, service: &Service) {
@@ -170,21 +181,26 @@ impl Reads {
     /// Falls back to the general path.
     fn fall_back(&mut self, number: u64, service: &Service) {
         if let Some(waiting) = self.take(number) {
-            service.spawn(waiting.call, ());
+            waiting.fall_back(service);
         }
     }
 
-    fn finish(&mut self, answer: ShardResponse, service: &Service) {
-        let Some(Waiting { call, plan }) = self.take(answer.id) else { return };
+    fn finish(
+        &mut self,
+        answer: ShardResponse,
+        (stages, times): (StageTimes, (Instant, Instant)),
+        service: &Service,
+    ) {
+        let Some(mut waiting) = self.take(answer.id) else { return };
         let Some(store) = &self.store else { return };
-        match response(store, &plan, answer.body) {
-            Some(response) => {
-                service.handled.count(RANGE, tonic::Code::Ok);
-                // Fails only if the client has cancelled the call.
-                let _ = Whole::new(&response).send(grpc_head(), call.respond);
-            }
-            None => service.spawn(call, ()),
-        }
+        waiting.record.on_response(&answer.body, stages);
+        let Some(response) = response(store, &waiting.plan, answer.body) else {
+            return waiting.fall_back(service);
+        };
+        waiting.record.finish_direct(times);
+        service.handled.count(RANGE, tonic::Code::Ok);
+        // Fails only if the client has cancelled the call.
+        let _ = Whole::new(&response).send(grpc_head(), waiting.call.respond);
     }
 
     fn detach(&mut self) {
@@ -206,7 +222,8 @@ impl CallBatch for Reads {
         let is_whole = call.body.rest.is_end_stream();
         let message = if is_whole { one_message(&piece) } else { None };
         call.body.first = Some(piece);
-        let Some((store, plan, body)) = message.and_then(|m| self.plan(&call.head, m)) else {
+        let Some((store, plan, body, requester)) = message.and_then(|m| self.plan(&call.head, m))
+        else {
             return Some(call);
         };
         if self.count.fetch_add(1, Relaxed) >= READS_MAX {
@@ -217,15 +234,19 @@ impl CallBatch for Reads {
         let origin = self.queue.get_or_insert_with(|| ResponseQueue::open(ctx)).origin;
         let timeout = call.head.headers.get(GRPC_TIMEOUT);
         let timeout = timeout.and_then(|t| timeout_in(t.as_bytes())).unwrap_or(Duration::MAX);
+        let (began, headers) = (Instant::now(), &call.head.headers);
+        set_name(&requester.connection, headers);
+        let record = Record::new(requester, CALL, began).traced(|| traceparent(headers));
+        let record = record.sending(store.shard, &body);
         self.batch.push(ShardRequest {
             origin,
             id: self.waiting.next(),
             shard: store.shard,
             epoch: Epoch::ZERO,
-            deadline: ctx.now().after(timeout.min(LOCAL_READ_TIMEOUT)),
+            deadline: ctx.clock.at(began).after(timeout.min(LOCAL_READ_TIMEOUT)),
             body,
         });
-        self.waiting.add(Waiting { call, plan });
+        self.waiting.add(Waiting { call, plan, record });
         None
     }
 
@@ -238,11 +259,15 @@ impl CallBatch for Reads {
         while let Some(queue) = &mut self.queue {
             match queue.answers.poll_recv(cx) {
                 Poll::Pending => break,
-                Poll::Ready(Some(batch)) => {
+                Poll::Ready(Some(mut batch)) => {
+                    let now = Instant::now();
                     if let Some(store) = &self.store {
-                        observe(&store.ctx.metrics.reply, batch.left_at.elapsed());
+                        observe(&store.ctx.metrics.reply, now - batch.left_at);
                     }
-                    batch.answers.into_iter().for_each(|answer| self.finish(answer, service));
+                    for answer in std::mem::take(&mut batch.answers) {
+                        let measured = (batch.stages_of(answer.id), (batch.left_at, now));
+                        self.finish(answer, measured, service);
+                    }
                 }
                 // The node closed the queue.
                 Poll::Ready(None) => {

@@ -25,6 +25,7 @@ use super::info::Info;
 use super::jetstream::{Queue, Request};
 use super::parser::{Operation, ProtocolError, line, parse};
 use super::{HANDSHAKE_TIMEOUT, handshake};
+use crate::diagnostics::Api;
 use crate::driver::{
     NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
 };
@@ -238,6 +239,7 @@ impl Connection {
             while let Some(used) = self.take(&buffer).await? {
                 buffer.advance(used);
             }
+            self.login.remote().connection.watches.store(self.subscriptions.len() as u64, Relaxed);
             self.connection.end_batch().await;
             if read >= read_bytes {
                 read_bytes = (read_bytes * 2).min(READ_BYTES_MAX);
@@ -252,6 +254,7 @@ impl Connection {
         let Some((text, line_bytes)) = line(bytes)? else { return Ok(None) };
         let operation = parse(text)?;
         if let Operation::Connect(options) = operation {
+            handshake::set_name(&self.login, options);
             let login = handshake::log_in(&self.login, options).await;
             self.login = login.map_err(|failure| self.not_admitted(failure))?;
             *lock(&self.client.login) = self.login.clone();
@@ -308,6 +311,7 @@ impl Connection {
     /// Checks that the client is a user.
     fn admit(&mut self) -> Result<(), Ended> {
         self.login.check_user("nats").map_err(|failure| self.not_admitted(failure))?;
+        self.connection.set_requester(self.login.requester(), Api::Nats);
         self.is_admitted = true;
         Ok(())
     }

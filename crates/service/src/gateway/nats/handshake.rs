@@ -76,6 +76,14 @@ impl Handshake {
     }
 }
 
+/// Names the connection after the options of CONNECT: by its name, or else by its library.
+pub(super) fn set_name(login: &Login, options: &[u8]) {
+    let options: serde_json::Value = serde_json::from_slice(options).unwrap_or_default();
+    let field = |name| options[name].as_str().filter(|text| !text.is_empty());
+    let name = field("name").or_else(|| field("lang")).unwrap_or_default();
+    login.remote().connection.set_name(|| name.as_bytes());
+}
+
 /// Returns the login that the options of CONNECT stand for.
 pub(super) async fn log_in(login: &Login, options: &[u8]) -> Result<Login, Failure> {
     let Credentials { user, pass, auth_token } =

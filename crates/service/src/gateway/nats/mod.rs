@@ -27,6 +27,7 @@ pub(super) use self::info::advertised;
 use self::connection::Connection;
 use self::jetstream::{Dispatchers, Session};
 use super::accept::accept_all;
+use crate::diagnostics::Port;
 
 /// How long a client may take for TLS, and then for its login.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,9 +51,11 @@ pub(super) async fn serve(
                 Ok((stream, login, info)) => {
                     let (queue, requests) = jetstream::queue();
                     let ctx = &handshake.access.ctx;
+                    let remote = login.remote().clone();
                     let connection = Connection::new(ctx, stream, login, info, queue);
                     let session = Session::new(dispatchers, connection.client());
-                    tokio::join!(connection.run(stop), session.run(requests)).0
+                    let served = remote.serve(Port::Nats, Box::pin(connection.run(stop)));
+                    tokio::join!(served, session.run(requests)).0.unwrap_or(Ok(()))
                 }
                 Err(error) => Err(error.into()),
             };

@@ -15,6 +15,7 @@ use tonic::body::Body;
 use super::body::Revocable;
 use super::rules::{Call, Need, ROOT, Rule, grpc_rule};
 use super::{Access, Login, Stage};
+use crate::diagnostics::WatchGuard;
 use crate::rpc::etcd::refusal;
 use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 use crate::rpc::frames::peek;
@@ -98,13 +99,25 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
+    let watch = admit_watch(&call.login, call.uri.path())?;
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
-    let trailers = async {
+    let trailers = async move {
+        let _watch = watch;
         let mut trailers = HeaderMap::new();
         Some(responses_end.await.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
     };
     let response = service(Request::from_parts(head, body)).await;
     Ok(response.map(|body| OutgoingBody::Other(Body::new(Revocable::new(body, trailers)))))
+}
+
+/// Counts a call that is one watch. The service of etcd's watches counts those itself.
+fn admit_watch(login: &Login, path: &str) -> Result<Option<WatchGuard>, Status> {
+    if path != "/atoll.v1.Kv/Watch" && !path.ends_with("/Observe") {
+        return Ok(None);
+    }
+    let requester = login.requester();
+    let guard = requester.admit_watch(None).map_err(|failure| status(login, path, &failure))?;
+    Ok(Some(guard.listed(&requester.connection)))
 }
 
 /// Delays a call on a node that has just started (ACCESS-4).

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Denied, Level, Secret};
@@ -18,6 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::login::after_scheme;
 use super::rules::{HttpRule, http_rule};
 use super::{Access, Login, Remote, Stage};
+use crate::diagnostics::{Api, Call, ObservedCall, Record, Scope};
 
 const METRICS: &str = "/metrics";
 
@@ -56,14 +58,25 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
     if let Err(failure) = checked {
         return refused(&failure);
     }
-    request.extensions_mut().insert(login);
-    let response = next.run(request).await;
+    request.extensions_mut().insert(login.clone());
+    let response = match rule {
+        HttpRule::Public => next.run(request).await,
+        _ => run_recorded(&login, request, next).await,
+    };
     let Some(rights_changed) = rights_changed else { return response };
     let end = async {
         rights_changed.await;
         None
     };
     response.map(|body| axum::body::Body::new(super::body::Revocable::new(body, end)))
+}
+
+/// The console polls, so only its requests to shards are recorded.
+async fn run_recorded(login: &Login, request: Request, next: Next) -> Response {
+    let call = Call { api: Api::Console, name: "Request", waits: false };
+    login.remote().connection.set_name(|| b"console");
+    let record = Record::new(login.requester(), call, Instant::now());
+    ObservedCall::run(record, Scope::EachRequest, next.run(request), |_, _| None).await
 }
 
 /// Makes `/metrics` require a role, unless that is empty. Both ports attach the `Login` before.

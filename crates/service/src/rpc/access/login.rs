@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use super::audit::{Audit, Entry};
 use super::token::{self, Token};
 use super::{Access, Stage};
+use crate::diagnostics::{Connection, Port, Requester, Role};
 use crate::mutex::lock;
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
@@ -32,7 +33,7 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 /// The remote end of a connection.
 pub(crate) struct Remote {
     pub(crate) access: Arc<Access>,
-    address: String,
+    pub(crate) connection: Arc<Connection>,
     identity: TlsIdentity,
     /// Caches the last verified token: nearly all connections have one caller.
     last: Mutex<Option<Identified>>,
@@ -58,11 +59,12 @@ pub(super) struct Caller {
     pub(super) user: Option<String>,
     pub(super) rights: Arc<Rights>,
     pub(super) mode: AuthMode,
+    pub(super) requester: Arc<Requester>,
 }
 
 impl Caller {
     fn is_node(&self) -> bool {
-        *self.rights == Rights::of_level(Level::Node)
+        self.rights.level() == Level::Node
     }
 }
 
@@ -73,15 +75,42 @@ impl Remote {
         identity: TlsIdentity,
     ) -> Arc<Self> {
         let address = address.map(|address| address.to_string()).unwrap_or_default();
-        Arc::new(Self { access, address, identity, last: Mutex::default() })
+        let connection = access.ctx.diagnostics.clients.connection(address);
+        Arc::new(Self { access, connection, identity, last: Mutex::default() })
+    }
+
+    /// Runs the task of the connection, which is listed meanwhile. Returns `None` if an operator or
+    /// a limit has closed it.
+    pub(crate) async fn serve<T>(&self, port: Port, task: impl Future<Output = T>) -> Option<T> {
+        let clients = &self.access.ctx.diagnostics.clients;
+        let _listed = clients.list(&self.connection, port);
+        if self.access.auth().is_ok_and(|auth| auth.mode == AuthMode::On) {
+            clients.limit_anonymous(port);
+        }
+        tokio::select! {
+            biased;
+            ended = task => Some(ended),
+            () = self.connection.closed() => None,
+        }
+    }
+
+    /// Returns the sender of a request with these headers, without a user if they name none.
+    pub(crate) fn requester(&self, headers: &HeaderMap) -> Arc<Requester> {
+        self.requester_of(token_in(headers))
+    }
+
+    fn requester_of(&self, token: Option<&HeaderValue>) -> Arc<Requester> {
+        let diagnostics = &self.access.ctx.diagnostics;
+        let unknown = |_| Requester::new(diagnostics, &self.connection, None, Role::Limited);
+        self.caller(token).map_or_else(unknown, |caller| caller.requester.clone())
     }
 
     /// Returns the same connection with a certificate that names no user.
     pub(crate) fn without_name(self: &Arc<Self>) -> Arc<Self> {
         let TlsIdentity::Named(_) = self.identity else { return self.clone() };
-        let (access, address) = (self.access.clone(), self.address.clone());
+        let (access, connection) = (self.access.clone(), self.connection.clone());
         let identity = TlsIdentity::Named(String::new());
-        Arc::new(Self { access, address, identity, last: Mutex::default() })
+        Arc::new(Self { access, connection, identity, last: Mutex::default() })
     }
 
     /// Returns the credentials of a request with these headers.
@@ -101,14 +130,18 @@ impl Remote {
         self.identity == TlsIdentity::Anonymous && !self.access.tls_allow_anonymous
     }
 
-    /// Returns whether a read of etcd's default keyspace is allowed. Logs nothing.
-    pub(crate) fn may_read(&self, headers: &HeaderMap, start: &[u8], end: &KeyEnd) -> bool {
+    /// Returns the sender of a read of etcd's default keyspace, if it is allowed. Logs nothing.
+    pub(crate) fn reader(
+        &self,
+        headers: &HeaderMap,
+        start: &[u8],
+        end: &KeyEnd,
+    ) -> Option<Arc<Requester>> {
         if self.access.stage() < Stage::Confirmed {
-            return false;
+            return None;
         }
-        let keyspace = &self.access.etcd_keyspace;
-        let caller = self.caller(token_in(headers));
-        caller.is_ok_and(|caller| caller.rights.allows(Action::Read, keyspace, start, end))
+        let (keyspace, caller) = (&self.access.etcd_keyspace, self.caller(token_in(headers)).ok()?);
+        caller.rights.allows(Action::Read, keyspace, start, end).then(|| caller.requester.clone())
     }
 
     fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<Caller>, Failure> {
@@ -129,6 +162,7 @@ impl Remote {
             return Ok(known.caller.clone());
         }
         let caller = Arc::new(self.identify(&auth, token, known.map(|known| &*known.caller))?);
+        caller.requester.admit()?;
         *last = Some(Identified { token: token.map(Box::from), auth, caller: caller.clone() });
         Ok(caller)
     }
@@ -141,11 +175,19 @@ impl Remote {
         before: Option<&Caller>,
     ) -> Result<Caller, Failure> {
         let mode = auth.mode;
-        let level =
-            |level, mode| Caller { user: None, rights: Rights::of_level(level).into(), mode };
+        let caller = |user: Option<&str>, rights: Arc<Rights>, mode| {
+            let role = match (rights.level(), mode) {
+                (Level::Node, _) => Role::Node,
+                (Level::User, AuthMode::On) => Role::Limited,
+                _ => Role::Unlimited,
+            };
+            let requester =
+                Requester::new(&self.access.ctx.diagnostics, &self.connection, user, role);
+            Caller { user: user.map(str::to_owned), rights, mode, requester }
+        };
+        let level = |level, mode| caller(None, Rights::of_level(level).into(), mode);
         let user = |name: &str| {
-            let rights = self.access.rights_of(auth, name, auth.users.get(name)?);
-            Some(Caller { user: Some(name.to_owned()), rights, mode })
+            Some(caller(Some(name), self.access.rights_of(auth, name, auth.users.get(name)?), mode))
         };
         let refused = |text: &str| Failure::new(Code::Unauthenticated, text);
         let is_node_token = |token| {
@@ -223,6 +265,16 @@ impl Login {
         self.caller().ok()?.user.clone()
     }
 
+    /// Returns the sender of the call, for its record.
+    pub(crate) fn requester(&self) -> Arc<Requester> {
+        self.remote.requester_of(self.token.as_ref())
+    }
+
+    /// Returns the connection that the call has come on.
+    pub(crate) fn remote(&self) -> &Arc<Remote> {
+        &self.remote
+    }
+
     /// Returns the credentials of the same connection with this token.
     pub(crate) fn with_token(&self, token: &Secret) -> Self {
         let token = token.expose().parse().unwrap_or(HeaderValue::from_static("malformed"));
@@ -248,8 +300,10 @@ impl Login {
             "" => TlsIdentity::Plain,
             name => TlsIdentity::Named(name.to_owned()),
         };
-        let (access, address) = (self.remote.access.clone(), self.remote.address.clone());
-        let remote = Arc::new(Remote { access, address, identity, last: Mutex::default() });
+        let access = self.remote.access.clone();
+        let connection =
+            access.ctx.diagnostics.clients.connection(self.remote.connection.address.clone());
+        let remote = Arc::new(Remote { access, connection, identity, last: Mutex::default() });
         let relayed = Self { remote, token: None };
         relayed.caller()?;
         Ok(relayed)
@@ -477,7 +531,7 @@ impl Login {
             TlsIdentity::Named(name) => name,
             _ => "",
         };
-        Entry { user: user.unwrap_or(certified), address: &self.remote.address, call }
+        Entry { user: user.unwrap_or(certified), address: &self.remote.connection.address, call }
     }
 }
 

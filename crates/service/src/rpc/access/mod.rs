@@ -28,6 +28,7 @@ mod session;
 mod subjects;
 mod token;
 mod verified;
+mod viewer;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -45,6 +46,7 @@ pub(crate) use self::leases::in_order;
 pub(crate) use self::login::{Login, Remote};
 pub(crate) use self::session::{SessionAccess, Verdict};
 use self::verified::Verified;
+pub(crate) use self::viewer::Viewer;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 use crate::mutex::lock;

@@ -90,6 +90,8 @@ pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
         // Their handlers check the keys.
         "/api/keys" | "/api/key" | "/api/history" | "/api/edit" | "/api/watch" | "/api/locks"
         | "/api/streams" => HttpRule::User,
+        // The service `Diagnostics` checks the user.
+        "/api/activity" | "/api/close-client" => HttpRule::User,
         "/api/jobs" => HttpRule::Root,
         _ => return None,
     })
@@ -114,6 +116,8 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
         ("atoll.v1.Streams", _) => streams(method)?,
         ("atoll.v1.Subjects", "Open") => Stream(USER),
         ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch" | "Load") => Unary(ROOT),
+        // The service shows and closes only what belongs to the user.
+        ("atoll.v1.Diagnostics", "Inspect" | "CloseClient") => Unary(USER),
         ("atoll.v1.Admin", "Moves") => Stream(ROOT),
         ("atoll.v1.Admin", _) => Unary(admin(method)?),
         ("grpc.health.v1.Health", "Check" | "Watch") => Rule::Public,

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use super::Stage;
 use super::leases::left_out;
 use super::login::{Caller, Login};
+use crate::diagnostics::Requester;
 
 const CALL: &str = "/atoll.v1.Session/Open";
 const KEY_BYTES_SHOWN: usize = 48;
@@ -44,6 +45,11 @@ pub(crate) enum Verdict {
 impl SessionAccess {
     pub(crate) fn new(login: Login) -> Self {
         Self { stage: login.stage(), caller: login.caller(), login }
+    }
+
+    /// Returns the sender of the session's requests; `None` while the node is starting.
+    pub(crate) fn requester(&self) -> Option<&Arc<Requester>> {
+        self.caller.as_ref().ok().map(|caller| &caller.requester)
     }
 
     /// Returns false when the session must end.

@@ -55,7 +55,7 @@ pub(crate) const METHODS: &[(&str, &[&str])] = &[
     ("/etcdserverpb.Auth/RoleRevokePermission", &["auth/role/revoke"]),
 ];
 
-static SCHEMA: LazyLock<DescriptorPool> = LazyLock::new(|| {
+pub(crate) static SCHEMA: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(atoll_wire::DESCRIPTORS).expect("the schema was compiled by this build")
 });
 

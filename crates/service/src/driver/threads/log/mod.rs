@@ -23,6 +23,7 @@ use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::work::LogJob;
+use crate::mutex::lock;
 
 /// Idle time before log maintenance runs.
 const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
@@ -110,6 +111,7 @@ impl Worker {
     }
 
     fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {
+        *lock(&self.ctx.log_synced_at) = Instant::now();
         let metrics = &self.ctx.metrics;
         observe(&metrics.log_write, took.saturating_sub(written.sync_time));
         observe(&metrics.fsync, written.sync_time);

@@ -32,6 +32,7 @@ use self::catch_up::{CatchUpWatch, blank, builder, ended, keys};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
 use super::{Call, Etcd, LEADER_METADATA};
+use crate::diagnostics::WatchGuard;
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused};
@@ -108,6 +109,7 @@ struct Open {
     /// The catch-up task.
     task: Option<JoinHandle<()>>,
     call: Arc<Call>,
+    _listed: WatchGuard,
 }
 
 impl Open {
@@ -306,6 +308,11 @@ impl Watches {
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
+            // Only a watch outside the shared feed takes a place in the shard.
+            let share = match self.login.requester().admit_watch(None) {
+                Ok(share) => share,
+                Err(failure) => return self.refuse(id, failure.message).await,
+            };
             let watch = match builder(&self.call, &open.params, from).start().await {
                 Ok(watch) => watch,
                 Err(failure) => return self.not_started(id, &failure).await,
@@ -313,7 +320,11 @@ impl Watches {
             self.send(created).await?;
             let from = watch.from().values().next().copied().unwrap_or_default();
             open.params.position.advance(from.prev());
-            open.start_task(open.catch_up_watch().run(watch));
+            let task = open.catch_up_watch().run(watch);
+            open.start_task(async move {
+                task.await;
+                drop(share);
+            });
         }
         self.open.insert(id, open);
         Ok(())
@@ -338,6 +349,7 @@ impl Watches {
             fragment_bytes_max: request.fragment.then_some(self.bytes_max),
             task: None,
             call: self.call.clone(),
+            _listed: WatchGuard::default().listed(&self.login.remote().connection),
         }
     }
 

@@ -22,9 +22,10 @@ use super::inbox::{Inbox, deny};
 use super::queue::{Request, Requests};
 use super::receiver::{PullRequest, Receiver};
 use super::{messages, streams};
+use crate::diagnostics::{self, Api, ObservedCall, Record, Scope};
 use crate::jetstream_code::JsCode;
 use crate::mutex::lock;
-use crate::rpc::access::Stage;
+use crate::rpc::access::{Login, Stage};
 
 /// How long the advisory of a termination may hold up the other requests of its connection.
 const ADVISORY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +42,25 @@ const SEARCHES: [&str; 5] = [
     "$JS.API.STREAM.MSG.GET.",
 ];
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The names of calls in the slow log and in metrics: how their subjects go on after `$JS.API`.
+const CALLS: [&str; 16] = [
+    "ACK",
+    "CONSUMER.MSG.NEXT",
+    "DIRECT.GET",
+    "STREAM.MSG.GET",
+    "STREAM.MSG.DELETE",
+    "STREAM.INFO",
+    "STREAM.CREATE",
+    "STREAM.UPDATE",
+    "STREAM.DELETE",
+    "STREAM.PURGE",
+    "STREAM",
+    "CONSUMER.INFO",
+    "CONSUMER.CREATE",
+    "CONSUMER.DELETE",
+    "CONSUMER",
+    "INFO",
+];
 /// How long an ordered consumer outlives its subscription. Some clients delete it themselves, and
 /// report an error if it is gone.
 const UNSUBSCRIBED_IDLE_MS: u64 = 2000;
@@ -102,11 +122,7 @@ impl Session {
                     if !may_overtake(subject, body, &acks) {
                         self.settle(std::mem::take(&mut acks)).await;
                     }
-                    if !SEARCHES.iter().any(|it| subject.starts_with(it)) {
-                        self.on_call(envelope, body).await;
-                    } else if timeout(SEARCH_TIMEOUT, self.on_call(envelope, body)).await.is_err() {
-                        self.inbox(envelope).inspect(|it| it.status(503));
-                    }
+                    recorded(&login, envelope, self.on_call_in_time(envelope, body)).await;
                     self.client.outbox.flush();
                 }
                 // Faster than the node's lookup, which also needs a response of every shard.
@@ -123,6 +139,14 @@ impl Session {
             }
         }
         self.settle(acks).await;
+    }
+
+    async fn on_call_in_time(&mut self, envelope: Envelope<'_>, body: &[u8]) {
+        if !SEARCHES.iter().any(|it| envelope.subject.starts_with(it)) {
+            self.on_call(envelope, body).await;
+        } else if timeout(SEARCH_TIMEOUT, self.on_call(envelope, body)).await.is_err() {
+            self.inbox(envelope).inspect(|it| it.status(503));
+        }
     }
 
     fn inbox(&self, envelope: Envelope<'_>) -> Option<Inbox> {
@@ -157,7 +181,7 @@ impl Session {
                 }
                 Ok::<_, ApiError>((consumer, refused))
             };
-            let settled = settled.await;
+            let settled = recorded(&call.login, acks[0].0, settled).await;
             for (envelope, ack) in &acks {
                 match (&settled, self.inbox(*envelope), ack.next) {
                     (Ok((_, refused)), Some(inbox), _) if Some(ack.verdict) == *refused => {
@@ -292,6 +316,15 @@ impl Session {
             deny(&self.client, "Publish", envelope.subject);
         }
     }
+}
+
+/// Runs and records a call. Acknowledgements that are settled together are one call.
+async fn recorded<T>(login: &Login, envelope: Envelope<'_>, call: impl Future<Output = T>) -> T {
+    let subject = envelope.subject.trim_start_matches("$JS.").trim_start_matches("API.");
+    let name = CALLS.into_iter().find(|name| subject.starts_with(name)).unwrap_or("Other");
+    let kind = diagnostics::Call { api: Api::Nats, name, waits: false };
+    let record = Record::new(login.requester(), kind, envelope.arrived_at.into_std());
+    ObservedCall::run(record, Scope::WholeCall, call, |_, of_shard| of_shard).await
 }
 
 /// Whether a call need not wait for the commit of the acknowledgements before it: a pull request

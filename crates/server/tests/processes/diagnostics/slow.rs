@@ -1,0 +1,105 @@
+//! `atoll cluster slow`, its log lines, and the metric of latencies.
+
+use std::path::PathBuf;
+
+use atoll_client::ShardId;
+
+use super::*;
+use crate::auth::enable;
+use crate::auth::nats::{connect as connect_nats, exchange, login_line};
+use crate::harness::{Ports, http_get};
+
+/// Starts a cluster. A node's disk is slow while [`switch`] exists.
+async fn start(nodes: usize, settings: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(nodes, &[&["--election-timeout=2s"], settings].concat());
+    let (source, library) = (cluster.folder().join("slow.c"), cluster.folder().join("slow.so"));
+    std::fs::write(&source, include_str!("slow_sync.c")).expect("a file");
+    let mut cc = std::process::Command::new("cc");
+    let built = cc.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(built.expect("Rust's linker is a C compiler").success());
+    for node in cluster.all() {
+        let variables =
+            [("LD_PRELOAD", library.clone()), ("SLOW_SYNC_WHILE", switch(&cluster, node))];
+        let variables = variables.map(|(name, path)| (name.to_owned(), path.display().to_string()));
+        cluster.set_variables(node, variables.into());
+    }
+    cluster.start_all();
+    cluster.ready().await;
+    cluster
+}
+
+fn switch(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.folder().join(format!("slow-{node}"))
+}
+
+fn ms(request: &Value, stage: &str) -> f64 {
+    request[format!("{stage}_ms")].as_f64().expect("a time")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
+    let mut ports = Ports::new();
+    let nats_address = format!("127.0.0.1:{}", ports.reserve());
+    let mut cluster = start(1, &[&format!("--nats-listen={nats_address}")]).await;
+    let root = enable(&cluster).await;
+    root.stream("app/mail").create_with_subjects(Default::default(), &["mail"]).await.unwrap();
+    let library = connect(&cluster, "app", "billing").await.keyspace("default");
+    let caller = Caller::log_in(&cluster.client_address(1), "app").await;
+    open_etcd(&caller).await;
+    let (mut nats, _) = connect_nats(&nats_address);
+    assert_eq!(exchange(&mut nats, &format!("{}SUB r 1\r\nPING\r\n", login_line("app"))), "PONG");
+
+    std::fs::write(switch(&cluster, 1), "").unwrap();
+    library.put("app/a\nfake line\x1b[0m", "secret value").await.unwrap();
+    caller.put("app/grpc").await.unwrap();
+    etcd_put(&caller, "app/etcd").await.unwrap();
+    assert!(exchange(&mut nats, "PUB mail r 2\r\nhi\r\n").starts_with("MSG r"));
+    root.keyspace("default").put("private", "").await.unwrap();
+    std::fs::remove_file(switch(&cluster, 1)).unwrap();
+
+    for (api, call, keys) in [
+        ("library", "Put", r"app/a\nfake line"),
+        ("grpc", "Kv.Put", "app/grpc"),
+        ("etcd", "KV.Put", "app/etcd"),
+        ("nats", "Publish", "stream app/mail"),
+    ] {
+        let has_keys = |it: &Value| it["keys"].as_str().is_some_and(|it| it.starts_with(keys));
+        let it = find(&cluster, "app", "cluster slow", |it| it["api"] == api && has_keys(it)).await;
+        assert!(it["call"] == call && it["user"] == "app" && ms(&it, "disk") >= 390.0, "{it}");
+        assert!(api != "library" || it["name"] == "billing", "{it}");
+        assert!(api != "grpc" || it["request_bytes"].as_u64() > Some(100_000), "{it}");
+        let (_, metrics) = http_get(&cluster.http_address(1), "/metrics").unwrap();
+        let count = format!(r#"atoll_request_duration_seconds_count{{api="{api}",call="{call}"}}"#);
+        assert!(metrics.contains(&count), "{count} in {metrics}");
+    }
+    find(&cluster, "root", "cluster slow", |it| it["keys"] == "private").await;
+    assert!(list(&cluster, "app", "cluster slow").await.iter().all(|it| it["keys"] != "private"));
+    assert!(list(&cluster, "guest", "cluster slow").await.iter().all(|it| it["user"] == "guest"));
+    let log = cluster.node(1).said();
+    let line = log.lines().find(|line| line.contains("fake line")).expect("a line");
+    assert!(line.contains("slow request") && line.contains("disk_ms="), "{line}");
+    assert!(!log.contains("secret value") && !log.contains('\x1b'), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_request_is_listed_once_with_the_stages_of_the_leader() {
+    let cluster = start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    cluster.lead(&client, 1, ShardId(2)).await;
+    let follower = Caller::anonymous(&cluster.client_address(2));
+    follower.put("first").await.unwrap();
+    let is_put = |key| move |it: &Value| it["keys"] == key;
+
+    [2, 3].into_iter().for_each(|node| std::fs::write(switch(&cluster, node), "").unwrap());
+    follower.put("slow-followers").await.unwrap();
+    std::fs::write(switch(&cluster, 1), "").unwrap();
+    follower.put("all-slow").await.unwrap();
+    cluster.all().for_each(|node| std::fs::remove_file(switch(&cluster, node)).unwrap());
+
+    let it = find(&cluster, "", "cluster slow", is_put("slow-followers")).await;
+    assert!(ms(&it, "consensus") > ms(&it, "disk"), "{it}");
+    let mut all = list(&cluster, "", "cluster slow").await;
+    all.retain(is_put("all-slow"));
+    let [it] = &all[..] else { panic!("{all:?}") };
+    assert!(ms(it, "disk") >= 300.0 && it["client"].as_str().unwrap().starts_with("2-"), "{it}");
+}

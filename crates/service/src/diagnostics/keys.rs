@@ -1,0 +1,209 @@
+//! The keys, the size and the name of a request to a shard.
+
+use atoll_base::ShardId;
+use atoll_cluster::catalog::region::Region;
+use atoll_cluster::{Catalog, LeaderlessOp, RequestBody, StreamQuery};
+use atoll_state_machine::pull_op::PullOp;
+use atoll_state_machine::{Description, KeyEnd, LockOp, Op, StreamOp, Target, TxnOp, TxnStep};
+use atoll_wire::v1 as pb;
+use bytes::Bytes;
+
+/// Longer keys are shortened before they are kept.
+const KEY_BYTES_MAX: usize = 256;
+
+/// The first key, range or stream of a request.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Keys {
+    shard: ShardId,
+    start: Bytes,
+    end: KeyEnd,
+    is_stream: bool,
+    is_shortened: bool,
+}
+
+/// What a request to a shard is about.
+#[derive(Default)]
+pub(super) struct Summary {
+    pub(super) keys: Option<Keys>,
+    pub(super) is_write: bool,
+    /// Roughly the bytes of its keys, values and messages.
+    pub(super) bytes: u64,
+}
+
+impl Keys {
+    pub(super) fn range(shard: ShardId, start: &Bytes, end: &KeyEnd) -> Self {
+        Self {
+            shard,
+            start: start.clone(),
+            end: end.clone(),
+            is_stream: false,
+            is_shortened: false,
+        }
+    }
+
+    fn key(shard: ShardId, key: &Bytes) -> Self {
+        Self::range(shard, key, &KeyEnd::Single)
+    }
+
+    pub(super) fn stream(shard: ShardId, name: &Bytes) -> Self {
+        Self { is_stream: true, ..Self::key(shard, name) }
+    }
+
+    /// Returns a copy of bounded size, which keeps no request in memory.
+    pub(super) fn detached(&self) -> Self {
+        let mut is_shortened = self.is_shortened;
+        let mut copy = |key: &Bytes| {
+            is_shortened |= key.len() > KEY_BYTES_MAX;
+            Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
+        };
+        let start = copy(&self.start);
+        let end = match &self.end {
+            KeyEnd::Until(end) => KeyEnd::Until(copy(end)),
+            other => other.clone(),
+        };
+        Self { start, end, is_shortened, ..*self }
+    }
+
+    /// Names the keyspace. Leaves the keys out if they must not be stored in `region`.
+    pub(super) fn describe(&self, catalog: &Catalog, region: Option<&Region>) -> pb::RequestKeys {
+        let id = catalog.shard(self.shard).map(|at| at.record.descriptor.keyspace);
+        let name = match id.and_then(|id| catalog.keyspace_name(id)) {
+            _ if self.shard == ShardId::SYSTEM => "system",
+            name => name.unwrap_or_default(),
+        };
+        let partitioned = catalog.stream_in(name);
+        let keyspace = partitioned.map_or(name, |(keyspace, _)| keyspace).to_owned();
+        let policy = id.and_then(|id| catalog.region_policy(id));
+        if name.is_empty() || policy.is_some_and(|policy| !policy.allows(region)) {
+            return pb::RequestKeys { keyspace, incomplete: true, ..Default::default() };
+        }
+        let keys = match partitioned {
+            Some((_, stream)) => Self::stream(self.shard, stream).detached(),
+            None => self.detached(),
+        };
+        let end = match keys.end {
+            KeyEnd::Single => None,
+            KeyEnd::Until(end) => Some(end),
+            KeyEnd::ToEnd => Some(Bytes::new()),
+        };
+        let (stream, incomplete) = (keys.is_stream, keys.is_shortened);
+        pb::RequestKeys { keyspace, start: keys.start, end, stream, incomplete }
+    }
+}
+
+impl Summary {
+    pub(super) fn of(shard: ShardId, body: &RequestBody) -> Self {
+        let read =
+            |keys: Keys| Self { bytes: keys.start.len() as u64, keys: Some(keys), is_write: false };
+        match body {
+            RequestBody::Command(command) => Self::of_command(shard, &command.op.describe()),
+            // Gateways read this key to learn the shard's revision.
+            RequestBody::Get { key, .. } if key[..] == [0] => Self::default(),
+            // Every client reads the catalog.
+            _ if shard == ShardId::SYSTEM => Self::default(),
+            RequestBody::Get { key, .. }
+            | RequestBody::KeyHistory { key, .. }
+            | RequestBody::Lock { lock: key } => read(Keys::key(shard, key)),
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+                read(Keys::range(shard, &query.start, &query.end))
+            }
+            RequestBody::Stream(query) => {
+                query.stream().map(|name| read(Keys::stream(shard, name))).unwrap_or_default()
+            }
+            RequestBody::Leaderless(request) => Self {
+                keys: match request.op.plain() {
+                    LeaderlessOp::Write(all) | LeaderlessOp::ExpiringWrite(all, _) => {
+                        all.first().map(|it| Keys::range(shard, it.key(), &it.end()))
+                    }
+                    op => op.ranges().first().map(|(start, end)| Keys::range(shard, start, end)),
+                },
+                is_write: request.op.is_write(),
+                bytes: match request.op.plain() {
+                    LeaderlessOp::Write(all) | LeaderlessOp::ExpiringWrite(all, _) => {
+                        all.iter().map(|it| it.cost() as u64).sum()
+                    }
+                    _ => 0,
+                },
+            },
+            _ => Self::default(),
+        }
+    }
+
+    fn of_command(shard: ShardId, command: &Description<'_>) -> Self {
+        let (keys, bytes) = match command.target {
+            Target::Shard => (None, 0),
+            Target::Put(put) => (Some(Keys::key(shard, &put.key)), put.key.len() + put.value.len()),
+            Target::Delete(it) => (Some(Keys::range(shard, &it.key, &it.end)), it.key.len()),
+            Target::Txn(txn) | Target::Part(txn) => (first_keys(shard, txn), txn_bytes(txn)),
+            Target::Name(name) => (Some(Keys::key(shard, name)), name.len()),
+            Target::Stream(name) => (Some(Keys::stream(shard, name)), name.len()),
+        };
+        let conditional = command.conditional_messages.iter().map(|it| &it.message);
+        let messages: u64 = command.messages.iter().chain(conditional).map(|it| it.cost()).sum();
+        Self { keys, is_write: true, bytes: bytes as u64 + messages }
+    }
+}
+
+fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
+    let step = txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
+        TxnStep::Put(put) => Some(Keys::key(shard, &put.key)),
+        TxnStep::Delete(delete) => Some(Keys::range(shard, &delete.key, &delete.end)),
+        TxnStep::Range(query) => Some(Keys::range(shard, &query.start, &query.end)),
+        TxnStep::Stream(step) => Some(Keys::stream(shard, step.stream())),
+        TxnStep::Txn(inner) => first_keys(shard, inner),
+    });
+    step.or_else(|| txn.first_key().map(|key| Keys::key(shard, key)))
+}
+
+fn txn_bytes(txn: &TxnOp) -> usize {
+    let bytes = |step: &TxnStep| match step {
+        TxnStep::Put(put) => put.key.len() + put.value.len(),
+        TxnStep::Delete(delete) => delete.key.len(),
+        TxnStep::Range(query) => query.start.len(),
+        TxnStep::Stream(atoll_state_machine::StreamStep::Publish { message, .. }) => {
+            message.cost() as usize
+        }
+        TxnStep::Stream(step) => step.stream().len(),
+        TxnStep::Txn(inner) => txn_bytes(inner),
+    };
+    txn.then.iter().chain(&txn.otherwise).map(bytes).sum()
+}
+
+/// The name of a request of a session; `None` for watches and for what no application asks for.
+pub(super) fn name_of(shard: ShardId, body: &RequestBody) -> Option<&'static str> {
+    Some(match body {
+        RequestBody::Command(command) => name_of_op(&command.op),
+        _ if shard == ShardId::SYSTEM => return None,
+        RequestBody::Get { .. } => "Get",
+        RequestBody::Range { .. } | RequestBody::ExpiringRange { .. } => "Range",
+        RequestBody::KeyHistory { .. } | RequestBody::AsOf { .. } => "History",
+        RequestBody::Check { .. } | RequestBody::Reserve(_) => "Txn",
+        RequestBody::KeepAlive { .. } => "KeepAlive",
+        RequestBody::Lease { .. } | RequestBody::Leases { .. } => "ShowLease",
+        RequestBody::Lock { .. } | RequestBody::Locks { .. } => "ShowLock",
+        RequestBody::Stream(StreamQuery::Deliveries { .. }) => "Consume",
+        RequestBody::Stream(_) => "ReadStream",
+        RequestBody::Leaderless(request) if request.op.is_write() => "LeaderlessWrite",
+        RequestBody::Leaderless(_) => "LeaderlessRead",
+        _ => return None,
+    })
+}
+
+fn name_of_op(op: &Op) -> &'static str {
+    match op {
+        Op::Put(_) | Op::ExpiringPut(..) => "Put",
+        Op::Delete(_) => "Delete",
+        Op::Txn(_) | Op::Intent(_) | Op::CommitOnce(_) => "Txn",
+        Op::Guarded(guarded) => name_of_op(&guarded.op),
+        Op::Load(_) | Op::LoadLease(_) => "Load",
+        Op::Lease(_) => "Lease",
+        Op::Lock(LockOp::Acquire(_)) => "Acquire",
+        Op::Lock(_) => "Lock",
+        Op::Stream(StreamOp::Publish { .. } | StreamOp::Pull { op: PullOp::Publish(_), .. }) => {
+            "Publish"
+        }
+        Op::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. }) => "Ack",
+        Op::Stream(_) => "Stream",
+        _ => "Other",
+    }
+}

@@ -1,0 +1,37 @@
+//! What a node records for operators: slow requests, latencies, traces, clients, hot keys, events.
+//!
+//! A request is recorded once, by the node that its client is connected to. Each gateway makes the
+//! same [`Record`], and [`Record::finish`] passes it to everything else.
+//!
+//! ```text
+//!   sessions, batched reads ───────────────────────┐             ┌─> clients (rates, leases)
+//!                                                  ├─> Record ───┼─> latency, hot_keys
+//!   gRPC, etcd, NATS, console ─> observed_call ────┘             └─> slow_log, traces
+//!                                (sees what the internal client sends)
+//!   deletions, changes of the catalog ─> changes ─> events <─ leaders, peers
+//! ```
+//!
+//! Invariants:
+//! - DIAGNOSTICS-1 Every table has a fixed bound, and no label of a metric comes from a client.
+//! - DIAGNOSTICS-2 No value is recorded, and no key on a node that its region policy excludes.
+
+mod changes;
+mod clients;
+mod events;
+mod hot_keys;
+mod keys;
+mod latency;
+mod observed_call;
+mod record;
+mod slow_log;
+mod state;
+mod traces;
+mod watch_shares;
+
+pub(crate) use self::clients::{Api, Connection, Port};
+pub(crate) use self::events::Kind;
+pub(crate) use self::hot_keys::caller_of;
+pub(crate) use self::observed_call::{Background, ObservedCall, Scope, SharedWork};
+pub(crate) use self::record::{Call, Record};
+pub(crate) use self::state::{Diagnostics, Requester, Role};
+pub(crate) use self::watch_shares::WatchGuard;

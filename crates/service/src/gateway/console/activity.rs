@@ -1,0 +1,56 @@
+//! Slow requests, hot keys, clients and events, from the service `Diagnostics`.
+
+use std::sync::Arc;
+
+use atoll_client::diagnostics::{self, to_json};
+use atoll_wire::v1 as pb;
+use axum::extract::State;
+use axum::response::Json;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::escape::escape;
+use super::{Caller, Live};
+
+/// Rows of each table.
+const ROWS_MAX: u32 = 20;
+
+#[derive(Deserialize)]
+pub(super) struct Connection {
+    node: u64,
+    connection: u64,
+}
+
+pub(super) async fn list(
+    State(live): State<Arc<Live>>,
+    caller: Caller,
+) -> Result<Json<Value>, ApiError> {
+    let _permit = live.reads.acquire().await;
+    let (client, viewer) = caller.as_viewer()?;
+    let (slow, clients, hot_keys, events) = (true, true, true, true);
+    let request = pb::InspectRequest {
+        slow,
+        clients,
+        hot_keys,
+        events,
+        limit: ROWS_MAX,
+        viewer,
+        ..Default::default()
+    };
+    Ok(Json(to_json(&diagnostics::inspect(client, request).await?, escape)))
+}
+
+pub(super) async fn close(
+    caller: Caller,
+    Json(Connection { node, connection }): Json<Connection>,
+) -> Result<Json<Value>, ApiError> {
+    let (client, viewer) = caller.as_viewer()?;
+    diagnostics::close_client(
+        client,
+        None,
+        pb::CloseClientRequest { node, connection, viewer, forwarded: false },
+    )
+    .await?;
+    Ok(Json(json!({})))
+}

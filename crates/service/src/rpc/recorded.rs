@@ -1,0 +1,91 @@
+//! Makes the record of a gRPC call.
+
+use std::sync::LazyLock;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use atoll_transport::limits::CLIENT_NAME;
+use atoll_transport::node_token::MEMBER_METADATA;
+use foldhash::HashMap;
+use tonic::codegen::http::header::USER_AGENT;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::{Code, Status};
+
+use super::access::Remote;
+use super::etcd::methods::SCHEMA;
+use crate::diagnostics::{Api, Call, Connection, Record, Role, Scope};
+
+/// Methods that wait for another client, or whose work takes long by its nature.
+const WAITING: [&str; 6] = ["Lock", "Campaign", "Acquire", "Authenticate", "Compact", "Consume"];
+const WAITING_SERVICES: [&str; 5] = ["Admin", "Auth", "Cluster", "Jobs", "Maintenance"];
+
+/// When a call began that has already waited elsewhere, as an extension of its request.
+#[derive(Clone, Copy)]
+pub(crate) struct Began(pub(crate) Instant);
+
+/// Each method by its path. Only these names become labels (DIAGNOSTICS-1).
+static CALLS: LazyLock<HashMap<String, (Call, Scope)>> = LazyLock::new(|| {
+    let services = SCHEMA.services().filter(|it| it.name() != "Diagnostics");
+    let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
+    let call = |method: prost_reflect::MethodDescriptor| {
+        let service = method.parent_service();
+        let api = match service.full_name() {
+            "atoll.v1.Session" => Api::Library,
+            name if name.starts_with("atoll.") => Api::Grpc,
+            _ => Api::Etcd,
+        };
+        let name = format!("{}.{}", service.name(), method.name()).leak();
+        let waits = WAITING.contains(&method.name()) || WAITING_SERVICES.contains(&service.name());
+        let scope =
+            if method.is_server_streaming() { Scope::EachRequest } else { Scope::WholeCall };
+        (format!("/{}/{}", service.full_name(), method.name()), (Call { api, name, waits }, scope))
+    };
+    methods.map(call).collect()
+});
+
+/// Returns the record of a call, unless another node makes it for a client of its own.
+pub(super) fn begin<B>(remote: &Remote, request: &Request<B>) -> Option<(Record, Scope)> {
+    let (headers, connection) = (request.headers(), &remote.connection);
+    let requester = remote.requester(headers);
+    if requester.role == Role::Node && headers.contains_key(MEMBER_METADATA) {
+        connection.is_internal.store(true, Relaxed);
+        return None;
+    }
+    set_name(connection, headers);
+    let (call, scope) = *CALLS.get(request.uri().path())?;
+    let began = request.extensions().get().map_or_else(Instant::now, |Began(at)| *at);
+    if scope == Scope::EachRequest {
+        connection.count(call.api, (0, 0), began);
+    }
+    Some((Record::new(requester, call, began).traced(|| traceparent(headers)), scope))
+}
+
+/// Names a connection after the headers of its first request.
+pub(crate) fn set_name(connection: &Connection, headers: &HeaderMap) {
+    let name = || headers.get(CLIENT_NAME).or_else(|| headers.get(USER_AGENT));
+    connection.set_name(|| name().map_or(b"", |name| name.as_bytes()));
+}
+
+pub(crate) fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
+    headers.get("traceparent").map(|value| value.as_bytes())
+}
+
+/// The code of a response that is a failure. That of the last shard is more specific than gRPC's.
+pub(super) fn failure<B>(
+    response: &Response<B>,
+    of_shard: Option<&'static str>,
+) -> Option<&'static str> {
+    let code = Code::from_bytes(response.headers().get(Status::GRPC_STATUS)?.as_bytes());
+    Some(match code {
+        Code::Ok => return None,
+        _ if of_shard.is_some() => return of_shard,
+        Code::InvalidArgument => "invalid_argument",
+        Code::DeadlineExceeded => "deadline_exceeded",
+        Code::NotFound => "not_found",
+        Code::PermissionDenied => "permission_denied",
+        Code::Unauthenticated => "unauthenticated",
+        Code::ResourceExhausted => "overloaded",
+        Code::Unavailable => "unavailable",
+        _ => "failed",
+    })
+}
