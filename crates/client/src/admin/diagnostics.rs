@@ -6,7 +6,7 @@ mod json;
 use std::time::Duration;
 
 use atoll_api::KeyEnd;
-use atoll_base::{Code, Failure, Retry};
+use atoll_base::{Code, Failure};
 use atoll_transport::stub::v1::diagnostics_client::DiagnosticsClient;
 use atoll_wire::v1 as pb;
 use tonic::transport::Channel;
@@ -53,7 +53,8 @@ pub async fn inspect(
     for address in endpoints(client) {
         let send = |mut stub: Stub, it| async move { stub.inspect(it).await };
         result = call(client, &address, NODE_TIMEOUT * 3, request.clone(), send).await;
-        if !result.as_ref().is_err_and(|failure| failure.retry != Retry::Never) {
+        // A node of an older build refuses the unknown method, and the next one may be newer.
+        if !result.as_ref().is_err_and(|failure| failure.code != Code::InvalidArgument) {
             break;
         }
     }

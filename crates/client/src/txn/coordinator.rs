@@ -41,7 +41,7 @@ impl Inner {
         }
         let (caller, outcome) = oneshot::channel();
         let (open, request) = (Open::new(self), once.map(|(id, _)| id));
-        tokio::spawn(async move {
+        tokio::spawn(crate::rpc::observer::inherited(async move {
             let (inner, anchor) = (&open.inner, parts[0].key.clone());
             let mut coordinator = Coordinator::commit(id_guard.id, parts);
             if let Some(request) = request {
@@ -53,7 +53,7 @@ impl Inner {
             }
             inner.coordinate(&mut coordinator, deadline).await;
             drop(open);
-        });
+        }));
         outcome.await.map_err(|_| {
             let text = "the runtime ended while a transaction was being committed";
             Failure::new(Code::Indeterminate, text)

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use atoll_base::{Code, Happened, Role, ShardId};
+use atoll_base::{Happened, Role, ShardId};
 use atoll_client::observer::{OnResponse, Response};
 use atoll_cluster::{
     Catalog, Descriptor, LeaderlessOp, LeaderlessResult, RequestBody, ResponseBody,
 };
-use atoll_state_machine::pull_op::{PullOp, PullReply};
 use atoll_state_machine::{
     IntentReply, KeyEnd, LeaseOp, LeaseReply, Op, Reply, StreamOp, Target, TxnOp, TxnResult,
     TxnStep,
@@ -37,7 +36,6 @@ enum Change {
     /// A transaction, and the catalog before it.
     Catalog(Vec<TxnStep>, Arc<Catalog>),
     Keys(Keys),
-    Messages(Keys),
     Stream(Keys),
     /// The keys of a lease, which may be any of the shard.
     Lease(Keys),
@@ -78,9 +76,6 @@ fn change_of(op: &Op, shard: ShardId, diagnostics: &Diagnostics) -> Option<Chang
             Change::Catalog(txn.then.clone(), diagnostics.catalog())
         }
         Op::Stream(StreamOp::Delete { stream }) => Change::Stream(Keys::stream(shard, stream)),
-        Op::Stream(StreamOp::Pull { stream, op: PullOp::Remove { .. } }) => {
-            Change::Messages(Keys::stream(shard, stream))
-        }
         Op::Lease(LeaseOp::Revoke { .. }) => {
             Change::Lease(Keys::range(shard, &Bytes::new(), &KeyEnd::ToEnd))
         }
@@ -90,6 +85,15 @@ fn change_of(op: &Op, shard: ShardId, diagnostics: &Diagnostics) -> Option<Chang
             _ => return None,
         }),
     })
+}
+
+/// Adds the event of a call that has removed messages, with one command for each thousand.
+pub(super) fn on_purged(requester: &Requester, count: u64, keys: Option<&Keys>) {
+    if count >= DELETED_MIN {
+        let (diagnostics, text) = (&requester.diagnostics, format!("deleted {count} messages"));
+        let keys = keys.map(|keys| diagnostics.describe(keys));
+        diagnostics.events.add_change((Kind::Deletion, &text), Some(requester.describe()), keys);
+    }
 }
 
 /// The first range that a transaction may delete, or its first key if it deletes many.
@@ -127,8 +131,8 @@ impl Expected {
                     self.add_deletion(&format!("deleted {count} keys"), &keys);
                 }
             }
-            // After other failures the client repeats the command, and learns its outcome.
-            Err(it) if it.code == Code::DeadlineExceeded && it.happened != Happened::No => {}
+            // If a retry succeeds, it has an event of its own.
+            Err(failure) if failure.happened != Happened::No => {}
             _ => self.change = None,
         }
     }
@@ -139,7 +143,6 @@ impl Expected {
             Reply::Delete { deleted, .. } | Reply::Lease(LeaseReply::Ended { deleted, .. }) => {
                 (*deleted, "deleted")
             }
-            Reply::Pull(PullReply::Removed { count, .. }) => (*count, "deleted"),
             Reply::Txn { results, .. } | Reply::Intent(IntentReply::Committed { results, .. }) => {
                 (deleted_by(results), "deleted")
             }
@@ -157,9 +160,6 @@ impl Expected {
             Change::Stream(keys) => self.add_deletion("deleted a stream", &keys),
             _ if deleted < DELETED_MIN => {}
             Change::Keys(keys) => self.add_deletion(&format!("{verb} {deleted} keys"), &keys),
-            Change::Messages(keys) => {
-                self.add_deletion(&format!("{verb} {deleted} messages"), &keys)
-            }
             Change::Lease(keys) => {
                 let keys = pb::RequestKeys { incomplete: true, ..self.diagnostics.describe(&keys) };
                 let text = format!("revoked a lease with {deleted} keys");
@@ -195,11 +195,11 @@ impl Expected {
 impl Drop for Expected {
     fn drop(&mut self) {
         const UNKNOWN: &str = " (the outcome is unknown)";
-        match self.change.take().filter(|_| self.requester.is_some()) {
+        match self.change.take() {
             Some(Change::Catalog(steps, before)) => {
                 self.add_catalog_events(&steps, &before, UNKNOWN)
             }
-            Some(Change::Keys(keys) | Change::Messages(keys) | Change::Stream(keys)) => {
+            Some(Change::Keys(keys) | Change::Stream(keys)) => {
                 self.add_deletion(&format!("asked for a deletion{UNKNOWN}"), &keys);
             }
             Some(Change::Lease(_)) | None => {}

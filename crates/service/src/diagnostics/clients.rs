@@ -21,6 +21,11 @@ const LEASES_MAX: usize = 10_000;
 /// The time in which a connection that is to be closed can send its last responses.
 const CLOSE_GRACE: Duration = Duration::from_millis(200);
 
+/// The user of a caller with the credentials of a node.
+pub(super) const NODE: &str = "(node)";
+/// The user of a connection that several users have called on, such as that of a proxy.
+const SEVERAL: &str = "(several)";
+
 /// The protocol of a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Api {
@@ -54,8 +59,8 @@ pub(crate) struct Connection {
     pub(crate) address: String,
     since: Instant,
     name: OnceLock<String>,
-    /// Another node has opened it.
-    pub(crate) is_internal: AtomicBool,
+    /// Its calls claim to come from a member of the cluster.
+    pub(crate) claims_membership: AtomicBool,
     /// Watches and subscriptions.
     pub(crate) watches: AtomicU64,
     closing: Notify,
@@ -245,7 +250,7 @@ impl Clients {
             address,
             since,
             name: OnceLock::new(),
-            is_internal: AtomicBool::new(false),
+            claims_membership: AtomicBool::new(false),
             watches: AtomicU64::new(0),
             closing: Notify::new(),
             activity: Mutex::new(activity),
@@ -271,22 +276,28 @@ impl Clients {
         }
     }
 
-    /// Notes the user of a connection.
-    pub(super) fn set_user(&self, connection: &Connection, user: &str) {
-        let mut table = lock(&self.table);
-        if let Some(entry) = table.remove(connection.number) {
-            table.insert(Entry { user: user.to_owned(), ..entry });
-        }
+    /// The user of a listed connection.
+    pub(super) fn user_of(&self, connection: &Connection) -> String {
+        lock(&self.table).open.get(&connection.number).map(|it| it.user.clone()).unwrap_or_default()
     }
 
-    /// Closes a connection that would exceed the share of its new user.
-    pub(super) fn check_share(&self, connection: &Connection, user: &str) -> Result<(), Failure> {
+    /// Notes the user of a connection. Closes the connection if it exceeds the share of a user
+    /// who `is_limited`.
+    pub(super) fn set_user(
+        &self,
+        connection: &Connection,
+        user: &str,
+        is_limited: bool,
+    ) -> Result<(), Failure> {
         let mut table = lock(&self.table);
-        if table.open.get(&connection.number).is_none_or(|entry| entry.user == user) {
-            return Ok(());
-        }
-        let Some(entry) = table.remove(connection.number) else { return Ok(()) };
+        let Some(mut entry) = table.remove(connection.number) else { return Ok(()) };
+        let is_shared = !user.is_empty() && !entry.user.is_empty() && entry.user != user;
+        let user = if is_shared { SEVERAL } else { user };
         let used_up = table.used_up_share(entry.port, user, self.connections_max);
+        let used_up = used_up.filter(|_| is_limited && entry.user != user);
+        if used_up.is_none() {
+            entry.user = user.to_owned();
+        }
         table.insert(entry);
         let Some(share) = used_up else { return Ok(()) };
         connection.closing.notify_one();
@@ -308,7 +319,7 @@ impl Clients {
     /// The connections of clients, without those of other nodes.
     pub(crate) fn report(&self, node: NodeId) -> Vec<pb::ClientConnection> {
         let all: Vec<_> = (lock(&self.table).open.values())
-            .filter(|entry| !entry.connection.is_internal.load(Relaxed))
+            .filter(|entry| entry.user != NODE || !entry.connection.claims_membership.load(Relaxed))
             .map(|entry| (entry.connection.clone(), entry.user.clone()))
             .collect();
         let now = Instant::now();
@@ -333,8 +344,7 @@ mod tests {
             let open = std::iter::from_fn(|| {
                 let connection = clients.connection(String::new());
                 let listed = clients.list(&connection, Port::Client);
-                clients.check_share(&connection, user).ok()?;
-                clients.set_user(&connection, user);
+                clients.set_user(&connection, user, true).ok()?;
                 Some(listed)
             });
             open.collect::<Vec<_>>()

@@ -24,24 +24,27 @@ pub(crate) enum Scope {
 #[derive(Default)]
 struct Attempts {
     work: Work,
-    first_began: Option<Instant>,
+    /// Since when `work.time` is growing.
+    since: Option<Instant>,
     open: usize,
 }
 
 impl Attempts {
     fn begin(&mut self, shard: ShardId, body: &RequestBody) {
-        self.first_began.get_or_insert_with(Instant::now);
+        self.since.get_or_insert_with(Instant::now);
         self.open += 1;
         self.work.on_request(shard, body);
     }
 
     fn end(&mut self, response: Option<&Response>, stages: StageTimes) {
         self.open -= 1;
-        self.work.time = self.first_began.map(|it| it.elapsed()).unwrap_or_default();
         match response {
             Some(response) => self.work.on_response(response, stages),
             None => self.work.failure = Some(CANCELLED),
         }
+        let now = Instant::now();
+        self.work.time += now - self.since.unwrap_or(now);
+        self.since = (self.open > 0 || self.work.failure.is_some()).then_some(now);
     }
 }
 
@@ -88,7 +91,7 @@ impl Drop for Finish {
 
 fn finish(record: &mut Record, attempts: &mut Attempts) {
     record.work = std::mem::take(&mut attempts.work);
-    attempts.first_began = None;
+    attempts.since = None;
     record.finish(|| record.work.time, Instant::now());
     // The keys would keep their request in memory.
     record.work = Work::default();
@@ -106,7 +109,7 @@ impl Observer for ObservedCall {
         attempts.end(response, stages);
         response.inspect(|it| note_leases(&record.requester.connection, it));
         if self.scope == Scope::EachRequest && attempts.open == 0 {
-            record.began = attempts.first_began.unwrap_or(record.began);
+            record.began = Instant::now().checked_sub(attempts.work.time).unwrap_or(record.began);
             finish(record, attempts);
         }
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_base::{Code, ShardId};
 use atoll_client::observer::{OnResponse, Response, StageTimes};
 use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_state_machine::pull_op::PullReply;
 use atoll_state_machine::{Command, LeaseOp, LeaseReply, Op, Reply};
 use atoll_wire::v1 as pb;
 
@@ -32,11 +33,12 @@ pub(crate) struct Call {
 pub(super) struct Work {
     pub(super) summary: Summary,
     response_bytes: u64,
-    /// From the first request to a shard until the last response.
+    /// While a request to a shard was open, or the client paused before a retry.
     pub(super) time: Duration,
     /// The parts of `time` that the shards have reported, in microseconds: queue, disk, apply.
     stages: [u32; 3],
     waits: bool,
+    purged_messages: u64,
     /// The code of the last response, if that is a failure.
     pub(super) failure: Option<&'static str>,
 }
@@ -74,6 +76,10 @@ impl Work {
         self.failure = match response {
             Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => {
                 Some(failure.code.name())
+            }
+            Ok(ResponseBody::Command(Reply::Pull(PullReply::Removed { count, .. }))) => {
+                self.purged_messages += count;
+                None
             }
             Ok(body) => {
                 self.response_bytes += body.size();
@@ -153,6 +159,7 @@ impl Record {
         {
             diagnostics.hot_keys.add(keys, work.summary.is_write, requester.describe(), now);
         }
+        changes::on_purged(requester, work.purged_messages, work.summary.keys.as_ref());
         let describe = || self.describe(took, shard_time());
         if took >= diagnostics.slow_request_time && !call.waits && !work.waits {
             diagnostics.slow_log.add(describe(), now);

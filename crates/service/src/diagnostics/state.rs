@@ -8,7 +8,7 @@ use atoll_cluster::Catalog;
 use atoll_cluster::catalog::region::Region;
 use atoll_wire::v1 as pb;
 
-use super::clients::{Clients, Connection};
+use super::clients::{Clients, Connection, NODE};
 use super::events::Events;
 use super::hot_keys::HotKeys;
 use super::keys::Keys;
@@ -45,6 +45,8 @@ pub(crate) enum Role {
     Unlimited,
     /// It has the credentials of a node.
     Node,
+    /// The node is starting. The call waits, and gets its user later.
+    Pending,
 }
 
 /// A user on a connection.
@@ -115,7 +117,7 @@ impl Requester {
         user: Option<&str>,
         role: Role,
     ) -> Arc<Self> {
-        let user = user.unwrap_or(if role == Role::Node { "(node)" } else { "" }).to_owned();
+        let user = user.unwrap_or(if role == Role::Node { NODE } else { "" }).to_owned();
         Arc::new(Self {
             diagnostics: diagnostics.clone(),
             connection: connection.clone(),
@@ -129,12 +131,7 @@ impl Requester {
     /// # Errors
     /// `Overloaded` if the user has its share of connections. The connection is then closed.
     pub(crate) fn admit(&self) -> Result<(), Failure> {
-        let clients = &self.diagnostics.clients;
-        if self.role == Role::Limited {
-            clients.check_share(&self.connection, &self.user)?;
-        }
-        clients.set_user(&self.connection, &self.user);
-        Ok(())
+        self.diagnostics.clients.set_user(&self.connection, &self.user, self.role == Role::Limited)
     }
 
     /// Counts a watch that takes a place in a shard. Only a session knows its `shard`.
@@ -150,7 +147,11 @@ impl Requester {
     }
 
     pub(super) fn describe(&self) -> pb::Requester {
-        self.connection.describe(self.diagnostics.node, &self.user)
+        let Diagnostics { node, clients, .. } = &*self.diagnostics;
+        match self.role {
+            Role::Pending => self.connection.describe(*node, &clients.user_of(&self.connection)),
+            _ => self.connection.describe(*node, &self.user),
+        }
     }
 }
 

@@ -40,7 +40,7 @@ fn exporter(endpoint: &str) -> anyhow::Result<SpanExporter> {
     if let Some(other) = exporter_setting("PROTOCOL").filter(|it| it != "http/protobuf") {
         anyhow::bail!("the protocol is {other}, and only http/protobuf is supported");
     }
-    // Fails only if the provider is installed already.
+    #[allow(deprecated, reason = "the other provider needs a large C library")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || SpanExporter::builder().with_http();
     match builder().build() {

@@ -47,9 +47,12 @@ static CALLS: LazyLock<HashMap<String, (Call, Scope)>> = LazyLock::new(|| {
 pub(super) fn begin<B>(remote: &Remote, request: &Request<B>) -> Option<(Record, Scope)> {
     let (headers, connection) = (request.headers(), &remote.connection);
     let requester = remote.requester(headers);
-    if requester.role == Role::Node && headers.contains_key(MEMBER_METADATA) {
-        connection.is_internal.store(true, Relaxed);
-        return None;
+    if matches!(requester.role, Role::Node | Role::Pending) && headers.contains_key(MEMBER_METADATA)
+    {
+        connection.claims_membership.store(true, Relaxed);
+        if requester.role == Role::Node {
+            return None;
+        }
     }
     set_name(connection, headers);
     let (call, scope) = *CALLS.get(request.uri().path())?;

@@ -69,8 +69,16 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     };
     let taken: Vec<_> = std::iter::from_fn(|| log_in("app")).collect();
     assert_eq!(taken.len(), 36);
-    let _other = log_in("guest").expect("another user connects");
-    find(&cluster, "root", "clients", |it| it["apis"][0] == "nats" && it["user"] == "guest").await;
+    let mut other = log_in("guest").expect("another user connects");
+    let it =
+        find(&cluster, "root", "clients", |it| it["apis"][0] == "nats" && it["user"] == "guest")
+            .await;
+    // A publisher's cache of subscriptions must not keep the socket open.
+    assert_eq!(exchange(&mut other, "SUB news 1\r\nPING\r\n"), "PONG");
+    assert_eq!(exchange(&mut &taken[0], "PUB news 0\r\n\r\nPING\r\n"), "PONG");
+    let close = format!("clients --close {}", it["client"].as_str().unwrap());
+    assert_eq!(run(&cluster, "root", &close).await.0, 0);
+    std::io::read_to_string(other).expect("the connection ends");
 
     // Connections that never log in give way to those that do.
     let silent = async || {
@@ -83,14 +91,12 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
         idle.push(silent().await);
     }
     let app = connect(&cluster, "app", "watcher").await.keyspace("default");
-    let app = app.with_timeout(Duration::from_secs(5));
-    let mut watches = Vec::new();
-    let refusal = loop {
-        match app.watch(Keys::one("app/a")).start().await {
-            Ok(watch) => watches.push(watch),
-            Err(failure) => break failure,
-        }
-    };
+    let app = app.with_timeout(Duration::from_secs(2));
+    let watch = || app.watch(Keys::one("app/a")).start();
+    let patient = app.clone().with_timeout(LONG);
+    let all = (0..5000).map(|_| patient.watch(Keys::one("app/a")).start());
+    let mut watches = futures_util::future::try_join_all(all).await.unwrap();
+    let Err(refusal) = watch().await else { panic!("the share is exceeded") };
     assert!(refusal.message.contains("user app has 5000 watches"), "{refusal}");
     root.keyspace("default").watch(Keys::one("other")).start().await.unwrap();
     let all = list(&cluster, "root", "clients").await;
@@ -98,5 +104,5 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
         all.iter().filter(|it| it["name"] == "watcher").filter_map(|it| it["watches"].as_u64());
     assert_eq!(counts.sum::<u64>(), 5000);
     watches.pop();
-    app.watch(Keys::one("app/a")).start().await.unwrap();
+    patient.watch(Keys::one("app/a")).start().await.unwrap();
 }

@@ -4,6 +4,8 @@ use atoll_client::{Keys, NodeId, Previous, ShardId};
 
 use super::*;
 use crate::auth::enable;
+use crate::auth::nats::{connect as connect_nats, exchange};
+use crate::harness::Ports;
 
 fn says(text: &'static str) -> impl Fn(&Value) -> bool {
     move |it| it["text"].as_str().is_some_and(|it| it.contains(text))
@@ -46,6 +48,8 @@ async fn last_night_is_known_after_all_nodes_were_killed() {
     })
     .await;
     cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_node(1);
+    find(&cluster, "root", "cluster events", says("node 1 started")).await;
     cluster.start_all();
     cluster.ready().await;
 
@@ -74,4 +78,23 @@ async fn new_node_and_its_replica_are_events() {
     client.change_members(node).shard(ShardId(2)).add(atoll_client::Role::Voter).await.unwrap();
     find(&cluster, "", "cluster events --kind node", says("node 2 joined")).await;
     find(&cluster, "", "cluster events --kind move", says("from nodes 1 to nodes 1, 2")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn purge_of_many_commands_is_one_event() {
+    let mut ports = Ports::new();
+    let address = format!("127.0.0.1:{}", ports.reserve());
+    let cluster = Cluster::start(1, &[&format!("--nats-listen={address}")]).await;
+    let (mut nats, _) = connect_nats(&address);
+    let mut call = |before: &str, subject: &str, body: &str| {
+        exchange(&mut nats, &format!("{before}PUB {subject} r {}\r\n{body}\r\n", body.len()));
+        exchange(&mut nats, "")
+    };
+    let subscribe = "CONNECT {\"verbose\":false,\"name\":\"janitor\"}\r\nSUB r 1\r\n";
+    call(subscribe, "$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
+    assert!(call(&"PUB s 0\r\n\r\n".repeat(2499), "s", "").contains("2500"));
+    assert!(call("", "$JS.API.STREAM.PURGE.S", "").contains("2500"));
+    let it = find(&cluster, "", "cluster events", says("deleted 2500 messages")).await;
+    assert!(it["name"] == "janitor" && it["keys"] == "stream S", "{it}");
+    assert_eq!(list(&cluster, "", "cluster events --kind deletion").await.len(), 1);
 }

@@ -14,7 +14,7 @@ use super::Services;
 use super::kv::{invalid, refused};
 use crate::diagnostics::{Kind, caller_of};
 use crate::rpc::access::grpc::login_of;
-use crate::rpc::access::{Login, Viewer};
+use crate::rpc::access::{Login, Stage, Viewer};
 use crate::rpc::response::RpcResult;
 
 const LIMIT_DEFAULT: u32 = 100;
@@ -41,12 +41,11 @@ impl diagnostics_server::Diagnostics for Services {
             )));
         }
         let limit = if limit == 0 { LIMIT_DEFAULT } else { limit };
-        let mut all = self.own_records(&request, &login.viewer().map_err(refused)?);
+        let mut all = self.own_records(&request, &login.viewer(Stage::ReadOnly).map_err(refused)?);
         if !request.local {
-            request.viewer = login.name_for_relay().map_err(refused)?;
             // A key that is hot in the sum may be far from the top on each node.
             request.limit = limit.max(LIMIT_DEFAULT);
-            self.add_other_nodes(&request, &mut all).await;
+            self.add_other_nodes(&login, &request, &mut all).await;
         }
         Ok(Response::new(sorted(all, limit as usize)))
     }
@@ -60,7 +59,7 @@ impl diagnostics_server::Diagnostics for Services {
         let address =
             self.ctx.catalog.with(|it| Some(it.node(NodeId(node))?.client_address.clone()));
         let closed = if node == self.ctx.node.0 {
-            let viewer = login.viewer().map_err(refused)?;
+            let viewer = login.viewer(Stage::Confirmed).map_err(refused)?;
             self.ctx.diagnostics.clients.close(connection, |user| viewer.sees_user(user))
         } else if address.is_some() && !forwarded {
             let viewer = login.name_for_relay().map_err(refused)?;
@@ -110,12 +109,20 @@ impl Services {
         all
     }
 
-    async fn add_other_nodes(&self, request: &pb::InspectRequest, all: &mut pb::InspectResponse) {
+    async fn add_other_nodes(
+        &self,
+        login: &Login,
+        request: &pb::InspectRequest,
+        all: &mut pb::InspectResponse,
+    ) {
         let others: Vec<_> = self.ctx.catalog.with(|catalog| {
             let others = catalog.reachable_nodes().filter(|it| it.id != self.ctx.node);
             others.map(|it| (it.id.0, it.client_address.clone())).collect()
         });
-        let ask = others.iter().map(|(_, at)| inspect_node(&self.client, at, request.clone()));
+        let ask = others.iter().map(|(_, address)| async {
+            let request = pb::InspectRequest { viewer: login.name_for_relay()?, ..request.clone() };
+            inspect_node(&self.client, address, request).await
+        });
         for ((node, _), response) in others.iter().zip(join_all(ask).await) {
             match response {
                 Ok(theirs) => {

@@ -264,7 +264,8 @@ impl Session {
         let mut refused = Vec::new();
         let mut to_defer = Vec::new();
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
-        let (now, began) = (self.ctx.now(), Instant::now());
+        let began = Instant::now();
+        let now = self.ctx.clock.at(began);
         let requester = access.requester().filter(|it| !self.is_member || it.role != Role::Node);
         let mut requests = Vec::with_capacity(calls.len());
         for (call, bytes) in calls {

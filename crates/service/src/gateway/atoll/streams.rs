@@ -6,6 +6,7 @@ mod deliveries;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened};
+use atoll_client::observer::inherited;
 use atoll_client::{Appended, Consumer, Delivery, Keyspace, MessageReader, StreamPosition};
 use atoll_cluster::ReadFrom;
 use atoll_transport::call::{
@@ -362,20 +363,23 @@ fn settle(
     };
     let (token, delivery) = (ack.token, held.take(&ack)?);
     // A task, so that it goes on while the call waits for a slow reader.
-    let task = spawn(Scope::Isolated, async move {
-        let Some(delivery) = delivery else { return Ok(false) };
-        let settled = match nak {
-            None => delivery.ack().await,
-            Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
-        };
-        match settled {
-            Err(failure) if failure.code == Code::PreconditionFailed => {
-                tracing::debug!(%failure, "an acknowledgement was late");
-                Ok(false)
+    let task = spawn(
+        Scope::Isolated,
+        inherited(async move {
+            let Some(delivery) = delivery else { return Ok(false) };
+            let settled = match nak {
+                None => delivery.ack().await,
+                Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
+            };
+            match settled {
+                Err(failure) if failure.code == Code::PreconditionFailed => {
+                    tracing::debug!(%failure, "an acknowledgement was late");
+                    Ok(false)
+                }
+                other => other.map(|()| true),
             }
-            other => other.map(|()| true),
-        }
-    });
+        }),
+    );
     Ok(async move {
         let applied = task.await.map_err(|it| Failure::new(Code::Internal, it.to_string()))??;
         Ok(pb::StreamConfirmation { token, applied })

@@ -14,7 +14,7 @@ use super::escape::escape;
 use super::{Caller, Live};
 
 /// Rows of each table.
-const ROWS_MAX: u32 = 20;
+const ROWS_MAX: u32 = 10;
 
 #[derive(Deserialize)]
 pub(super) struct Connection {

@@ -53,8 +53,14 @@ pub(super) async fn serve(
                     let ctx = &handshake.access.ctx;
                     let remote = login.remote().clone();
                     let connection = Connection::new(ctx, stream, login, info, queue);
-                    let session = Session::new(dispatchers, connection.client());
-                    let served = remote.serve(Port::Nats, Box::pin(connection.run(stop)));
+                    let client = connection.client();
+                    let session = Session::new(dispatchers, client.clone());
+                    let served = async {
+                        let ended = remote.serve(Port::Nats, Box::pin(connection.run(stop))).await;
+                        // Publishers may still hold the buffer, and with it the socket.
+                        client.outbox.disconnected();
+                        ended
+                    };
                     tokio::join!(served, session.run(requests)).0.unwrap_or(Ok(()))
                 }
                 Err(error) => Err(error.into()),

@@ -101,7 +101,10 @@ impl Remote {
 
     fn requester_of(&self, token: Option<&HeaderValue>) -> Arc<Requester> {
         let diagnostics = &self.access.ctx.diagnostics;
-        let unknown = |_| Requester::new(diagnostics, &self.connection, None, Role::Limited);
+        let unknown = |failure: Failure| {
+            let role = if failure.code == Code::NoLeader { Role::Pending } else { Role::Limited };
+            Requester::new(diagnostics, &self.connection, None, role)
+        };
         self.caller(token).map_or_else(unknown, |caller| caller.requester.clone())
     }
 
@@ -303,6 +306,7 @@ impl Login {
         let access = self.remote.access.clone();
         let connection =
             access.ctx.diagnostics.clients.connection(self.remote.connection.address.clone());
+        connection.set_name(|| b"(relayed)");
         let remote = Arc::new(Remote { access, connection, identity, last: Mutex::default() });
         let relayed = Self { remote, token: None };
         relayed.caller()?;

@@ -7,13 +7,18 @@ use atoll_client::diagnostics::end_of;
 use atoll_cluster::auth::{Action, Check, Level};
 use atoll_wire::v1 as pb;
 
+use super::Stage;
 use super::login::{Caller, Login};
 
 /// The rights of a caller at one time.
 pub(crate) struct Viewer(Arc<Caller>);
 
 impl Login {
-    pub(crate) fn viewer(&self) -> Result<Viewer, Failure> {
+    /// The stage is checked here too, because a node may ask for a user (ACCESS-4).
+    pub(crate) fn viewer(&self, needed: Stage) -> Result<Viewer, Failure> {
+        if self.stage() < needed {
+            return Err(self.access().unconfirmed());
+        }
         self.caller().map(Viewer)
     }
 }

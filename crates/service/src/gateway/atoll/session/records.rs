@@ -10,6 +10,9 @@ use crate::diagnostics::{Record, Requester};
 use crate::driver::Batch;
 use crate::mutex::lock;
 
+/// A larger table is freed after its burst of calls.
+const CAPACITY_KEPT: usize = 512;
+
 /// Records by the id of their call. They are bounded like the calls.
 #[derive(Default)]
 pub(super) struct Records(Mutex<HashMap<u64, Record>>);
@@ -32,6 +35,9 @@ impl Records {
                 record.on_response(&answer.body, batch.stages_of(answer.id));
                 record.finish_direct((batch.left_at, now));
             }
+        }
+        if records.is_empty() && records.capacity() > CAPACITY_KEPT {
+            *records = HashMap::default();
         }
     }
 }

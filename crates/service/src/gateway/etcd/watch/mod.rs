@@ -48,6 +48,9 @@ const PROGRESS_REQUESTS_MAX: usize = 1024;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
 const NO_LEADER_CHECKS_MAX: u32 = 7;
+/// How long a new watch waits for its user's share.
+const SHARE_WAIT: Duration = Duration::from_secs(30);
+const SHARE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
 
@@ -309,7 +312,7 @@ impl Watches {
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
             // Only a watch outside the shared feed takes a place in the shard.
-            let share = match self.login.requester().admit_watch(None) {
+            let share = match self.take_share().await {
                 Ok(share) => share,
                 Err(failure) => return self.refuse(id, failure.message).await,
             };
@@ -328,6 +331,18 @@ impl Watches {
         }
         self.open.insert(id, open);
         Ok(())
+    }
+
+    /// Waits a while for the user's share: after a restart many watches resume at once, and each
+    /// needs it only until it has caught up.
+    async fn take_share(&self) -> Result<WatchGuard, Failure> {
+        let (requester, end) = (self.login.requester(), Instant::now() + SHARE_WAIT);
+        loop {
+            match requester.admit_watch(None) {
+                Err(_) if Instant::now() < end => tokio::time::sleep(SHARE_RETRY_PAUSE).await,
+                result => return result,
+            }
+        }
     }
 
     fn opened(&self, watch: i64, keys: Keys, request: &pb::WatchCreateRequest) -> Open {
