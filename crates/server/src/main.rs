@@ -1,6 +1,7 @@
 //! The `atoll` binary.
 
 mod allocator;
+mod backtrace;
 mod help;
 
 use std::process::ExitCode;
@@ -25,6 +26,7 @@ enum Cli {
 }
 
 fn main() -> ExitCode {
+    backtrace::print_on_panic();
     let cli = Cli::from_arg_matches(&program().get_matches()).unwrap_or_else(|error| error.exit());
     // A job's next task allocates its sort buffer before a delayed purge would free the last one.
     let is_job = matches!(cli, Cli::Client(atoll_cli::Command::Job(_)));
