@@ -5,8 +5,8 @@ use atoll_client::{Auth, AuthChange, Client};
 use crate::exit::Problem;
 use crate::output::note;
 
-/// Names the roles with permissions in a keyspace that was just created or dropped. A failed lookup
-/// only omits the note.
+/// Names the roles with permissions in a keyspace that was just created or dropped, and the users
+/// whose JetStream is there. A failed lookup only omits the notes.
 pub(crate) async fn note_roles(client: &Client, keyspace: &str) {
     // Only a caller that may read the roles has any in its catalog.
     let Ok(catalog) = client.newest_catalog().await else { return };
@@ -17,6 +17,12 @@ pub(crate) async fn note_roles(client: &Client, keyspace: &str) {
             "warning: roles with permissions in any keyspace named {keyspace}: {}; see atoll role list",
             roles.join(", ")
         );
+    }
+    let users = catalog.auth().users.iter();
+    let users = users.filter(|(_, it)| it.jetstream_keyspace.as_deref() == Some(keyspace));
+    let users: Vec<_> = users.map(|(name, _)| name.as_str()).collect();
+    if !users.is_empty() {
+        note!("users whose JetStream is in any keyspace named {keyspace}: {}", users.join(", "));
     }
 }
 

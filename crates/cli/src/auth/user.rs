@@ -1,12 +1,13 @@
 //! `user`: users, their passwords and their roles.
 
-use atoll_client::{AuthChange, Code};
+use atoll_client::{AuthChange, ClusterFormat, Code};
+use atoll_cluster::auth::{Check, JETSTREAM_DEFAULT};
 use clap::{Args, Subcommand};
 
 use super::{NewPasswordArgs, apply, hash, report};
 use crate::connect::{ConnectArgs, check_user_name};
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, print_line, table};
+use crate::output::{Format, note, print_line, table};
 
 /// `atoll user`.
 #[derive(Args)]
@@ -39,6 +40,13 @@ enum UserCommand {
     Grant(UserRole),
     /// Revoke a role from a user
     Revoke(UserRole),
+    /// Choose the keyspace of a user's JetStream streams and buckets; moves no data
+    Jetstream {
+        #[command(flatten)]
+        user: UserName,
+        /// Name of the keyspace; every user begins with `default`
+        keyspace: String,
+    },
     /// List users and their roles
     List(ConnectArgs),
     /// Delete a user
@@ -84,6 +92,9 @@ impl UserArgs {
                 let done = format!("user {user} deleted");
                 apply(&connect, done, AuthChange::DeleteUser { user }).await
             }
+            UserCommand::Jetstream { user: UserName { name: user, connect }, keyspace } => {
+                set_jetstream_keyspace(&connect, user, &keyspace).await
+            }
             UserCommand::List(connect) => list(&connect).await.map(|()| Ended::Success),
         }
     }
@@ -107,17 +118,55 @@ async fn set_password(
     apply(connect, done, AuthChange::SetPassword { user, password }).await
 }
 
+async fn set_jetstream_keyspace(
+    connect: &ConnectArgs,
+    user: String,
+    keyspace: &str,
+) -> Result<Ended, Problem> {
+    let client = connect.client().await?;
+    let auth = client.auth().await?;
+    client.catalog().format().require(ClusterFormat::V4, "JetStream keyspaces of users")?;
+    let rights = auth.rights_of(auth.user(&user)?);
+    let done = format!("JetStream of {user} is in keyspace {keyspace}");
+    let change = AuthChange::SetJetStreamKeyspace { user: user.clone(), keyspace: keyspace.into() };
+    let response = client.change_auth(&change).await?;
+    let (catalog, old) = (client.catalog(), rights.jetstream_keyspace());
+    if catalog.keyspace(keyspace).is_none() {
+        note!("warning: keyspace {keyspace} does not exist; JetStream is refused until it does");
+    }
+    if (Check { rights: &rights, keyspace }).member().is_err() {
+        note!("warning: {user} has no permission in keyspace {keyspace}; see atoll role grant");
+    }
+    if old != keyspace && catalog.stream_subjects().iter().any(|(name, _)| name.0 == old) {
+        note!("the streams of keyspace {old} stay there, and keep their subjects");
+    }
+    report(&done, &response, connect.output)
+}
+
 async fn list(connect: &ConnectArgs) -> Result<(), Problem> {
-    let mut rows = table(["user", "password", "roles"]);
-    for (name, user) in &connect.client().await?.auth().await?.users {
+    let auth = connect.client().await?.auth().await?;
+    let has_keyspaces = auth.users.values().any(|it| it.jetstream_keyspace.is_some());
+    let mut rows = match has_keyspaces {
+        true => table(["user", "password", "roles", "jetstream"]),
+        false => table(["user", "password", "roles"]),
+    };
+    for (name, user) in &auth.users {
         let has_password = !user.password.hash.expose().is_empty();
         let roles: Vec<&str> = user.roles.iter().map(String::as_str).collect();
         if connect.output == Format::Json {
-            print_line(
-                serde_json::json!({ "user": name, "has_password": has_password, "roles": roles }),
-            )?;
+            let mut line =
+                serde_json::json!({ "user": name, "has_password": has_password, "roles": roles });
+            if let Some(keyspace) = &user.jetstream_keyspace {
+                line["jetstream_keyspace"] = keyspace.as_str().into();
+            }
+            print_line(line)?;
         }
-        rows.add_row([name.as_str(), if has_password { "yes" } else { "no" }, &roles.join(", ")]);
+        let (password, roles) = (if has_password { "yes" } else { "no" }, roles.join(", "));
+        let mut row = vec![name.as_str(), password, roles.as_str()];
+        if has_keyspaces {
+            row.push(user.jetstream_keyspace.as_deref().unwrap_or(JETSTREAM_DEFAULT));
+        }
+        rows.add_row(row);
     }
     if connect.output == Format::Table { print_line(rows) } else { Ok(()) }
 }

@@ -203,7 +203,7 @@ impl Stream {
     }
 
     /// Has a node make a change. Returns false if this client is to make it.
-    async fn ask_node<F: Future<Output = Result<(), Failure>>>(
+    pub(super) async fn ask_node<F: Future<Output = Result<(), Failure>>>(
         &self,
         send: impl Fn(Channel) -> F,
     ) -> Result<bool, Failure> {

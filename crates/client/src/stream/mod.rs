@@ -162,6 +162,12 @@ impl Stream {
         &self.name
     }
 
+    /// The keyspace that the stream is in.
+    #[must_use]
+    pub fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
     /// Creates the stream. Nothing happens if it exists with the same options.
     ///
     /// # Errors
@@ -261,7 +267,7 @@ impl Stream {
             let text = format!("partition {} is deleted with its stream", self.name.escape_ascii());
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        self.store_subjects(&[]).await?;
+        Box::pin(self.store_subjects(&[])).await?;
         self.command(StreamOp::Delete { stream: self.name.clone() }).await.map(drop)
     }
 

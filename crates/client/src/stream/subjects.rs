@@ -1,13 +1,19 @@
 //! Subjects whose messages are appended to a stream.
+//!
+//! They are records of the catalog, which users can't write. So from cluster format 4 on, a node
+//! changes them after it has checked the caller's permissions on the stream and on the subjects.
 
 use std::time::Duration;
 
 use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, ShardId};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
+use atoll_transport::stub::v1::streams_client::StreamsClient;
+use atoll_wire::v1 as pb;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 
 use super::Stream;
 
@@ -34,6 +40,10 @@ impl Stream {
     /// From now on, messages published to subjects that match one of these patterns are appended to
     /// the stream. Replaces the patterns that it had.
     ///
+    /// A user other than `root` needs `readwrite` on the stream, and on its old and new subjects.
+    /// Such a user gets `AlreadyExists` for subjects that feed another stream, and `TooLarge` for
+    /// over 128 patterns in its streams.
+    ///
     /// # Errors
     /// `InvalidArgument` for a bad pattern, `NotFound` when there is no such stream, `TooLarge` for
     /// over 1,024 patterns in the cluster, and as [`Keyspace::put`](crate::Keyspace::put).
@@ -43,7 +53,8 @@ impl Stream {
         self.store_subjects(&patterns).await
     }
 
-    /// [`Stream::set_subjects`] for subjects that feed no other stream.
+    /// [`Stream::set_subjects`] for subjects that feed no other stream. Nodes call this.
+    /// `allows` sees the subjects of all streams as they are when the change commits.
     ///
     /// # Errors
     /// `AlreadyExists` if a subject would feed two streams; `PreconditionFailed` if it has other
@@ -53,10 +64,14 @@ impl Stream {
         &self,
         patterns: &[impl AsRef<str>],
         replaces: bool,
+        allows: impl Fn(&Catalog) -> Result<(), Failure> + Sync,
     ) -> Result<(), Failure> {
         let (patterns, name) = (parse(patterns)?, self.full_name());
-        self.check_feedable().await?;
+        if !patterns.is_empty() {
+            self.check_feedable().await?;
+        }
         let check = |catalog: &Catalog| {
+            allows(catalog)?;
             let all = catalog.stream_subjects();
             if !replaces && ![&[], &patterns[..]].contains(&all.of(&name)) {
                 return Err(Failure::new(
@@ -91,12 +106,46 @@ impl Stream {
         map.catalog.stream_subjects().of(&self.full_name()).iter().map(Pattern::to_string).collect()
     }
 
-    fn full_name(&self) -> StreamName {
+    /// The names of its keyspace and of itself.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn full_name(&self) -> StreamName {
         (self.keyspace.name().to_owned(), self.name.clone())
     }
 
     pub(super) async fn store_subjects(&self, patterns: &[Pattern]) -> Result<(), Failure> {
+        let (inner, deadline) = (self.keyspace.inner(), self.keyspace.deadline());
+        inner.newest_map(deadline).await?;
+        let map = inner.map.load_full();
+        let is_changed = map.catalog.stream_subjects().of(&self.full_name()) != patterns;
+        if !is_changed && patterns.is_empty() {
+            return Ok(());
+        }
+        if is_changed
+            && map.catalog.format() >= ClusterFormat::V4
+            && Box::pin(self.send_subjects(patterns)).await?
+        {
+            // So that `subjects` has the change. After a failure, the catalog's watch brings it.
+            let _ = inner.newest_map(deadline).await;
+            return Ok(());
+        }
         self.store_subjects_if(patterns, |_| Ok(Vec::new())).await
+    }
+
+    /// Has a node replace the patterns. Returns false if this client is to do that.
+    async fn send_subjects(&self, patterns: &[Pattern]) -> Result<bool, Failure> {
+        let (keyspace, stream) = self.full_name();
+        let subjects = patterns.iter().map(Pattern::to_string).collect();
+        let request = &pb::StreamSetSubjectsRequest { keyspace, stream, subjects };
+        let credentials = &self.keyspace.inner().links.credentials();
+        let send = |channel: Channel| async move {
+            let call = credentials.call(&channel, |token| async {
+                let request = token.request(request.clone());
+                StreamsClient::new(channel.clone()).set_subjects(request).await
+            });
+            call.await.map(drop)
+        };
+        self.ask_node(send).await
     }
 
     async fn store_subjects_if(

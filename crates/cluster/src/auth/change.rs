@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{
-    Auth, AuthMode, MODE_KEY, Password, Permission, ROOT, RoleRecord, Secret, TOKEN_KEY,
-    UserRecord, role_key, user_key,
+    Auth, AuthMode, JETSTREAM_DEFAULT, MODE_KEY, Password, Permission, ROOT, RoleRecord, Secret,
+    TOKEN_KEY, UserRecord, role_key, user_key,
 };
 use crate::plan::validate_name;
 
@@ -49,6 +49,9 @@ pub enum AuthChange {
     Revoke { role: String, keyspace: String, start: Bytes, end: KeyEnd },
     /// Adds those of the exported users and roles that don't exist.
     Import { records: Vec<(Bytes, Bytes)> },
+    /// Selects the keyspace that a user's NATS clients see through JetStream's API. It need not
+    /// exist yet. This moves no stream and grants no permission. Needs cluster format 4.
+    SetJetStreamKeyspace { user: String, keyspace: String },
 }
 
 impl AuthChange {
@@ -130,6 +133,20 @@ impl AuthChange {
                 Ok(vec![TxnStep::put(role_key(role), record.encode())])
             }
             Self::Import { records } => import(auth, records),
+            Self::SetJetStreamKeyspace { user, keyspace } => {
+                set_jetstream_keyspace(auth, user, keyspace)
+            }
+        }
+    }
+
+    /// Returns whether it sets a user's JetStream keyspace, which older nodes would ignore.
+    pub(crate) fn sets_jetstream_keyspace(&self) -> bool {
+        match self {
+            Self::SetJetStreamKeyspace { .. } => true,
+            Self::Import { records } => {
+                Auth::of_records(records).users.values().any(|it| it.jetstream_keyspace.is_some())
+            }
+            _ => false,
         }
     }
 
@@ -148,6 +165,13 @@ impl AuthChange {
 }
 
 impl Auth {
+    /// Returns the users and roles of those exported records that can be decoded.
+    pub(super) fn of_records(records: &[(Bytes, Bytes)]) -> Self {
+        let mut new = Self::default();
+        records.iter().for_each(|(key, value)| new.apply(key, Some(value), new.revision));
+        new
+    }
+
     /// Returns a user.
     ///
     /// # Errors
@@ -177,6 +201,20 @@ fn set_mode(auth: &Auth, mode: AuthMode, token_key: &Secret) -> Result<Vec<TxnSt
         }
         Some(_) => Ok(Vec::new()),
     }
+}
+
+fn set_jetstream_keyspace(
+    auth: &Auth,
+    user: &str,
+    keyspace: &str,
+) -> Result<Vec<TxnStep>, Failure> {
+    if is_internal(keyspace) {
+        return Err(Refusal::ReservedKeyspace { keyspace }.into());
+    }
+    validate_name(keyspace)?;
+    let jetstream_keyspace = (keyspace != JETSTREAM_DEFAULT).then(|| keyspace.to_owned());
+    let record = UserRecord { jetstream_keyspace, ..auth.user(user)?.clone() };
+    Ok(vec![TxnStep::put(user_key(user), record.encode())])
 }
 
 fn grant_role(auth: &Auth, user: &mut UserRecord, role: &str) -> Result<(), Failure> {
@@ -231,8 +269,7 @@ fn position(role: &RoleRecord, keyspace: &str, start: &Bytes, end: &KeyEnd) -> O
 }
 
 fn import(auth: &Auth, records: &[(Bytes, Bytes)]) -> Result<Vec<TxnStep>, Failure> {
-    let mut new = Auth::default();
-    records.iter().for_each(|(key, value)| new.apply(key, Some(value), auth.revision));
+    let mut new = Auth::of_records(records);
     let (valid, given) = (new.users.len() + new.roles.len(), records.len());
     if valid != given {
         return Err(Refusal::InvalidImport { valid: valid as u64, given: given as u64 }.into());

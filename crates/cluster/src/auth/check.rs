@@ -256,11 +256,9 @@ impl Check<'_> {
         self.key(action, &stream_home(name))
     }
 
-    /// Checks the deletion of a stream. It removes the stream's subjects, which only `root` may do.
+    /// Checks the deletion of a stream. It also removes the stream's subjects.
     pub fn delete_stream(self, name: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
-        self.stream(Action::ReadWrite, name)?;
-        let subjects = catalog.stream_subjects().of(&(self.keyspace.to_owned(), name.clone()));
-        if subjects.is_empty() { Ok(()) } else { self.root() }
+        self.stream_subjects(name, &[], catalog.stream_subjects())
     }
 
     /// Checks a request that needs any permission in the keyspace.

@@ -3,7 +3,9 @@
 use atoll_api::{KeyEnd, PutOp, TxnStep};
 use atoll_base::Revision;
 
-use super::{Auth, MODE_KEY, PREFIX, PREFIX_END, Permission, RoleRecord, UserRecord};
+use super::{
+    Auth, JETSTREAM_DEFAULT, MODE_KEY, PREFIX, PREFIX_END, Permission, RoleRecord, UserRecord,
+};
 
 impl Auth {
     /// Describes what the steps of a transaction change in these users; empty if they write none.
@@ -42,10 +44,13 @@ fn user_changes(old: Option<&UserRecord>, new: &UserRecord) -> Vec<String> {
         (None, false) => Some("added with a password"),
         (None, true) => Some("added without a password"),
     };
+    let keyspace = new.jetstream_keyspace.as_deref();
+    let moved = (old.and_then(|old| old.jetstream_keyspace.as_deref()) != keyspace)
+        .then(|| format!("JetStream in keyspace {}", keyspace.unwrap_or(JETSTREAM_DEFAULT)));
     let old = old.map(|old| old.roles.clone()).unwrap_or_default();
     let granted = new.roles.difference(&old).map(|role| format!("granted role {role}"));
     let revoked = old.difference(&new.roles).map(|role| format!("revoked role {role}"));
-    password.map(str::to_owned).into_iter().chain(granted).chain(revoked).collect()
+    password.map(str::to_owned).into_iter().chain(granted).chain(revoked).chain(moved).collect()
 }
 
 fn role_changes(old: Option<&RoleRecord>, new: &RoleRecord) -> Vec<String> {

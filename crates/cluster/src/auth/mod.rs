@@ -17,6 +17,7 @@ mod describe;
 mod lease;
 mod record;
 mod rights;
+mod stream_subjects;
 mod subjects;
 #[cfg(test)]
 mod tests;
@@ -31,10 +32,12 @@ pub use self::check::{Check, Denied};
 pub use self::lease::{LeaseAt, LeaseCheck, LeaseUse};
 pub use self::record::{Action, AuthMode, Password, Permission, RoleRecord, Secret, UserRecord};
 pub use self::rights::{Level, Rights};
-pub use self::subjects::{ProtectedSubjects, Protection, SubjectUse};
+pub use self::subjects::{KEYSPACE_HEADER, ProtectedSubjects, Protection, SubjectUse};
 
 /// The name of the role that may do everything, and of the user that always has it.
 pub const ROOT: &str = "root";
+/// The keyspace of JetStream for a user that has no other, and while users are off.
+pub const JETSTREAM_DEFAULT: &str = "default";
 /// The prefix of all records of this module.
 pub const PREFIX: &str = "auth/";
 /// The key of the mode.
@@ -96,11 +99,13 @@ impl Auth {
     /// Returns the merged permissions of a user.
     #[must_use]
     pub fn rights_of(&self, user: &UserRecord) -> Rights {
-        if user.roles.contains(ROOT) {
-            return Rights::of_level(Level::Root);
-        }
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-        Rights::merge(roles.flat_map(|role| &role.permissions))
+        let mut rights = match user.roles.contains(ROOT) {
+            true => Rights::of_level(Level::Root),
+            false => Rights::merge(roles.flat_map(|role| &role.permissions)),
+        };
+        rights.jetstream_keyspace.clone_from(&user.jetstream_keyspace);
+        rights
     }
 
     /// Returns the keys and values of all roles and users, for [`AuthChange::Import`].

@@ -65,6 +65,8 @@ pub struct UserRecord {
     pub password: Password,
     /// The names of its roles.
     pub roles: BTreeSet<String>,
+    /// The keyspace of its JetStream streams and buckets, unless that is `default`.
+    pub jetstream_keyspace: Option<String>,
     /// Fields of later versions.
     pub(super) unknown: Bytes,
 }
@@ -146,7 +148,11 @@ impl UserRecord {
     pub(super) fn encode(&self) -> Bytes {
         let mut w = writer();
         w.bytes(self.password.hash.0.as_bytes()).u64_fixed(self.password.stamp);
-        w.list(&self.roles, |role, w| _ = w.bytes(role.as_bytes())).raw(&self.unknown);
+        w.list(&self.roles, |role, w| _ = w.bytes(role.as_bytes()));
+        if self.jetstream_keyspace.is_some() || !self.unknown.is_empty() {
+            let keyspace = self.jetstream_keyspace.as_deref().unwrap_or_default();
+            w.bytes(keyspace.as_bytes()).raw(&self.unknown);
+        }
         w.finish().into()
     }
 
@@ -154,7 +160,11 @@ impl UserRecord {
         let mut r = reader(value)?;
         let (hash, stamp) = (Secret(r.string("hash").ok()?), r.u64_fixed("stamp").ok()?);
         let roles = r.list("roles", |r| r.string("role")).ok()?.into_iter().collect();
-        Some(Self { password: Password { hash, stamp }, roles, unknown: r.rest() })
+        let keyspace =
+            if r.remaining() == 0 { String::new() } else { r.string("keyspace").ok()? };
+        let jetstream_keyspace = Some(keyspace).filter(|it| !it.is_empty());
+        let password = Password { hash, stamp };
+        Some(Self { password, roles, jetstream_keyspace, unknown: r.rest() })
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::{KeyEnd, KeyRange};
 
-use super::{Action, MODE_KEY, PREFIX_END, Permission};
+use super::{Action, JETSTREAM_DEFAULT, MODE_KEY, PREFIX_END, Permission};
 use crate::key_ranges::coalesce;
 use crate::subjects::Pattern;
 
@@ -30,6 +30,7 @@ pub struct Rights {
     level: Level,
     keyspaces: BTreeMap<String, Ranges>,
     subjects: Vec<(Pattern, Action)>,
+    pub(super) jetstream_keyspace: Option<String>,
 }
 
 /// Sorted ranges that neither overlap nor touch.
@@ -43,7 +44,7 @@ impl Rights {
     /// Returns the rights of a level, without permissions.
     #[must_use]
     pub const fn of_level(level: Level) -> Self {
-        Self { level, keyspaces: BTreeMap::new(), subjects: Vec::new() }
+        Self { level, keyspaces: BTreeMap::new(), subjects: Vec::new(), jetstream_keyspace: None }
     }
 
     /// Returns the rights of a user with these permissions.
@@ -67,13 +68,19 @@ impl Rights {
             coalesce(&mut ranges.read);
             coalesce(&mut ranges.write);
         }
-        Self { level: Level::User, keyspaces, subjects }
+        Self { level: Level::User, keyspaces, subjects, jetstream_keyspace: None }
     }
 
     /// Returns the level.
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
+    }
+
+    /// Returns the keyspace whose streams the caller uses through JetStream's API.
+    #[must_use]
+    pub fn jetstream_keyspace(&self) -> &str {
+        self.jetstream_keyspace.as_deref().unwrap_or(JETSTREAM_DEFAULT)
     }
 
     /// Returns the first key of the catalog that the caller may read (AUTH-3).

@@ -3,7 +3,8 @@
 //! A subject is open to all users until it is protected: it matches the pattern of a permission of
 //! any role, or it feeds a stream. Then subscribing needs `read` and publishing `write`, on such a
 //! pattern or on such a stream. An advisory of JetStream is protected too, and whoever may read the
-//! stream that it is about may receive it.
+//! stream that it is about may receive it. Its subject does not name that stream's keyspace, so a
+//! header does, and only the streams of that keyspace give a right to it.
 //!
 //! Responses go to inboxes, `_INBOX.<random>...`. Once a role has a permission on subjects, they
 //! are hidden from subscriptions that don't name them. Only a pattern that names an inbox protects
@@ -16,10 +17,14 @@ use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
-use super::{Action, Auth, AuthChange, AuthMode, Check, Denied, Level, Permission, Rights};
+use super::{
+    Action, Auth, AuthChange, AuthMode, Check, Denied, JETSTREAM_DEFAULT, Level, Permission, Rights,
+};
 use crate::catalog::{StreamName, StreamSubjects};
-use crate::subjects::Pattern;
+use crate::subjects::{ADVISORY_PREFIX, Headers, Pattern};
 
+/// The header of an advisory that names the keyspace of its stream, unless that is `default`.
+pub const KEYSPACE_HEADER: &str = "Atoll-Keyspace";
 /// Stands for the keyspace in a permission on subjects. It is no valid name, so older builds keep
 /// such a permission, which grants nothing there.
 const SUBJECTS: &str = ":subjects";
@@ -41,7 +46,7 @@ pub struct Protection {
     streams: Vec<StreamName>,
     /// It is an inbox that no protecting pattern names.
     is_open_inbox: bool,
-    /// For an advisory: the stream that it is about.
+    /// For an advisory: the stream that it is about. See also [`Self::of_advisory`].
     about: Option<StreamName>,
 }
 
@@ -75,16 +80,19 @@ impl Permission {
     }
 }
 
+impl Pattern {
+    /// Returns the stream that it names if it matches only the advisories about one stream.
+    pub(super) fn advisory_stream(&self) -> Option<Bytes> {
+        stream_of_advisory(self.as_str()).filter(|it| !matches!(&**it, b"*" | b">"))
+    }
+}
+
 impl AuthChange {
     /// Returns whether it adds a permission on subjects, which older nodes would not enforce.
     pub(crate) fn grants_subjects(&self) -> bool {
         match self {
             Self::Grant { permission, .. } => permission.subjects().is_some(),
-            Self::Import { records } => {
-                let mut new = Auth::default();
-                records.iter().for_each(|(key, value)| new.apply(key, Some(value), new.revision));
-                !new.subject_patterns().is_empty()
-            }
+            Self::Import { records } => !Auth::of_records(records).subject_patterns().is_empty(),
             _ => false,
         }
     }
@@ -153,6 +161,7 @@ impl ProtectedSubjects {
         let found: Vec<_> = self.patterns.iter().filter(|(it, _)| it.matches(subject)).collect();
         let is_hidden = names_inbox(subject) && self.patterns.iter().any(|(_, it)| it.is_none());
         let about = stream_of_advisory(subject).filter(|_| self.source.0.mode != AuthMode::Off);
+        let about = about.map(|stream| (JETSTREAM_DEFAULT.to_owned(), stream));
         (is_hidden || !found.is_empty() || about.is_some()).then(|| Protection {
             subject: subject.to_owned(),
             streams: found.iter().filter_map(|(_, stream)| stream.clone()).collect(),
@@ -190,16 +199,17 @@ impl ProtectedSubjects {
         let (mut protected, mut allowed) =
             (Vec::new(), Vec::from_iter(rights.subjects(Action::Read)));
         for (other, stream) in &self.patterns {
+            // Any user may add such a stream, which must not end the subscriptions of others.
+            let is_advisory = stream.is_some() && other.advisory_stream().is_some();
             if stream.as_ref().is_some_and(|it| check_stream(rights, Action::Read, it).is_ok()) {
                 allowed.push(other);
-            } else if !is_inbox || names_inbox(other.as_str()) {
+            } else if !is_advisory && (!is_inbox || names_inbox(other.as_str())) {
                 protected.extend(pattern.intersection(other));
             }
         }
+        let own = Check { rights, keyspace: rights.jetstream_keyspace() };
         let may_read = |part: &Pattern| {
-            stream_of_advisory(part.as_str()).is_some_and(|it| {
-                !matches!(&*it.1, b"*" | b">") && check_stream(rights, Action::Read, &it).is_ok()
-            })
+            part.advisory_stream().is_some_and(|it| own.stream(Action::Read, &it).is_ok())
         };
         protected.extend(self.advisories_of_queue(pattern, queue));
         protected.retain(|it| !may_read(it));
@@ -212,6 +222,21 @@ impl ProtectedSubjects {
 }
 
 impl Protection {
+    /// Returns what protects the advisory with these headers; `None` if the subject is no advisory.
+    #[must_use]
+    pub fn of_advisory(&self, headers: &[u8]) -> Option<Self> {
+        let (_, stream) = self.about.as_ref()?;
+        let headers = Headers::decode(headers).unwrap_or_default();
+        let named = headers.iter().find(|(name, _)| *name == KEYSPACE_HEADER);
+        let keyspace = named.map_or(JETSTREAM_DEFAULT, |(_, value)| value);
+        Some(Self {
+            subject: self.subject.clone(),
+            streams: self.streams.iter().filter(|it| it.0 == keyspace).cloned().collect(),
+            is_open_inbox: false,
+            about: Some((keyspace.to_owned(), stream.clone())),
+        })
+    }
+
     /// Checks the delivery of a message to a subscription with this pattern.
     ///
     /// # Errors
@@ -243,6 +268,12 @@ impl SubjectUse<'_> {
     pub fn check(self, rights: &Rights) -> Result<(), Denied> {
         match self {
             Self::Publish(it) if it.is_open_inbox => Ok(()),
+            // A stream of advisories must not let its owner forge those of another keyspace.
+            Self::Publish(it)
+                if it.about.is_some() && !has_subject(rights, Action::Write, &it.subject) =>
+            {
+                Err(denied(Action::Write, &it.subject))
+            }
             Self::Publish(it) => it.check(rights, Action::Write),
             Self::Store(subject, _) if has_subject(rights, Action::Write, subject) => Ok(()),
             Self::Store(_, stream) => check_stream(rights, Action::Write, stream),
@@ -263,18 +294,18 @@ fn check_stream(
 }
 
 /// The stream in `$JS.EVENT.ADVISORY.CONSUMER.<kind>.<stream>.<consumer>`.
-fn stream_of_advisory(subject: &str) -> Option<StreamName> {
-    let name = subject.strip_prefix("$JS.EVENT.ADVISORY.CONSUMER.")?.split('.').nth(1)?;
-    Some(("default".to_owned(), Bytes::copy_from_slice(name.as_bytes())))
+fn stream_of_advisory(subject: &str) -> Option<Bytes> {
+    let name = subject.strip_prefix(ADVISORY_PREFIX)?.split('.').nth(1)?;
+    Some(Bytes::copy_from_slice(name.as_bytes()))
 }
 
 /// Whether a subject is an inbox, or a pattern is for one inbox only.
-fn names_inbox(text: &str) -> bool {
+pub(super) fn names_inbox(text: &str) -> bool {
     let name = text.strip_prefix("_INBOX.").and_then(|rest| rest.split('.').next());
     name.is_some_and(|name| !matches!(name, "*" | ">"))
 }
 
-fn denied(action: Action, subject: &str) -> Denied {
+pub(super) fn denied(action: Action, subject: &str) -> Denied {
     Denied::Subject { action, subject: subject.to_owned() }
 }
 
@@ -330,6 +361,14 @@ mod tests {
             let allows = |queue| all.check_subscription(&rights, &pattern(text), queue).is_ok();
             assert_eq!((allows(None), allows(Some("q"))), (plain, queue), "{text}");
         }
+    }
+
+    #[test]
+    fn stream_of_advisories_closes_no_queue() {
+        let stream = Some(("team".to_owned(), Bytes::from("DEAD")));
+        let patterns = vec![(pattern("$JS.EVENT.ADVISORY.CONSUMER.*.JOBS.*"), stream)];
+        let all = ProtectedSubjects { patterns, ..ProtectedSubjects::default() };
+        assert_eq!(all.check_subscription(&Rights::merge(&[]), &pattern(">"), Some("q")), Ok(()));
     }
 
     #[test]

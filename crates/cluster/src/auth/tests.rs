@@ -51,6 +51,28 @@ fn records_have_golden_bytes() {
 }
 
 #[test]
+fn jetstream_keyspace_has_golden_bytes_and_keeps_later_fields() {
+    let set = |keyspace: &str| AuthChange::SetJetStreamKeyspace {
+        user: "0".into(),
+        keyspace: keyspace.into(),
+    };
+    let mut auth = role_with_users(1);
+    let (key, plain) = auth.export().remove(1);
+    let tail = |auth: &Auth| auth.export()[1].1.slice(plain.len()..);
+    assert!(!AuthChange::Import { records: auth.export() }.sets_jetstream_keyspace());
+    apply(&mut auth, &set("shop"));
+    assert_eq!(tail(&auth), "\x04shop");
+    assert_eq!(auth.rights_of(&auth.users["0"]).jetstream_keyspace(), "shop");
+    assert!(AuthChange::Import { records: auth.export() }.sets_jetstream_keyspace());
+    apply(&mut auth, &set("default"));
+    assert_eq!(tail(&auth), "");
+    auth.apply(&key, Some(&[&plain[..], b"\x04shoplater"].concat().into()), Revision(9));
+    apply(&mut auth, &set("default"));
+    assert_eq!(tail(&auth), "\0later");
+    assert!(["", "A b", "system", "atoll.jobs"].iter().all(|it| set(it).plan(&auth).is_err()));
+}
+
+#[test]
 fn truncated_records_grant_nothing() {
     let whole = role_with_users(1);
     for (key, value) in whole.export() {

@@ -9,7 +9,7 @@ use atoll_base::{Code, Failure, Revision};
 use bytes::Bytes;
 
 use super::{RECORD_VERSION, RecordError};
-use crate::subjects::Pattern;
+use crate::subjects::{ADVISORY_PREFIX, Pattern};
 
 const PREFIX: &[u8] = b"subjects/";
 /// Patterns of all streams. A subject that is new to a connection is matched against each.
@@ -75,6 +75,7 @@ impl StreamSubjects {
 
     /// Checks that no subject of `patterns` feeds a stream other than `name`. Returns the compare
     /// that holds while no stream has got subjects since `revision`, that of this catalog.
+    /// Each keyspace has its own advisories, so only streams of one keyspace compete for them.
     ///
     /// # Errors
     /// `AlreadyExists` naming such a subject.
@@ -84,8 +85,13 @@ impl StreamSubjects {
         patterns: &[Pattern],
         revision: Revision,
     ) -> Result<Compare, Failure> {
-        let mut others = self.iter().filter(|(other, _)| *other != name).flat_map(|(_, all)| all);
-        match others.find_map(|other| patterns.iter().find_map(|it| it.intersection(other))) {
+        let shared = |(other, all): (&StreamName, &[Pattern])| {
+            let mut both = all
+                .iter()
+                .flat_map(|taken| patterns.iter().filter_map(|it| it.intersection(taken)));
+            both.find(|it| other.0 == name.0 || !it.as_str().starts_with(ADVISORY_PREFIX))
+        };
+        match self.iter().filter(|(other, _)| *other != name).find_map(shared) {
             Some(both) => {
                 let text = format!("subjects {both} already feed another stream");
                 Err(Failure::new(Code::AlreadyExists, text))

@@ -1,7 +1,7 @@
 //! A change of keyspaces or users as a client asks for it. The node that receives it plans it.
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Failure};
+use atoll_base::{ClusterFormat, Code, Failure};
 
 use super::region::create_keyspace;
 use super::{KeyspaceSpec, drop_keyspace, rename_keyspaces};
@@ -36,6 +36,15 @@ impl Change {
                 catalog.format().require(ClusterFormat::V2, "users")?;
                 if change.grants_subjects() {
                     catalog.format().require(ClusterFormat::V3, "permissions on subjects")?;
+                }
+                if change.sets_jetstream_keyspace() {
+                    catalog.format().require(ClusterFormat::V4, "JetStream keyspaces of users")?;
+                }
+                if let AuthChange::SetJetStreamKeyspace { keyspace, .. } = change
+                    && catalog.keyspace(keyspace).is_some_and(|it| it.record.protocol.is_hashed())
+                {
+                    let text = format!("keyspace {keyspace} is leaderless, and can't have streams");
+                    return Err(Failure::new(Code::Unsupported, text));
                 }
                 return change.plan(catalog.auth()).map(|(txn, remaining)| (txn, remaining > 0));
             }

@@ -30,7 +30,7 @@ pub use backlog::{Backlog, Received};
 pub use interest::{Interest, InterestChange, SubscriptionId};
 pub use matches::{Deliver, Matches, Taken};
 pub use message::{Headers, HeadersError, MESSAGE_BYTES_MAX, Message};
-pub use pattern::{Pattern, SUBJECT_BYTES_MAX, SubjectError, check_subject};
+pub use pattern::{ADVISORY_PREFIX, Pattern, SUBJECT_BYTES_MAX, SubjectError, check_subject};
 pub use table::{ConnectionNumber, Gap, Table};
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 /// The longest subject or pattern, bytes.
 pub const SUBJECT_BYTES_MAX: usize = 1 << 10;
+/// How the subjects of JetStream's advisories begin. `<kind>.<stream>.<consumer>` follows.
+pub const ADVISORY_PREFIX: &str = "$JS.EVENT.ADVISORY.CONSUMER.";
 
 /// Why a subject or pattern is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

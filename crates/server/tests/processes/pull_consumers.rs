@@ -69,11 +69,11 @@ async fn pull_consumers_survive_a_split_and_both_kinds_of_backup() {
     let extras = Extras { keep: Keep::WhileWanted, metadata: "{}".into(), ..Extras::default() };
     let create = PullOp::Configure { options, extras: extras.clone(), creates: true };
     stream.pull_command(create).await.unwrap();
-    stream.claim_subjects(&["a.>"], false).await.unwrap();
-    let other = stream.claim_subjects(&["b.>"], false).await;
+    stream.claim_subjects(&["a.>"], false, |_| Ok(())).await.unwrap();
+    let other = stream.claim_subjects(&["b.>"], false, |_| Ok(())).await;
     assert_eq!(other.unwrap_err().code, Code::PreconditionFailed);
     client.stream("other").create(options).await.unwrap();
-    let overlap = client.stream("other").claim_subjects(&["*.x"], false).await;
+    let overlap = client.stream("other").claim_subjects(&["*.x"], false, |_| Ok(())).await;
     assert_eq!(overlap.unwrap_err().code, Code::AlreadyExists);
     let (filters, wait_ms) = (vec!["a.*".into()], vec![3_600_000]);
     let durable = PullOptions { filters, wait_ms, target: "in".into(), ..PullOptions::default() };

@@ -143,6 +143,9 @@ fn encode_users(change: AuthChange) -> Option<WireUsers> {
         AuthChange::Revoke { role, keyspace, start, end } => {
             WireUsers::Revoke(RoleKeys { role, keyspace, start, end: encode_end(end) })
         }
+        AuthChange::SetJetStreamKeyspace { user, keyspace } => {
+            WireUsers::SetJetstreamKeyspace(user::UserKeyspace { user, keyspace })
+        }
         _ => return None,
     })
 }
@@ -175,6 +178,9 @@ fn decode_users(wire: WireUsers) -> Option<AuthChange> {
         }
         WireUsers::Revoke(RoleKeys { role, keyspace, start, end }) => {
             AuthChange::Revoke { role, keyspace, end: range_end(&start, end), start }
+        }
+        WireUsers::SetJetstreamKeyspace(user::UserKeyspace { user, keyspace }) => {
+            AuthChange::SetJetStreamKeyspace { user, keyspace }
         }
     })
 }

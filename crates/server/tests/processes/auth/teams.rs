@@ -35,7 +35,7 @@ async fn team_exports_its_prefix_and_lists_its_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
+async fn deleting_a_stream_needs_read_and_write_also_on_its_subjects() {
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;
     let (keyspace, start) = ("default".into(), "app/plain".into());
@@ -54,6 +54,44 @@ async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
     assert_denied(log_in(&cluster, "guest").await.stream("app/plain").delete_consumer("c").await);
     log_in(&cluster, "app").await.stream("app/plain").delete().await.unwrap();
     root.stream("app/fed").delete().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn team_gives_its_streams_the_subjects_that_it_was_granted() {
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    run(&cluster, "root", "role grant app readwrite --subjects=shop.>", 0, "").await;
+    run(&cluster, "app", "stream create app/a --subjects=shop.a.*", 0, "").await;
+    run(&cluster, "app", "request shop.a.1 x", 0, r#""seq":1"#).await;
+    let app = log_in(&cluster, "app").await;
+    let (a, b) = (app.stream("app/a"), app.stream("app/b"));
+    a.set_subjects(&["shop.a.>"]).await.unwrap();
+    assert_eq!(a.subjects(), ["shop.a.>"]);
+    assert_denied(a.set_subjects(&["shop.a.>", "*.a"]).await);
+    let overlap = b.create_with_subjects(StreamOptions::default(), &["shop.*.1"]).await;
+    assert_eq!(overlap.unwrap_err().code, Code::AlreadyExists);
+    root.stream("app/b").set_subjects(&["shop.*.1"]).await.unwrap();
+    b.delete().await.unwrap();
+
+    let caller = Caller::log_in(&cluster.client_address(1), "app").await;
+    let create = async |name: String, subjects: Vec<String>| {
+        let request =
+            pb::StreamCreateRequest { stream: name.into(), subjects, ..Default::default() };
+        let created =
+            StreamsClient::new(caller.channel.clone()).create(caller.request(request)).await;
+        created.map(drop).map_err(|it| it.message().to_owned())
+    };
+    assert!(create("app/c".into(), vec!["open".into()]).await.unwrap_err().contains("permission"));
+    assert_eq!(app.keyspace("default").streams().await.unwrap(), ["app/a"]);
+    // Concurrent calls can't exceed the limit of 128 patterns together.
+    let patterns = |stream| (0..50).map(|n| format!("shop.s{stream}.{n}")).collect();
+    let calls = (0..6).map(|stream| create(format!("app/s{stream}"), patterns(stream)));
+    let results = futures_util::future::join_all(calls).await;
+    let refusals: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(
+        refusals.len() == 4 && refusals.iter().all(|it| it.contains("limit 128")),
+        "{refusals:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,12 +164,16 @@ async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
     assert_denied(app.stream("x").delete().await);
     app.stream("app/x").create(StreamOptions::default()).await.unwrap();
     assert_denied(app.stream("app/x").set_subjects(&["a"]).await);
+    let record = atoll_client::TxnStep::put("subjects/default/app/x", "");
+    let txn = atoll_client::TxnOp { then: vec![record], ..Default::default() };
+    assert_denied(app.keyspace("system").apply(atoll_state_machine::Op::Txn(txn)).await);
     let log = cluster.node(1).said();
     for text in [
         "put auth/role/app (granted read on ['shared/', 'shared0') in keyspace etcd)",
         "put auth/user/app (added with a password; granted role app)",
         "Session/Open Put in default",
         "Session/Open Stream.Delete in default",
+        "/atoll.v1.Streams/SetSubjects",
         "Session/Open Txn on subjects/default/app/x in system",
     ] {
         assert!(log.contains(text), "{text}: {log}");

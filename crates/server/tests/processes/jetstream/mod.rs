@@ -7,6 +7,7 @@ mod faults;
 mod peer;
 mod scenarios;
 mod streams;
+mod teams;
 
 use std::time::Duration;
 

@@ -196,7 +196,7 @@ async fn copies_and_advisories_go_only_to_users_with_rights_on_the_stream() {
     admin.subscribe("push", "push").await;
     admin.add_stream("S", json!({})).await;
     root.stream("app/jobs").create(StreamOptions::default()).await.unwrap();
-    root.stream("app/jobs").claim_subjects(&["jobs".to_owned()], false).await.unwrap();
+    root.stream("app/jobs").set_subjects(&["jobs"]).await.unwrap();
     eventually("the node knows the subject", LONG, async || {
         let response = admin.request("jobs", "Nats-Expected-Stream: other", "").await;
         response.status().map_or(Ok(()), |it| Err(it.to_owned()))

@@ -1,6 +1,6 @@
 //! Data and a backup of the release `905dea4`.
 
-use atoll_client::ClusterFormat;
+use atoll_client::{AuthChange, ClusterFormat};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -82,6 +82,9 @@ async fn upgrade_and_restart(cluster: &mut Cluster) {
         cluster.client(LONG).await.newest_catalog().await.expect("the catalog").format()
     };
     assert_eq!(format(cluster).await, ClusterFormat::V3);
+    let change = AuthChange::SetJetStreamKeyspace { user: "app".into(), keyspace: "team".into() };
+    let refusal = cluster.client(LONG).await.change_auth(&change).await.expect_err("a refusal");
+    assert!(refusal.message.contains("need cluster format 4"), "{refusal}");
     upgrade(cluster).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
     cluster.start_all();

@@ -360,7 +360,9 @@ impl Drop for SubjectConnection {
 
 impl Outgoing {
     fn sending<'a>(&'a mut self, message: &'a Message<'a>, targets: &'a Targets) -> Sending<'a> {
-        Sending { message, protection: targets.protection.as_ref(), to: self }
+        let protection = targets.protection.as_ref();
+        let advisory = protection.and_then(|it| it.of_advisory(message.headers));
+        Sending { message, protection, advisory, to: self }
     }
 
     fn outbox(&self, peer: NodeId) -> Option<Arc<Outbox>> {
@@ -389,6 +391,8 @@ impl Outgoing {
 struct Sending<'a> {
     message: &'a Message<'a>,
     protection: Option<&'a Protection>,
+    /// Replaces `protection` if the message is an advisory.
+    advisory: Option<Protection>,
     to: &'a mut Outgoing,
 }
 
@@ -397,7 +401,7 @@ impl Deliver<Arc<Subscription>> for Sending<'_> {
         let is_muted = self.to.muted.as_ref().is_some_and(|muted| subscription.is_of(muted));
         let may_receive =
             |it| subscription.subscriber().may_receive(it, &subscription.interest.pattern);
-        if is_muted || !self.protection.is_none_or(may_receive) {
+        if is_muted || !self.advisory.as_ref().or(self.protection).is_none_or(may_receive) {
             Taken::No
         } else {
             self.to.deliver(subscription, self.message)

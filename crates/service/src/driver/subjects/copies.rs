@@ -1,7 +1,8 @@
 //! Copies of a push consumer's deliveries, for the plain subscribers of its subject on all nodes.
 //!
 //! A delivery keeps the subject of the stored message, so a peer can't route it by that. It travels
-//! under the subject `copy <deliver subject> <stream> <subject>`, to which no client can publish.
+//! under the subject `copy <deliver subject> <keyspace> <stream> <subject>`, to which no client can
+//! publish.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ impl Copies {
     pub(crate) fn new(
         subjects: &Arc<Subjects>,
         target: &str,
-        stream: &str,
+        (keyspace, stream): (&str, &str),
         format: ClusterFormat,
     ) -> Self {
         let mut peers = Vec::new();
@@ -39,8 +40,8 @@ impl Copies {
             let all = subjects.peers().into_iter();
             peers.extend(all.filter(|(node, _)| table.peer_has(*node, &interest)).map(|it| it.1));
         }
-        let (prefix, local) =
-            (format!("{PREFIX}{target} {stream} "), subjects.plain(target, stream));
+        let prefix = format!("{PREFIX}{target} {keyspace} {stream} ");
+        let local = subjects.plain(target, keyspace, stream);
         Self { subjects: subjects.clone(), prefix, local, peers }
     }
 
@@ -78,17 +79,19 @@ impl Subjects {
         &self,
         message: &Message<'a>,
     ) -> Option<(Message<'a>, Vec<Arc<Subscription>>)> {
-        let mut parts = message.subject.strip_prefix(PREFIX)?.splitn(3, ' ');
-        let (target, stream, subject) = (parts.next()?, parts.next()?, parts.next()?);
-        Some((Message { subject, ..*message }, self.plain(target, stream)))
+        let mut parts = message.subject.strip_prefix(PREFIX)?.splitn(4, ' ');
+        let (target, keyspace, stream) = (parts.next()?, parts.next()?, parts.next()?);
+        Some((Message { subject: parts.next()?, ..*message }, self.plain(target, keyspace, stream)))
     }
 
     /// This node's subscriptions to exactly `target`, outside of queues, that may consume a stream.
-    fn plain(&self, target: &str, stream: &str) -> Vec<Arc<Subscription>> {
+    fn plain(&self, target: &str, keyspace: &str, stream: &str) -> Vec<Arc<Subscription>> {
         let (mut all, stream) = (self.local(target), Bytes::copy_from_slice(stream.as_bytes()));
         all.retain(|it| {
             let Interest { pattern, queue } = &it.interest;
-            pattern.as_str() == target && queue.is_none() && it.subscriber().may_consume(&stream)
+            pattern.as_str() == target
+                && queue.is_none()
+                && it.subscriber().may_consume(keyspace, &stream)
         });
         all
     }

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_base::{Failure, Happened, Retry};
 use atoll_client::pull::{Conditional, PullOp, PullReply};
-use atoll_client::{Client, NewMessage};
+use atoll_client::{Keyspace, NewMessage};
+use atoll_cluster::auth::{JETSTREAM_DEFAULT, KEYSPACE_HEADER};
 use atoll_cluster::subjects::Message;
 
 use super::{SubjectConnection, Subjects};
@@ -21,19 +22,22 @@ pub(crate) struct Event {
 }
 
 impl Subjects {
-    /// Stores events in the streams that take their subject, and then gives them to subscribers.
-    /// A stream that refuses them for good, as a full one does, is left out. Needs format 3.
+    /// Stores the events of a keyspace in its streams that take their subject, and then gives them
+    /// to subscribers. A stream that refuses them for good, as a full one does, is left out. Needs
+    /// format 3.
     ///
     /// # Errors
     /// If another try may store them. Then no subscriber has got them.
     pub(crate) async fn publish_events(
         self: &Arc<Self>,
-        client: &Client,
+        keyspace: &Keyspace,
         subject: &str,
         events: &[Event],
     ) -> Result<(), Failure> {
-        for feed in self.feeds.matching(subject) {
-            let stream = client.keyspace(&feed.name.0).stream(feed.name.1.clone());
+        let mut feeds = self.feeds.matching(subject);
+        feeds.retain(|it| it.name.0 == keyspace.name());
+        for feed in feeds {
+            let stream = keyspace.stream(feed.name.1.clone());
             for chunk in events.chunks(APPENDED_MAX) {
                 let messages = chunk.iter().map(|it| it.to_stored(subject)).collect();
                 let stored = match stream.pull_command(PullOp::Publish(messages)).await {
@@ -48,10 +52,14 @@ impl Subjects {
                 self.counters.store_failures.fetch_add(refused as u64, Relaxed);
             }
         }
+        let headers = match keyspace.name() {
+            JETSTREAM_DEFAULT => String::new(),
+            name => format!("NATS/1.0\r\n{KEYSPACE_HEADER}: {name}\r\n\r\n"),
+        };
         let mut connection = SubjectConnection::new(self.clone());
         for Event { payload, .. } in events {
-            let payload = payload.as_bytes();
-            connection.publish_unstored(&Message { subject, reply: "", headers: b"", payload });
+            let (headers, payload) = (headers.as_bytes(), payload.as_bytes());
+            connection.publish_unstored(&Message { subject, reply: "", headers, payload });
         }
         connection.end_batch().await;
         Ok(())

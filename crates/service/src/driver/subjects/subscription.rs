@@ -16,7 +16,7 @@ pub(crate) trait Subscriber: Any + Send + Sync {
     /// Whether its subscription to `pattern` may get the messages of a protected subject.
     fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool;
     /// Whether it may get the deliveries of a JetStream consumer of this stream.
-    fn may_consume(&self, _stream: &Bytes) -> bool {
+    fn may_consume(&self, _keyspace: &str, _stream: &Bytes) -> bool {
         false
     }
     /// Writes the buffer.

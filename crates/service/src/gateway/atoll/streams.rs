@@ -2,6 +2,7 @@
 //! worker's lease alive for the duration of its call.
 
 mod deliveries;
+mod subjects;
 
 use std::time::Duration;
 
@@ -48,11 +49,13 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamCreateRequest>,
     ) -> RpcResult<pb::StreamCreateResponse> {
+        let login = login_of(&request)?;
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let options = decode_stream_options(wire.options);
         let stream = keyspace.stream(wire.stream);
         let created = match wire.partitions {
-            0 => stream.create_with_subjects(options, &wire.subjects).await,
+            0 if wire.subjects.is_empty() => stream.create(options).await,
+            0 => subjects::create(&login, &stream, options, &wire.subjects).await,
             count if wire.subjects.is_empty() => {
                 stream.create_with_partitions(options, count).await
             }
@@ -70,6 +73,17 @@ impl streams_server::Streams for Services {
         let update = decode_stream_update(request.get_ref());
         keyspace.stream(request.into_inner().stream).update(update).await.map_err(refused)?;
         Ok(Response::new(pb::StreamUpdateResponse {}))
+    }
+
+    async fn set_subjects(
+        &self,
+        request: Request<pb::StreamSetSubjectsRequest>,
+    ) -> RpcResult<pb::StreamSetSubjectsResponse> {
+        let login = login_of(&request)?;
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        subjects::replace(&login, &stream, &wire.subjects).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamSetSubjectsResponse {}))
     }
 
     async fn redrive(

@@ -4,8 +4,6 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use atoll_base::Failure;
-use atoll_client::Action;
 use atoll_cluster::auth::Protection;
 use atoll_cluster::subjects::{Message, Pattern};
 use atoll_transport::outbox::{Appended, Fill, Outbox};
@@ -16,8 +14,6 @@ use crate::driver::Subscriber;
 use crate::mutex::lock;
 use crate::rpc::access::Login;
 
-/// The keyspace of all JetStream streams.
-pub(super) const KEYSPACE: &str = "default";
 /// How much of a subject or a reason an error shows. Clients limit the length of a line.
 pub(super) const TEXT_CHARS_MAX: usize = 200;
 
@@ -32,13 +28,6 @@ pub(super) struct NatsClient {
     pub(super) is_too_slow: Notify,
     /// The credentials of the last CONNECT.
     pub(super) login: Mutex<Login>,
-}
-
-impl NatsClient {
-    /// Checks that it may get the deliveries of a JetStream consumer of this stream.
-    pub(super) fn check_consumer(&self, stream: &Bytes) -> Result<(), Failure> {
-        lock(&self.login).check_stream(Action::ReadWrite, KEYSPACE, stream)
-    }
 }
 
 impl Subscriber for NatsClient {
@@ -58,8 +47,8 @@ impl Subscriber for NatsClient {
         lock(&self.login).may_receive(protection, pattern)
     }
 
-    fn may_consume(&self, stream: &Bytes) -> bool {
-        self.check_consumer(stream).is_ok()
+    fn may_consume(&self, keyspace: &str, stream: &Bytes) -> bool {
+        lock(&self.login).check_consumer(keyspace, stream).is_ok()
     }
 
     fn flush(&self) -> Fill {

@@ -25,6 +25,7 @@ mod login;
 mod own_password;
 mod rules;
 mod session;
+mod stream_subjects;
 mod subjects;
 mod token;
 mod verified;

@@ -237,10 +237,9 @@ fn coordination(method: &str) -> Option<Rule> {
 fn streams(method: &str) -> Option<Rule> {
     use pb::stream_consume_request::Request::Join;
     Some(match method {
-        "Create" => Unary(message!(|call, m: pb::StreamCreateRequest| {
-            let check = call.keyspace(&m.keyspace);
-            if m.subjects.is_empty() { check.stream(Write, &m.stream) } else { check.root() }
-        })),
+        // The service checks the subjects of these two.
+        "Create" => Unary(field!(pb::StreamCreateRequest, Write, stream)),
+        "SetSubjects" => Unary(field!(pb::StreamSetSubjectsRequest, ReadWrite, stream)),
         "Delete" => Unary(message!(|call, m: pb::StreamDeleteRequest| {
             call.catalog
                 .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))

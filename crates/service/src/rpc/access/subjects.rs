@@ -34,6 +34,23 @@ impl Login {
         self.check("jetstream", |rights| Check { rights, keyspace }.stream(action, stream))
     }
 
+    /// Returns the keyspace whose streams the caller uses through JetStream's API.
+    pub(crate) fn jetstream_keyspace(&self) -> Result<String, Failure> {
+        self.check_confirmed()?;
+        Ok(self.identify("jetstream")?.rights.jetstream_keyspace().to_owned())
+    }
+
+    /// Checks that the caller may get the deliveries of a JetStream consumer. Those of another
+    /// keyspace than its own would look like those of its own stream of that name.
+    pub(crate) fn check_consumer(&self, keyspace: &str, stream: &Bytes) -> Result<(), Failure> {
+        self.check_confirmed()?;
+        if self.identify("jetstream")?.rights.jetstream_keyspace() != keyspace {
+            let text = format!("delivery refused: the user's JetStream is not in {keyspace}");
+            return Err(Failure::new(Code::PermissionDenied, text));
+        }
+        self.check_stream(Action::ReadWrite, keyspace, stream)
+    }
+
     /// Fails while this node's users may be outdated (ACCESS-4).
     pub(crate) fn check_confirmed(&self) -> Result<(), Failure> {
         if self.stage() < Stage::Confirmed { Err(self.access().unconfirmed()) } else { Ok(()) }

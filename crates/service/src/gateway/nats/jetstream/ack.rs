@@ -1,15 +1,25 @@
 //! Acknowledgements. Their subject has all that is needed to settle a message, so any node can.
+//!
+//! Outside the keyspace `default`, the subject has the longer form that nats-server uses with
+//! accounts, and the keyspace stands for the account (JETSTREAM-7):
+//! `$JS.ACK._.<keyspace>.<stream>.<consumer>.<deliveries>.<offset>.<sequence>.<time>.<pending>._`.
 
 use atoll_client::Message;
 use atoll_client::pull::{Sent, Verdict};
+use atoll_cluster::auth::JETSTREAM_DEFAULT;
 use atoll_text::quantity::duration;
 use serde::Deserialize;
 
 use super::json::{NANOS_PER_MS, millis};
 
+/// Stands for a dot in the name of a keyspace, which must be one token.
+const DOT: &str = "~";
+
 /// A message to `$JS.ACK.<stream>.<consumer>.<deliveries>.<offset>.<sequence>.<time>.<pending>`.
 #[derive(PartialEq, Debug)]
 pub(super) struct Ack<'a> {
+    /// The keyspace as a token; see [`Self::keyspace_of`].
+    pub(super) account: &'a str,
     pub(super) stream: &'a str,
     pub(super) consumer: &'a str,
     pub(super) offset: u64,
@@ -30,18 +40,36 @@ struct NakOptions {
 impl<'a> Ack<'a> {
     /// Returns the reply subject of a delivery, after which `pending` messages follow.
     pub(super) fn subject(
+        keyspace: &str,
         (stream, consumer): (&str, &str),
         message: &Message,
         Sent { sequence, deliveries }: Sent,
         pending: u64,
     ) -> String {
         let (offset, time) = (message.offset, message.appended_at.0.saturating_mul(NANOS_PER_MS));
-        format!("$JS.ACK.{stream}.{consumer}.{deliveries}.{offset}.{sequence}.{time}.{pending}")
+        let (account, end) = match keyspace {
+            JETSTREAM_DEFAULT => (String::new(), ""),
+            name => (format!("_.{}.", name.replace('.', DOT)), "._"),
+        };
+        format!(
+            "$JS.ACK.{account}{stream}.{consumer}.{deliveries}.{offset}.{sequence}.{time}.\
+             {pending}{end}"
+        )
+    }
+
+    /// Returns the name of the keyspace that an account stands for.
+    pub(super) fn keyspace_of(account: &str) -> String {
+        account.replace(DOT, ".")
     }
 
     /// Returns `None` for another subject or an unknown body.
     pub(super) fn parse(subject: &'a str, body: &'a [u8]) -> Option<Self> {
-        let mut tokens = subject.strip_prefix("$JS.ACK.")?.split('.');
+        let rest = subject.strip_prefix("$JS.ACK.")?;
+        let (account, rest) = match rest.strip_suffix("._") {
+            Some(long) => long.strip_prefix("_.")?.split_once('.')?,
+            None => (JETSTREAM_DEFAULT, rest),
+        };
+        let mut tokens = rest.split('.');
         let (stream, consumer) = (tokens.next()?, tokens.next()?);
         let deliveries = tokens.next()?.parse().unwrap_or(0);
         let offset = tokens.next()?.parse().ok()?;
@@ -59,7 +87,7 @@ impl<'a> Ack<'a> {
             _ => return None,
         };
         let sent = Sent { sequence, deliveries };
-        Some(Self { stream, consumer, offset, sent, verdict, next, reason })
+        Some(Self { account, stream, consumer, offset, sent, verdict, next, reason })
     }
 }
 
@@ -93,6 +121,16 @@ mod tests {
         }
         assert_eq!(read("hello"), None);
         assert_eq!(Ack::parse("$JS.ACK.S.c.1.7", b""), None);
+    }
+
+    #[test]
+    fn long_subject_names_the_keyspace() {
+        let names = |subject| {
+            Ack::parse(subject, b"").map(|it| (Ack::keyspace_of(it.account), it.stream, it.offset))
+        };
+        assert_eq!(names("$JS.ACK._.eu~shop.S.c.1.7.2.3.0._"), Some(("eu.shop".into(), "S", 7)));
+        assert_eq!(names("$JS.ACK._.c.1.7.2.3.0"), Some(("default".into(), "_", 7)));
+        assert_eq!(names("$JS.ACK._.shop.S.c.1.7.2.3._"), None);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::Failure;
-use atoll_client::Client;
 use atoll_client::pull::Verdict;
+use atoll_cluster::subjects::ADVISORY_PREFIX;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
@@ -38,8 +38,6 @@ const TERMINATED: Kind = ("MSG_TERMINATED", "terminated");
 /// Publishes the advisories of one node.
 pub(super) struct Advisories {
     pub(super) subjects: Arc<Subjects>,
-    /// With all rights.
-    pub(super) client: Client,
 }
 
 impl Advisories {
@@ -117,7 +115,7 @@ impl Advisories {
             return Ok(());
         }
         let ((stream, name), created) = (consumer.names(), consumer.load().await?.created);
-        let subject = format!("$JS.EVENT.ADVISORY.CONSUMER.{token}.{stream}.{name}");
+        let subject = format!("{ADVISORY_PREFIX}{token}.{stream}.{name}");
         let event = |mut fields: Value| {
             // A consumer that is created again has other ids.
             let hash = Sha256::digest(format!("{subject} {created} {fields}"));
@@ -129,6 +127,6 @@ impl Advisories {
             Event { id, payload: fields.to_string() }
         };
         let events: Vec<_> = all.into_iter().map(event).collect();
-        self.subjects.publish_events(&self.client, &subject, &events).await
+        self.subjects.publish_events(consumer.stream.keyspace(), &subject, &events).await
     }
 }

@@ -1,7 +1,7 @@
 //! Finds the push consumers of new subscriptions. A client that reconnects only subscribes again,
-//! so the node must ask the shards which consumers deliver to that subject.
+//! so the node must ask the shards of its user's keyspace which consumers deliver to that subject.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +9,14 @@ use atoll_base::{ClusterFormat, Failure};
 use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
 use bytes::Bytes;
+use futures_util::future::join_all;
 
-use super::super::client::KEYSPACE;
 use super::consumer::Consumer;
 use super::dispatchers::Dispatchers;
+use super::error::is_denial;
+use super::inbox::Inbox;
 use crate::backoff::Backoff;
+use crate::mutex::lock;
 
 /// The pause after a lookup, during which subjects gather for the next.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,21 +50,44 @@ pub(in super::super) async fn bind_subscriptions(node: Arc<Dispatchers>) {
 }
 
 async fn bind(node: &Arc<Dispatchers>, subjects: &BTreeSet<String>) -> Result<(), Failure> {
+    let mut by_keyspace = BTreeMap::<String, BTreeSet<&str>>::new();
+    for subject in subjects {
+        for inbox in Inbox::matching(&node.ctx.subjects, subject) {
+            let keyspace = lock(&inbox.client.login).jetstream_keyspace();
+            match keyspace {
+                Ok(keyspace) => _ = by_keyspace.entry(keyspace).or_default().insert(subject),
+                // Its connection is ending.
+                Err(failure) if is_denial(&failure) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+    let mut lookups = Vec::new();
+    for (keyspace, subjects) in &by_keyspace {
+        lookups.push(bind_in(node, keyspace, subjects));
+    }
+    join_all(lookups).await.into_iter().collect()
+}
+
+async fn bind_in(
+    node: &Arc<Dispatchers>,
+    name: &str,
+    subjects: &BTreeSet<&str>,
+) -> Result<(), Failure> {
     // Without such streams, clients that only publish and subscribe cost the shards nothing.
     let has_streams = |catalog: &Catalog| {
         let mut streams = catalog.stream_subjects().iter();
-        catalog.format() >= ClusterFormat::V3 && streams.any(|((it, _), _)| it == KEYSPACE)
+        catalog.format() >= ClusterFormat::V3 && streams.any(|((it, _), _)| it == name)
     };
-    if subjects.is_empty()
-        || !(node.ctx.catalog.with(has_streams)
-            || has_streams(&node.keyspace.client().newest_catalog().await?))
-    {
+    if !(node.ctx.catalog.with(has_streams) || has_streams(&node.client.newest_catalog().await?)) {
         return Ok(());
     }
-    let subjects: Vec<_> = subjects.iter().map(|it| Bytes::from(it.clone())).collect();
+    let keyspace = node.client.keyspace(name);
+    let subjects: Vec<_> =
+        subjects.iter().map(|it| Bytes::copy_from_slice(it.as_bytes())).collect();
     for chunk in subjects.chunks(TARGETS_MAX) {
-        for target in node.keyspace.push_targets(chunk.to_vec()).await? {
-            let stream = node.keyspace.stream(target.stream);
+        for target in keyspace.push_targets(chunk.to_vec()).await? {
+            let stream = keyspace.stream(target.stream);
             if !node.bind(&Consumer { stream, name: target.consumer }) {
                 node.ctx.subjects.lookups.add(&String::from_utf8_lossy(&target.subject));
             }

@@ -259,7 +259,7 @@ fn check_update(
 }
 
 fn is_bound(call: &Call<'_>, consumer: &Consumer, config: &ConsumerConfig) -> bool {
-    !Inbox::bound_to(&call.node.ctx.subjects, consumer.stream.name(), config).is_empty()
+    !Inbox::bound_to(&call.node.ctx.subjects, &consumer.stream, config).is_empty()
 }
 
 /// Starts a push consumer's deliveries to the subscriptions that exist, on any node.

@@ -308,7 +308,7 @@ impl Dispatcher {
 
     /// Makes the bound receivers those that the configuration names now.
     fn bind(&mut self, config: &ConsumerConfig) {
-        let mut new = Inbox::bound_to(&self.node.ctx.subjects, self.consumer.stream.name(), config);
+        let mut new = Inbox::bound_to(&self.node.ctx.subjects, &self.consumer.stream, config);
         self.receivers.retain(|it| {
             let at = new.iter().position(|inbox| inbox.is_same(&it.inbox));
             it.is_pull() || at.map(|at| new.swap_remove(at)).is_some()
@@ -465,6 +465,7 @@ impl Dispatcher {
     /// Finds those who get a copy of each delivery.
     fn copies(&self, config: &ConsumerConfig) -> Copies {
         let (ctx, (stream, _)) = (&self.node.ctx, self.consumer.names());
+        let stream = (self.consumer.stream.keyspace().name(), stream);
         Copies::new(&ctx.subjects, &config.deliver_subject, stream, ctx.format())
     }
 

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use atoll_base::ClusterFormat;
-use atoll_client::{Keyspace, Stream};
+use atoll_client::Client;
+use atoll_cluster::catalog::StreamName;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use super::super::client::KEYSPACE;
 use super::advisories::Advisories;
 use super::consumer::Consumer;
 use super::dispatcher::{Dispatcher, Input};
@@ -32,14 +32,14 @@ const PAUSE_AFTER_PANIC: std::time::Duration = std::time::Duration::from_secs(5)
 pub(in super::super) struct Dispatchers {
     pub(super) ctx: Arc<NodeContext>,
     /// With all rights.
-    pub(super) keyspace: Keyspace,
+    pub(super) client: Client,
     pub(super) advisories: Advisories,
     pub(super) waiting: Arc<Semaphore>,
     pub(super) page_bytes: Arc<Semaphore>,
     /// By stream and consumer. Senders are cloned only under this lock.
-    running: Mutex<HashMap<(Bytes, Bytes), mpsc::Sender<Input>>>,
+    running: Mutex<HashMap<(StreamName, Bytes), mpsc::Sender<Input>>>,
     /// The tasks that report used-up deliveries. They are woken only under this lock.
-    reporting: Mutex<HashMap<(Bytes, Bytes), mpsc::Sender<()>>>,
+    reporting: Mutex<HashMap<(StreamName, Bytes), mpsc::Sender<()>>>,
     stop: watch::Receiver<bool>,
 }
 
@@ -47,21 +47,14 @@ impl Dispatchers {
     pub(in super::super) fn new(access: &Access, stop: watch::Receiver<bool>) -> Arc<Self> {
         Arc::new(Self {
             ctx: access.ctx.clone(),
-            keyspace: access.client.keyspace(KEYSPACE),
-            advisories: Advisories {
-                subjects: access.ctx.subjects.clone(),
-                client: access.client.clone(),
-            },
+            client: access.client.clone(),
+            advisories: Advisories { subjects: access.ctx.subjects.clone() },
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
             running: Mutex::default(),
             reporting: Mutex::default(),
             stop,
         })
-    }
-
-    pub(super) fn stream(&self, name: &str) -> Stream {
-        self.keyspace.stream(Bytes::copy_from_slice(name.as_bytes()))
     }
 
     /// Returns the queue of a consumer's dispatcher, which is started if needed; `None` if the node
@@ -159,6 +152,6 @@ impl Dispatchers {
     }
 }
 
-fn key(consumer: &Consumer) -> (Bytes, Bytes) {
-    (consumer.stream.name().clone(), consumer.name.clone())
+fn key(consumer: &Consumer) -> (StreamName, Bytes) {
+    (consumer.stream.full_name(), consumer.name.clone())
 }

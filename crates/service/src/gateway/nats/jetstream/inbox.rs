@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use atoll_base::Failure;
-use atoll_client::Header;
+use atoll_client::{Header, Stream};
 use atoll_cluster::subjects::{Message, check_subject};
 use atoll_transport::outbox::Fill;
-use bytes::Bytes;
 
 use super::super::client::{NatsClient, quoted};
 use super::consumer_config::ConsumerConfig;
 use super::error::is_denial;
 use crate::driver::{Subjects, Subscription};
+use crate::mutex::lock;
 
 /// No messages are claimed for a client while so many bytes wait in its buffer.
 const BUFFER_BYTES_HIGH: usize = 2 << 20;
@@ -47,7 +47,7 @@ impl Inbox {
     /// Returns the subscriptions that a consumer of `stream` pushes to.
     pub(super) fn bound_to(
         subjects: &Arc<Subjects>,
-        stream: &Bytes,
+        stream: &Stream,
         config: &ConsumerConfig,
     ) -> Vec<Self> {
         let ConsumerConfig { deliver_subject: subject, deliver_group: group, .. } = config;
@@ -60,7 +60,8 @@ impl Inbox {
         Self::matching(subjects, subject).filter(is_bound).collect()
     }
 
-    fn matching(subjects: &Arc<Subjects>, subject: &str) -> impl Iterator<Item = Self> {
+    /// Returns the subscriptions of NATS clients that match a subject.
+    pub(super) fn matching(subjects: &Arc<Subjects>, subject: &str) -> impl Iterator<Item = Self> {
         subjects.local(subject).into_iter().filter_map(move |subscription| {
             let subscriber: Arc<dyn Any + Send + Sync> = subscription.subscriber().clone();
             let (subjects, subject) = (subjects.clone(), subject.to_owned());
@@ -93,8 +94,8 @@ impl Inbox {
     }
 
     /// Checks that the client may consume a stream.
-    pub(super) fn check_rights(&self, stream: &Bytes) -> Result<(), Failure> {
-        self.client.check_consumer(stream)
+    pub(super) fn check_rights(&self, stream: &Stream) -> Result<(), Failure> {
+        lock(&self.client.login).check_consumer(stream.keyspace().name(), stream.name())
     }
 
     /// Tells the client that it may no longer get messages here.

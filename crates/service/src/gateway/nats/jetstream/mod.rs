@@ -1,4 +1,5 @@
-//! JetStream's API as a translation onto the streams of the keyspace `default`.
+//! JetStream's API as a translation onto the streams of one keyspace: that of the caller's user,
+//! which is `default` unless it was given another.
 //!
 //! ```text
 //!  connection --queue--> session --> streams, messages, consumers (API calls), acknowledgements
@@ -21,6 +22,8 @@
 //! - JETSTREAM-4 A consumer's info reaches a client after the deliveries of this node that it counts.
 //! - JETSTREAM-5 A receiver's rights are checked before each claim.
 //! - JETSTREAM-6 A message is given up only after streams have stored or refused its advisory.
+//! - JETSTREAM-7 An acknowledgement goes to the keyspace of its delivery, even if the user has
+//!   another by then.
 
 mod ack;
 mod advisories;

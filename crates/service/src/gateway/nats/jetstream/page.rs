@@ -116,7 +116,7 @@ impl<'a> Delivery<'a> {
             false => (header_block(&message.headers, &[]), &message.body[..]),
         };
         let names = consumer.names();
-        let reply = Ack::subject(names, message, sent, pending);
+        let reply = Ack::subject(consumer.stream.keyspace().name(), names, message, sent, pending);
         Self { subject: subject_of(message, names.0), reply, headers, payload }
     }
 

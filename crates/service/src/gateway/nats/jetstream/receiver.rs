@@ -194,7 +194,7 @@ impl Receiver {
         if !self.is_open() || !self.inbox.has_space() {
             return Demand::default();
         }
-        if let Err(failure) = self.inbox.check_rights(consumer.stream.name()) {
+        if let Err(failure) = self.inbox.check_rights(&consumer.stream) {
             if is_denial(&failure) {
                 self.inbox.report_denial();
                 self.close("403 Permission Denied");

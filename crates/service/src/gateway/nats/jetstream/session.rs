@@ -82,8 +82,8 @@ struct Envelope<'a> {
     arrived_at: Instant,
 }
 
-/// Consecutive acknowledgements, by stream and consumer.
-type Acks<'a> = BTreeMap<(&'a str, &'a str), Vec<(Envelope<'a>, Ack<'a>)>>;
+/// Consecutive acknowledgements, by account, stream and consumer.
+type Acks<'a> = BTreeMap<(&'a str, &'a str, &'a str), Vec<(Envelope<'a>, Ack<'a>)>>;
 
 impl Session {
     pub(in super::super) fn new(node: Arc<Dispatchers>, client: Arc<NatsClient>) -> Self {
@@ -116,7 +116,8 @@ impl Session {
                 Request::Call { subject, reply, body, arrived_at } => {
                     let envelope = Envelope { subject, reply, arrived_at: *arrived_at };
                     if let Some(ack) = Ack::parse(subject, body) {
-                        acks.entry((ack.stream, ack.consumer)).or_default().push((envelope, ack));
+                        let consumer = (ack.account, ack.stream, ack.consumer);
+                        acks.entry(consumer).or_default().push((envelope, ack));
                         continue;
                     }
                     if !may_overtake(subject, body, &acks) {
@@ -155,9 +156,9 @@ impl Session {
 
     /// Settles with one command per consumer, and confirms each acknowledgement that asks for it.
     async fn settle(&self, acks: Acks<'_>) {
-        for ((stream, name), acks) in acks {
-            let call =
-                Call { node: &self.node, login: lock(&self.client.login).clone(), body: b"" };
+        for ((account, stream, name), acks) in acks {
+            let (login, keyspace) = (lock(&self.client.login).clone(), Ack::keyspace_of(account));
+            let call = Call { node: &self.node, login, body: b"", keyspace: Ok(keyspace) };
             let settled = async {
                 let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
@@ -221,12 +222,13 @@ impl Session {
         let node = self.node.clone();
         let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
         let has_jetstream = timeout(left, node.ctx.reaches_format(ClusterFormat::V3)).await;
-        let call = Call { node: &node, login: lock(&self.client.login).clone(), body };
+        let call = Call::new(&node, lock(&self.client.login).clone(), body);
         let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
         match tokens[..] {
             ["FC", stream, name, position] => {
                 let input = Input::Flow(self.client.clone(), position.parse().unwrap_or(0));
-                node.notify(&Consumer::new(node.stream(stream), name), input).await;
+                let Ok(stream) = call.unchecked_stream(stream) else { return };
+                node.notify(&Consumer::new(stream, name), input).await;
             }
             ["FC" | "ACK", ..] => _ = self.inbox(envelope).inspect(|it| it.status(503)),
             _ if has_jetstream.is_err() || envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
@@ -378,7 +380,8 @@ mod tests {
             let subject = "$JS.ACK.S.c.1.7.2.3.0";
             let envelope = Envelope { subject, reply: "", arrived_at: Instant::now() };
             let ack = Ack::parse(subject, verdict.as_bytes()).unwrap();
-            may_overtake(call, body.as_bytes(), &Acks::from([(("S", "c"), vec![(envelope, ack)])]))
+            let acks = Acks::from([(("default", "S", "c"), vec![(envelope, ack)])]);
+            may_overtake(call, body.as_bytes(), &acks)
         };
         let pull = "$JS.API.CONSUMER.MSG.NEXT.S.c";
         assert!(overtakes(pull, r#"{"batch":5,"expires":5000000000}"#, "+ACK"));

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::super::client::KEYSPACE;
 use super::call::{Call, is_name, subjects_of};
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult};
@@ -57,7 +56,7 @@ struct InfoRequest {
 pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
     let (mut streams, mut consumers, mut bytes) = (0, 0, 0);
     for name in call.stream_names().await? {
-        if let Some(it) = find(&call.node.stream(&name)).await? {
+        if let Some(it) = find(&call.unchecked_stream(&name)?).await? {
             (streams, consumers, bytes) = (streams + 1, consumers + it.consumers, bytes + it.bytes);
         }
     }
@@ -84,8 +83,7 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
     check_api_overlap(&catalog, &stream, &patterns)?;
     let mut is_new = false;
     if find(&stream).await?.is_none() {
-        call.check_subjects()?;
-        check_overlap(&catalog, &stream, &patterns)?;
+        check_claim(call, &stream, &patterns, &catalog).map_err(not_claimed)?;
         match stream.pull_command(config.create(Clock::wall().0)).await {
             Err(failure) if failure.code == Code::AlreadyExists => {}
             created => is_new = created.map(|_| true).map_err(not_configured)?,
@@ -102,8 +100,9 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
         return Err(name_in_use());
     }
     if lacks_subjects {
-        call.check_subjects()?;
-        if let Err(error) = claim(&stream, &config.subjects, false).await {
+        let allows = |it: &Catalog| call.check_subjects(&stream, &patterns, it);
+        let claimed = stream.claim_subjects(&config.subjects, false, allows).await;
+        if let Err(error) = claimed.map_err(not_claimed) {
             let is_refused = error.code != 503 && is_new;
             if is_refused && subjects_of(&call.catalog().await?, &stream).is_empty() {
                 stream.delete().await?;
@@ -130,13 +129,13 @@ pub(super) async fn update(call: &Call<'_>, name: &str) -> ApiResult {
     let catalog = call.catalog().await?;
     let changes_subjects = subjects_of(&catalog, &stream) != patterns;
     if changes_subjects {
-        call.check_subjects()?;
         check_api_overlap(&catalog, &stream, &patterns)?;
-        check_overlap(&catalog, &stream, &patterns)?;
+        check_claim(call, &stream, &patterns, &catalog).map_err(not_claimed)?;
     }
     stream.pull_command(config.update(old.created)).await.map_err(not_configured)?;
     if changes_subjects {
-        claim(&stream, &config.subjects, true).await?;
+        let allows = |it: &Catalog| call.check_subjects(&stream, &patterns, it);
+        stream.claim_subjects(&config.subjects, true, allows).await.map_err(not_claimed)?;
     }
     describe(name, &stream.describe().await?, &patterns)
 }
@@ -157,19 +156,16 @@ fn name_in_use() -> ApiError {
     )
 }
 
-fn overlap() -> ApiError {
-    ApiError::new(JsCode::SubjectsOverlap, "subjects overlap with an existing stream")
-}
-
-fn check_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -> ApiResult<()> {
-    let others = catalog.stream_subjects().iter();
-    let others =
-        others.filter(|((keyspace, name), _)| keyspace != KEYSPACE || name != stream.name());
-    let mut taken = others.flat_map(|(_, all)| all);
-    match taken.any(|other| patterns.iter().any(|it| it.intersection(other).is_some())) {
-        true => Err(overlap()),
-        false => Ok(()),
-    }
+/// Refuses new subjects before the call has changed the stream.
+fn check_claim(
+    call: &Call<'_>,
+    stream: &Stream,
+    patterns: &[Pattern],
+    catalog: &Catalog,
+) -> Result<(), Failure> {
+    call.check_subjects(stream, patterns, catalog)?;
+    let all = catalog.stream_subjects();
+    all.check_unclaimed(&stream.full_name(), patterns, catalog.revision()).map(drop)
 }
 
 /// Refuses a new pattern that matches calls of the API. One such as `>` would also store all
@@ -189,19 +185,19 @@ fn check_api_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -
     }
 }
 
-async fn claim(stream: &Stream, subjects: &[String], replaces: bool) -> ApiResult<()> {
-    stream.claim_subjects(subjects, replaces).await.map_err(|failure| match failure.code {
-        Code::AlreadyExists => overlap(),
+fn not_claimed(failure: Failure) -> ApiError {
+    match failure.code {
+        Code::AlreadyExists => {
+            ApiError::new(JsCode::SubjectsOverlap, "subjects overlap with an existing stream")
+        }
         Code::PreconditionFailed => name_in_use(),
         _ => not_configured(failure),
-    })
+    }
 }
 
 pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
-    if !subjects_of(&call.catalog().await?, &stream).is_empty() {
-        call.check_subjects()?;
-    }
+    call.check_subjects(&stream, &[], &call.catalog().await?)?;
     stream.delete().await?;
     Ok(json!({ "success": true }))
 }
@@ -280,7 +276,7 @@ pub(super) async fn list(call: &Call<'_>) -> ApiResult {
     let (names, mut response) = select(call, &catalog, LIST_MAX).await?;
     let mut all = Vec::new();
     for name in names {
-        let stream = call.node.stream(&name);
+        let stream = call.unchecked_stream(&name)?;
         if let Some(described) = find(&stream).await? {
             all.push(describe(&name, &described, subjects_of(&catalog, &stream))?);
         }
@@ -301,7 +297,8 @@ async fn select(
         let wanted = Pattern::new(&request.subject).ok();
         let is_wanted =
             |it: &Pattern| wanted.as_ref().and_then(|all| all.intersection(it)).is_some();
-        names.retain(|name| subjects_of(catalog, &call.node.stream(name)).iter().any(is_wanted));
+        let keyspace = call.keyspace()?;
+        names.retain(|it| subjects_of(catalog, &keyspace.stream(it.clone())).iter().any(is_wanted));
     }
     Ok(page(names, request.offset, limit))
 }
