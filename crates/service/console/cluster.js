@@ -279,7 +279,7 @@ export function showHealth(problems) {
   const sorted = [...bad, ...problems.filter((it) => it.level !== 'bad')];
   const [level, text] = bad.length ? ['bad', 'Needs attention now'] : sorted.length ? ['warn', 'Serving, with risks'] : ['ok', 'Healthy'];
   byId('health').className = level;
-  byId('health').textContent = text;
+  setText('health', text);
   byId('problems').replaceChildren(...sorted.map((it) => element('li', it.message, it.level)));
 }
 

@@ -20,12 +20,14 @@ export const cell = (content, className) => element('td', content ?? '', classNa
 export function showRows(tab, rows) {
   const body = byId(`${tab}-rows`);
   const titles = body.parentElement.tHead.rows[0].cells;
+  const focused = body.contains(document.activeElement) && document.activeElement.href;
   body.replaceChildren(...rows.map((cells) => {
     const row = element('tr');
     cells.forEach((td, column) => { td.dataset.label = titles[column].textContent; });
     row.append(...cells);
     return row;
   }));
+  if (focused) [...body.querySelectorAll('a')].find((link) => link.href === focused)?.focus();
 }
 
 // Links to the page of the current list that starts at `from`, if there is one.

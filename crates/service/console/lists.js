@@ -1,14 +1,15 @@
 // The Locks, Streams and Jobs tabs, each refreshed once a second.
 
 import { repeat, request } from './api.js';
-import { cell, element, setText, showNext, showRows, size } from './dom.js';
+import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
+import { messages, streamLink } from './messages.js';
 
 const poll = (tab, toRows, empty) => (selection, signal, onError) => {
   let shown;
   repeat(signal, async () => {
     const { rows, next } = await request(tab, tab === 'jobs' ? undefined : selection, signal);
     // An unchanged table is not redrawn, so that selected text stays selected.
-    if (shown !== JSON.stringify(rows)) showRows(tab, rows.flatMap(toRows));
+    if (shown !== JSON.stringify(rows)) showRows(tab, rows.flatMap((row) => toRows(row, selection)));
     shown = JSON.stringify(rows);
     showNext(next);
     setText('error', '');
@@ -17,8 +18,14 @@ const poll = (tab, toRows, empty) => (selection, signal, onError) => {
 };
 
 export const locks = poll('locks', lockRows, 'No lock is held. Try: atoll lock report');
-export const streams = poll('streams', streamRows, 'No streams. Try: atoll stream create mail');
+const streamList = poll('streams', streamRows, 'No streams. Try: atoll stream create mail');
 export const jobs = poll('jobs', jobRows, 'No jobs. Try: atoll job run wordcount --input FILE');
+
+export function streams(selection, ...rest) {
+  byId('stream-list').hidden = Boolean(selection.stream);
+  byId('stream').hidden = !selection.stream;
+  (selection.stream ? messages : streamList)(selection, ...rest);
+}
 
 function lines(texts, total = 0) {
   const more = total > texts.length && `and ${total - texts.length} more`;
@@ -38,10 +45,10 @@ function lockRows(lock) {
   ]];
 }
 
-function streamRows({ name, messages, bytes, consumers }) {
+function streamRows({ name, messages: count, bytes, consumers }, { keyspace }) {
   return (consumers.length ? consumers : [{}]).map((c) => [
-    cell(name, 'data'), cell(messages, 'number'), cell(size(bytes), 'number'), cell(c.name, 'data'),
-    ...[c.workers, c.backlog, c.held, c.failures].map((count) => cell(count, 'number')),
+    cell(streamLink(keyspace, name), 'data'), cell(count, 'number'), cell(size(bytes), 'number'), cell(c.name, 'data'),
+    ...[c.workers, c.backlog, c.held, c.failures].map((number) => cell(number, 'number')),
   ]);
 }
 

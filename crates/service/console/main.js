@@ -10,6 +10,10 @@ import { watch } from './watch.js';
 
 const TABS = { cluster() {}, keys, watch, locks, streams, jobs, activity };
 
+// A node that hangs keeps its connection open. It sends a sample at least every 7 seconds.
+const SILENCE_MAX_MS = 10000;
+
+let silence;
 let tab = 'cluster';
 let tabRequests = new AbortController();
 let connection = new AbortController();
@@ -31,6 +35,7 @@ function openTab() {
   }
   byId('editor').close();
   byId('filter').hidden = ['cluster', 'jobs', 'activity'].includes(tab);
+  byId('main').dataset.tab = tab;
   byId('new-key').hidden = tab !== 'keys';
   byId('prefix').value = selection.prefix;
   showKeyspaces(selection.keyspace);
@@ -64,14 +69,18 @@ function applyFilter(event) {
 // Follows the cluster while the page is visible, so that a forgotten tab costs the nodes nothing.
 function connect() {
   connection.abort();
+  clearTimeout(silence);
   if (document.hidden || !byId('login').hidden) return;
+  awaitSample();
   connection = new AbortController();
   const { signal } = connection;
   repeat(signal, async () => {
     for await (const sample of stream('cluster', undefined, signal)) {
+      awaitSample();
       setText('connection', sample.error ?? 'live');
+      byId('cluster-tab').classList.toggle('outdated', Boolean(sample.error));
       if (sample.error) {
-        showHealth([{ level: 'bad', message: sample.error }]);
+        showOutage(sample.error);
         continue;
       }
       keyspaces = sample.keyspaces.map(({ name }) => name).filter((name) => name !== 'system');
@@ -82,10 +91,29 @@ function connect() {
   }, showDisconnected);
 }
 
+function awaitSample() {
+  clearTimeout(silence);
+  silence = setTimeout(showSilence, SILENCE_MAX_MS);
+}
+
+function showSilence() {
+  if (byId('login').hidden) showReason(`silent for ${SILENCE_MAX_MS / 1000} s`);
+}
+
+function showOutage(message) {
+  showHealth([{ level: 'bad', message }]);
+  setText('summary', 'The state of the cluster is unknown. What follows may be outdated.');
+  byId('cluster-tab').classList.add('outdated');
+}
+
 function showDisconnected(error) {
-  const reason = error.status ? error.message : 'connection lost';
+  clearTimeout(silence);
+  showReason(error.status ? error.message : 'connection lost');
+}
+
+function showReason(reason) {
   if (byId('connection').textContent.startsWith(reason)) return;
-  showHealth([{ level: 'bad', message: `this node does not respond: ${reason}` }]);
+  showOutage(`this node does not respond: ${reason}`);
   byId('connection').replaceChildren(element('strong', reason, 'error'));
   for (const node of otherConsoles) {
     const link = element('a', `node ${node.id}`);

@@ -27,8 +27,9 @@ function plot(id, values, unit) {
 }
 
 export function showPlots(traffic, unmeasured) {
-  byId('plots').hidden = Boolean(unmeasured);
+  byId('plots').hidden = !traffic;
   setText('unmeasured', unmeasured ?? '');
+  if (!traffic) return;
   plot('rate', traffic.map((point) => point.requests), '/s');
   plot('p99', traffic.map((point) => point.p99_ms), ' ms');
 }

@@ -3,4 +3,6 @@
 pub(crate) mod api;
 mod browser;
 mod login;
+mod outage;
 mod page;
+mod streams;

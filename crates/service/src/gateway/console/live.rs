@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
-use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement, Traffic};
+use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement};
 use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
 use atoll_text::finding::Level;
@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
+use super::plot::Plot;
 use crate::mutex::lock;
 use crate::rpc::deadline::stopped;
 use crate::spawn::{Scope, spawn};
@@ -34,8 +35,8 @@ const READS_MAX: usize = 8;
 const VIEW_LIFE: Duration = Duration::from_secs(280);
 /// How long a sample may take.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The intervals that the plots show: five minutes.
-const PLOT_POINTS: u64 = 60;
+/// How many nodes a note names.
+const NAMED_MAX: usize = 8;
 
 /// Samples of the cluster's state, taken by one task while there are subscribers.
 pub(crate) struct Live {
@@ -43,6 +44,8 @@ pub(crate) struct Live {
     interval: Duration,
     latest: watch::Sender<Bytes>,
     is_sampling: Mutex<bool>,
+    /// It outlives the sampler, for a page that is opened again.
+    plot: Mutex<Plot>,
     views: Arc<Semaphore>,
     /// Limits the reads in progress, each of which may hold large values.
     pub(super) reads: Semaphore,
@@ -61,6 +64,7 @@ impl Live {
             interval,
             latest: watch::Sender::new(Bytes::new()),
             is_sampling: Mutex::new(false),
+            plot: Mutex::default(),
             views: Arc::new(Semaphore::new(VIEWS_MAX)),
             reads: Semaphore::new(READS_MAX),
             stop,
@@ -148,13 +152,16 @@ impl Live {
         };
         let unmeasured = measured.as_ref().err().map(|failure| failure.message.clone());
         let (usage, traffic) = measured.unwrap_or_default();
+        let is_measured = unmeasured.is_none();
+        let unmeasured = unmeasured.or_else(|| self.note_silent_nodes(&usage));
         add_usage(&mut cluster, &usage);
         let (catalog, keyspaces) = (self.client.catalog(), self.client.known_keyspaces());
         add_regions(&mut cluster, &catalog);
         let keyspaces: Vec<Value> =
             keyspaces.iter().map(|it| keyspace_json(it, &usage, &catalog)).collect();
         let seconds = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
-        let traffic = traffic_json(&traffic, seconds / TRAFFIC_INTERVAL_SECONDS);
+        let (mut plot, current) = (lock(&self.plot), seconds / TRAFFIC_INTERVAL_SECONDS);
+        plot.add(&traffic, current);
         let problems = findings.iter().filter(|it| it.level != Level::Ok);
         let problems =
             problems.map(|it| json!({ "level": it.level.name(), "message": it.message }));
@@ -162,27 +169,26 @@ impl Live {
             "problems": problems.collect::<Value>(),
             "cluster": cluster,
             "keyspaces": keyspaces,
-            "traffic": traffic,
+            "traffic": (is_measured || !plot.is_empty()).then(|| plot.to_json(current)),
             "unmeasured": unmeasured,
         })
     }
-}
 
-/// Requests per second and their 99th percentile, for each interval before `current`.
-fn traffic_json(traffic: &[Traffic], current: u64) -> Value {
-    let point = |interval: u64| {
-        let from = traffic.partition_point(|it| it.interval < interval);
-        let counts = || traffic[from..].iter().take_while(|it| it.interval == interval);
-        let total = counts().fold(0.0, |sum, it| sum + it.requests as f64);
-        let mut faster = 0.0;
-        let p99 = counts().find(|it| {
-            faster += it.requests as f64;
-            faster >= 0.99 * total
-        });
-        let rate = total / TRAFFIC_INTERVAL_SECONDS as f64;
-        json!({ "requests": rate, "p99_ms": p99.map(|it| it.micros as f64 / 1000.0) })
-    };
-    (current.saturating_sub(PLOT_POINTS)..current).map(point).collect()
+    /// Says whose requests the plots may lack.
+    fn note_silent_nodes(&self, usage: &ClusterUsage) -> Option<String> {
+        let nodes = self.client.known_nodes();
+        let silent = nodes.iter().filter(|it| !usage.nodes.contains_key(&it.id));
+        let names: Vec<_> = silent.map(|it| format!("node {}", it.id)).collect();
+        let names = match names.len() {
+            0 => return None,
+            1..=NAMED_MAX => names.join(", "),
+            count => format!("{count} nodes"),
+        };
+        Some(format!(
+            "No figures from {names}. The plots keep the requests that this console saw there \
+             earlier, and lack any others."
+        ))
+    }
 }
 
 fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage, catalog: &Catalog) -> Value {
@@ -205,17 +211,4 @@ fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage, catalog: &Catalog) -
         "shards": shards,
         "regions": placement_json(&Placement::of(catalog, info.keyspace.id)),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn plot_has_the_rate_and_p99_of_each_finished_interval() {
-        let counts = [(98, 500, 985), (98, 2_000, 10), (98, 90_000, 5), (100, 500, 1)];
-        let points = traffic_json(&counts.map(|(at, micros, n)| Traffic::new(at, micros, n)), 100);
-        assert_eq!(points[58], json!({ "requests": 200.0, "p99_ms": 2.0 }));
-        assert_eq!((&points[59]["p99_ms"], &points[60]), (&Value::Null, &Value::Null));
-    }
 }

@@ -12,6 +12,8 @@ mod guard;
 mod keys;
 mod lists;
 mod live;
+mod messages;
+mod plot;
 mod watch;
 
 use std::sync::Arc;
@@ -51,6 +53,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/keys.js", SCRIPT, include_str!("../../../console/keys.js")),
     ("/console/lists.js", SCRIPT, include_str!("../../../console/lists.js")),
     ("/console/main.js", SCRIPT, include_str!("../../../console/main.js")),
+    ("/console/messages.js", SCRIPT, include_str!("../../../console/messages.js")),
     ("/console/plots.js", SCRIPT, include_str!("../../../console/plots.js")),
     ("/console/watch.js", SCRIPT, include_str!("../../../console/watch.js")),
 ];
@@ -69,6 +72,8 @@ pub(crate) fn routes(live: Arc<Live>) -> Router {
         .route("/api/watch", post(watch::start))
         .route("/api/locks", post(lists::locks))
         .route("/api/streams", post(lists::streams))
+        .route("/api/messages", post(messages::list))
+        .route("/api/redrive", post(messages::redrive))
         .route("/api/jobs", get(lists::jobs))
         .with_state(live.clone());
     FILES.iter().fold(guarded(api, live), |router, (path, kind, content)| {

@@ -93,6 +93,8 @@ pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
         // The service `Diagnostics` checks the user.
         "/api/activity" | "/api/close-client" => HttpRule::User,
         "/api/jobs" => HttpRule::Root,
+        // Their handlers check the stream.
+        "/api/messages" | "/api/redrive" => HttpRule::User,
         _ => return None,
     })
 }

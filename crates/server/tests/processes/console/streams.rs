@@ -1,0 +1,98 @@
+//! The messages and the dead letters of a stream.
+
+use atoll_client::{Client, NewMessage, Retention, StreamOptions};
+use serde_json::{Value, json};
+
+use super::browser::{Browser, ENTER};
+use crate::auth::{PASSWORD, enable};
+use crate::harness::{Cluster, DevCluster, http_json};
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+/// Creates a work stream whose only message has failed for good.
+async fn add_dead_letter(client: &Client, name: &'static str) {
+    let stream = client.stream(name);
+    stream
+        .create(StreamOptions { retention: Retention::Work, ..Default::default() })
+        .await
+        .unwrap();
+    let (subject, body) = (MARKUP.into(), "<script>alert(2)</script>\0".into());
+    let headers = vec![(MARKUP.into(), "1".into())];
+    stream.publish(NewMessage { subject, headers, body, ..Default::default() }).await.unwrap();
+    let mut worker = stream.consumer("sender").tries(1).start().await.unwrap();
+    worker.next().await.unwrap().unwrap().nak(None).await.unwrap();
+    worker.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_shows_dead_letters_as_text_and_redrives_them() {
+    let Some(page) = Browser::start().await else { return };
+    let dev = DevCluster::start(1).await;
+    add_dead_letter(&dev.client().await, MARKUP).await;
+    page.open(&format!("http://{}/#streams", dev.console));
+    page.press_on("#streams-rows a", ENTER).await;
+    page.shows("#notice", "No messages").await;
+    page.shows("#stream-name", MARKUP).await;
+    page.press_on("#other-messages", ENTER).await;
+    let rows = page.shows("#messages-rows", r"<script>alert(2)</script>\x00").await;
+    assert!(rows.contains(&format!("{MARKUP}: 1")) && rows.contains("sender"), "{rows}");
+    assert_eq!(page.script("return document.querySelector('body img, body script')"), json!(null));
+    page.audit("dead-letters");
+    page.press_on("#redrive", &ENTER.repeat(2)).await;
+    page.shows("#notice", &format!("moved back to {MARKUP}: 1")).await;
+    page.press(ENTER);
+    page.shows("#stream-kind", "Messages").await;
+    page.shows("#messages-rows", "alert(2)").await;
+    page.audit("messages");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_have_pages_and_the_permissions_of_their_stream() {
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let post = |token: &str, route: &str, body: Value| {
+        let headers = format!("atoll-console: 1\r\nauthorization: Bearer {token}\r\n");
+        http_json(&cluster.http_address(1), &format!("POST /api/{route}"), &headers, &body).unwrap()
+    };
+    let (_, login) = post("", "login", json!({ "user": "app", "password": PASSWORD }));
+    let send = |route: &str, stream: &str, from: &Value| {
+        let body = json!({ "keyspace": "default", "stream": stream, "from": from });
+        post(login["token"].as_str().unwrap(), route, body)
+    };
+    let start = &json!("");
+    for (name, read, redriven) in [("app/a", 200, 200), ("shared/a", 200, 403), ("a", 403, 403)] {
+        add_dead_letter(&root, name).await;
+        let dead = format!("{name}.dead");
+        assert_eq!([name, &dead].map(|it| send("messages", it, start).0), [read; 2], "{name}");
+        assert_eq!(send("redrive", name, start).0, redriven, "{name}");
+        let left = root.stream(dead).status().await.unwrap().messages;
+        assert_eq!(left, u64::from(redriven != 200), "{name}");
+    }
+    assert_eq!(post("", "messages", json!({ "keyspace": "default", "stream": "app/a" })).0, 401);
+    assert_eq!(send("messages", "app/none.dead", start).0, 404);
+    assert_eq!(send("messages", "app/a", &json!("x")).0, 400);
+
+    let (plain, parted) = (root.stream("app/plain"), root.stream("app/parted"));
+    plain.create(StreamOptions::default()).await.unwrap();
+    parted.create_with_partitions(StreamOptions::default(), 3).await.unwrap();
+    for (stream, name) in [(plain, "app/plain"), (parted, "app/parted")] {
+        let message = |n: u32| {
+            let (key, body) = (n.to_string().into(), n.to_string().into());
+            NewMessage { key, body, ..Default::default() }
+        };
+        stream.publish_all((0..250).map(message).collect()).await.unwrap();
+        let (mut bodies, mut from) = (Vec::<u32>::new(), start.clone());
+        while !from.is_null() {
+            let (status, mut page) = send("messages", name, &from);
+            let rows = page["rows"].as_array().unwrap_or_else(|| panic!("{status} {page}"));
+            assert!(rows.len() <= 100 && bodies.len() < 250);
+            bodies
+                .extend(rows.iter().map(|it| it["body"].as_str().unwrap().parse::<u32>().unwrap()));
+            from = page["next"].take();
+        }
+        bodies.sort_unstable();
+        assert_eq!(bodies, Vec::from_iter(0..250), "{name}");
+        assert_eq!(send("messages", &format!("{name}.dead"), start).1["rows"], json!([]));
+    }
+    assert_eq!(send("messages", "app/plain", start).1["last"], "151");
+}

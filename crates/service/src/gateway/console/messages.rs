@@ -1,0 +1,104 @@
+//! Lists the messages of a stream, and redrives its dead letters.
+
+use std::sync::Arc;
+
+use atoll_client::{Action, Code, Keys, Message, Stream, rfc3339};
+use atoll_state_machine::stream_home;
+use axum::extract::State;
+use axum::response::Json;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::escape::{preview, unescape};
+use super::keys::PAGE_ROWS;
+use super::{Caller, Live};
+
+/// The headers of a message that a list shows.
+const HEADERS_MAX: usize = 16;
+
+#[derive(Deserialize)]
+pub(super) struct Selection {
+    keyspace: String,
+    stream: String,
+    /// An offset, or the `next` of the previous page.
+    #[serde(default)]
+    from: String,
+}
+
+impl Selection {
+    /// Dead letters have the permissions of their stream.
+    fn open(&self, caller: &Caller, action: Action) -> Result<Stream, ApiError> {
+        let name = unescape(&self.stream)?;
+        Ok(caller.open(&self.keyspace, action, &Keys::one(stream_home(&name)))?.stream(name))
+    }
+}
+
+/// Returns a page of messages, oldest first. Reading them changes no consumer.
+pub(super) async fn list(
+    State(live): State<Arc<Live>>,
+    caller: Caller,
+    Json(selection): Json<Selection>,
+) -> Result<Json<Value>, ApiError> {
+    let stream = selection.open(&caller, Action::Read)?;
+    let mut reader = match selection.from.parse::<u64>() {
+        Ok(offset) => stream.read().from(offset).start(),
+        Err(_) if selection.from.is_empty() => stream.read().start(),
+        Err(_) => stream.read().resume(selection.from.parse()?).start(),
+    };
+    let _permit = live.reads.acquire().await;
+    let mut rows = Vec::new();
+    while let Some(page) = reader.next_page().await {
+        let page = match page {
+            Ok((page, _)) => page,
+            // The stream of dead letters exists only from the first one on.
+            Err(failure) if failure.code == Code::NotFound => {
+                stream.keyspace().stream(stream_home(stream.name())).status().await?;
+                break;
+            }
+            Err(failure) => return Err(failure.into()),
+        };
+        let partition = reader.partition();
+        for message in &page.messages {
+            if rows.len() < PAGE_ROWS {
+                rows.push(message_json(message, partition));
+                continue;
+            }
+            let (next, last) = match reader.position().zip(partition) {
+                Some((position, at)) => (position.with(at, message.offset).to_string(), None),
+                None => {
+                    let last = page.next.saturating_sub(PAGE_ROWS as u64).max(message.offset);
+                    (message.offset.to_string(), Some(last.to_string()))
+                }
+            };
+            return Ok(Json(json!({ "rows": rows, "next": next, "last": last })));
+        }
+    }
+    Ok(Json(json!({ "rows": rows })))
+}
+
+/// Moves all dead letters back to their stream.
+pub(super) async fn redrive(
+    caller: Caller,
+    Json(selection): Json<Selection>,
+) -> Result<Json<Value>, ApiError> {
+    let moved = selection.open(&caller, Action::ReadWrite)?.redrive(None).await?;
+    Ok(Json(json!({ "moved": moved })))
+}
+
+fn message_json(message: &Message, partition: Option<u32>) -> Value {
+    let headers = message.headers.iter().take(HEADERS_MAX);
+    let headers = headers.map(|(name, value)| format!("{}: {}", preview(name), preview(value)));
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(message.appended_at.0);
+    json!({
+        "offset": message.offset.to_string(),
+        "partition": partition,
+        "time": rfc3339(time),
+        "subject": preview(&message.subject),
+        "key": preview(&message.key),
+        "headers": headers.collect::<Value>(),
+        "header_count": message.headers.len(),
+        "body": preview(&message.body),
+        "bytes": message.body.len(),
+    })
+}
