@@ -1,16 +1,19 @@
 //! `atoll doctor`: checks a cluster and a host, and suggests a fix for each problem.
 
+mod bundle;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use atoll_client::{ClusterStatus, Code};
+use atoll_client::{Client, ClusterStatus, Code};
 use atoll_text::finding::Level;
 use clap::Args;
 use serde_json::json;
 
 pub use atoll_text::finding::{Finding, check_free_space};
 
+use self::bundle::Bundle;
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, note, show};
@@ -31,22 +34,34 @@ pub struct DoctorArgs {
     /// Do not connect to the cluster
     #[arg(long, requires = "config")]
     offline: bool,
+    /// Also write what a bug report needs to a new JSON file, without values or secrets
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
 }
 
 impl DoctorArgs {
     /// Prints the findings; the exit code is 3 if any is bad. `check_host` checks `--config`.
     pub fn run(self, check_host: fn(&Path) -> Vec<Finding>) -> ExitCode {
+        self.report(check_host).map_or_else(
+            |problem| {
+                note!("atoll: {problem}");
+                problem.code()
+            },
+            Ended::code,
+        )
+    }
+
+    fn report(&self, check_host: fn(&Path) -> Vec<Finding>) -> Result<Ended, Problem> {
+        let mut bundle = self.bundle.as_deref().map(Bundle::create).transpose()?;
         let mut findings = self.config.as_deref().map(check_host).unwrap_or_default();
         if !self.offline {
-            match self.check_cluster() {
+            match self.check_cluster(bundle.as_mut()) {
                 Ok(cluster) => findings.extend(cluster),
                 Err(Problem::Failure(failure)) if failure.code != Code::Internal => {
+                    bundle.iter_mut().for_each(|it| it.add_missing("cluster", &failure.message));
                     findings.push(Finding::bad("cluster", failure.message));
                 }
-                Err(problem) => {
-                    note!("atoll: {problem}");
-                    return problem.code();
-                }
+                Err(problem) => return Err(problem),
             }
         }
         for Finding { level, check, message } in &findings {
@@ -58,23 +73,31 @@ impl DoctorArgs {
                 }
             }
         }
+        bundle.map(|it| it.finish(&findings)).transpose()?;
         let is_bad = findings.iter().any(|finding| finding.level == Level::Bad);
-        if is_bad { Ended::ConditionsFailed } else { Ended::Success }.code()
+        Ok(if is_bad { Ended::ConditionsFailed } else { Ended::Success })
     }
 
-    fn check_cluster(&self) -> Result<Vec<Finding>, Problem> {
+    fn check_cluster(&self, bundle: Option<&mut Bundle>) -> Result<Vec<Finding>, Problem> {
         let runtime = tokio::runtime::Runtime::new()
             .map_err(|error| Problem::local("start of the runtime", &error))?;
         runtime.block_on(async {
             let client = self.connect.client().await?;
-            let check = async || Ok::<_, Problem>(client.health().await?.1);
-            let findings = check().await?;
-            let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
-            if !findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
-                return Ok(findings);
+            let findings = findings_of(&client).await?;
+            if let Some(bundle) = bundle {
+                bundle.collect(&client).await;
             }
-            tokio::time::sleep(RECHECK_AFTER).await;
-            check().await
+            Ok(findings)
         })
     }
+}
+
+async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
+    let (_, findings) = client.health().await?;
+    let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
+    if !findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
+        return Ok(findings);
+    }
+    tokio::time::sleep(RECHECK_AFTER).await;
+    Ok(client.health().await?.1)
 }

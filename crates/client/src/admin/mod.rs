@@ -5,6 +5,7 @@ pub(crate) mod balance;
 pub(crate) mod catalog_change;
 pub(crate) mod check;
 pub mod diagnostics;
+mod describe_node;
 #[cfg(feature = "health")]
 mod health;
 pub(crate) mod members;

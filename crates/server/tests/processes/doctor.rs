@@ -1,5 +1,7 @@
 //! `atoll doctor`.
 
+mod bundle;
+
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;

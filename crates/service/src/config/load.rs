@@ -146,6 +146,7 @@ fn gather(
             let (flag, variable) = (flag(name), variable(name));
             return Err(ConfigError::Missing { name, flag, variable, allowed });
         };
+        config.texts.push((name, value.clone(), from.to_string()));
         (setting.set)(&mut config, &value).map_err(|why| ConfigError::Refused {
             name,
             value,

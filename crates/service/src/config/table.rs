@@ -80,6 +80,8 @@ pub(crate) struct NodeConfig {
     pub(crate) job_variables: Vec<String>,
     /// Warnings about deprecated settings in use.
     pub(crate) deprecated: Vec<String>,
+    /// The name, text and source of each setting. Bug reports include them, so none is a secret.
+    pub(crate) texts: Vec<(&'static str, String, String)>,
 }
 
 impl NodeConfig {

@@ -53,7 +53,7 @@ pub(super) fn serve(
     config: NodeConfig,
     access: Arc<Access>,
     (listener, peer_port): (TcpListener, PeerPort),
-    (monitoring, handled): (axum::Router, HandledCalls),
+    (monitoring, site, handled): (axum::Router, Arc<super::http::Site>, HandledCalls),
     flight: InFlight,
     stop: watch::Receiver<bool>,
     tasks: &mut Tasks,
@@ -77,6 +77,8 @@ pub(super) fn serve(
         job_buckets: config.job_buckets.clone(),
         job_folders: config.job_folders.clone(),
         job_results: results_folder(&config.data),
+        settings: config.texts.clone(),
+        site,
         flight: flight.clone(),
         stop: stop.clone(),
     });

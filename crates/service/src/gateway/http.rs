@@ -38,15 +38,30 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit of a request's headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-struct Site {
+/// What a node reports about itself.
+pub(super) struct Site {
     ctx: Arc<NodeContext>,
     /// Atoll's metrics, and those with etcd's names.
     registries: [Registry; 2],
 }
 
+impl Site {
+    pub(super) fn new(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Arc<Self> {
+        Arc::new(Self { ctx, registries })
+    }
+
+    /// Returns all metrics in the format of OpenMetrics.
+    pub(super) async fn metrics(&self) -> Result<String, std::fmt::Error> {
+        let mut text = String::new();
+        self.ctx.raft_counts.gather(&self.ctx.lanes).await;
+        self.registries.iter().try_for_each(|it| encode_registry(&mut text, it))?;
+        encode_eof(&mut text)?;
+        Ok(text)
+    }
+}
+
 /// The monitoring routes.
-pub(super) fn routes(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Router {
-    let site = Arc::new(Site { ctx, registries });
+pub(super) fn routes(site: Arc<Site>) -> Router {
     Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
@@ -125,12 +140,12 @@ async fn ready(State(site): State<Arc<Site>>) -> Response {
 
 /// OpenMetrics, or the text format of Prometheus for scrapers that accept only that.
 async fn metrics(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
-    let mut text = String::new();
-    site.ctx.raft_counts.gather(&site.ctx.lanes).await;
-    let encoded = site.registries.iter().try_for_each(|it| encode_registry(&mut text, it));
-    if let Err(error) = encoded.and_then(|()| encode_eof(&mut text)) {
-        return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
-    }
+    let text = match site.metrics().await {
+        Ok(text) => text,
+        Err(error) => {
+            return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
+        }
+    };
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|list| list.contains("text/plain") && !list.contains("openmetrics")) {
         let kind = "text/plain; version=0.0.4; charset=utf-8";

@@ -77,8 +77,8 @@ impl Gateways {
         health_metrics::start(&ctx, own.clone(), &mut registry, tasks);
         let handled = HandledCalls::new();
         let registries = [registry, etcd::metrics::registry(config, &ctx, handled.clone())];
-        let monitoring =
-            http::routes(ctx.clone(), registries).merge(caught_up::routes(ctx, own.clone()));
+        let site = http::Site::new(ctx.clone(), registries);
+        let monitoring = http::routes(site.clone()).merge(caught_up::routes(ctx, own.clone()));
         let monitoring =
             crate::rpc::access::http::protect_metrics(monitoring, &config.metrics_role);
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
@@ -91,7 +91,7 @@ impl Gateways {
             config.clone(),
             access.clone(),
             client,
-            (monitoring, handled),
+            (monitoring, site, handled),
             flight.clone(),
             stop.subscribe(),
             tasks,

@@ -222,6 +222,17 @@ impl admin_server::Admin for Services {
         Ok(Response::new(pb::ChangePasswordResponse { applied, pending }))
     }
 
+    async fn describe_node(
+        &self,
+        _: Request<pb::DescribeNodeRequest>,
+    ) -> RpcResult<pb::DescribeNodeResponse> {
+        let metrics = self.site.metrics().await.map_err(|it| Status::internal(it.to_string()))?;
+        let settings = self.settings.iter().cloned().map(|(name, value, source)| {
+            pb::describe_node_response::Setting { name: name.to_owned(), value, source }
+        });
+        Ok(Response::new(pb::DescribeNodeResponse { settings: settings.collect(), metrics }))
+    }
+
     async fn list_keyspaces(
         &self,
         _: Request<pb::ListKeyspacesRequest>,

@@ -35,6 +35,9 @@ pub(super) struct Services {
     pub(super) job_buckets: Buckets,
     pub(super) job_folders: Vec<PathBuf>,
     pub(super) job_results: PathBuf,
+    /// The name, text and source of each setting.
+    pub(super) settings: Vec<(&'static str, String, String)>,
+    pub(super) site: Arc<super::http::Site>,
     pub(super) flight: InFlight,
     pub(super) stop: watch::Receiver<bool>,
 }

@@ -69,6 +69,7 @@ impl Stage {
         let read = match path {
             "/atoll.v1.Admin/ClusterStatus" | "/api/cluster" => return Self::Starting,
             "/atoll.v1.Diagnostics/Inspect" => return Self::ReadOnly,
+            "/atoll.v1.Admin/DescribeNode" => return Self::ReadOnly,
             "/atoll.v1.Kv/Leaderless" | "/atoll.v1.Subjects/Open" => return Self::Unconfirmed,
             "/atoll.v1.Kv/Put" => pb::PutRequest::decode(message).map(|m| (false, m.keyspace)),
             "/atoll.v1.Kv/Delete" => {

@@ -137,6 +137,7 @@ fn admin(method: &str) -> Option<Need> {
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
         "CancelOperation" | "Usage" | "PlaceKeyspace" | "SetReplicas" => ROOT,
         "RoundTrips" => USER,
+        "DescribeNode" => ROOT,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,
         _ => return None,
