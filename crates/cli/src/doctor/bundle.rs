@@ -7,8 +7,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use atoll_client::diagnostics::{inspect, to_json};
 use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
 use atoll_client::{Client, ClusterFormat, Code, Descriptor, Failure, KeyspaceInfo, Placement};
+use atoll_wire::v1::InspectRequest;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
 use serde_json::{Map, Value, json};
 use tempfile::NamedTempFile;
@@ -99,6 +101,7 @@ fn sections(client: &Client) -> Vec<Section<'_>> {
         ("cluster".into(), cluster(client).boxed_local()),
         ("keyspaces".into(), async { Ok(keyspaces(client)) }.boxed_local()),
         ("operations".into(), operations(client).boxed_local()),
+        ("activity".into(), activity(client).boxed_local()),
     ];
     for it in client.known_nodes() {
         all.push((format!("node {}", it.id), node(client, it.client_address).boxed_local()));
@@ -148,6 +151,14 @@ async fn operations(client: &Client) -> Result<Value, Failure> {
     Ok(all
         .map(|it| json!({ "id": it.id, "goal": it.goal, "state": it.state, "detail": it.detail }))
         .collect())
+}
+
+/// Slow requests, clients, hot keys and events, with a question mark in place of each key.
+async fn activity(client: &Client) -> Result<Value, Failure> {
+    let (slow, clients, hot_keys, events) = (true, true, true, true);
+    let request =
+        InspectRequest { slow, clients, hot_keys, events, limit: 1000, ..Default::default() };
+    Ok(to_json(&inspect(client, request).await?, |_| "?".to_owned()))
 }
 
 /// The settings and the metrics of one node.

@@ -4,8 +4,8 @@ pub(crate) mod auth;
 pub(crate) mod balance;
 pub(crate) mod catalog_change;
 pub(crate) mod check;
-pub mod diagnostics;
 mod describe_node;
+pub mod diagnostics;
 #[cfg(feature = "health")]
 mod health;
 pub(crate) mod members;
