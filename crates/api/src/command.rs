@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::expiry::Expiry;
 use crate::history_op::HistoryOp;
 use crate::lease_op::LeaseOp;
+use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::MarkOp;
@@ -98,6 +99,8 @@ pub enum Op {
     History(HistoryOp),
     /// A command on the fencing marks. Since format 4.
     Marks(MarkOp),
+    /// Grants a lease and records who has asked for it. Since format 4.
+    OwnedGrant(Box<OwnedGrant>),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

@@ -18,6 +18,7 @@ use crate::command::{
 use crate::expiry::Expiry;
 use crate::history_op::{HistoryOp, LIMIT, MOVE_CHANGES};
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
+use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
@@ -40,6 +41,7 @@ const OP_COMPACT: u8 = 4;
 const OP_EXPIRE_SESSIONS: u8 = 5;
 // 6 to 9 are lease commands, 10 to 17 lock commands.
 const OP_GUARDED: u8 = 18;
+const OP_OWNED_GRANT: u8 = 19;
 // 32 to 41 are stream commands.
 const OP_LOAD: u8 = 42;
 const OP_UPGRADE_RULES: u8 = 43;
@@ -139,6 +141,7 @@ fn number(op: &Op) -> u8 {
         Op::Compact { .. } => OP_COMPACT,
         Op::ExpireSessions { .. } => OP_EXPIRE_SESSIONS,
         Op::Lease(op) => op.number(),
+        Op::OwnedGrant(_) => OP_OWNED_GRANT,
         Op::Load(_) => OP_LOAD,
         Op::LoadLease(_) => OP_LOAD_LEASE,
         Op::Lock(op) => op.number(),
@@ -167,6 +170,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::Compact { revision } => drop(w.varint(revision.0)),
         Op::ExpireSessions { unused_since } => drop(w.varint(unused_since.0)),
         Op::Lease(op) => op.encode(w),
+        Op::OwnedGrant(op) => op.encode(w),
         Op::Load(op) => op.encode(w),
         Op::LoadLease(op) => op.encode(w),
         Op::Lock(op) => op.encode(w),
@@ -210,6 +214,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
             Op::Guarded(GuardedOp { guards, op })
         }
         OP_COMMIT_ONCE => Op::CommitOnce(Box::new(CommitOnceOp::decode(r)?)),
+        OP_OWNED_GRANT => Op::OwnedGrant(Box::new(OwnedGrant::decode(r)?)),
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),

@@ -27,6 +27,7 @@ pub mod event;
 mod expiry;
 pub mod history_op;
 pub mod lease_op;
+mod lease_owner;
 pub mod load_op;
 mod lock_codec;
 pub mod lock_op;
@@ -60,6 +61,7 @@ pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
 pub use history_op::{HistoryLimits, HistoryOp, ShardHistory};
 pub use lease_op::{LeaseOp, LeaseReply};
+pub use lease_owner::{LeaseOwner, OwnedGrant, Owner};
 pub use load_op::{ConsumerPosition, LoadData, LoadLeaseOp, LoadOp};
 pub use lock_op::{
     AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,

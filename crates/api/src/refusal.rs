@@ -136,6 +136,20 @@ refusals! {
          tls.key in --tls-dir)";
     /// The caller has to log in again.
     InvalidToken { cause: &'a str } = Unauthenticated, "invalid auth token: {cause}";
+
+    /// A write would add data to a keyspace that has reached its byte quota.
+    ByteQuota { keyspace: &'a str, bytes: u64, limit: u64 } = DiskFull,
+        "keyspace {keyspace} is over its byte quota: it has {bytes} bytes, limit {limit}";
+    /// A keyspace gets more requests than its rate quota allows.
+    RateQuota { keyspace: &'a str, rate: u64, limit: u64 } = Overloaded,
+        "keyspace {keyspace} is over its rate quota: it gets {rate} requests per second, limit \
+         {limit}";
+    /// A user has as many leases in a shard as one user may have.
+    LeaseShare { user: &'a str, count: u64, shard: u64, limit: u64 } = Overloaded,
+        "user {user} has {count} leases in shard {shard}, limit for this user {limit}";
+    /// A new partitioned stream would give a user more shards than one user may have.
+    ShardShare { user: &'a str, count: u64, limit: u64 } = PreconditionFailed,
+        "user {user} would have {count} partitions, limit for this user {limit}";
 }
 
 impl Refusal<'_> {

@@ -1,8 +1,8 @@
 //! `keyspace`.
 
-use atoll_client::json::placement_json;
+use atoll_client::json::{placement_json, quota_json};
 use atoll_client::{
-    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol,
+    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol, Quota,
     ReplicaMember, Role, ShardId, ShardOptions,
 };
 use atoll_cluster::Catalog;
@@ -19,6 +19,7 @@ use super::output::{Format, note, print_line, table};
 use super::place::{PlaceArgs, PolicyArgs};
 use super::text::{Encoding, TextArgs};
 use crate::history::HistoryArgs;
+use crate::quota::{QuotaArgs, UsageArgs, quota_text};
 use crate::rewind::RewindArgs;
 use crate::set_replicas::SetReplicasArgs;
 
@@ -54,6 +55,13 @@ enum KeyspaceCommand {
     ///
     /// The flags replace all limits. The oldest history goes as soon as one limit is exceeded.
     History(HistoryArgs),
+    /// Show the live data, history and streams of keyspaces, and the largest prefixes of one
+    Usage(UsageArgs),
+    /// Show or change the limits on a keyspace's bytes and requests per second
+    ///
+    /// A limit that is not named stays as it is. History does not count as bytes, but the oldest is
+    /// compacted when it alone exceeds the limit.
+    Quota(QuotaArgs),
     /// Give keys the values that they had at a past time
     ///
     /// Shows what would change, and asks. The old values are written as new changes, so a rewind can
@@ -167,6 +175,8 @@ impl KeyspaceArgs {
             KeyspaceCommand::Create(args) => args.run().await?,
             KeyspaceCommand::Recover(args) => args.run().await?,
             KeyspaceCommand::History(args) => args.run().await?,
+            KeyspaceCommand::Usage(args) => args.run().await?,
+            KeyspaceCommand::Quota(args) => args.run().await?,
             KeyspaceCommand::Rewind(args) => args.run().await?,
             KeyspaceCommand::List(connect) => list(&connect).await?,
             KeyspaceCommand::Place(args) => {
@@ -317,6 +327,10 @@ fn member(member: &ReplicaMember, catalog: &Catalog) -> String {
     }
 }
 
+fn quota_of(info: &KeyspaceInfo, catalog: &Catalog) -> Option<Quota> {
+    Some(catalog.balance().quota(info.keyspace.id)).filter(|it| *it != Quota::default())
+}
+
 fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Problem> {
     if format == Format::Json {
         return print_line(info_json(info, client));
@@ -336,6 +350,9 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
     print_line(format!(
         "keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}{goal}"
     ))?;
+    if let Some(quota) = quota_of(info, &catalog) {
+        print_line(format!("quota: {}", quota_text(quota)))?;
+    }
     let placement = Placement::of(&catalog, id);
     if !placement.policy.is_empty() || !placement.holds() {
         let state = if placement.holds() { "holds" } else { "does not hold" };
@@ -398,6 +415,9 @@ fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {
     let regions = placement_json(&Placement::of(&client.catalog(), k.id));
     if !regions.is_null() {
         object["regions"] = regions;
+    }
+    if let Some(quota) = quota_of(info, &client.catalog()) {
+        object["quota"] = quota_json(quota);
     }
     object
 }

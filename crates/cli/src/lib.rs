@@ -38,6 +38,7 @@ mod password;
 mod past;
 mod place;
 mod publish;
+mod quota;
 mod rewind;
 mod semaphore;
 mod set_replicas;

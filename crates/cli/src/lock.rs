@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use atoll_client::{Busy, LockInfo, Mode, TryAcquireResult};
+use atoll_client::json::add_owner;
+use atoll_client::{
+    Busy, Bytes, Code, Keys, Keyspace, LeaseOwner, LockInfo, Mode, TryAcquireResult,
+};
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::{Value, json};
 
+use super::cluster_status::age;
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, id_json, note, print_line};
+use super::output::{Format, id_json, note, print_line, printable};
 use super::supervised_command::{SupervisedCommandArgs, unless_interrupted};
 use super::text::TextArgs;
 
@@ -36,7 +40,7 @@ pub struct LockArgs {
     #[arg(long = "lock-delay", alias = "delay", default_value = "0s")]
     #[arg(value_name = "TIME", value_parser = quantity::time)]
     delay: Duration,
-    /// Show holders and waiters
+    /// Show holders, with their user, host and session age, and waiters; also of etcd's locks
     #[arg(long, conflicts_with_all = ["shared", "wait", "attempt", "command"])]
     show: bool,
     #[command(flatten)]
@@ -47,9 +51,14 @@ impl LockArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let keyspace = self.data.keyspace().await?;
         let client = keyspace.client().clone();
-        let mut lock = keyspace.lock(self.text.encoding().decode(&self.name)?);
+        let name = self.text.encoding().decode(&self.name)?;
+        let mut lock = keyspace.lock(name.clone());
         if self.show {
-            return show(lock.info().await?, self.data.format());
+            let found = match lock.info().await? {
+                Some(info) => Some((info, name)),
+                None => etcd_lock(&keyspace, &name).await?,
+            };
+            return show(&keyspace, found, self.data.format()).await;
         }
         lock = lock.ttl(self.supervised.ttl()).lock_delay(self.delay);
         if self.shared {
@@ -77,6 +86,16 @@ impl LockArgs {
     }
 }
 
+/// The lock of this name that etcd's clients hold, with its holder's key.
+async fn etcd_lock(keyspace: &Keyspace, name: &[u8]) -> Result<Option<(LockInfo, Bytes)>, Problem> {
+    let locks = match keyspace.etcd_locks(Keys::prefix([name, b"/"].concat())).await {
+        // The user may read the name, and no keys below it.
+        Err(failure) if failure.code == Code::PermissionDenied => return Ok(None),
+        found => found?.locks,
+    };
+    Ok(locks.into_iter().find(|it| it.lock.name == name).map(|it| (it.lock.info, it.key)))
+}
+
 fn mode(mode: Mode) -> Value {
     match mode {
         Mode::Exclusive => json!("exclusive"),
@@ -85,26 +104,35 @@ fn mode(mode: Mode) -> Value {
     }
 }
 
-fn busy_json(busy: &Busy) -> Value {
+fn busy_json(busy: &Busy, owners: &[LeaseOwner]) -> Value {
     let holder = |holder: &atoll_client::LockHolder| {
-        json!({
+        let mut object = json!({
             "session": id_json(holder.session.0),
             "token": holder.token.0,
             "mode": mode(holder.mode),
-        })
+        });
+        if let Some(owner) = owners.iter().find(|it| it.lease == holder.session) {
+            add_owner(&mut object, owner);
+        }
+        object
     };
     let holders: Vec<Value> = busy.holders.iter().map(holder).collect();
     json!({ "held": busy.held, "waiting": busy.waiting, "holders": holders })
 }
 
-/// Prints the state of a lock or semaphore.
-pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Problem> {
-    let Some(info) = info else {
+/// Prints the state of a lock or semaphore, which comes with the name to find its owners by.
+pub(super) async fn show(
+    keyspace: &Keyspace,
+    found: Option<(LockInfo, Bytes)>,
+    format: Format,
+) -> Result<Ended, Problem> {
+    let Some((info, name)) = found else {
         format.print_or_note(json!({ "held": 0, "waiting": 0, "holders": [] }), "free")?;
         return Ok(Ended::Success);
     };
+    let owners = keyspace.lease_owners(&name).await?;
     if format == Format::Json {
-        let mut object = busy_json(&info.busy);
+        let mut object = busy_json(&info.busy, &owners);
         object["limit"] = json!(info.limit);
         object["delay_ms"] = json!(info.delay_ms);
         print_line(object)?;
@@ -125,6 +153,11 @@ pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Prob
             Mode::Permits(permits) => format!("{permits} permits"),
         };
         print_line(format!("session {} with token {}, {how}", holder.session, holder.token))?;
+        if let Some(owner) = owners.iter().find(|it| it.lease == holder.session) {
+            let user = if owner.user.is_empty() { "anonymous" } else { &owner.user };
+            let text = format!("  {user} at {}, session age {}", owner.host, age(owner.age));
+            print_line(printable(&text))?;
+        }
     }
     print_line(format!("{} hold it, {} wait", info.busy.held, info.busy.waiting))?;
     Ok(Ended::Success)

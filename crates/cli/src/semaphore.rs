@@ -49,7 +49,8 @@ impl SemaphoreArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let keyspace = self.data.keyspace().await?;
         let client = keyspace.client().clone();
-        let mut semaphore = keyspace.semaphore(self.text.encoding().decode(&self.name)?);
+        let name = self.text.encoding().decode(&self.name)?;
+        let mut semaphore = keyspace.semaphore(name.clone());
         if let Some(limit) = self.limit {
             semaphore.set_limit(limit).await?;
             note!("semaphore {} has {limit} permits", self.name);
@@ -61,7 +62,7 @@ impl SemaphoreArgs {
                 note!("not found: set its permits with --limit");
                 return Ok(Ended::NotFound);
             }
-            return show(info, self.data.format());
+            return show(&keyspace, info.map(|it| (it, name)), self.data.format()).await;
         }
         semaphore = semaphore.ttl(self.supervised.ttl());
         if let Some(wait) = self.wait {

@@ -9,6 +9,35 @@ use atoll_cluster::{Catalog, ReplicaStatus};
 use serde_json::{Value, json};
 
 use crate::admin::ClusterStatus;
+use crate::{KeyspaceUsage, LeaseOwner, Quota};
+
+/// Describes a keyspace as `atoll keyspace usage --output json` and the console show it.
+#[must_use]
+pub fn keyspace_usage_json(usage: &KeyspaceUsage) -> Value {
+    json!({
+        "name": usage.name,
+        "keys": (!usage.protocol.is_hashed()).then_some(usage.size.keys),
+        "live_bytes": usage.size.live_bytes,
+        "history_bytes": usage.size.history_bytes,
+        "stream_bytes": usage.size.stream_bytes,
+        "rate": usage.rate,
+        "quota": quota_json(usage.quota),
+        "unmeasured_shards": usage.unmeasured_shards,
+    })
+}
+
+/// Describes a quota. A limit that is not set is `null`.
+#[must_use]
+pub fn quota_json(quota: Quota) -> Value {
+    json!({ "bytes": quota.bytes, "rate": quota.rate })
+}
+
+/// Adds its owner to the description of a lock's holder.
+pub fn add_owner(holder: &mut Value, owner: &LeaseOwner) {
+    holder["user"] = json!(Some(&owner.user).filter(|it| !it.is_empty()));
+    holder["host"] = json!(owner.host);
+    holder["session_age_ms"] = json!(u64::try_from(owner.age.as_millis()).unwrap_or(u64::MAX));
+}
 
 /// Describes the cluster as `atoll cluster status --output json` and the console show it.
 #[must_use]

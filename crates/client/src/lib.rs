@@ -68,18 +68,21 @@ pub use admin::balance::{Balancer, Drain, MoveFeed};
 pub use admin::check::ClusterCheck;
 #[doc(hidden)]
 pub use admin::diagnostics;
+pub use admin::keyspace_usage::KeyspaceUsage;
 pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
+pub use admin::prefixes::{PrefixUsage, Prefixes};
 pub use admin::regions::{Place, RoundTrips};
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_api::{
     AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
     DeliveryId, Event, EventKind, Guard, Header, HistoryLimits, KeyEnd, KeyRange, KeyValue,
-    Leadership, LeaseOp, LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply,
-    LockRequestId, Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation,
-    Retention, ShardHistory, StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep,
-    StreamUpdate, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait, Write,
+    Leadership, LeaseOp, LeaseOwner, LeaseReply, ListedLock, LoadData, LockHolder, LockInfo,
+    LockOp, LockReply, LockRequestId, Message, Mode, NewMessage, PutOp, RangePage, RangeQuery,
+    Record, Relation, Retention, ShardHistory, StreamInfo, StreamOptions, StreamReply,
+    StreamStatus, StreamStep, StreamUpdate, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait,
+    Write,
 };
 pub use atoll_base::{
     ClusterFormat, Code, Direction, Failure, Happened, InSyncRecord, KeyspaceId, LeaseId, NodeId,
@@ -91,6 +94,7 @@ pub use atoll_cluster::auth::{
 pub use atoll_cluster::balance::{
     BalanceSettings, HotShard, KeyspacePolicy, MoveStatus, NodeMode, NodePolicy, Pin,
 };
+pub use atoll_cluster::catalog::quota::Quota;
 pub use atoll_cluster::catalog::region::{Region, RegionPolicy};
 pub use atoll_cluster::catalog::{KeyspaceRecord, NodeRecord};
 pub use atoll_cluster::job::{JobId, JobState, Phase, ResultLocation, Task};
@@ -99,7 +103,7 @@ pub use atoll_cluster::placement::{Placement, PlacementProblem};
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
 pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
-pub use atoll_cluster::usage::{ClusterUsage, NodeUsage, ShardUsage, Traffic};
+pub use atoll_cluster::usage::{ClusterUsage, NodeUsage, ShardUsage, StoredSize, Traffic};
 pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,
@@ -127,8 +131,8 @@ pub use kv::snapshot::{Snapshot, SnapshotKeyspace, SnapshotPart};
 pub use kv::versions::{Context, Versions};
 pub use kv::watch::{Watch, WatchBuilder, WatchResponse};
 pub use locks::{
-    Candidacy, Election, HeldLock, Leader, Lease, LeaseState, Leases, Lock, Observation, Semaphore,
-    TryAcquireResult,
+    Candidacy, Election, EtcdLock, EtcdLocks, HeldLock, Leader, Lease, LeaseState, Leases, Lock,
+    Observation, Semaphore, TryAcquireResult,
 };
 pub use rpc::keys::Keys;
 pub use rpc::link::{self, NodeInfo};

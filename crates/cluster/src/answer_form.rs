@@ -62,13 +62,17 @@ impl LeaderlessOp {
             RequestBody::History | RequestBody::AsOf { .. } | RequestBody::KeyHistory { .. } => {
                 Err("history")
             }
-            RequestBody::Report | RequestBody::NodeHealth | RequestBody::Scrub(_) => Err("reports"),
+            RequestBody::Report
+            | RequestBody::NodeHealth
+            | RequestBody::Quota(_)
+            | RequestBody::Scrub(_) => Err("reports"),
             RequestBody::Check { .. } => Err("conditions"),
             RequestBody::DelayWrites { .. }
             | RequestBody::Reserve(_)
             | RequestBody::AwaitResolved => Err("transactions"),
             RequestBody::Lock { .. }
             | RequestBody::Locks { .. }
+            | RequestBody::LeaseOwners { .. }
             | RequestBody::Observe { .. }
             | RequestBody::ValidTokens => Err("locks"),
             RequestBody::Stream(_) => Err("streams"),

@@ -32,6 +32,7 @@ pub mod lease_walk;
 pub mod operation;
 pub mod placement;
 pub mod plan;
+pub mod quota;
 pub mod request;
 pub mod reservation;
 mod response_size;

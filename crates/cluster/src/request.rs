@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use atoll_api::{
     Command, Compare, DatedVersion, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership,
-    ListedLock, LockInfo, LockOp, Op, PastRevisions, RangePage, RangeQuery, Reply, ShardHistory,
-    ValidTokens, Wait,
+    LeaseOwner, ListedLock, LockInfo, LockOp, Op, PastRevisions, RangePage, RangeQuery, Reply,
+    ShardHistory, ValidTokens, Wait,
 };
 use atoll_base::{
     Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time, Timestamp,
@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
+use crate::quota::{QuotaRequest, QuotaResponse};
 use crate::reservation::Reservation;
 use crate::scrub::{ScrubRequest, ScrubResponse};
 use crate::stream::{StreamQuery, StreamQueryResponse};
@@ -120,6 +121,13 @@ pub enum RequestBody {
         /// The page size; a node returns at most 1000.
         limit: u32,
     },
+    /// The owners of the sessions that hold a lock, and of the lease of a key. Since format 4.
+    LeaseOwners {
+        /// The name of the lock or the key.
+        name: Bytes,
+    },
+    /// A request about quotas, which the node answers itself. The shard need not exist.
+    Quota(QuotaRequest),
     /// Streams the leader of an election, cancelled and flow-controlled like a watch. A slow reader
     /// receives only the newest change.
     Observe {
@@ -380,6 +388,10 @@ pub enum ResponseBody {
     Lock(Option<LockInfo>),
     /// A page of locks.
     Locks(Vec<ListedLock>),
+    /// The owners of those leases that have one.
+    LeaseOwners(Vec<LeaseOwner>),
+    /// The result of a request about quotas.
+    Quota(QuotaResponse),
     /// The leader of an election.
     Observed(Option<Leadership>),
     /// The result of a stream query.

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 
 /// Redirections that are followed without waiting.
@@ -149,6 +150,10 @@ pub(crate) fn settle(failure: Failure, attempts: Attempts) -> Failure {
 
 fn deadline(last: &Failure, attempts: Attempts) -> Failure {
     let happened = if attempts.uncertain { Happened::Maybe } else { last.happened };
+    if happened == Happened::No && matches!(Refusal::of(last), Some(Refusal::RateQuota { .. })) {
+        // Callers recognize a refusal by its whole text.
+        return last.clone();
+    }
     let failed = attempts.failed;
     // Report a full disk rather than the timeout that it caused.
     let code = match (last.code, happened) {

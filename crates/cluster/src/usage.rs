@@ -9,7 +9,9 @@ use atoll_base::{NodeId, Role, ShardId};
 
 use crate::catalog::Catalog;
 use crate::descriptor::{Protocol, voters};
-pub use crate::scrub::usage::{LaneUsage, ReplicaUsage, TRAFFIC_INTERVAL_SECONDS, Traffic};
+pub use crate::scrub::usage::{
+    LaneUsage, ReplicaUsage, StoredSize, TRAFFIC_INTERVAL_SECONDS, Traffic,
+};
 
 /// The load of a write on each replica. The leader has as much again.
 const WRITE_LOAD: u64 = 2;
@@ -33,6 +35,8 @@ pub struct ShardUsage {
     pub written_bytes: u64,
     /// Bytes of keys, values, history and messages in one replica; `None` until they are counted.
     pub bytes: Option<u64>,
+    /// The parts of those bytes.
+    pub size: Option<StoredSize>,
     /// The load on each replica.
     pub replica_load: u64,
     /// The load that the leader has in addition.
@@ -92,6 +96,9 @@ impl ClusterUsage {
                 add(local_reads.entry(it.shard).or_default(), it.local_reads);
                 add(&mut shard.writes, it.writes);
                 add(&mut shard.written_bytes, it.written_bytes);
+                if it.bytes > shard.bytes {
+                    shard.size = it.size();
+                }
                 shard.bytes = shard.bytes.max(it.bytes.map(|bytes| bytes.min(BYTES_MAX)));
                 shard.leader = shard.leader.or(it.is_leader.then_some(lane.node));
             }

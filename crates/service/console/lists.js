@@ -4,16 +4,19 @@ import { repeat, request } from './api.js';
 import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
 import { messages, streamLink } from './messages.js';
 
+const PARTIAL = 'Only the first 10,000 keys were searched for locks of etcd clients. Enter a prefix.';
+
 const poll = (tab, toRows, empty) => (selection, signal, onError) => {
   let shown;
   repeat(signal, async () => {
-    const { rows, next } = await request(tab, tab === 'jobs' ? undefined : selection, signal);
+    const { rows, next, complete } = await request(tab, tab === 'jobs' ? undefined : selection, signal);
     // An unchanged table is not redrawn, so that selected text stays selected.
-    if (shown !== JSON.stringify(rows)) showRows(tab, rows.flatMap((row) => toRows(row, selection)));
-    shown = JSON.stringify(rows);
+    const text = JSON.stringify(rows, (key, value) => (key === 'session_age_ms' ? age(value) : value));
+    if (shown !== text) showRows(tab, rows.flatMap((row) => toRows(row, selection)));
+    shown = text;
     showNext(next);
     setText('error', '');
-    setText('notice', rows.length ? '' : empty);
+    setText('notice', complete === false ? PARTIAL : rows.length ? '' : empty);
   }, onError);
 };
 
@@ -32,12 +35,21 @@ function lines(texts, total = 0) {
   return cell([...texts, more].filter(Boolean).join('\n'), 'text');
 }
 
+function age(ms) {
+  const [unit, name] = [[864e5, 'd'], [36e5, 'h'], [6e4, 'min']].find(([it]) => ms >= it) ?? [];
+  return unit ? `${Math.floor(ms / unit)} ${name}` : 'under 1 min';
+}
+
+const owner = (h) => (h.host === undefined ? ''
+  : `\n${h.user ?? 'anonymous'} at ${h.host}, session age ${age(h.session_age_ms)}`);
+
 function lockRows(lock) {
   return [[
     cell(lock.name, 'data'),
-    lines(lock.holders.map((h) => `session ${h.session}, token ${h.token}, ${h.mode}`), lock.held),
+    lines(lock.holders.map((h) => `session ${h.session}, token ${h.token}, ${h.mode}${owner(h)}`), lock.held),
     lines(lock.waiters.map((session, at) => `${at + 1}. session ${session}`), lock.waiting),
     lines([
+      lock.etcd && 'lock of an etcd client',
       lock.value && `leader: ${lock.value}`,
       lock.limit && `semaphore, limit ${lock.limit}`,
       lock.delay_ms && `in a lock delay of ${lock.delay_ms} ms`,

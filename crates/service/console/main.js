@@ -6,9 +6,10 @@ import { showCluster, showHealth } from './cluster.js';
 import { byId, element, setText, showNext } from './dom.js';
 import { keys } from './keys.js';
 import { jobs, locks, streams } from './lists.js';
+import { usage } from './usage.js';
 import { watch } from './watch.js';
 
-const TABS = { cluster() {}, keys, watch, locks, streams, jobs, activity };
+const TABS = { cluster() {}, keys, watch, locks, streams, jobs, usage, activity };
 
 // A node that hangs keeps its connection open. It sends a sample at least every 7 seconds.
 const SILENCE_MAX_MS = 10000;

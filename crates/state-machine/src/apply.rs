@@ -272,6 +272,7 @@ impl ApplyBatch<'_> {
                 Ok(Reply::SessionsExpired { count })
             }
             Op::Lease(op) => self.lease(op),
+            Op::OwnedGrant(op) => self.owned_grant(*op),
             Op::Load(op) => self.load(op),
             Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),

@@ -34,6 +34,7 @@ mod keys;
 mod kv;
 mod lease;
 mod lease_names;
+mod lease_owners;
 mod limits;
 mod load;
 mod lock;

@@ -47,6 +47,10 @@ impl Op {
             Self::Intent(op) => Description::intent(op),
             Self::CommitOnce(commit) => Description::commit_once(commit),
             Self::Lease(op) => Description::lease(op),
+            Self::OwnedGrant(owned) => Description {
+                extension: since(ClusterFormat::V4, "owners of leases"),
+                ..Description::lease(&owned.grant)
+            },
             Self::Lock(op) => Description::lock(op),
             Self::Stream(op) => op.describe(),
             Self::Load(load) => Description::load(load),

@@ -43,6 +43,7 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
     ]
     .into_iter()
     .chain(released_about_users(name))
+    .chain(released_about_quotas(name))
     .collect()
 }
 
@@ -95,6 +96,31 @@ fn released_about_users(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
              tls.key in --tls-dir)",
         ),
         (InvalidToken { cause: name }, Unauthenticated, "invalid auth token: NAME"),
+    ]
+}
+
+fn released_about_quotas(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
+    vec![
+        (
+            ByteQuota { keyspace: name, bytes: 9, limit: 8 },
+            DiskFull,
+            "keyspace NAME is over its byte quota: it has 9 bytes, limit 8",
+        ),
+        (
+            RateQuota { keyspace: name, rate: 9, limit: 8 },
+            Overloaded,
+            "keyspace NAME is over its rate quota: it gets 9 requests per second, limit 8",
+        ),
+        (
+            LeaseShare { user: name, count: 9, shard: 2, limit: 8 },
+            Overloaded,
+            "user NAME has 9 leases in shard 2, limit for this user 8",
+        ),
+        (
+            ShardShare { user: name, count: 9, limit: 8 },
+            PreconditionFailed,
+            "user NAME would have 9 partitions, limit for this user 8",
+        ),
     ]
 }
 

@@ -8,11 +8,14 @@ mod describe_node;
 pub mod diagnostics;
 #[cfg(feature = "health")]
 mod health;
+pub(crate) mod keyspace_usage;
 pub(crate) mod members;
 pub(crate) mod merge;
 pub(crate) mod operation;
 pub mod password;
+pub(crate) mod prefixes;
 pub(crate) mod primary_backup;
+mod quotas;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 mod schedules;

@@ -304,6 +304,8 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         ranges: ranges.collect(),
         subjects: subjects.collect(),
         regions: catalog.region_policy(record.id).map(super::regions::save),
+        quota_bytes: catalog.balance().quota(record.id).bytes,
+        quota_rate: catalog.balance().quota(record.id).rate,
         ..SavedKeyspace::default()
     }
 }

@@ -141,7 +141,10 @@ impl Backup {
             return Err(BackupError::Refused(text.to_owned()));
         }
         let this = self.clone();
-        own_task(async move { create::create(&this, interrupted).await }).await.map(Contents::from)
+        let create = async move {
+            this.client.without_rate_quotas(create::create(&this, interrupted)).await
+        };
+        own_task(create).await.map(Contents::from)
     }
 
     /// Verifies the backup and restores it atomically: all keyspaces, or those of [`Self::select`].

@@ -7,7 +7,7 @@
 use std::time::SystemTime;
 
 use atoll_api::pull_op::JETSTREAM_FEATURE;
-use atoll_api::{Expiry, LoadLeaseOp};
+use atoll_api::{Expiry, LoadLeaseOp, TxnOp};
 use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
@@ -21,7 +21,7 @@ use super::{fencing, leaderless, regions};
 use crate::kv::load::publish;
 use crate::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData,
-    LoadedKeyspace, Loader, Protocol, PutOp, RegionPolicy, Revision,
+    LoadedKeyspace, Loader, Protocol, PutOp, Quota, RegionPolicy, Revision,
 };
 
 const HIDDEN: &str = "atoll.restore.";
@@ -91,7 +91,7 @@ pub(super) async fn restore(
                 .note(format!("{}: {expired} keys have expired and are left out", saved.name)),
         }
         fill_partitioned(transfer, saved, &keyspace, revision).await?;
-        limit_history(transfer, saved, &keyspace).await?;
+        restore_limits(transfer, saved, &keyspace).await?;
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
     }
@@ -107,9 +107,7 @@ pub(super) async fn restore(
         let mut txn = publish(catalog, &loaded)?;
         let mut parts: Vec<_> = users.iter().filter_map(|users| users.plan(catalog)).collect();
         for (saved, LoadedKeyspace { hidden, name, .. }) in manifest.keyspaces.iter().zip(&loaded) {
-            let mut policy = KeyspacePolicy::default();
-            (policy.auto_split, policy.target_shards) = (saved.auto_split, saved.target_shards);
-            parts.extend(plan::balance::restore_keyspace(catalog, (hidden, name), policy)?);
+            parts.extend(plan_settings(catalog, (hidden, name), saved)?);
         }
         for part in parts {
             txn.compares.extend(part.compares);
@@ -131,7 +129,21 @@ pub(super) async fn restore(
     })
 }
 
-async fn limit_history(
+/// Plans the split policy and the quota of a keyspace that gets its name.
+fn plan_settings(
+    catalog: &Catalog,
+    names: (&str, &str),
+    saved: &SavedKeyspace,
+) -> Result<Vec<TxnOp>, Failure> {
+    let (mut policy, mut quota) = (KeyspacePolicy::default(), Quota::default());
+    (policy.auto_split, policy.target_shards) = (saved.auto_split, saved.target_shards);
+    (quota.bytes, quota.rate) = (saved.quota_bytes, saved.quota_rate);
+    let policy = plan::balance::restore_keyspace(catalog, names, policy)?;
+    Ok(policy.into_iter().chain([plan::quota::restore(catalog, names, quota)]).collect())
+}
+
+/// Sets the limits of history, and notes the limits that the cluster's format lacks.
+async fn restore_limits(
     transfer: &Backup,
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
@@ -142,6 +154,11 @@ async fn limit_history(
         }
         Some(_) => transfer.note(format!("{}: limits of history need format 4", saved.name)),
         None => {}
+    }
+    if saved.quota_bytes.or(saved.quota_rate).is_some()
+        && transfer.client.catalog().format() < ClusterFormat::V4
+    {
+        transfer.note(format!("{}: quotas need format 4", saved.name));
     }
     Ok(())
 }

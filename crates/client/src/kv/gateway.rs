@@ -2,21 +2,23 @@
 
 use std::time::Duration;
 
-use atoll_api::{Op, Reply};
+use atoll_api::{Command, Op, Reply};
 use atoll_base::{Failure, NodeId, ShardId};
+use atoll_cluster::call::Call;
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
 use crate::client::Client;
-use crate::rpc::call::{Applied, Where};
+use crate::rpc::call::{Where, unexpected};
 
 /// The empty key, which routes to a keyspace's first shard.
 const FIRST: Bytes = Bytes::new();
 
 impl Keyspace {
-    /// Sends a read request to the keyspace's first shard, with retries until the timeout.
+    /// Sends a read request to the keyspace's first shard, with retries until the timeout. It does
+    /// not wait for a rate quota.
     ///
     /// Not part of the stable API: its argument and result are internal types that may change.
     ///
@@ -24,10 +26,12 @@ impl Keyspace {
     /// As [`Keyspace::get`].
     pub async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         let dest = Where::Key { keyspace: self.target(), key: &FIRST };
-        Ok(self.inner().read(dest, body, self.deadline()).await?.1)
+        let mut call = Call::of(&body).ending_at_quota();
+        Ok(self.inner().run(&mut call, dest, self.deadline(), |_| body.clone()).await?.1)
     }
 
-    /// Applies a write to the keyspace's first shard, exactly once.
+    /// Applies a write to the keyspace's first shard, exactly once. It does not wait for a rate
+    /// quota.
     ///
     /// Not part of the stable API: its argument and result are internal types that may change.
     ///
@@ -35,8 +39,13 @@ impl Keyspace {
     /// As [`Keyspace::put`].
     pub async fn apply(&self, op: Op) -> Result<Reply, Failure> {
         let dest = Where::Key { keyspace: self.target(), key: &FIRST };
-        let Applied { reply, .. } = self.inner().command(dest, op, self.deadline()).await?;
-        Ok(reply)
+        let command = Command::anonymous(self.with_owner(op));
+        let mut call = Call::command(&command).ending_at_quota();
+        let body = |_: &_| RequestBody::Command(command.clone());
+        match self.inner().run(&mut call, dest, self.deadline(), body).await?.1 {
+            ResponseBody::Command(reply) => Ok(reply),
+            other => Err(unexpected("a command", &other)),
+        }
     }
 }
 

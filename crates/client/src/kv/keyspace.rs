@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, PutOp, Reply};
+use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, Owner, PutOp, Reply};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use bytes::Bytes;
@@ -31,6 +31,8 @@ pub struct Keyspace {
     timeout: Option<Duration>,
     guards: Arc<[Guard]>,
     pub(crate) user: Option<Arc<str>>,
+    /// The caller for whom a gateway grants leases and creates partitions.
+    pub(crate) owner: Option<Arc<Owner>>,
     pub(crate) leaderless: LeaderlessOptions,
 }
 
@@ -96,6 +98,7 @@ impl Client {
             timeout: None,
             guards: Arc::new([]),
             user: None,
+            owner: None,
             leaderless: LeaderlessOptions::default(),
         }
     }
@@ -456,7 +459,7 @@ impl Keyspace {
             op @ (Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
             Op::Lease(op) => {
                 let home = self.part_key(key).await?;
-                return self.inner().lease_command(&home, (id, op), self.deadline()).await;
+                return self.send_lease_op(&home, (id, op)).await;
             }
             op => op,
         };

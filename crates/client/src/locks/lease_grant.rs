@@ -28,6 +28,7 @@ type Granted = (LeaseId, Duration, Option<Bytes>);
 
 struct Grant<'a> {
     inner: &'a Inner,
+    keyspace: &'a Keyspace,
     home: PartKey,
     command_id: Option<CommandId>,
     ttl_ms: u64,
@@ -50,8 +51,15 @@ impl Keyspace {
         let (ttl_ms, lock_delay_ms) = (millis(ttl), millis(lock_delay));
         let (deadline, home) = (self.deadline(), self.part_key(&FIRST_KEY).await?);
         let has_copies = grants_in_all_shards(&self.inner().map.load().catalog, home.keyspace, id);
-        let grant =
-            Grant { inner: self.inner(), home, command_id, ttl_ms, lock_delay_ms, deadline };
+        let grant = Grant {
+            inner: self.inner(),
+            keyspace: self,
+            home,
+            command_id,
+            ttl_ms,
+            lock_delay_ms,
+            deadline,
+        };
         if has_copies { grant.in_all_shards(id).await } else { grant.in_first_shard(id).await }
     }
 }
@@ -228,7 +236,7 @@ impl Grant<'_> {
 
     async fn send(&self, key: Bytes, op: LeaseOp) -> Result<Granted, Failure> {
         let at = PartKey { key, ..self.home };
-        let reply = self.inner.lease_command_at(&at, (self.command_id, op), self.deadline).await?;
+        let reply = self.keyspace.send_grant(&at, (self.command_id, op), self.deadline).await?;
         let (id, ttl_ms, end) = match reply {
             Reply::Lease(LeaseReply::CopyGranted { id, ttl_ms, end }) => (id, ttl_ms, end),
             Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => (id, ttl_ms, None),

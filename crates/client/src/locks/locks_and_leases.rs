@@ -44,7 +44,7 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<(LeaseId, Duration), Failure> {
         let op = LeaseOp::Grant { id, ttl_ms: millis(ttl), lock_delay_ms: millis(lock_delay) };
-        match self.inner().lease_command_at(home, (None, op), deadline).await? {
+        match self.send_grant(home, (None, op), deadline).await? {
             Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => {
                 Ok((id, Duration::from_millis(ttl_ms)))
             }
@@ -59,7 +59,7 @@ impl Keyspace {
     /// [`Keyspace::put`].
     pub async fn lease_command(&self, key: &Bytes, op: LeaseOp) -> Result<LeaseReply, Failure> {
         let home = self.part_key(key).await?;
-        match self.inner().lease_command(&home, (None, op), self.deadline()).await? {
+        match self.send_lease_op(&home, (None, op)).await? {
             Reply::Lease(reply) => Ok(reply),
             other => Err(unexpected("a command on a lease", &other)),
         }

@@ -41,7 +41,7 @@ impl Stream {
     ///
     /// # Errors
     /// As [`Stream::create`]; `PreconditionFailed` before cluster format 3, and at the cluster's
-    /// limit of shards.
+    /// or the user's limit of shards.
     pub async fn create_with_partitions(
         &self,
         options: StreamOptions,
@@ -81,7 +81,8 @@ impl Stream {
         pending: Option<StreamOptions>,
     ) -> Result<Partitions, Failure> {
         let name = (self.keyspace.name(), &self.name);
-        let plan = |catalog: &Catalog| plan::create(catalog, name, count, pending);
+        let user = self.keyspace.owner.as_deref().filter(|it| it.has_share).map(|it| &*it.user);
+        let plan = |catalog: &Catalog| plan::create_for(catalog, user, name, count, pending);
         self.keyspace.client.change_if_needed(plan, self.keyspace.deadline()).await?;
         self.record().ok_or_else(|| self.interrupted())
     }

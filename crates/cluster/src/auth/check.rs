@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
+use crate::quota::QuotaRequest;
 use crate::request::WRITES_DELAYED_SHORT;
 use crate::scrub::ScrubRequest;
 use crate::{Catalog, Include, LeaderlessRequest, RequestBody, StreamQuery};
@@ -75,6 +76,7 @@ impl Check<'_> {
             RequestBody::Get { key, .. }
             | RequestBody::KeyHistory { key, .. }
             | RequestBody::Lock { lock: key }
+            | RequestBody::LeaseOwners { name: key }
             | RequestBody::Observe { lock: key } => self.key(Action::Read, key),
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.keys(Action::Read, &query.start, &query.end)
@@ -105,6 +107,7 @@ impl Check<'_> {
             | RequestBody::WatchCredit { .. }
             | RequestBody::Status
             | RequestBody::NodeHealth
+            | RequestBody::Quota(QuotaRequest::Readable)
             | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic) => Ok(()),
             RequestBody::Revision { .. } | RequestBody::History => self.member(),
             // A transaction may lock the same keys, also those that it only reads.

@@ -1,9 +1,9 @@
 //! Who may use a lease.
 //!
-//! A lease has no owner. Using it needs a permission on all that depends on it: its keys, its
-//! locks, and the streams that its workers consume. Only the shard knows these, so for a caller
-//! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
-//! completes. That result must come last: a check that it cuts short is never made.
+//! Its owner has no special rights. Using it needs a permission on all that depends on it: its
+//! keys, its locks, and the streams that its workers consume. Only the shard knows these, so for a
+//! caller without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the
+//! gateway completes. That result must come last: a check that it cuts short is never made.
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{DeleteOp, Op, PutOp, Target, TxnOp, TxnStep, stream_home};

@@ -17,6 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{Command, CommandId, LockOp, Op};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Retry, Rng, ShardId, injected_bug};
 
@@ -41,6 +42,7 @@ pub struct Call {
     attempts: Attempts,
     ends_on: Option<Code>,
     ends_if_moved: bool,
+    ends_at_quota: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -157,6 +159,7 @@ impl Call {
             attempts,
             ends_on: None,
             ends_if_moved: false,
+            ends_at_quota: false,
         }
     }
 
@@ -164,6 +167,12 @@ impl Call {
     #[must_use]
     pub fn ending_on(self, code: Code) -> Self {
         Self { ends_on: Some(code), ..self }
+    }
+
+    /// Does not wait for a rate quota, unless an earlier attempt may have changed data.
+    #[must_use]
+    pub fn ending_at_quota(self) -> Self {
+        Self { ends_at_quota: true, ..self }
     }
 
     /// Ends with `StaleEpoch`, after the refresh and the backoff, when the keys may no longer lie
@@ -297,6 +306,12 @@ impl Call {
                 Next { target: Target::Another, ..Next::end(failure) }
             }
             (kind, code) if self.ends_on == Some(code) && (is_certain || kind == Kind::Read) => {
+                Next::end(failure)
+            }
+            _ if self.ends_at_quota
+                && is_certain
+                && matches!(Refusal::of(&failure), Some(Refusal::RateQuota { .. })) =>
+            {
                 Next::end(failure)
             }
             _ => self.retry(failure, remaining, retries),

@@ -1,5 +1,5 @@
 //! The catalog's records below `balance/`: the balancer's settings, policies and open moves,
-//! operations, and schedules of backups.
+//! operations, schedules of backups, and quotas.
 //!
 //! A missing record has its default value. The format is in `docs/formats/catalog.md`.
 
@@ -10,6 +10,7 @@ use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::operation::Operation;
+use super::quota::{self, Quota};
 use super::rebalance::{CopysetId, Limits, Step};
 pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
@@ -271,6 +272,7 @@ pub struct BalanceRecords {
     pub(crate) placements: Table<RegionPolicy>,
     pub(crate) cleaned: Table<Cleaned>,
     pub(crate) schedules: Table<Schedule>,
+    pub(crate) quotas: Table<Quota>,
 }
 
 impl BalanceRecords {
@@ -309,6 +311,17 @@ impl BalanceRecords {
     #[must_use]
     pub fn keyspace(&self, id: KeyspaceId) -> KeyspacePolicy {
         self.keyspaces.get(u64::from(id.0)).copied().unwrap_or_default()
+    }
+
+    /// The quota of a keyspace.
+    #[must_use]
+    pub fn quota(&self, id: KeyspaceId) -> Quota {
+        self.quotas.get(id.0.into()).copied().unwrap_or_default()
+    }
+
+    /// The keyspaces that have a quota. An older library may have dropped one without its record.
+    pub fn quotas(&self) -> impl Iterator<Item = (KeyspaceId, Quota)> {
+        self.quotas.iter().filter_map(|(id, it)| Some((quota::keyspace_of(id)?, *it)))
     }
 
     /// The policy of a shard.
@@ -387,6 +400,7 @@ impl BalanceRecords {
             RegionPolicy::KIND => self.placements.set(id, value, at),
             Cleaned::KIND => self.cleaned.set(id, value, at),
             Schedule::KIND => self.schedules.set(id, value, at),
+            Quota::KIND => self.quotas.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })
@@ -546,6 +560,8 @@ mod tests {
         let policy = RegionPolicy { home, only, survives_region: true, read_in };
         golden(&policy, b"\x01\x01\x02eu\x02\x02eu\x02us\x01\x01\x02us");
         golden(&Limits::default(), b"\x01\0\xf4\x03\x80\x80\x80\x08\xa0\x9c\x01");
+        golden(&Quota { bytes: Some(300), rate: None }, b"\x01\x01\xac\x02\0");
+        golden(&Quota { bytes: None, rate: Some(5) }, &[1, 0, 1, 5]);
         golden(&CopysetId(5), &[1, 5]);
         let (from, to) = (NodeId(2), NodeId(4));
         for (number, cause) in (0..).zip([None, Some(Metric::Bytes), Some(Metric::Load)]) {
@@ -581,6 +597,7 @@ mod tests {
         check_kind::<Limits>();
         check_kind::<CopysetId>();
         check_kind::<Step>();
+        check_kind::<Quota>();
         check_kind::<Region>();
         check_kind::<RegionPolicy>();
     }

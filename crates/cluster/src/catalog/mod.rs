@@ -26,6 +26,7 @@ mod founding;
 mod in_sync;
 pub(crate) mod operation;
 pub mod partitions;
+pub mod quota;
 mod raw;
 pub(crate) mod rebalance;
 mod record;

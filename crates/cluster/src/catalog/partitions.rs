@@ -44,6 +44,8 @@ pub struct Partitions {
     pub count: u32,
     /// The options of the partitions, until all of them are created.
     pub pending: Option<StreamOptions>,
+    /// The user against whose share of the shards it counts. Format 4.
+    pub user: Option<String>,
     /// The revision of the record.
     pub revision: Revision,
 }
@@ -103,6 +105,9 @@ impl Partitions {
         if let Some(options) = self.pending {
             options.encode(&mut w);
         }
+        if let Some(user) = &self.user {
+            w.bytes(user.as_bytes());
+        }
         TxnStep::put(Self::key(self.parent, &self.stream), w.finish())
     }
 
@@ -115,7 +120,8 @@ impl Partitions {
             0 => None,
             _ => Some(StreamOptions::decode(&mut r).ok()?),
         };
-        Some(Self { parent, stream, keyspace, count, pending, revision })
+        let user = (r.remaining() > 0).then(|| r.string("user")).transpose().ok()?;
+        Some(Self { parent, stream, keyspace, count, pending, user, revision })
     }
 
     /// The same step on its partition.
@@ -253,12 +259,21 @@ mod tests {
     #[test]
     fn record_has_golden_bytes() {
         let options = StreamOptions { max_bytes: 9, ..StreamOptions::default() };
-        for (pending, bytes) in
-            [(None, "\x01\x05\x10\0"), (Some(options), "\x01\x05\x10\x01\0\0\x09\0")]
-        {
+        for (pending, user, bytes) in [
+            (None, None, "\x01\x05\x10\0"),
+            (Some(options), None, "\x01\x05\x10\x01\0\0\x09\0"),
+            (None, Some("b".to_owned()), "\x01\x05\x10\0\x01b"),
+        ] {
             let (parent, keyspace, revision) = (KeyspaceId(26), KeyspaceId(5), Revision(7));
-            let record =
-                Partitions { parent, stream: "a/b".into(), keyspace, count: 16, pending, revision };
+            let record = Partitions {
+                parent,
+                stream: "a/b".into(),
+                keyspace,
+                count: 16,
+                pending,
+                user,
+                revision,
+            };
             let TxnStep::Put(put) = record.put() else { panic!("no put") };
             assert_eq!(put.key, "partitions/000000000000001a/a/b");
             assert_eq!(put.value, bytes);

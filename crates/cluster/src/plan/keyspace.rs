@@ -12,6 +12,7 @@ use super::txn::{change, compare};
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::partitions::Partitions;
+use crate::catalog::quota::Quota;
 use crate::catalog::region::{RegionPolicy, list};
 use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, ReplicaMember};
@@ -182,9 +183,10 @@ fn check_no_partitions(catalog: &Catalog, name: &str) -> Result<(), Failure> {
     Err(Failure::new(Code::PreconditionFailed, text))
 }
 
-/// Adds the steps that drop a keyspace's shards and partitioned streams.
+/// Adds the steps that drop a keyspace's shards, partitioned streams and quota.
 fn drop_data(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
     drop_shards(catalog, keyspace, txn);
+    super::quota::write(catalog, keyspace, Quota::default(), txn);
     for record in catalog.partitioned().iter().filter(|it| it.parent == keyspace) {
         drop_hidden(catalog, record, txn);
     }
@@ -213,7 +215,7 @@ fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
 }
 
 /// Plans to rename keyspaces, all at once: from the first name of each pair to the second. A
-/// keyspace that has that name is dropped.
+/// keyspace that has that name is dropped, and passes on its quota.
 ///
 /// # Errors
 /// `NotFound` for a keyspace that does not exist, `InvalidArgument` for a bad name, and
@@ -240,6 +242,10 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             check_replacement(catalog, &renamed.record, &replaced.record)?;
             let ids = [renamed.record.id, replaced.record.id].into_iter();
             txn.compares.extend(ids.filter_map(|id| super::txn::unchanged_policy(catalog, id)));
+            let quota = catalog.balance().quota(replaced.record.id);
+            if quota != Quota::default() {
+                super::quota::write(catalog, renamed.record.id, quota, &mut txn);
+            }
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }

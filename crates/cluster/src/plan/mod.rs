@@ -14,6 +14,7 @@ pub mod members;
 pub mod merge;
 pub(crate) mod operation;
 pub mod partitions;
+pub mod quota;
 pub mod region;
 pub mod schedule;
 mod shards;

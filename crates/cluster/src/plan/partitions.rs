@@ -1,11 +1,12 @@
 //! Creating and deleting partitioned streams.
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{Retention, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{ClusterFormat, Code, Failure, Revision};
 use bytes::Bytes;
 
 use super::keyspace::{create_counted_as, drop_hidden};
-use super::shards::is_temporary;
+use super::shards::{SHARDS_OF_CLUSTER_MAX, is_temporary};
 use super::txn::compare;
 use super::{KeyspaceSpec, in_sync, not_bootstrapped, unchanged};
 use crate::catalog::partitions::{PARTITIONS_MAX, Partitions};
@@ -20,6 +21,8 @@ pub const FEATURE: &str = "partitioned streams";
 const NAME_BYTES_MAX: usize = 247;
 /// Records of shards, dropped ones included, beyond which no stream gets partitions.
 const SHARD_RECORDS_MAX: usize = 100_000;
+/// A user's partitions may be this fraction of the shards that others leave.
+const SHARE_DIVISOR: u64 = 10;
 
 /// Plans the hidden keyspace and the record of a stream; `None` if it has them. Without `pending`
 /// the caller loads the partitions, and the keyspace must be invisible until then.
@@ -29,6 +32,20 @@ const SHARD_RECORDS_MAX: usize = 100_000;
 /// a keyspace without streams; as [`create_keyspace`](super::create_keyspace).
 pub fn create(
     catalog: &Catalog,
+    names: (&str, &Bytes),
+    count: u32,
+    pending: Option<StreamOptions>,
+) -> Result<Option<TxnOp>, Failure> {
+    create_for(catalog, None, names, count, pending)
+}
+
+/// As [`create`]. From format 4 on, the partitions count against the share of `user`.
+///
+/// # Errors
+/// As [`create`], and [`Refusal::ShardShare`].
+pub fn create_for(
+    catalog: &Catalog,
+    user: Option<&str>,
     (keyspace, stream): (&str, &Bytes),
     count: u32,
     pending: Option<StreamOptions>,
@@ -47,12 +64,15 @@ pub fn create(
     if let Some(options) = pending {
         check_new(catalog, options, count)?;
     }
+    let user = user.filter(|_| catalog.format() >= ClusterFormat::V4);
+    user.map_or(Ok(()), |user| check_share(catalog, user, count))?;
     let record = Partitions {
         parent: parent.record.id,
         stream: stream.clone(),
         keyspace: catalog.next_ids().ok_or_else(not_bootstrapped)?.record.keyspace,
         count,
         pending,
+        user: user.map(str::to_owned),
         revision: Revision::ZERO,
     };
     let policy = catalog.region_policy(record.parent).unwrap_or(RegionPolicy::NONE);
@@ -107,6 +127,16 @@ fn check_new(catalog: &Catalog, options: StreamOptions, count: u32) -> Result<()
         return Err(Failure::new(Code::PreconditionFailed, text));
     }
     Ok(())
+}
+
+/// Concurrent creations can't both pass: each compares the record of the next ids.
+fn check_share(catalog: &Catalog, user: &str, added: u32) -> Result<(), Failure> {
+    let own = catalog.partitioned().iter().filter(|it| it.user.as_deref() == Some(user));
+    let own: u64 = own.map(|it| u64::from(it.count)).sum();
+    let shards = catalog.descriptors().filter(|it| !it.dropped).count();
+    let free = SHARDS_OF_CLUSTER_MAX.saturating_sub(shards) as u64;
+    let (count, limit) = (own + u64::from(added), (own + free) / SHARE_DIVISOR);
+    if count <= limit { Ok(()) } else { Err(Refusal::ShardShare { user, count, limit }.into()) }
 }
 
 /// One shard per partition, replicated like the visible keyspace.

@@ -24,6 +24,61 @@ pub struct ReplicaUsage {
     pub written_bytes: u64,
     /// Bytes of keys, values, history and messages, if this replica has counted them.
     pub bytes: Option<u64>,
+    /// The part of `bytes` that is history.
+    pub history_bytes: u64,
+    /// The part of `bytes` that is messages.
+    pub stream_bytes: u64,
+    /// The number of keys, if `bytes` is set. A leaderless replica does not count them.
+    pub keys: u64,
+}
+
+impl ReplicaUsage {
+    /// What it stores, if it has counted that.
+    #[must_use]
+    pub fn size(&self) -> Option<StoredSize> {
+        let Self { keys, history_bytes, stream_bytes, .. } = *self;
+        let live_bytes = self.bytes?.saturating_sub(history_bytes).saturating_sub(stream_bytes);
+        Some(StoredSize { keys, live_bytes, history_bytes, stream_bytes })
+    }
+}
+
+/// What one replica of a shard, or of each shard of a keyspace, stores before compression.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct StoredSize {
+    /// The number of keys; 0 in a leaderless keyspace, which does not count them.
+    pub keys: u64,
+    /// The bytes of the current keys and values.
+    pub live_bytes: u64,
+    /// An estimate of the bytes of old versions.
+    pub history_bytes: u64,
+    /// The bytes of messages.
+    pub stream_bytes: u64,
+}
+
+impl StoredSize {
+    /// The bytes that count against a byte quota: live data and messages.
+    #[must_use]
+    pub fn quota_bytes(&self) -> u64 {
+        self.live_bytes.saturating_add(self.stream_bytes)
+    }
+
+    /// The bytes of live data, history and messages.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.quota_bytes().saturating_add(self.history_bytes)
+    }
+}
+
+impl std::iter::Sum for StoredSize {
+    fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
+        sizes.fold(Self::default(), |a, b| Self {
+            keys: a.keys.saturating_add(b.keys),
+            live_bytes: a.live_bytes.saturating_add(b.live_bytes),
+            history_bytes: a.history_bytes.saturating_add(b.history_bytes),
+            stream_bytes: a.stream_bytes.saturating_add(b.stream_bytes),
+        })
+    }
 }
 
 /// The requests of one interval that took about equally long.

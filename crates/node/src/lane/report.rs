@@ -40,11 +40,17 @@ impl Lane {
         let (mut lane, unmeasured) = (LaneUsage::default(), &mut self.reporting.unmeasured);
         (lane.node, lane.lanes) = (self.turn.config.node, self.turn.config.lanes);
         unmeasured.clear();
+        // Quotas need the counts also while no balancer asks for reports.
+        let uncounted = self.replicas.iter().filter(|(_, it)| it.leads() && it.size().is_none());
+        self.reporting.uncounted = uncounted.map(|(shard, _)| *shard).collect();
         lane.replicas = self.leaderless.usage(self.turn.now, unmeasured);
         for (&shard, replica) in &mut self.replicas {
             let mut usage = replica.load.meter.measure(shard, self.turn.now);
             usage.is_leader = replica.leads();
-            usage.bytes = replica.counted().and_then(|(count, state)| count.stored_bytes(state));
+            if let Some(size) = replica.counted().and_then(|(count, state)| count.stored(state)) {
+                (usage.bytes, usage.keys) = (Some(size.total_bytes()), size.keys);
+                (usage.history_bytes, usage.stream_bytes) = (size.history_bytes, size.stream_bytes);
+            }
             unmeasured.extend((usage.is_leader && usage.bytes.is_none()).then_some(shard));
             lane.replicas.push(usage);
         }

@@ -102,8 +102,11 @@ impl Running {
                 self.requests.applied(number, replaced);
             }
         }
-        let writes = batch.finish();
-        self.size.changed += writes.byte_size() as u64;
+        let (writes, growth) = batch.finish_with_growth();
+        self.size.changed += (writes.byte_size() as u64).max(growth.unsigned_abs());
+        if let Some((_, bytes)) = &mut self.size.counted {
+            *bytes = bytes.saturating_add_signed(growth);
+        }
         turn.applied.append(writes);
         self.group.applied(turn.now, entries, &mut turn.sink);
         Ok(())

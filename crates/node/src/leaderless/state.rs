@@ -32,7 +32,7 @@ pub(super) fn members_of(descriptor: &Descriptor) -> Members {
 /// The bytes of a replica's rows.
 #[derive(Default)]
 pub(super) struct RowBytes {
-    /// When the last count ended, and its result.
+    /// When the last count ended, and its result plus the growth since.
     pub(super) counted: Option<(Time, u64)>,
     /// The bytes that were written to the engine since it began.
     pub(super) changed: u64,

@@ -1,4 +1,5 @@
-//! The bytes and the load of a leaderless replica. Its rows are counted again after they changed.
+//! The bytes and the load of a leaderless replica. Updates adjust the count of its rows, which is
+//! repeated now and then, because a count misses the updates of rows that it has passed.
 
 use std::time::Duration;
 

@@ -392,6 +392,9 @@ impl Leases {
                 let limit = limit.min(LOCKS_PER_PAGE) as usize;
                 ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
             }
+            RequestBody::LeaseOwners { name } => ResponseBody::LeaseOwners(
+                state_machine.lease_owners(turn.engine.as_ref(), name, turn.wall)?,
+            ),
             RequestBody::Observe { lock } => {
                 let max = turn.config.limits.watches_per_shard_max;
                 self.lock_waiters.observe(caller, &lock, max)?;

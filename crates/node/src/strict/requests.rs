@@ -37,8 +37,14 @@ impl Replica {
     }
 
     /// Admits and dispatches a request, or rejects it.
-    pub(crate) fn on_request(&mut self, request: ShardRequest, turn: &mut TurnContext) {
+    pub(crate) fn on_request(&mut self, mut request: ShardRequest, turn: &mut TurnContext) {
         let caller = PendingRequest::of(&request);
+        if turn.format < ClusterFormat::V4
+            && let RequestBody::Command(command) = &mut request.body
+        {
+            // Older replicas could not read the owner. The lease is granted without one.
+            command.op.replace_owner(|| None);
+        }
         if let RequestBody::Status = request.body {
             turn.answer(caller, ResponseBody::Status(self.status(turn.config.node)));
             return;
@@ -86,6 +92,7 @@ impl Replica {
             | RequestBody::Leases { .. }
             | RequestBody::Lock { .. }
             | RequestBody::Locks { .. }
+            | RequestBody::LeaseOwners { .. }
             | RequestBody::Observe { .. }
             | RequestBody::ValidTokens => {
                 self.reads.push(caller, ReadOp::Coordination(Box::new(body)))
@@ -126,6 +133,7 @@ impl Replica {
             | RequestBody::WatchCredit { .. }
             | RequestBody::Report
             | RequestBody::NodeHealth
+            | RequestBody::Quota(_)
             | RequestBody::Scrub(_)
             | RequestBody::Leaderless(_) => {}
         }
@@ -148,9 +156,9 @@ impl Replica {
             // abort is not proposed, the commit merely keeps its turn.
             let _ = self.propose_op(abort, turn);
         }
-        if let Op::Lease(
+        if let Some(
             LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
-        ) = &mut command.op
+        ) = command.op.grant_mut()
         {
             *id = Some(new_lease_id(&caller, turn));
         }
@@ -237,9 +245,9 @@ impl Replica {
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
         match &request.body {
             RequestBody::Command(command) => self.check_command(command, turn),
-            RequestBody::Get { key, .. } | RequestBody::KeyHistory { key, .. } => {
-                self.check_range(key, &KeyEnd::Single)
-            }
+            RequestBody::Get { key, .. }
+            | RequestBody::KeyHistory { key, .. }
+            | RequestBody::LeaseOwners { name: key } => self.check_range(key, &KeyEnd::Single),
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.check_range(&query.start, &query.end)
             }

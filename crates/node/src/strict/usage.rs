@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::balance::ShardSize;
+use atoll_cluster::usage::StoredSize;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{
     Event, EventKind, KeyRange, RangeQuery, StateMachine, Target, TxnOp, TxnStep,
@@ -51,16 +52,19 @@ impl SizeCount {
         self.next.is_none().then_some(self.size)
     }
 
-    /// The bytes of keys, values, history and messages, once they are counted.
-    pub(crate) fn stored_bytes(&mut self, state_machine: &StateMachine) -> Option<u64> {
-        let (current, new) = (self.size()?.bytes, state_machine.compact_revision());
+    /// The keys, the history and the messages, once they are counted.
+    pub(crate) fn stored(&mut self, state_machine: &StateMachine) -> Option<StoredSize> {
+        let (current, new) = (self.size()?, state_machine.compact_revision());
         let (history, compacted) = self.history.as_mut().filter(|(it, _)| it.is_done())?;
         if new > *compacted {
             let retained = |from: Revision| u128::from(self.revision.0.saturating_sub(from.0));
             let bytes = u128::from(history.bytes) * retained(new) / retained(*compacted).max(1);
             (history.bytes, *compacted) = (bytes as u64, new);
         }
-        Some(current + history.bytes + state_machine.stream_bytes())
+        let mut size = StoredSize::default();
+        (size.keys, size.live_bytes) = (current.keys, current.bytes);
+        (size.history_bytes, size.stream_bytes) = (history.bytes, state_machine.stream_bytes());
+        Some(size)
     }
 
     /// Counts one more page of history and returns its cost; `None` when there is no more.

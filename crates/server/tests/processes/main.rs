@@ -66,6 +66,7 @@ mod placement;
 mod primary_backup;
 mod pull_consumers;
 mod quiet;
+mod quotas;
 mod readiness;
 mod s3;
 mod scan;

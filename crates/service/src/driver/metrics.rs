@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry, Unit};
@@ -44,6 +45,9 @@ pub(crate) struct Metrics {
     pub(crate) requests: Counter,
     /// Requests rejected on arrival.
     pub(crate) requests_rejected: Counter,
+    /// Requests refused by a byte quota, and by a rate quota.
+    pub(crate) byte_quota_refusals: Counter,
+    pub(crate) rate_quota_refusals: Counter,
     /// Responses sent.
     pub(crate) responses: Counter,
     /// Calls of `Kv.Transact`.
@@ -95,6 +99,9 @@ impl Metrics {
     pub(crate) fn new() -> (Self, Registry) {
         let mut registry = Registry::with_prefix("atoll");
         let r = &mut registry;
+        let refusals: Family<[(&'static str, &'static str); 1], Counter> =
+            add(r, "quota_refusals", "Requests refused by the quota of a keyspace");
+        let refusals_by = |quota| refusals.get_or_create(&[("quota", quota)]).clone();
         let this = Self {
             queue: times(r, "stage_queue", "Queueing time of a lane's oldest input"),
             log_write: times(r, "stage_log_write", "Writing one group commit to the log's file"),
@@ -111,6 +118,8 @@ impl Metrics {
             turns: add(r, "turns", "Turns of all lanes"),
             requests: add(r, "requests", "Requests accepted"),
             requests_rejected: add(r, "requests_rejected", "Requests rejected on arrival"),
+            byte_quota_refusals: refusals_by("bytes"),
+            rate_quota_refusals: refusals_by("rate"),
             responses: add(r, "responses", "Responses sent"),
             transactions: add(r, "transactions_coordinated", "Calls of Kv.Transact"),
             peer_dropped: add(r, "peer_dropped", "Peer messages dropped at a full lane queue"),

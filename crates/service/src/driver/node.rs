@@ -410,6 +410,7 @@ pub(super) fn ctx(
         replica_stats: Default::default(),
         subjects,
         pause: Pause::default(),
+        quotas: Default::default(),
         stream_stats: StreamStats::default(),
         snapshots: Default::default(),
         disk_capacity: Default::default(),

@@ -23,6 +23,7 @@ use super::lanes::Lanes;
 use super::mailbox::Mailbox;
 use super::metrics::Metrics;
 use super::pause::Pause;
+use super::quota_state::QuotaState;
 use super::replica_stats::ReplicaStats;
 use super::request_budget::RequestBudget;
 use super::response_router::{Attached, ResponseRouter};
@@ -64,6 +65,7 @@ pub(crate) struct NodeContext {
     pub(crate) replica_stats: ReplicaStats,
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) pause: Pause,
+    pub(super) quotas: QuotaState,
     pub(crate) stream_stats: StreamStats,
     pub(crate) snapshots: SnapshotPacer,
     /// Free disk space plus this node's files, in bytes; 0 until it is known.
@@ -206,7 +208,7 @@ impl NodeContext {
             Err(Failure::new(Code::ShuttingDown, format!("node {} is stopping", self.node)))
         } else {
             self.answer_health(&mut requests);
-            self.lanes.submit(requests)
+            self.submit_within_quotas(requests)
         };
         match &result {
             Ok(()) => self.metrics.requests.inc_by(count),

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::config::NodeConfig;
 use crate::diagnostics::Background;
-use crate::driver::{NodeContext, balance, write_in_sync};
+use crate::driver::{NodeContext, balance, follow_quotas, write_in_sync};
 use crate::spawn::{Scope, spawn_in};
 use crate::{job, remote_catalog};
 
@@ -42,6 +42,7 @@ impl Tasks {
         tasks.spawn("the cleanup of dropped shards", dropped_shards::run(ctx(), client()));
         let balancer = balance(config(), ctx(), client());
         tasks.spawn("the balancer", Background::run(&ctx().diagnostics, balancer));
+        tasks.spawn("the exchange of quota reports", follow_quotas(ctx(), client()));
         tasks
     }
 

@@ -25,7 +25,9 @@
 //!   held and waiting lock requests (T27).
 //! - **LEASE-4** A key is attached to at most one lease, which exists. The index of attached keys
 //!   matches the records in `Current`.
+//! - **LEASE-5** A user other than `root` gets no lease beyond half of those that others leave.
 
+mod owners;
 mod table;
 
 pub use table::Lease;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::KeyRange;
 use atoll_api::refusal::Refusal;
+use atoll_api::{KeyRange, Owner};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{Code, Failure, LeaseId, ShardId, injected_bug};
+use atoll_base::{Code, Failure, LeaseId, ShardId, Timestamp, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::owners::{Owners, Ownership};
 use crate::counters::Counters;
 use crate::counters::FormatRules;
 use crate::keys::{self, Scope};
@@ -17,11 +18,12 @@ use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
 
 const VERSION: u8 = 1;
-/// The record version with a flags byte; written only after a split.
+/// The record version with a flags byte; written only after a split, or with an owner.
 const VERSION_FLAGS: u8 = 2;
 const COPY_BEFORE: u8 = 1;
 const COPY_AFTER: u8 = 2;
 const LOST: u8 = 4;
+const OWNED: u8 = 8;
 
 /// An active lease.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -53,6 +55,7 @@ pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
 #[derive(Default, Debug)]
 pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
+    owners: Owners,
     /// Leases changed or removed since the last flush.
     dirty: Vec<LeaseId>,
 }
@@ -78,6 +81,25 @@ impl LeaseTable {
 
     pub(crate) fn check_exists(&self, id: LeaseId) -> Result<&Lease, Failure> {
         self.get(id).ok_or_else(|| Refusal::LeaseNotFound { lease: id.0 }.into())
+    }
+
+    pub(crate) fn owner(&self, id: LeaseId) -> Option<&Ownership> {
+        self.owners.get(id)
+    }
+
+    /// Refuses another lease for a user who has used up the share.
+    pub(crate) fn check_share(
+        &self,
+        owner: &Owner,
+        shard: ShardId,
+        limits: &MachineLimits,
+    ) -> Result<(), Failure> {
+        self.owners.check_share(owner, shard, limits.leases_max.saturating_sub(self.len() as u64))
+    }
+
+    /// Records the owner of a lease that this batch has granted.
+    pub(crate) fn record_owner(&mut self, id: LeaseId, ownership: Ownership) {
+        self.owners.insert(id, ownership);
     }
 
     /// Creates a lease.
@@ -141,6 +163,7 @@ impl LeaseTable {
     /// Removes a lease; its keys must already be deleted.
     pub(crate) fn end(&mut self, id: LeaseId) -> Option<Lease> {
         self.dirty.push(id);
+        self.owners.remove(id);
         self.leases.remove(&id)
     }
 
@@ -181,7 +204,11 @@ impl LeaseTable {
         let malformed = DecodeError::Truncated { what: "lease key", offset: 0, needed: 1 };
         let id = LeaseId(keys::parse_number_key(key).ok_or(malformed.clone())?);
         match key.get(8) {
-            Some(&keys::LEASE) => drop(self.leases.insert(id, decode(value)?)),
+            Some(&keys::LEASE) => {
+                let (lease, ownership) = decode(value)?;
+                self.leases.insert(id, lease);
+                ownership.into_iter().for_each(|it| self.owners.insert(id, it));
+            }
             Some(&keys::ATTACHED) => {
                 let lease = self.leases.get_mut(&id).ok_or(malformed)?;
                 lease.keys += 1;
@@ -195,7 +222,8 @@ impl LeaseTable {
     /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for id in std::mem::take(&mut self.dirty) {
-            overlay.set(Tree::Meta, scope.lease_key(id), self.leases.get(&id).map(encode));
+            let record = self.leases.get(&id).map(|lease| encode(lease, self.owners.get(id)));
+            overlay.set(Tree::Meta, scope.lease_key(id), record);
         }
     }
 
@@ -203,7 +231,7 @@ impl LeaseTable {
     pub(crate) fn copy_to(&mut self, child: &Scope, overlay: &mut Overlay<'_>) {
         for (id, lease) in &mut self.leases {
             let copy = Lease { has_copy_before: true, ..*lease };
-            overlay.put(Tree::Meta, child.lease_key(*id), encode(&copy));
+            overlay.put(Tree::Meta, child.lease_key(*id), encode(&copy, self.owners.get(*id)));
             lease.has_copy_after = !injected_bug!(LeaseCopyForgotten);
             self.dirty.push(*id);
         }
@@ -229,6 +257,7 @@ impl LeaseTable {
         }
         for (id, other) in &right.leases {
             let alone = Lease { has_copy_before: false, is_lost: other.has_copy_before, ..*other };
+            right.owner(*id).into_iter().for_each(|it| self.owners.insert(*id, it.clone()));
             let lease = self.leases.entry(*id).or_insert(alone);
             lease.has_copy_after = other.has_copy_after;
             lease.is_lost |= other.is_lost;
@@ -241,26 +270,30 @@ impl LeaseTable {
 
     /// The records that the engine should hold, for checks.
     pub(crate) fn records(&self) -> impl Iterator<Item = (LeaseId, Vec<u8>)> {
-        self.leases.iter().map(|(id, lease)| (*id, encode(lease)))
+        self.leases.iter().map(|(id, lease)| (*id, encode(lease, self.owners.get(*id))))
     }
 }
 
-fn encode(lease: &Lease) -> Vec<u8> {
+fn encode(lease: &Lease, ownership: Option<&Ownership>) -> Vec<u8> {
     let mut w = Writer::default();
     let flags = [
         (lease.has_copy_before, COPY_BEFORE),
         (lease.has_copy_after, COPY_AFTER),
         (lease.is_lost, LOST),
+        (ownership.is_some(), OWNED),
     ];
     match flags.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum() {
         0 => w.u8(VERSION),
         flags => w.u8(VERSION_FLAGS).u8(flags),
     };
     w.varint(lease.birth).varint(lease.ttl_ms).varint(lease.lock_delay_ms);
+    if let Some((owner, granted_at)) = ownership {
+        owner.encode(w.varint(granted_at.0));
+    }
     w.finish()
 }
 
-fn decode(bytes: Bytes) -> Result<Lease, DecodeError> {
+fn decode(bytes: Bytes) -> Result<(Lease, Option<Ownership>), DecodeError> {
     let mut r = Reader::new(bytes);
     let flags = match r.u8("lease version")? {
         VERSION => 0,
@@ -277,13 +310,28 @@ fn decode(bytes: Bytes) -> Result<Lease, DecodeError> {
         keys: 0,
         bytes: 0,
     };
+    let mut ownership = None;
+    if flags & OWNED != 0 {
+        let granted_at = Timestamp(r.varint("time of the grant")?);
+        ownership = Some((Owner::decode(&mut r)?, granted_at));
+    }
     r.finish("lease")?;
-    Ok(lease)
+    Ok((lease, ownership))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lease_with_an_owner_has_golden_bytes() {
+        let lease = Lease { birth: 3, ttl_ms: 5, lock_delay_ms: 7, ..Lease::default() };
+        let owner = Owner { user: "b".into(), host: "::1".into(), has_share: true };
+        let (ownership, bytes) =
+            ((owner, Timestamp(9)), b"\x02\x08\x03\x05\x07\x09\x01b\x03::1\x01");
+        assert_eq!(encode(&lease, Some(&ownership)), bytes);
+        assert_eq!(decode(Bytes::from_static(bytes)), Ok((lease, Some(ownership))));
+    }
 
     #[test]
     fn fuzz_leases() {

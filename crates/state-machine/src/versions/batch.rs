@@ -32,6 +32,8 @@ pub struct VersionBatch<'a> {
     view: Box<dyn ReadView>,
     /// The changed rows, by engine key.
     rows: BTreeMap<Vec<u8>, Row>,
+    /// The bytes that these rows had before, with their keys.
+    old_bytes: u64,
 }
 
 impl VersionStore {
@@ -42,7 +44,7 @@ impl VersionStore {
 
     /// Starts to apply updates to the rows of `view`, which must match this store's state.
     pub fn begin_on(&mut self, view: Box<dyn ReadView>) -> VersionBatch<'_> {
-        VersionBatch { view, rows: BTreeMap::new(), store: self }
+        VersionBatch { view, rows: BTreeMap::new(), old_bytes: 0, store: self }
     }
 }
 
@@ -74,12 +76,20 @@ impl VersionBatch<'_> {
     /// Returns the writes for the engine.
     #[must_use]
     pub fn finish(self) -> WriteBatch {
-        let mut batch = WriteBatch::with_capacity(self.rows.len() + 1);
+        self.finish_with_growth().0
+    }
+
+    /// As [`Self::finish`], with the number of bytes by which the rows grow.
+    #[must_use]
+    pub fn finish_with_growth(self) -> (WriteBatch, i64) {
+        let (mut batch, mut new_bytes) = (WriteBatch::with_capacity(self.rows.len() + 1), 0);
         for (key, row) in self.rows {
-            batch.set(self.store.tree(), key, row.encode());
+            let row = row.encode();
+            new_bytes += row.as_ref().map_or(0, |row| key.len() + row.len());
+            batch.set(self.store.tree(), key, row);
         }
         self.store.save(&mut batch, |_| {});
-        batch
+        (batch, new_bytes as i64 - self.old_bytes as i64)
     }
 
     fn write(
@@ -158,6 +168,8 @@ impl VersionBatch<'_> {
             Entry::Vacant(entry) => {
                 let found =
                     self.view.get(store.tree(), entry.key()).map_err(|e| store.engine(e))?;
+                self.old_bytes +=
+                    found.as_ref().map_or(0, |row| entry.key().len() + row.len()) as u64;
                 entry.insert(store.decode_row(found)?)
             }
         })

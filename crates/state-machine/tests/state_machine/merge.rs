@@ -136,6 +136,44 @@ fn lease_with_an_ended_copy_is_lost_after_merge() {
     assert_eq!(ids.map(|id| left.state_machine.lease(id).unwrap().is_lost), [true, true, false]);
 }
 
+fn grant_to(user: &str, id: u64) -> Op {
+    let mut op =
+        Op::Lease(LeaseOp::Grant { id: Some(LeaseId(id)), ttl_ms: 5000, lock_delay_ms: 0 });
+    let (user, host, has_share) = (user.to_owned(), "::1".to_owned(), user != "root");
+    op.replace_owner(|| Some(atoll_state_machine::Owner { user, host, has_share }));
+    op
+}
+
+#[test]
+fn grant_with_an_owner_has_golden_bytes() {
+    let (command, mut w) =
+        (Command::anonymous(grant_to("b", 7)), atoll_base::codec::Writer::default());
+    command.encode(&mut w);
+    assert_eq!(w.finish(), b"\x13\0\x01b\x03::1\x01\x06\x07\x88\x27\0");
+    assert_eq!(command.check_encoding(), Ok(()));
+    assert_eq!(command.op.describe().format(), atoll_base::ClusterFormat::V4);
+}
+
+#[test]
+fn share_of_leases_holds_through_split_and_merge() {
+    let refusal = |replica: &mut Replica, user, id| match run(replica, grant_to(user, id)) {
+        Reply::Failed(failure) => failure.message,
+        _ => String::new(),
+    };
+    let mut left = Replica::new(MachineLimits { leases_max: 8, ..MachineLimits::default() });
+    (1..=3).for_each(|id| assert_eq!(refusal(&mut left, "b", id), ""));
+    let mut right = split(&mut left);
+    assert_eq!(refusal(&mut right, "b", 4), "");
+    assert!(refusal(&mut right, "b", 5).starts_with("user b has 4 leases in shard"));
+    merge(&mut left, &mut right, 0);
+    assert!(refusal(&mut left, "b", 5).ends_with("limit for this user 4"));
+    run(&mut left, Op::Lease(LeaseOp::Revoke { id: LeaseId(1) }));
+    assert_eq!(refusal(&mut left, "b", 5), "");
+    (6..=7).for_each(|id| assert_eq!(refusal(&mut left, "a", id), ""));
+    assert!(refusal(&mut left, "a", 8).starts_with("user a has 2 leases"));
+    (8..=9).for_each(|id| assert_eq!(refusal(&mut left, "root", id), ""));
+}
+
 /// Returns where the next copy starts.
 fn grant_copy(replica: &mut Replica, id: u64, start: &'static str) -> Result<Option<Bytes>, Code> {
     let (id, start) = (Some(LeaseId(id)), start.into());

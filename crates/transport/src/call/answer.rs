@@ -22,6 +22,7 @@ use super::op::intent::{decode_committed, decode_decision, decode_prepared, deco
 use super::op::{decode_delete_reply, decode_put_reply, decode_txn_reply, encode_reply};
 use super::page::{decode_page_bytes, encode_page_bytes};
 use super::past;
+use super::quota;
 use super::read::{decode_key_value, key_value, millis};
 use super::request::{decode_member, encode_member};
 use super::snapshot::encode_at;
@@ -93,6 +94,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::AsOf(found) => past::encode_revisions(*found),
         ResponseBody::KeyHistory(versions) => past::encode_versions(versions),
         ResponseBody::History(history) => Body::History(encode_history(&history)),
+        ResponseBody::LeaseOwners(owners) => Body::LeaseOwners(quota::encode_owners(owners)),
+        ResponseBody::Quota(response) => Body::Quota(quota::encode_response(response)),
         ResponseBody::ValidTokens(valid) => Body::ValidTokens(encoded::encode(|w| valid.encode(w))),
         ResponseBody::Reserved => Body::Reserve(pb::ReserveResponse {}),
         ResponseBody::WritesDelayed => Body::DelayWrites(pb::DelayWritesResponse {}),
@@ -174,6 +177,8 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::AsOf(found) => past::decode_revisions(found),
         Body::KeyHistory(page) => past::decode_versions(page),
         Body::History(history) => ResponseBody::History(Box::new(decode_history(history))),
+        Body::LeaseOwners(wire) => ResponseBody::LeaseOwners(quota::decode_owners(wire)),
+        Body::Quota(wire) => ResponseBody::Quota(quota::decode_response(wire)),
         Body::ValidTokens(bytes) => encoded::decode_valid_tokens(bytes)?,
         Body::Reserve(pb::ReserveResponse {}) => ResponseBody::Reserved,
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,

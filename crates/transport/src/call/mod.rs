@@ -17,6 +17,7 @@ mod op;
 mod page;
 mod past;
 mod pull;
+mod quota;
 mod read;
 mod report;
 mod request;

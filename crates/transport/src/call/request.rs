@@ -36,7 +36,7 @@ use super::snapshot::{
     encode_check, encode_delay_writes, encode_keep_history, encode_reserve, encode_revision,
 };
 use super::watch::{decode_watch, encode_watch};
-use super::{encoded, malformed, stream};
+use super::{encoded, malformed, quota, stream};
 
 /// The maximum and default timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -129,6 +129,8 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::AsOf(as_of) => past::decode_as_of(as_of),
         Body::KeyHistory(page) => past::decode_key_history(page),
         Body::History(pb::HistoryRequest {}) => RequestBody::History,
+        Body::LeaseOwners(pb::LeaseOwnersRequest { name }) => RequestBody::LeaseOwners { name },
+        Body::Quota(wire) => RequestBody::Quota(quota::decode_request(wire)?),
         Body::ValidTokens(pb::ValidTokensRequest {}) => RequestBody::ValidTokens,
         Body::AwaitResolved(pb::AwaitResolvedRequest {}) => RequestBody::AwaitResolved,
         Body::NodeHealth(pb::NodeHealthRequest {}) => RequestBody::NodeHealth,
@@ -271,6 +273,8 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::AsOf { range, time } => past::encode_as_of(range, time),
         RequestBody::KeyHistory { key, before } => past::encode_key_history(key, before),
         RequestBody::History => Body::History(pb::HistoryRequest {}),
+        RequestBody::LeaseOwners { name } => Body::LeaseOwners(pb::LeaseOwnersRequest { name }),
+        RequestBody::Quota(request) => Body::Quota(quota::encode_request(request)),
         RequestBody::ValidTokens => Body::ValidTokens(pb::ValidTokensRequest {}),
         RequestBody::AwaitResolved => Body::AwaitResolved(pb::AwaitResolvedRequest {}),
         RequestBody::NodeHealth => Body::NodeHealth(pb::NodeHealthRequest {}),

@@ -80,6 +80,9 @@ fn encode_usage(lane: LaneUsage) -> pb::LaneUsage {
         writes: it.writes,
         written_bytes: it.written_bytes,
         bytes: it.bytes,
+        history_bytes: it.history_bytes,
+        stream_bytes: it.stream_bytes,
+        keys: it.keys,
     };
     let traffic = |Traffic { interval, micros, requests, .. }: Traffic| pb::lane_usage::Traffic {
         interval,
@@ -101,6 +104,8 @@ fn decode_usage(wire: pb::LaneUsage) -> LaneUsage {
         (it.shard, it.is_leader, it.bytes) = (ShardId(wire.shard), wire.leader, wire.bytes);
         (it.reads, it.local_reads) = (wire.reads, wire.local_reads);
         (it.writes, it.written_bytes) = (wire.writes, wire.written_bytes);
+        (it.history_bytes, it.stream_bytes) = (wire.history_bytes, wire.stream_bytes);
+        it.keys = wire.keys;
         it
     };
     let traffic = wire.traffic.iter().map(|it| Traffic::new(it.interval, it.micros, it.requests));

@@ -112,6 +112,8 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::AwaitResolved,
         RequestBody::History,
         RequestBody::ValidTokens,
+        RequestBody::LeaseOwners { name: "m".into() },
+        RequestBody::Quota(atoll_cluster::quota::QuotaRequest::Exempt),
         RequestBody::DelayWrites { time: Duration::from_millis(20) },
         RequestBody::Reserve(Box::new(Reservation {
             seniority: Seniority { began: atoll_base::Timestamp(5), number: 6 },

@@ -4,6 +4,7 @@
 mod backups;
 mod links;
 mod nodes;
+mod quotas;
 mod regions;
 mod scrub;
 mod shards;
@@ -31,7 +32,8 @@ impl Client {
     pub async fn health(&self) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
         self.ready().await?;
         let catalog = self.catalog();
-        let (status, links) = tokio::join!(self.cluster_status(), self.links());
+        let (status, links, quotas) =
+            tokio::join!(self.cluster_status(), self.links(), quotas::check(self, &catalog));
         let status = status?;
         let mut findings = nodes::check(&status);
         findings.extend(links.check(&catalog));
@@ -40,6 +42,7 @@ impl Client {
         findings.extend(regions::check(&status, &catalog));
         findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
         findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
+        findings.extend(quotas);
         Ok((status, findings))
     }
 

@@ -105,6 +105,12 @@ pub struct SavedKeyspace {
     /// The limits of history, if any were set. Older programs ignore them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<SavedHistory>,
+    /// Its byte quota, if it has one. Older programs ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
+    /// Likewise its rate quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_rate: Option<u64>,
     /// Its ranges have only the keys that changed since the base.
     #[serde(default, rename = "incremental", skip_serializing_if = "is_default")]
     pub is_incremental: bool,

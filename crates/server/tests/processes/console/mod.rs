@@ -6,3 +6,4 @@ mod login;
 mod outage;
 mod page;
 mod streams;
+mod usage;

@@ -161,7 +161,7 @@ impl Nats {
     }
 
     /// Publishes to a stream and returns the response.
-    pub(super) async fn store(&mut self, subject: &str, headers: &str, body: &str) -> Value {
+    pub(crate) async fn store(&mut self, subject: &str, headers: &str, body: &str) -> Value {
         let response = self.request(subject, headers, body).await;
         serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{subject}: {response:?}"))
     }

@@ -80,7 +80,9 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> RpcResult<pb::LeaseGrantResponse> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let keyspace = keyspace.owned_by(owner);
         let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
         if key.is_empty() {
             let lease = (wire.lease != 0).then_some(LeaseId(wire.lease));

@@ -50,9 +50,10 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamCreateRequest>,
     ) -> RpcResult<pb::StreamCreateResponse> {
         let login = login_of(&request)?;
+        let owner = login_of(&request)?.owner().map_err(refused)?;
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let options = decode_stream_options(wire.options);
-        let stream = keyspace.stream(wire.stream);
+        let stream = keyspace.owned_by(owner).stream(wire.stream);
         let created = match wire.partitions {
             0 if wire.subjects.is_empty() => stream.create(options).await,
             0 => subjects::create(&login, &stream, options, &wire.subjects).await,
@@ -178,13 +179,14 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<Streaming<pb::StreamConsumeRequest>>,
     ) -> RpcResult<Self::ConsumeStream> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|first| first.request);
         let Some(IncomingCall::Join(join)) = first else {
             let text = "the first request of a worker must join a consumer";
             return Err(invalid(text));
         };
-        let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
+        let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace).owned_by(owner);
         let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
         let confirms = join.confirm;
         let consumer = start(&keyspace, join).await.map_err(refused)?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use atoll_client::{Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, Secret};
+use atoll_cluster::quota::Readable;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::response::Json;
@@ -59,6 +60,13 @@ impl Caller {
     /// Returns a client, and the user whom it must name to the service `Diagnostics`.
     pub(super) fn as_viewer(&self) -> Result<(&Client, Option<String>), ApiError> {
         Ok((&self.client, self.login.as_ref().map(Login::name_for_relay).transpose()?.flatten()))
+    }
+
+    /// The keys that the caller may read, and a client that may read at least those.
+    pub(super) async fn readable(&self) -> Result<(&Client, Readable), ApiError> {
+        let mut readable = self.client.readable().await?;
+        self.login.iter().try_for_each(|login| login.narrow(&mut readable))?;
+        Ok((&self.client, readable))
     }
 
     pub(super) fn jobs(&self) -> Result<Jobs, ApiError> {

@@ -1,8 +1,8 @@
-//! Lists locks, streams and jobs.
+//! Lists streams and jobs.
 
 use std::sync::Arc;
 
-use atoll_client::{Action, Code, ConsumerInfo, ListedLock, LockHolder, Mode, StreamStatus};
+use atoll_client::{Action, Code, ConsumerInfo, StreamStatus};
 use axum::extract::State;
 use axum::response::Json;
 use serde_json::{Value, json};
@@ -11,17 +11,6 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
 use super::{Caller, Live};
-
-pub(super) async fn locks(
-    caller: Caller,
-    Json(selection): Json<Selection>,
-) -> Result<Json<Value>, ApiError> {
-    let keys = selection.keys()?;
-    let keyspace = caller.open(&selection.keyspace, Action::Read, &keys)?;
-    let locks = keyspace.locks(&keys, PAGE_ROWS as u32 + 1).await?;
-    let rows: Vec<_> = locks.iter().take(PAGE_ROWS).map(lock_json).collect();
-    Ok(Json(json!({ "rows": rows, "next": locks.get(PAGE_ROWS).map(|lock| escape(&lock.name)) })))
-}
 
 pub(super) async fn streams(
     caller: Caller,
@@ -53,29 +42,6 @@ pub(super) async fn jobs(
     let rows: Vec<_> =
         jobs.iter().rev().map(|(id, job)| atoll_client::json::job_json(*id, job)).collect();
     Ok(Json(json!({ "rows": rows })))
-}
-
-/// Sessions and tokens are strings: JavaScript keeps only 53 bits of a number.
-fn lock_json(ListedLock { name, info, waiters }: &ListedLock) -> Value {
-    let holder = |holder: &LockHolder| {
-        let mode = match holder.mode {
-            Mode::Exclusive => "exclusive".to_owned(),
-            Mode::Shared => "shared".to_owned(),
-            Mode::Permits(permits) => format!("permits: {permits}"),
-        };
-        let (session, token) = (holder.session.0.to_string(), holder.token.0.to_string());
-        json!({ "session": session, "token": token, "mode": mode })
-    };
-    json!({
-        "name": escape(name),
-        "holders": info.busy.holders.iter().map(holder).collect::<Vec<_>>(),
-        "held": info.busy.held,
-        "waiters": waiters.iter().map(|session| session.0.to_string()).collect::<Vec<_>>(),
-        "waiting": info.busy.waiting,
-        "value": info.leadership.as_ref().map(|leader| escape(&leader.value)),
-        "limit": info.limit,
-        "delay_ms": info.delay_ms,
-    })
 }
 
 fn stream_json(name: &[u8], StreamStatus { info, messages, .. }: &StreamStatus) -> Value {

@@ -12,8 +12,10 @@ mod guard;
 mod keys;
 mod lists;
 mod live;
+mod locks;
 mod messages;
 mod plot;
+mod usage;
 mod watch;
 
 use std::sync::Arc;
@@ -55,6 +57,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/main.js", SCRIPT, include_str!("../../../console/main.js")),
     ("/console/messages.js", SCRIPT, include_str!("../../../console/messages.js")),
     ("/console/plots.js", SCRIPT, include_str!("../../../console/plots.js")),
+    ("/console/usage.js", SCRIPT, include_str!("../../../console/usage.js")),
     ("/console/watch.js", SCRIPT, include_str!("../../../console/watch.js")),
 ];
 
@@ -70,10 +73,12 @@ pub(crate) fn routes(live: Arc<Live>) -> Router {
         .route("/api/history", post(keys::history))
         .route("/api/edit", post(keys::edit).layer(DefaultBodyLimit::max(BODY_BYTES_MAX)))
         .route("/api/watch", post(watch::start))
-        .route("/api/locks", post(lists::locks))
+        .route("/api/locks", post(locks::list))
         .route("/api/streams", post(lists::streams))
         .route("/api/messages", post(messages::list))
         .route("/api/redrive", post(messages::redrive))
+        .route("/api/usage", get(usage::keyspaces))
+        .route("/api/prefixes", post(usage::prefixes))
         .route("/api/jobs", get(lists::jobs))
         .with_state(live.clone());
     FILES.iter().fold(guarded(api, live), |router, (path, kind, content)| {

@@ -14,6 +14,7 @@ use atoll_base::{Failure, Revision, ShardId, Time};
 use atoll_client::Keyspace;
 use atoll_cluster::routing::avoid_for;
 use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_state_machine::refusal::Refusal;
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use crate::driver::{Caller, NodeContext};
@@ -144,6 +145,14 @@ async fn reaches_leader(keyspace: &Keyspace) -> bool {
     {
         return true;
     }
+    await_leader(keyspace).await.is_ok()
+}
+
+/// Waits for a leader by reading any key. A flood does not fail this, or it would end keepalives.
+pub(super) async fn await_leader(keyspace: &Keyspace) -> Result<(), Failure> {
     let (key, consistency) = (bytes::Bytes::from_static(&[0]), Consistency::Linearizable);
-    keyspace.ask(RequestBody::Get { key, at: None, consistency }).await.is_ok()
+    match keyspace.ask(RequestBody::Get { key, at: None, consistency }).await {
+        Err(it) if !matches!(Refusal::of(&it), Some(Refusal::RateQuota { .. })) => Err(it),
+        _ => Ok(()),
+    }
 }

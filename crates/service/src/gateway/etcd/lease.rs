@@ -76,7 +76,9 @@ impl lease_server::Lease for Etcd {
             }
             _ => status,
         };
-        let call = self.open(&request).await.map_err(give_up)?;
+        let owner = login_of(&request)?.owner().map_err(|failure| refused(&failure))?;
+        let mut call = self.open(&request).await.map_err(give_up)?;
+        call.keyspace = call.keyspace.owned_by(owner);
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
         if ttl > TTL_MAX {
             return Err(refusal::lease_ttl_too_large());

@@ -44,12 +44,11 @@ use std::time::Duration;
 use atoll_base::{Code, Failure};
 use atoll_client::{Client, Keyspace, KeyspaceSpec, ShardOptions};
 use atoll_cluster::routing::as_follower_read;
-use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_transport::stub::etcdserverpb as stub;
 use atoll_transport::stub::v3electionpb::election_server::ElectionServer;
 use atoll_transport::stub::v3lockpb::lock_server::LockServer;
 use atoll_wire::etcd::etcdserverpb as pb;
-use bytes::Bytes;
 use tokio::sync::watch as signal;
 use tonic::service::RoutesBuilder;
 use tonic::{Request, Status};
@@ -215,10 +214,8 @@ impl Etcd {
             let text = format!("keyspace {name} has {count} shards, etcd's api needs one");
             return Err(Failure::new(Code::Unsupported, text));
         };
-        // A new store has no leader at first; this read waits for one.
-        let consistency = Consistency::Linearizable;
-        let any_key = RequestBody::Get { key: Bytes::from_static(&[0]), at: None, consistency };
-        client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
+        // A new store has no leader at first.
+        etcd_store::await_leader(&client.keyspace(name).with_timeout(TIMEOUT)).await?;
         let store = Arc::new(EtcdStore::new(self.ctx.clone(), shard.shard));
         finds_leader(&store).await;
         let mut stores = lock(&self.stores);

@@ -146,7 +146,8 @@ impl Drop for QueueEntry {
                 then: vec![TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false })],
                 otherwise: Vec::new(),
             };
-            let _ = call.apply(Op::Txn(txn)).await;
+            // Unlike `Call::apply`, this waits for a rate quota.
+            let _ = call.keyspace.transact(txn).await;
         });
     }
 }

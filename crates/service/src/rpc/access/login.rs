@@ -253,6 +253,11 @@ impl Login {
         &self.remote.access
     }
 
+    /// The address of the caller's connection; empty if it is unknown.
+    pub(super) fn address(&self) -> &str {
+        &self.remote.connection.address
+    }
+
     /// Returns whether permissions are enforced.
     pub(crate) fn mode(&self) -> AuthMode {
         self.access().mode()

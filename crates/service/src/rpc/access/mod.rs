@@ -23,6 +23,7 @@ pub(crate) mod http;
 mod leases;
 mod login;
 mod own_password;
+mod quotas;
 mod rules;
 mod session;
 mod stream_subjects;

@@ -92,6 +92,7 @@ pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
         | "/api/streams" => HttpRule::User,
         // The service `Diagnostics` checks the user.
         "/api/activity" | "/api/close-client" => HttpRule::User,
+        "/api/usage" | "/api/prefixes" => HttpRule::User,
         "/api/jobs" => HttpRule::Root,
         // Their handlers check the stream.
         "/api/messages" | "/api/redrive" => HttpRule::User,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::quota::{QuotaRequest, QuotaResponse};
 use atoll_cluster::{
     Catalog, RequestBody, ResponseBody, ShardRequest, StreamQuery, StreamQueryResponse,
 };
@@ -117,6 +118,15 @@ impl SessionAccess {
         Ok(Verdict::Allowed)
     }
 
+    /// Makes the caller the owner of a lease that it asks for. Only a node may name another.
+    pub(crate) fn set_lease_owner(&self, request: &mut ShardRequest) {
+        if let (RequestBody::Command(command), Ok(caller)) = (&mut request.body, &self.caller)
+            && caller.rights.level() != Level::Node
+        {
+            command.op.replace_owner(|| self.login.owner_of(caller));
+        }
+    }
+
     /// Completes a check. Returns the leases to leave out if the request is a keepalive.
     pub(crate) async fn check_lease(
         &self,
@@ -157,6 +167,7 @@ impl SessionAccess {
             ResponseBody::Stream(StreamQueryResponse::Names(names)) => {
                 self.login.retain_readable(keyspace, names)?;
             }
+            ResponseBody::Quota(QuotaResponse::Readable(all)) => self.login.narrow(all)?,
             ResponseBody::Command(reply) => {
                 let caller = self.login.caller()?;
                 let (rights, mut may_read) = (&caller.rights, true);
@@ -195,11 +206,13 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
 }
 
-/// A list of streams, or the stored reply to a transaction, which anyone with its ticket may ask for.
+/// A list of streams or keyspaces, or the stored reply to a transaction, which anyone with its
+/// ticket may ask for.
 fn shows_unnamed_keys(body: &RequestBody) -> bool {
     matches!(
         body,
         RequestBody::Stream(StreamQuery::List)
+            | RequestBody::Quota(QuotaRequest::Readable)
             | RequestBody::Command(Command {
                 id: Some(_),
                 op: Op::Intent(IntentOp::Outcome { .. })

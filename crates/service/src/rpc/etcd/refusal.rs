@@ -97,6 +97,10 @@ fn translate(refusal: Refusal<'_>) -> Option<Status> {
         Refusal::LeaseNotFound { .. } => return Some(lease_not_found()),
         Refusal::DuplicateKey => return Some(duplicate_key()),
         Refusal::CertificateRequired => return Some(no_certificate()),
+        // etcd has no such limit, and "too many requests" would advise a retry.
+        Refusal::LeaseShare { .. } => {
+            return Some(Status::resource_exhausted(format!("etcdserver: {refusal}")));
+        }
         Refusal::UserExists { .. }
         | Refusal::UserNotFound { .. }
         | Refusal::RoleExists { .. }

@@ -89,7 +89,9 @@ impl Model {
                     false => fail(Code::PreconditionFailed),
                 }
             }
-            Op::Split(_) | Op::Merge(_) | Op::History(_) | Op::Marks(_) => fail(Code::Unsupported),
+            Op::Split(_) | Op::Merge(_) | Op::History(_) | Op::Marks(_) | Op::OwnedGrant(_) => {
+                fail(Code::Unsupported)
+            }
         };
         done.unwrap_or_else(|code| Reply::Failed(Failure::new(code, "")))
     }

@@ -1,0 +1,101 @@
+//! Who has asked for a lease. Since format 4.
+
+use std::time::Duration;
+
+use atoll_base::LeaseId;
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+
+use crate::command::Op;
+use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
+
+/// The longest name of a user or a host that a lease stores.
+const NAME_BYTES_MAX: usize = 255;
+
+/// A caller, as the node to which it is connected has identified it.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Owner {
+    /// The name of its user; empty without a login.
+    pub user: String,
+    /// The IP address from which it is connected.
+    pub host: String,
+    /// Whether it may take only a share of the leases and shards, as every user but `root`.
+    pub has_share: bool,
+}
+
+/// A grant that records its owner.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OwnedGrant {
+    /// A `Grant` or a `GrantCopy`.
+    pub grant: LeaseOp,
+    /// Who asks for it.
+    pub owner: Owner,
+}
+
+/// The owner of a lease or session.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct LeaseOwner {
+    /// The lease.
+    pub lease: LeaseId,
+    /// The user who has asked for it; empty without a login.
+    pub user: String,
+    /// The IP address from which the request came.
+    pub host: String,
+    /// The time since the grant, by the wall clocks of the shard's leaders.
+    pub age: Duration,
+}
+
+impl Owner {
+    /// Appends the owner's bytes.
+    pub fn encode(&self, w: &mut Writer) {
+        w.bytes(self.user.as_bytes()).bytes(self.host.as_bytes()).u8(self.has_share.into());
+    }
+
+    /// Decodes an owner from `r`.
+    ///
+    /// # Errors
+    /// If the encoding is malformed, or a name is too long.
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let (user, host) = (r.string("user")?, r.string("host")?);
+        match user.len().max(host.len()) {
+            ..=NAME_BYTES_MAX => Ok(Self { user, host, has_share: r.bool("has a share")? }),
+            bytes => Err(unknown("length of an owner's name", bytes as u64)),
+        }
+    }
+}
+
+impl OwnedGrant {
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        self.owner.encode(w);
+        self.grant.encode(w.u8(self.grant.number()));
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let owner = Owner::decode(r)?;
+        match r.u8("grant")? {
+            number @ (GRANT | GRANT_COPY) => Ok(Self { grant: LeaseOp::decode(number, r)?, owner }),
+            other => Err(unknown("grant", other)),
+        }
+    }
+}
+
+impl Op {
+    /// The grant of a lease, with or without an owner, if the command is one.
+    pub fn grant_mut(&mut self) -> Option<&mut LeaseOp> {
+        match self {
+            Self::Lease(grant @ (LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. })) => Some(grant),
+            Self::OwnedGrant(owned) => Some(&mut owned.grant),
+            _ => None,
+        }
+    }
+
+    /// Replaces the owner of a grant. Other commands stay as they are.
+    pub fn replace_owner(&mut self, owner: impl FnOnce() -> Option<Owner>) {
+        if let Some(grant) = self.grant_mut().cloned() {
+            *self = match owner() {
+                Some(owner) => Self::OwnedGrant(Box::new(OwnedGrant { grant, owner })),
+                None => Self::Lease(grant),
+            };
+        }
+    }
+}

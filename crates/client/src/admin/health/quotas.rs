@@ -1,0 +1,37 @@
+//! Keyspaces that are near or over their byte quota.
+
+use atoll_cluster::Catalog;
+use atoll_text::finding::Finding;
+use indicatif::BinaryBytes;
+
+use crate::admin::keyspace_usage::{KeyspaceUsage, by_keyspace};
+use crate::client::Client;
+
+const CHECK: &str = "quotas";
+const NEAR_PERCENT: u128 = 80;
+
+/// Measures nothing in a cluster without byte quotas. Other checks report nodes that are down.
+pub(super) async fn check(client: &Client, catalog: &Catalog) -> Vec<Finding> {
+    if catalog.balance().quotas().all(|(_, quota)| quota.bytes.is_none()) {
+        return Vec::new();
+    }
+    let Ok(usage) = client.usage().await else { return Vec::new() };
+    let mut findings: Vec<_> = by_keyspace(catalog, &usage).iter().filter_map(warning).collect();
+    if findings.is_empty() {
+        findings.push(Finding::ok(CHECK, "no keyspace is near its byte quota"));
+    }
+    findings
+}
+
+fn warning(usage: &KeyspaceUsage) -> Option<Finding> {
+    let (name, bytes, limit) = (&usage.name, usage.size.quota_bytes(), usage.quota.bytes?);
+    let state = match u128::from(bytes) * 100 / u128::from(limit.max(1)) {
+        ..NEAR_PERCENT => return None,
+        NEAR_PERCENT..100 => "is near its byte quota",
+        100.. => "is over its byte quota and refuses new data",
+    };
+    let (bytes, limit) = (BinaryBytes(bytes), BinaryBytes(limit));
+    let text =
+        format!("keyspace {name} {state}: {bytes} of {limit}; see atoll keyspace usage {name}");
+    Some(Finding::warn(CHECK, text))
+}

@@ -1,0 +1,77 @@
+//! What a request counts against quotas.
+
+use atoll_api::{IntentOp, Op, Space, StreamStep, Target, TxnOp, TxnStep, Write};
+
+use crate::leaderless::LeaderlessOp;
+use crate::{RequestBody, StreamQuery};
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct Cost {
+    /// What it counts against the rate; 0 if the rate does not apply.
+    pub(super) requests: u64,
+    /// The rate may not refuse it, because other shards have locked keys for it (QUOTA-3).
+    pub(super) is_second_phase: bool,
+    /// It may add keys or messages (QUOTA-1).
+    pub(super) adds_data: bool,
+}
+
+impl Cost {
+    pub(super) fn of(body: &RequestBody) -> Self {
+        let read = Self { requests: 1, ..Self::default() };
+        match body {
+            RequestBody::Command(command) => Self::of_command(&command.op),
+            RequestBody::Leaderless(request) => match request.op.plain() {
+                LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
+                    let removes = |it| matches!(it, &Write::Delete { .. } | &Write::Remove { .. });
+                    let adds_data = !writes.iter().all(removes);
+                    Self { requests: writes.len().max(1) as u64, adds_data, ..read }
+                }
+                _ => read,
+            },
+            RequestBody::Get { .. }
+            | RequestBody::Range { .. }
+            | RequestBody::ExpiringRange { .. }
+            | RequestBody::KeyHistory { .. }
+            | RequestBody::Check { .. }
+            | RequestBody::Leases { .. }
+            | RequestBody::Lock { .. }
+            | RequestBody::Locks { .. }
+            | RequestBody::Stream(StreamQuery::Messages(_) | StreamQuery::Pull { .. }) => read,
+            _ => Self::default(),
+        }
+    }
+
+    fn of_command(op: &Op) -> Self {
+        let command = op.describe();
+        if command.space == Space::Frees {
+            return Self::default();
+        }
+        let messages = command.messages.len() + command.conditional_messages.len();
+        let (steps, adds_data) = match command.target {
+            Target::Put(_) => (1, true),
+            Target::Txn(txn) | Target::Part(txn) => (steps(txn), adds_data(txn)),
+            _ => (messages, messages > 0 || command.creates_stream || matches!(op, Op::Load(_))),
+        };
+        let is_second_phase = match op {
+            Op::Intent(IntentOp::Commit { intents, .. }) => !intents.is_empty(),
+            Op::CommitOnce(commit) => !commit.intents.is_empty(),
+            _ => false,
+        };
+        Self { requests: steps.max(1) as u64, is_second_phase, adds_data }
+    }
+}
+
+/// The steps of the longer branch, nested ones included.
+fn steps(txn: &TxnOp) -> usize {
+    let count = |step: &TxnStep| if let TxnStep::Txn(inner) = step { steps(inner) } else { 1 };
+    let of_branch = |branch: &[TxnStep]| branch.iter().map(count).sum::<usize>();
+    of_branch(&txn.then).max(of_branch(&txn.otherwise))
+}
+
+fn adds_data(txn: &TxnOp) -> bool {
+    txn.then.iter().chain(&txn.otherwise).any(|step| match step {
+        TxnStep::Put(_) | TxnStep::Stream(StreamStep::Publish { .. }) => true,
+        TxnStep::Txn(inner) => adds_data(inner),
+        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(StreamStep::Ack(_)) => false,
+    })
+}

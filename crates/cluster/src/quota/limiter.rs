@@ -1,0 +1,174 @@
+//! The quotas as one node enforces them.
+
+use std::collections::BTreeMap;
+
+use atoll_api::refusal::Refusal;
+use atoll_base::{Failure, KeyspaceId, NodeId, Retry, ShardId, Time};
+
+use super::cost::Cost;
+use super::rate::RateLimit;
+use super::{EXEMPT_FOR, QuotaReport};
+use crate::usage::{ReplicaUsage, StoredSize};
+use crate::{CallerId, Catalog, ShardRequest};
+
+/// Admits or refuses the requests that arrive at one node.
+#[derive(Default, Debug)]
+pub struct Limiter {
+    keyspaces: BTreeMap<KeyspaceId, Limited>,
+    /// The shards of those keyspaces and of their partitioned streams.
+    shards: BTreeMap<ShardId, Shard>,
+    /// The connections to which no rate applies, and until when.
+    exempt: BTreeMap<CallerId, Time>,
+    nodes: usize,
+}
+
+/// A keyspace with a quota.
+#[derive(Default, Debug)]
+struct Limited {
+    name: String,
+    bytes_max: Option<u64>,
+    rate: Option<RateLimit>,
+    size: StoredSize,
+    /// The last sum in which no shard was missing.
+    complete_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Shard {
+    keyspace: KeyspaceId,
+    is_leaderless: bool,
+    /// It is in a split or merge, so its count may include the keys of another shard.
+    is_resizing: bool,
+    size: Option<StoredSize>,
+}
+
+impl Limiter {
+    /// Whether no keyspace has a quota.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.keyspaces.is_empty()
+    }
+
+    /// Whether any keyspace has a byte quota.
+    #[must_use]
+    pub fn needs_sizes(&self) -> bool {
+        self.keyspaces.values().any(|it| it.bytes_max.is_some())
+    }
+
+    /// Counts a request against the quota of its keyspace.
+    ///
+    /// # Errors
+    /// [`Refusal::ByteQuota`] or [`Refusal::RateQuota`].
+    pub fn admit(&mut self, request: &ShardRequest, now: Time) -> Result<(), Failure> {
+        let limited = self.shards.get(&request.shard).map(|shard| shard.keyspace);
+        let Some(limited) = limited.and_then(|id| self.keyspaces.get_mut(&id)) else {
+            return Ok(());
+        };
+        let (cost, keyspace) = (Cost::of(&request.body), limited.name.as_str());
+        let bytes = limited.size.quota_bytes().max(limited.complete_bytes);
+        if let Some(limit) = limited.bytes_max.filter(|limit| cost.adds_data && bytes >= *limit) {
+            // Waiting does not help until someone deletes data.
+            let refusal = Refusal::ByteQuota { keyspace, bytes, limit };
+            return Err(Failure { retry: Retry::Never, ..refusal.into() });
+        }
+        let is_exempt = self.exempt.get(&request.origin).is_some_and(|until| now < *until);
+        let Some(rate) = limited.rate.as_mut().filter(|_| cost.requests > 0 && !is_exempt) else {
+            return Ok(());
+        };
+        if !rate.on_arrival(cost.requests, now) && !cost.is_second_phase {
+            let (rate, limit) = (rate.total_rate(now), rate.limit);
+            return Err(Refusal::RateQuota { keyspace, rate, limit }.into());
+        }
+        rate.charge(cost.requests);
+        Ok(())
+    }
+
+    /// Exempts a connection from rates for a while.
+    pub fn exempt(&mut self, caller: CallerId, now: Time) {
+        self.exempt.retain(|_, until| now < *until);
+        self.exempt.insert(caller, now.after(EXEMPT_FOR));
+    }
+
+    /// Follows the quotas and the shards of a new catalog.
+    pub fn on_catalog(&mut self, catalog: &Catalog, now: Time) {
+        let mut keyspaces = std::mem::take(&mut self.keyspaces);
+        self.nodes = catalog.reachable_nodes().count();
+        for (id, quota) in catalog.balance().quotas() {
+            let Some(name) = catalog.keyspace_name(id) else { continue };
+            let mut limited = keyspaces.remove(&id).unwrap_or_default();
+            (limited.name, limited.bytes_max) = (name.to_owned(), quota.bytes);
+            let kept = limited.rate.take().filter(|it| Some(it.limit) == quota.rate);
+            limited.rate = kept.or_else(|| Some(RateLimit::new(quota.rate?, self.nodes, now)));
+            self.keyspaces.insert(id, limited);
+        }
+        let old = std::mem::take(&mut self.shards);
+        let hidden = catalog.partitioned().iter().map(|it| (it.keyspace, it.parent));
+        let all = self.keyspaces.keys().map(|id| (*id, *id)).chain(hidden);
+        for (id, keyspace) in all.filter(|(_, owner)| self.keyspaces.contains_key(owner)) {
+            for it in catalog.shards_in(id, b"", None) {
+                let is_resizing = it.child.is_some() || it.merge.is_some();
+                let size = old.get(&it.shard).and_then(|old| old.size).filter(|_| !is_resizing);
+                let is_leaderless = it.protocol.is_hashed();
+                self.shards.insert(it.shard, Shard { keyspace, is_leaderless, is_resizing, size });
+            }
+        }
+    }
+
+    /// Makes this node's report from the measurements of its replicas.
+    pub fn report(&mut self, replicas: &[ReplicaUsage], now: Time) -> QuotaReport {
+        let rates = self.keyspaces.iter_mut();
+        let rates = rates.filter_map(|(id, it)| Some((*id, it.rate.as_mut()?.measure(now))));
+        let is_wanted = |it: &&ReplicaUsage| {
+            self.shards.get(&it.shard).is_some_and(|shard| it.is_leader || shard.is_leaderless)
+        };
+        let sizes = replicas.iter().filter(is_wanted).map(|it| (it.shard, it.size()));
+        QuotaReport { rates: rates.collect(), sizes: sizes.collect() }
+    }
+
+    /// Takes this node's report, and those of the other nodes that have responded.
+    pub fn on_reports(&mut self, own: &QuotaReport, others: &[(NodeId, QuotaReport)]) {
+        let mut sizes = BTreeMap::<ShardId, Option<StoredSize>>::new();
+        for (shard, size) in others.iter().flat_map(|(_, it)| &it.sizes).chain(&own.sizes) {
+            let largest = sizes.entry(*shard).or_default();
+            if size.map(|it| it.quota_bytes()) > largest.map(|it| it.quota_bytes()) {
+                *largest = *size;
+            }
+        }
+        let mut of_keyspaces = BTreeMap::<KeyspaceId, Vec<Option<StoredSize>>>::new();
+        for (id, shard) in &mut self.shards {
+            // QUOTA-4. Other shards do not compact for history that nobody reports any more.
+            let last = shard.size.map(|it| StoredSize { history_bytes: 0, ..it });
+            shard.size = sizes.get(id).copied().unwrap_or(last).filter(|_| !shard.is_resizing);
+            of_keyspaces.entry(shard.keyspace).or_default().push(shard.size);
+        }
+        for (id, limited) in &mut self.keyspaces {
+            let sizes = of_keyspaces.remove(id).unwrap_or_default();
+            limited.size = sizes.iter().flatten().copied().sum();
+            if sizes.iter().all(Option::is_some) {
+                limited.complete_bytes = limited.size.quota_bytes();
+            }
+            let rate_at = |(node, report): &(NodeId, QuotaReport)| {
+                (*node, report.rates.iter().find(|it| it.0 == *id).map_or(0, |it| it.1))
+            };
+            if let Some(rate) = &mut limited.rate {
+                rate.on_rates(&Vec::from_iter(others.iter().map(rate_at)), self.nodes);
+            }
+        }
+    }
+
+    /// The shards of `own` that must compact their history, because their keyspace has more of it
+    /// than its byte quota. Each comes with the percentage of its revisions that may stay.
+    #[must_use]
+    pub fn excess_history(&self, own: &QuotaReport) -> Vec<(ShardId, u64)> {
+        let with_history =
+            own.sizes.iter().filter(|it| it.1.is_some_and(|it| it.history_bytes > 0));
+        let excess = with_history.filter_map(|(shard, _)| {
+            let limited = self.keyspaces.get(&self.shards.get(shard)?.keyspace)?;
+            let history = limited.size.history_bytes;
+            let limit = limited.bytes_max.filter(|limit| history > *limit)?;
+            // Below the limit, so that the next compaction is not due at once.
+            Some((*shard, (u128::from(limit) * 75 / u128::from(history)) as u64))
+        });
+        excess.collect()
+    }
+}

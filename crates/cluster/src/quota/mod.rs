@@ -1,0 +1,70 @@
+//! Enforces the quotas of keyspaces. `docs/quotas.md` describes them for users.
+//!
+//! Each node decides alone, before a request reaches a lane, from what it has last heard of the
+//! others. Twice a second it makes a [`QuotaReport`] and fetches those of all nodes.
+//!
+//! ```text
+//!   request ─> Limiter::admit ─> lane                     the lanes' sizes ─> Limiter::report
+//!                    ^                                                              │
+//!                    └── Limiter::on_reports <── the reports of all nodes <─────────┘
+//! ```
+//!
+//! - **QUOTA-1** A keyspace at its byte quota refuses only requests that add keys or messages.
+//! - **QUOTA-2** A node admits the rate that max-min fairness would give it if it wanted more than
+//!   any other. So one node can use the whole rate, and busy nodes together use no more.
+//! - **QUOTA-3** No quota refuses a keepalive, an acknowledgement, a release or a step that
+//!   resolves a transaction, and the rate does not refuse the commit of prepared parts.
+//! - **QUOTA-4** A shard that is not measured keeps its last size. While one has none, as during a
+//!   split, its keyspace has at least the last complete sum.
+
+mod cost;
+mod limiter;
+mod rate;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use atoll_api::KeyRange;
+use atoll_base::{KeyspaceId, ShardId};
+
+pub use limiter::Limiter;
+
+use crate::usage::StoredSize;
+
+/// How long a connection is exempt after [`QuotaRequest::Exempt`].
+pub const EXEMPT_FOR: Duration = Duration::from_secs(10);
+
+/// A request to a node. Since format 4.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QuotaRequest {
+    /// Asks for the node's last report.
+    Report,
+    /// Exempts the connection from rate quotas for [`EXEMPT_FOR`]. Backups send it.
+    Exempt,
+    /// Asks which keys the caller may read, and thus whose usage it is shown.
+    Readable,
+}
+
+/// The response to the request of the same name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum QuotaResponse {
+    /// The node's last report.
+    Report(QuotaReport),
+    /// The connection is exempt.
+    Exempt,
+    /// The keys that the caller may read.
+    Readable(Readable),
+}
+
+/// The keyspaces in which a caller may read, by name, each with ascending ranges of keys.
+pub type Readable = Vec<(String, Vec<KeyRange>)>;
+
+/// What one node knows of the keyspaces that have a quota.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct QuotaReport {
+    /// The requests per second that have arrived here, refused ones too.
+    pub rates: Vec<(KeyspaceId, u64)>,
+    /// The shards that it leads, and its leaderless replicas; `None` while one is counted.
+    pub sizes: Vec<(ShardId, Option<StoredSize>)>,
+}

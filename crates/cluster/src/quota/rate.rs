@@ -1,0 +1,111 @@
+//! One node's part of a keyspace's rate quota: a token bucket, whose rate follows the demand at the
+//! other nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{NodeId, Time};
+
+/// Tokens are counted in billionths, so that a rate times nanoseconds is exact.
+const TOKEN: i128 = 1_000_000_000;
+/// An idle bucket saves the tokens of this time, and at least one.
+const BURST: Duration = Duration::from_millis(250);
+/// A large batch, or commits that can't be refused, use up at most this much of the future.
+const DEBT_MAX: Duration = Duration::from_secs(10);
+/// Higher limits are never reached, and would overflow.
+const LIMIT_MAX: u64 = 1 << 40;
+
+#[derive(Debug)]
+pub(super) struct RateLimit {
+    pub(super) limit: u64,
+    /// The tokens that this node gets per second.
+    share: i128,
+    tokens: i128,
+    filled_at: Time,
+    /// The requests since `counted_from`, refused ones too.
+    arrived: u64,
+    counted_from: Time,
+    /// The requests per second in the last reports of this node, and of all others.
+    own_rate: u64,
+    other_rate: u64,
+    /// The recent rates of the other nodes. They fall by at most half per round, so that nodes
+    /// whose load comes in pulses do not each take the whole rate.
+    demands: BTreeMap<NodeId, u64>,
+}
+
+impl RateLimit {
+    /// Starts with an equal share among `nodes`.
+    pub(super) fn new(limit: u64, nodes: usize, now: Time) -> Self {
+        Self {
+            limit,
+            share: tokens(limit) / nodes.max(1) as i128,
+            tokens: TOKEN,
+            filled_at: now,
+            arrived: 0,
+            counted_from: now,
+            own_rate: 0,
+            other_rate: 0,
+            demands: BTreeMap::new(),
+        }
+    }
+
+    /// Counts arriving requests, and returns whether there is a token.
+    pub(super) fn on_arrival(&mut self, requests: u64, now: Time) -> bool {
+        self.arrived = self.arrived.saturating_add(requests);
+        let gained = self.tokens_in(now.since(self.filled_at).min(DEBT_MAX * 2));
+        self.tokens = (self.tokens + gained).min(self.tokens_in(BURST).max(TOKEN));
+        self.filled_at = self.filled_at.max(now);
+        self.tokens > 0
+    }
+
+    pub(super) fn charge(&mut self, requests: u64) {
+        let debt_max = self.tokens_in(DEBT_MAX).max(TOKEN);
+        self.tokens = (self.tokens - tokens(requests)).max(-debt_max);
+    }
+
+    /// The requests per second that arrive at all nodes.
+    pub(super) fn total_rate(&self, now: Time) -> u64 {
+        self.other_rate.saturating_add(self.own_rate.max(self.current_rate(now)))
+    }
+
+    /// Returns the rate at this node since the last call.
+    pub(super) fn measure(&mut self, now: Time) -> u64 {
+        self.own_rate = self.current_rate(now);
+        (self.arrived, self.counted_from) = (0, now);
+        self.own_rate
+    }
+
+    /// Takes the rates of the other nodes that have responded, of `nodes` in all (QUOTA-2).
+    pub(super) fn on_rates(&mut self, rates: &[(NodeId, u64)], nodes: usize) {
+        self.other_rate = rates.iter().fold(0, |sum, (_, rate)| sum.saturating_add(*rate));
+        self.demands.values_mut().for_each(|demand| *demand /= 2);
+        for (node, rate) in rates {
+            let demand = self.demands.entry(*node).or_default();
+            *demand = self.limit.min(*rate).max(*demand);
+        }
+        self.demands.retain(|_, demand| *demand > 0);
+        let mut demands: Vec<_> = self.demands.values().copied().map(tokens).collect();
+        demands.sort_unstable();
+        let (mut left, mut takers) = (tokens(self.limit), demands.len() as i128 + 1);
+        for demand in demands {
+            left -= demand.min(left / takers);
+            takers -= 1;
+        }
+        // The majority may use the whole rate without hearing of this node.
+        let is_cut_off = 2 * (rates.len() + 1) <= nodes;
+        self.share = if is_cut_off { tokens(self.limit) / nodes as i128 } else { left };
+    }
+
+    fn current_rate(&self, now: Time) -> u64 {
+        let micros = now.since(self.counted_from).as_micros().max(1);
+        u64::try_from((u128::from(self.arrived) * 1_000_000).div_ceil(micros)).unwrap_or(u64::MAX)
+    }
+
+    fn tokens_in(&self, time: Duration) -> i128 {
+        self.share * time.as_nanos() as i128 / TOKEN
+    }
+}
+
+fn tokens(requests: u64) -> i128 {
+    i128::from(requests.min(LIMIT_MAX)) * TOKEN
+}

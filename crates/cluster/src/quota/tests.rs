@@ -1,0 +1,161 @@
+use std::time::Duration;
+
+use atoll_api::refusal::Refusal;
+use atoll_api::{
+    Command, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery, StreamOptions, TxnOp,
+    TxnStep,
+};
+use atoll_base::{ClusterFormat, Epoch, Failure, LeaseId, NodeId, Revision, Time};
+
+use super::*;
+use crate::catalog::quota::Quota;
+use crate::catalog::{ClusterRecord, Record};
+use crate::plan::tests::{carry_out, cluster};
+use crate::{CallerId, Catalog, RequestBody, ShardRequest, plan};
+
+const SHARD: ShardId = ShardId(2);
+
+/// Three nodes in format 4, whose keyspace `default` has this quota, after the plans `more`.
+fn catalog(bytes: Option<u64>, rate: Option<u64>, more: &[&dyn Fn(&Catalog) -> TxnOp]) -> Catalog {
+    let (mut catalog, mut present) = cluster(3);
+    let old = catalog.cluster().unwrap().clone();
+    let record = Record::Cluster(ClusterRecord { format: ClusterFormat::V4.0, ..old });
+    catalog.put(&record.key().to_bytes(), &record.encode(), Revision(1)).unwrap();
+    let txn = plan::quota::update(&catalog, "default", |it| *it = Quota { bytes, rate });
+    assert!(carry_out(&mut catalog, &txn.unwrap().unwrap(), &mut present));
+    for plan in more {
+        let txn = plan(&catalog);
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+    }
+    catalog
+}
+
+fn limiter(catalog: &Catalog) -> Limiter {
+    let mut limiter = Limiter::default();
+    limiter.on_catalog(catalog, Time::ZERO);
+    limiter
+}
+
+fn admit(limiter: &mut Limiter, body: RequestBody, now: Time) -> Result<(), Failure> {
+    let (origin, epoch) = (CallerId(1), Epoch::ZERO);
+    limiter.admit(&ShardRequest { origin, id: 1, shard: SHARD, epoch, deadline: now, body }, now)
+}
+
+fn command(op: Op) -> RequestBody {
+    RequestBody::Command(Command::anonymous(op))
+}
+
+fn put() -> RequestBody {
+    command(Op::Put(PutOp::default()))
+}
+
+fn sizes(all: &[(u64, Option<u64>)]) -> QuotaReport {
+    let size = |live_bytes| StoredSize { live_bytes, ..StoredSize::default() };
+    let sizes = all.iter().map(|(shard, bytes)| (ShardId(*shard), bytes.map(size))).collect();
+    QuotaReport { sizes, rates: Vec::new() }
+}
+
+/// The requests per second that each node admits of those `offered` to it per millisecond, under a
+/// quota of 600, once the shares have settled.
+fn admitted(offered: [u64; 3], is_linked: fn(usize, usize) -> bool) -> [u64; 3] {
+    let catalog = catalog(None, Some(600), &[]);
+    let (mut nodes, mut counts) = ([(); 3].map(|()| limiter(&catalog)), [0; 3]);
+    for ms in 1..=4000 {
+        let now = Time::from_millis(ms);
+        for (at, node) in nodes.iter_mut().enumerate() {
+            let passed = (0..offered[at]).filter(|_| admit(node, put(), now).is_ok()).count();
+            counts[at] += if ms > 3000 { passed as u64 } else { 0 };
+        }
+        if ms % 500 == 0 {
+            let reports = nodes.each_mut().map(|it| it.report(&[], now));
+            for (at, node) in nodes.iter_mut().enumerate() {
+                let others = (0..3).filter(|other| *other != at && is_linked(at, *other));
+                let others = others.map(|it| (NodeId(it as u64), reports[it].clone()));
+                node.on_reports(&reports[at], &Vec::from_iter(others));
+            }
+        }
+    }
+    counts
+}
+
+#[test]
+fn nodes_divide_the_rate_by_their_demand() {
+    assert_eq!(admitted([5, 0, 0], |_, _| true), [600, 0, 0]);
+    assert_eq!(admitted([5, 1, 0], |_, _| true), [300, 300, 0]);
+    assert_eq!(admitted([5, 1, 9], |_, _| true), [200, 200, 200]);
+    assert_eq!(admitted([5, 5, 5], |a, b| a != 2 && b != 2), [300, 300, 200]);
+}
+
+#[test]
+fn flood_refuses_neither_keepalives_nor_commits_nor_a_backup() {
+    let (mut limiter, now) = (limiter(&catalog(None, Some(3), &[])), Time::from_millis(1));
+    assert_eq!(admit(&mut limiter, put(), now), Ok(()));
+    let refusal = Refusal::RateQuota { keyspace: "default", rate: 2000, limit: 3 };
+    assert_eq!(admit(&mut limiter, put(), now), Err(refusal.into()));
+    let anchor = PartKey { keyspace: KeyspaceId(2), key: "k".into() };
+    let commit = |intents| {
+        let (anchor, part) = (anchor.clone(), TxnOp::default());
+        command(Op::Intent(IntentOp::Commit { anchor, intents, part, guards: vec![], after: None }))
+    };
+    assert!(admit(&mut limiter, commit(vec![]), now).is_err());
+    let keepalive = RequestBody::KeepAlive { leases: vec![LeaseId(1)] };
+    for body in [keepalive, commit(vec![anchor.clone()]), RequestBody::Status] {
+        assert_eq!(admit(&mut limiter, body, now), Ok(()));
+    }
+    limiter.exempt(CallerId(1), now);
+    assert_eq!(admit(&mut limiter, put(), now), Ok(()));
+    let later = now.after(EXEMPT_FOR + Duration::from_secs(1));
+    assert_eq!([(); 2].map(|()| admit(&mut limiter, put(), later).is_ok()), [true, false]);
+}
+
+#[test]
+fn byte_quota_refuses_only_new_data() {
+    let mut limiter = limiter(&catalog(Some(100), None, &[]));
+    limiter.on_reports(&sizes(&[]), &[(NodeId(2), sizes(&[(2, Some(100))]))]);
+    let txn = |step| command(Op::Txn(TxnOp { otherwise: vec![step], ..TxnOp::default() }));
+    let grant = LeaseOp::Grant { id: None, ttl_ms: 1, lock_delay_ms: 0 };
+    for (body, passes) in [
+        (put(), false),
+        (txn(TxnStep::put("k", "v")), false),
+        (txn(TxnStep::delete("k", KeyEnd::Single)), true),
+        (txn(TxnStep::Range(RangeQuery::new("k".into(), KeyEnd::Single))), true),
+        (command(Op::Lease(grant)), true),
+    ] {
+        assert_eq!(admit(&mut limiter, body, Time::ZERO).is_ok(), passes);
+    }
+}
+
+#[test]
+fn size_of_a_keyspace_outlasts_silence_and_splits() {
+    let is_full = |limiter: &mut Limiter, report: &[(u64, Option<u64>)]| {
+        limiter.on_reports(&sizes(report), &[]);
+        admit(limiter, put(), Time::ZERO).is_err()
+    };
+    let split = |it: &Catalog| plan::split(it, "default", &"m".into()).unwrap().unwrap().txn;
+    let finish = |it: &Catalog| plan::finish_split(it, ShardId(3)).unwrap().unwrap();
+    for (bytes, expected) in [(80, false), (120, true)] {
+        let mut limiter = limiter(&catalog(Some(100), None, &[]));
+        assert_eq!(is_full(&mut limiter, &[(2, Some(bytes))]), expected);
+        assert_eq!(is_full(&mut limiter, &[]), expected);
+        limiter.on_catalog(&catalog(Some(100), None, &[&split]), Time::ZERO);
+        assert_eq!(is_full(&mut limiter, &[(2, Some(bytes)), (3, Some(bytes / 2))]), expected);
+        limiter.on_catalog(&catalog(Some(100), None, &[&split, &finish]), Time::ZERO);
+        assert_eq!(is_full(&mut limiter, &[(2, None)]), expected);
+        assert!(!is_full(&mut limiter, &[(2, Some(1))]));
+    }
+}
+
+#[test]
+fn user_gets_a_tenth_of_the_shards_that_others_leave() {
+    let create = |catalog: &Catalog, user, name: &'static str| {
+        let (names, options) = (("default", &name.into()), Some(StreamOptions::default()));
+        plan::partitions::create_for(catalog, user, names, 256, options)
+    };
+    let [a, b, c] = ["a", "b", "c"]
+        .map(|name| move |it: &Catalog| create(it, Some("u"), name).unwrap().unwrap());
+    let catalog = catalog(None, Some(1), &[&a, &b, &c]);
+    let refusal = Refusal::ShardShare { user: "u", count: 1024, limit: 999 };
+    assert_eq!(create(&catalog, Some("u"), "d"), Err(refusal.into()));
+    assert_eq!(create(&catalog, Some("u"), "c"), Ok(None));
+    assert!(create(&catalog, Some("v"), "d").is_ok() && create(&catalog, None, "d").is_ok());
+}

@@ -1,0 +1,44 @@
+//! The usage and the quotas of keyspaces, and the largest prefixes of one.
+
+use std::sync::Arc;
+
+use atoll_client::PrefixUsage;
+use atoll_client::json::keyspace_usage_json;
+use axum::extract::State;
+use axum::response::Json;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::escape::{escape, unescape};
+use super::{Caller, Live};
+
+#[derive(Deserialize)]
+pub(super) struct PrefixRequest {
+    keyspace: String,
+    #[serde(default)]
+    prefix: String,
+}
+
+pub(super) async fn keyspaces(
+    State(live): State<Arc<Live>>,
+    caller: Caller,
+) -> Result<Json<Value>, ApiError> {
+    let _permit = live.reads.acquire().await;
+    let (client, readable) = caller.readable().await?;
+    let all = client.usage_within(&readable).await?;
+    Ok(Json(json!({ "rows": Vec::from_iter(all.iter().map(keyspace_usage_json)) })))
+}
+
+pub(super) async fn prefixes(
+    State(live): State<Arc<Live>>,
+    caller: Caller,
+    Json(PrefixRequest { keyspace, prefix }): Json<PrefixRequest>,
+) -> Result<Json<Value>, ApiError> {
+    let _permit = live.reads.acquire().await;
+    let (client, readable) = caller.readable().await?;
+    let found = client.prefixes_within(&readable, &keyspace, unescape(&prefix)?).await?;
+    let row = |it: &PrefixUsage| json!({ "prefix": escape(&it.prefix), "keys": it.keys, "bytes": it.bytes });
+    let rows = Vec::from_iter(found.largest.iter().map(row));
+    Ok(Json(json!({ "rows": rows, "complete": found.is_complete })))
+}
