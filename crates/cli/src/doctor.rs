@@ -61,6 +61,11 @@ impl DoctorArgs {
                     bundle.iter_mut().for_each(|it| it.add_missing("cluster", &failure.message));
                     findings.push(Finding::bad("cluster", failure.message));
                 }
+                Err(problem @ Problem::Failure(_)) if let Some(mut bundle) = bundle.take() => {
+                    bundle.add_missing("cluster", &problem.to_string());
+                    bundle.finish(&findings)?;
+                    return Err(problem);
+                }
                 Err(problem) => return Err(problem),
             }
         }

@@ -11,7 +11,7 @@ const poll = (tab, toRows, empty) => (selection, signal, onError) => {
   repeat(signal, async () => {
     const { rows, next, complete } = await request(tab, tab === 'jobs' ? undefined : selection, signal);
     // An unchanged table is not redrawn, so that selected text stays selected.
-    const text = JSON.stringify(rows, (key, value) => (key === 'session_age_ms' ? age(value) : value));
+    const text = JSON.stringify(rows, (key, value) => (key === 'session_age_ms' ? coarseAge(value) : value));
     if (shown !== text) showRows(tab, rows.flatMap((row) => toRows(row, selection)));
     shown = text;
     showNext(next);
@@ -35,13 +35,13 @@ function lines(texts, total = 0) {
   return cell([...texts, more].filter(Boolean).join('\n'), 'text');
 }
 
-function age(ms) {
+function coarseAge(ms) {
   const [unit, name] = [[864e5, 'd'], [36e5, 'h'], [6e4, 'min']].find(([it]) => ms >= it) ?? [];
   return unit ? `${Math.floor(ms / unit)} ${name}` : 'under 1 min';
 }
 
 const owner = (h) => (h.host === undefined ? ''
-  : `\n${h.user ?? 'anonymous'} at ${h.host}, session age ${age(h.session_age_ms)}`);
+  : `\n${h.user ?? 'anonymous'} at ${h.host}, session age ${coarseAge(h.session_age_ms)}`);
 
 function lockRows(lock) {
   return [[

@@ -49,7 +49,8 @@ function messageRow({ offset, partition, time, subject, key, headers, header_cou
   ];
 }
 
-async function redrive() {
+async function redrive(event) {
+  if (event.detail > 1) return; // a double click is no confirmation
   if (byId('redrive').textContent === 'Redrive all') return setText('redrive', 'Confirm redrive');
   const { selection: { keyspace }, signal, onError, home } = view;
   byId('redrive').hidden = true;

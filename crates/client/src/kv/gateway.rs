@@ -2,23 +2,21 @@
 
 use std::time::Duration;
 
-use atoll_api::{Command, Op, Reply};
+use atoll_api::{Op, Reply};
 use atoll_base::{Failure, NodeId, ShardId};
-use atoll_cluster::call::Call;
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
 use crate::client::Client;
-use crate::rpc::call::{Where, unexpected};
+use crate::rpc::call::{Applied, Where};
 
 /// The empty key, which routes to a keyspace's first shard.
 const FIRST: Bytes = Bytes::new();
 
 impl Keyspace {
-    /// Sends a read request to the keyspace's first shard, with retries until the timeout. It does
-    /// not wait for a rate quota.
+    /// Sends a read request to the keyspace's first shard, with retries until the timeout.
     ///
     /// Not part of the stable API: its argument and result are internal types that may change.
     ///
@@ -26,12 +24,10 @@ impl Keyspace {
     /// As [`Keyspace::get`].
     pub async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         let dest = Where::Key { keyspace: self.target(), key: &FIRST };
-        let mut call = Call::of(&body).ending_at_quota();
-        Ok(self.inner().run(&mut call, dest, self.deadline(), |_| body.clone()).await?.1)
+        Ok(self.inner().read(dest, body, self.deadline()).await?.1)
     }
 
-    /// Applies a write to the keyspace's first shard, exactly once. It does not wait for a rate
-    /// quota.
+    /// Applies a write to the keyspace's first shard, exactly once.
     ///
     /// Not part of the stable API: its argument and result are internal types that may change.
     ///
@@ -39,13 +35,9 @@ impl Keyspace {
     /// As [`Keyspace::put`].
     pub async fn apply(&self, op: Op) -> Result<Reply, Failure> {
         let dest = Where::Key { keyspace: self.target(), key: &FIRST };
-        let command = Command::anonymous(self.with_owner(op));
-        let mut call = Call::command(&command).ending_at_quota();
-        let body = |_: &_| RequestBody::Command(command.clone());
-        match self.inner().run(&mut call, dest, self.deadline(), body).await?.1 {
-            ResponseBody::Command(reply) => Ok(reply),
-            other => Err(unexpected("a command", &other)),
-        }
+        let Applied { reply, .. } =
+            self.inner().command(dest, self.with_owner(op), self.deadline()).await?;
+        Ok(reply)
     }
 }
 

@@ -133,6 +133,9 @@ impl Inner {
                 Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
                 Ok(response) => return Ok((route.shard, response)),
             };
+            if super::observer::is_awaited() {
+                call.end_at_quota();
+            }
             let now = Instant::now();
             let remaining = deadline.saturating_duration_since(now);
             let next =

@@ -19,6 +19,12 @@ pub trait Observer: Send + Sync {
 
     /// An attempt has ended. It has no response if it was cancelled.
     fn on_end(&self, response: Option<&Response>, stages: StageTimes);
+
+    /// Whether a client's call waits for the result. It then holds memory that all clients share,
+    /// so it is not retried when a rate quota refuses it.
+    fn is_awaited(&self) -> bool {
+        false
+    }
 }
 
 tokio::task_local! {
@@ -36,6 +42,10 @@ pub fn observed<F: Future>(
 /// Passes the observer of the current task on to `work`, which will run in another task.
 pub fn inherited<F: Future>(work: F) -> impl Future<Output = F::Output> {
     observed(current(), work)
+}
+
+pub(super) fn is_awaited() -> bool {
+    OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
 }
 
 fn current() -> Option<Arc<dyn Observer>> {

@@ -102,7 +102,10 @@ impl Stream {
         let client = &self.keyspace.client;
         match checked {
             Ok(()) => client.change_stream(record, |_| plan::publish(record)).await?,
-            Err(failure) if matches!(failure.code, Code::AlreadyExists | Code::InvalidArgument) => {
+            Err(failure)
+                if matches!(failure.code, Code::AlreadyExists | Code::InvalidArgument)
+                    || matches!(Refusal::of(&failure), Some(Refusal::ByteQuota { .. })) =>
+            {
                 client.change_stream(record, |it| plan::delete(it, record)).await?;
                 return Err(failure);
             }

@@ -2,7 +2,8 @@
 //!
 //! A permission on a stream extends to its subjects, and a subject that feeds a stream is closed to
 //! other users. So a user may use only patterns that its roles have in full, for reading and for
-//! writing. Such subjects are closed already, and the stream gives the user no new right.
+//! writing. Such subjects are closed already, and the stream gives the user no new right
+//! while it has those permissions.
 //!
 //! A stream has no owner. The patterns that count against a user's limit are those that the user
 //! could have set, so the users of one role share that limit.
@@ -17,6 +18,8 @@ use crate::subjects::Pattern;
 
 /// The part of the cluster's 1,024 patterns of streams that one user may fill.
 const USER_PATTERNS_MAX: usize = 128;
+/// The rest of the cluster's patterns is left to `root`.
+const ALL_USERS_PATTERNS_MAX: usize = 896;
 
 impl Check<'_> {
     /// Checks that the caller may replace a stream's patterns in `all` by `new`.
@@ -46,6 +49,14 @@ impl Check<'_> {
         let mut total = new.len().saturating_sub(old.len());
         if total == 0 {
             return Ok(());
+        }
+        let in_cluster = total + all.iter().map(|(_, patterns)| patterns.len()).sum::<usize>();
+        if in_cluster > ALL_USERS_PATTERNS_MAX {
+            let text = format!(
+                "all streams would have {in_cluster} subject patterns, limit \
+                 {ALL_USERS_PATTERNS_MAX} for users without the role root"
+            );
+            return Err(Failure::new(Code::TooLarge, text));
         }
         for ((keyspace, name), patterns) in all.iter() {
             let check = Check { rights: self.rights, keyspace };
@@ -85,11 +96,13 @@ mod tests {
     use super::*;
     use crate::auth::{Permission, Rights};
 
+    type Granted = &'static [(&'static str, Action)];
+
     #[test]
     fn pattern_needs_permissions_to_read_and_write_all_its_subjects() {
         use Action::{Read, ReadWrite, Write};
         let advisories = |rest: &str| format!("$JS.EVENT.ADVISORY.CONSUMER.{rest}");
-        let cases: [(&[(&str, Action)], &str, bool); 13] = [
+        let cases: [(Granted, &str, bool); 13] = [
             (&[("a.>", ReadWrite)], "a.*.b", true),
             (&[("a.>", Read), ("*.b", Write)], "a.b", true),
             (&[], "a.b", false),

@@ -245,10 +245,14 @@ impl Protection {
         if self.is_open_inbox && names_inbox(pattern.as_str()) {
             return Ok(());
         }
-        if self.about.as_ref().is_some_and(|it| check_stream(rights, Action::Read, it).is_ok()) {
-            return Ok(());
+        match &self.about {
+            // It would look like one about the subscriber's own stream of that name.
+            Some((keyspace, _)) if keyspace != rights.jetstream_keyspace() => {
+                Err(denied(Action::Read, &self.subject))
+            }
+            Some(stream) if check_stream(rights, Action::Read, stream).is_ok() => Ok(()),
+            _ => self.check(rights, Action::Read),
         }
-        self.check(rights, Action::Read)
     }
 
     fn check(&self, rights: &Rights, action: Action) -> Result<(), Denied> {

@@ -170,9 +170,8 @@ impl Call {
     }
 
     /// Does not wait for a rate quota, unless an earlier attempt may have changed data.
-    #[must_use]
-    pub fn ending_at_quota(self) -> Self {
-        Self { ends_at_quota: true, ..self }
+    pub fn end_at_quota(&mut self) {
+        self.ends_at_quota = true;
     }
 
     /// Ends with `StaleEpoch`, after the refresh and the backoff, when the keys may no longer lie

@@ -1,9 +1,12 @@
 //! What a request counts against quotas.
 
+use atoll_api::pull_op::Conditional;
 use atoll_api::{IntentOp, Op, Space, StreamStep, Target, TxnOp, TxnStep, Write};
 
 use crate::leaderless::LeaderlessOp;
 use crate::{RequestBody, StreamQuery};
+
+const MARKER_BYTES_MAX: u64 = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Cost {
@@ -11,6 +14,8 @@ pub(super) struct Cost {
     pub(super) requests: u64,
     /// The rate may not refuse it, because other shards have locked keys for it (QUOTA-3).
     pub(super) is_second_phase: bool,
+    /// It only deletes. It is admitted ahead of other requests, since it may release a lock of etcd's API.
+    pub(super) deletes: bool,
     /// It may add keys or messages (QUOTA-1).
     pub(super) adds_data: bool,
 }
@@ -32,6 +37,7 @@ impl Cost {
             | RequestBody::Range { .. }
             | RequestBody::ExpiringRange { .. }
             | RequestBody::KeyHistory { .. }
+            | RequestBody::AsOf { .. }
             | RequestBody::Check { .. }
             | RequestBody::Leases { .. }
             | RequestBody::Lock { .. }
@@ -52,13 +58,23 @@ impl Cost {
             Target::Txn(txn) | Target::Part(txn) => (steps(txn), adds_data(txn)),
             _ => (messages, messages > 0 || command.creates_stream || matches!(op, Op::Load(_))),
         };
+        let markers = command.conditional_messages;
+        let adds_data = adds_data && (markers.is_empty() || !markers.iter().all(is_delete_marker));
+        let deletes = command.space == Space::DeletesKeys;
         let is_second_phase = match op {
             Op::Intent(IntentOp::Commit { intents, .. }) => !intents.is_empty(),
             Op::CommitOnce(commit) => !commit.intents.is_empty(),
             _ => false,
         };
-        Self { requests: steps.max(1) as u64, is_second_phase, adds_data }
+        Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds_data }
     }
+}
+
+/// JetStream's key-value buckets delete a key by publishing such a message.
+fn is_delete_marker(Conditional { message, .. }: &Conditional) -> bool {
+    message.body.is_empty()
+        && message.cost() <= MARKER_BYTES_MAX
+        && message.headers.iter().any(|(name, _)| name == "KV-Operation")
 }
 
 /// The steps of the longer branch, nested ones included.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::refusal::Refusal;
 use atoll_base::{Failure, KeyspaceId, NodeId, Retry, ShardId, Time};
+use bytes::Bytes;
 
 use super::cost::Cost;
 use super::rate::RateLimit;
@@ -39,6 +40,8 @@ struct Shard {
     is_leaderless: bool,
     /// It is in a split or merge, so its count may include the keys of another shard.
     is_resizing: bool,
+    /// The end of its keys, which a split or merge changes.
+    end: Option<Bytes>,
     size: Option<StoredSize>,
 }
 
@@ -75,7 +78,8 @@ impl Limiter {
         let Some(rate) = limited.rate.as_mut().filter(|_| cost.requests > 0 && !is_exempt) else {
             return Ok(());
         };
-        if !rate.on_arrival(cost.requests, now) && !cost.is_second_phase {
+        let has_token = rate.on_arrival(cost.requests, now) || cost.deletes && rate.can_lend();
+        if !has_token && !cost.is_second_phase {
             let (rate, limit) = (rate.total_rate(now), rate.limit);
             return Err(Refusal::RateQuota { keyspace, rate, limit }.into());
         }
@@ -107,9 +111,13 @@ impl Limiter {
         for (id, keyspace) in all.filter(|(_, owner)| self.keyspaces.contains_key(owner)) {
             for it in catalog.shards_in(id, b"", None) {
                 let is_resizing = it.child.is_some() || it.merge.is_some();
-                let size = old.get(&it.shard).and_then(|old| old.size).filter(|_| !is_resizing);
-                let is_leaderless = it.protocol.is_hashed();
-                self.shards.insert(it.shard, Shard { keyspace, is_leaderless, is_resizing, size });
+                let size = old
+                    .get(&it.shard)
+                    .filter(|old| old.end == it.end && !is_resizing)
+                    .and_then(|old| old.size);
+                let (is_leaderless, end) = (it.protocol.is_hashed(), it.end.clone());
+                self.shards
+                    .insert(it.shard, Shard { keyspace, is_leaderless, is_resizing, end, size });
             }
         }
     }
@@ -138,7 +146,7 @@ impl Limiter {
         for (id, shard) in &mut self.shards {
             // QUOTA-4. Other shards do not compact for history that nobody reports any more.
             let last = shard.size.map(|it| StoredSize { history_bytes: 0, ..it });
-            shard.size = sizes.get(id).copied().unwrap_or(last).filter(|_| !shard.is_resizing);
+            shard.size = sizes.get(id).copied().flatten().or(last).filter(|_| !shard.is_resizing);
             of_keyspaces.entry(shard.keyspace).or_default().push(shard.size);
         }
         for (id, limited) in &mut self.keyspaces {

@@ -12,6 +12,8 @@ const TOKEN: i128 = 1_000_000_000;
 const BURST: Duration = Duration::from_millis(250);
 /// A large batch, or commits that can't be refused, use up at most this much of the future.
 const DEBT_MAX: Duration = Duration::from_secs(10);
+/// Deletes may use up this much of the future.
+const LOAN: Duration = Duration::from_secs(1);
 /// Higher limits are never reached, and would overflow.
 const LIMIT_MAX: u64 = 1 << 40;
 
@@ -58,8 +60,13 @@ impl RateLimit {
         self.tokens > 0
     }
 
+    /// Whether the bucket lacks less than the tokens of [`LOAN`].
+    pub(super) fn can_lend(&self) -> bool {
+        self.tokens > -self.tokens_in(LOAN).max(2 * TOKEN)
+    }
+
     pub(super) fn charge(&mut self, requests: u64) {
-        let debt_max = self.tokens_in(DEBT_MAX).max(TOKEN);
+        let debt_max = self.tokens_in(DEBT_MAX).max(3 * TOKEN);
         self.tokens = (self.tokens - tokens(requests)).max(-debt_max);
     }
 

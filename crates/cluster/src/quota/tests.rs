@@ -109,6 +109,25 @@ fn flood_refuses_neither_keepalives_nor_commits_nor_a_backup() {
 }
 
 #[test]
+fn delete_passes_a_flood_of_puts_but_not_without_limit() {
+    let (mut limiter, now) = (limiter(&catalog(None, Some(30), &[])), Time::from_millis(1));
+    while admit(&mut limiter, put(), now).is_ok() {}
+    let revoke = || command(Op::Lease(LeaseOp::Revoke { id: LeaseId(1) }));
+    assert_eq!((0..100).filter(|_| admit(&mut limiter, revoke(), now).is_ok()).count(), 10);
+}
+
+#[test]
+fn shard_keeps_its_size_while_it_is_counted_again() {
+    let split = |it: &Catalog| plan::split(it, "default", &"m".into()).unwrap().unwrap().txn;
+    let finish = |it: &Catalog| plan::finish_split(it, ShardId(3)).unwrap().unwrap();
+    let mut limiter = limiter(&catalog(Some(100), None, &[&split, &finish]));
+    for (first, second, is_full) in [(Some(80), 0, false), (None, 30, true), (None, 10, false)] {
+        limiter.on_reports(&sizes(&[(2, first), (3, Some(second))]), &[]);
+        assert_eq!(admit(&mut limiter, put(), Time::ZERO).is_err(), is_full);
+    }
+}
+
+#[test]
 fn byte_quota_refuses_only_new_data() {
     let mut limiter = limiter(&catalog(Some(100), None, &[]));
     limiter.on_reports(&sizes(&[]), &[(NodeId(2), sizes(&[(2, Some(100))]))]);

@@ -47,7 +47,10 @@ impl LeaderlessReplicas {
         let Phase::Running(running) = self.phase_mut(shard)? else { return None };
         let cost = running.size.count.as_mut()?.count_page(turn.engine.as_ref());
         if let Some(count) = running.size.count.take_if(|it| it.is_done()) {
-            running.size.counted = Some((turn.now, count.bytes));
+            // The count has missed the deletes of rows that it had passed. A quota must see them.
+            let tracked = running.size.counted.filter(|_| running.size.changed > 0);
+            let bytes = tracked.map_or(count.bytes, |(_, bytes)| bytes.min(count.bytes));
+            running.size.counted = Some((turn.now, bytes));
         }
         cost
     }

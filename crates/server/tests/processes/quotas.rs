@@ -160,8 +160,14 @@ async fn byte_quota_holds_over_shards_and_failures_until_keys_are_deleted() {
         let keyspace = client.keyspace(protocol);
         fill(&keyspace, "k/", 20).await;
         expect(&cluster, &format!("keyspace quota {protocol} --bytes 220KiB"), 0, "220 KiB").await;
-        let (_, doctor) = cluster.run(&["doctor"]).await;
-        assert!(doctor.contains(&format!("{protocol} is near its byte quota")), "{doctor}");
+        eventually("doctor warns", LONG, async || {
+            let (_, doctor) = cluster.run(&["doctor"]).await;
+            doctor
+                .contains(&format!("{protocol} is near its byte quota"))
+                .then_some(())
+                .ok_or(doctor)
+        })
+        .await;
         run(&cluster, &format!("keyspace quota {protocol} --bytes 150KiB")).await;
         let (bytes, limit) = refused_put(&keyspace).await;
         assert!((200_000..205_000).contains(&bytes) && limit == 150 << 10, "{bytes}");
@@ -198,6 +204,7 @@ async fn clients_of_etcd_and_nats_get_their_own_errors() {
     assert_eq!(default.stream("parts").publish(message).await.unwrap_err().code, Code::DiskFull);
     let error = nats.store("S.a", "", "body").await["error"].to_string();
     assert!(error.contains("keyspace default is over its byte quota"), "{error}");
+    assert!(nats.store("S.a", "KV-Operation: DEL", "").await["error"].is_null());
     let (header, key) = ("atoll-keyspace: default\r\n", json!({ "key": "YQ==" }));
     let error = etcd(&cluster, "kv/put", header, key.clone()).1;
     assert_eq!(error["message"], "etcdserver: mvcc: database space exceeded");

@@ -98,6 +98,10 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 }
 
 impl Observer for ObservedCall {
+    fn is_awaited(&self) -> bool {
+        self.scope == Scope::WholeCall
+    }
+
     fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {
         let (record, attempts) = &mut *lock(&self.state);
         attempts.begin(shard, body);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, Rng, ShardId};
 use atoll_client::Client;
 use atoll_cluster::quota::{QuotaReport, QuotaRequest, QuotaResponse};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
@@ -54,7 +54,10 @@ impl NodeContext {
         });
         drop(limiter);
         self.lanes.submit(requests)?;
-        self.origins.route(&mut responses).into_iter().for_each(|slow| self.detach(slow));
+        self.origins
+            .route(&mut responses, Vec::new())
+            .into_iter()
+            .for_each(|slow| self.detach(slow));
         Ok(())
     }
 
@@ -101,10 +104,11 @@ pub(crate) async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
             biased;
             () = sleep_until(next_round) => {
                 next_round = Instant::now() + ROUND;
-                let excess = run_round(&ctx, &client, &mut caller).await;
+                let mut excess = run_round(&ctx, &client, &mut caller).await;
                 if !excess.is_empty() && next_compaction <= Instant::now() {
                     next_compaction = Instant::now() + COMPACTION_PAUSE;
-                    // Shards that are left over come again.
+                    // Shards that are left over come again, and another one is first then.
+                    Rng::new(ctx.now().0).shuffle(&mut excess);
                     let _ = tokio::time::timeout(ROUND, compact(&mut caller, excess)).await;
                 }
             }

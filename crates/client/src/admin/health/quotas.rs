@@ -16,9 +16,12 @@ pub(super) async fn check(client: &Client, catalog: &Catalog) -> Vec<Finding> {
         return Vec::new();
     }
     let Ok(usage) = client.usage().await else { return Vec::new() };
-    let mut findings: Vec<_> = by_keyspace(catalog, &usage).iter().filter_map(warning).collect();
+    let all = by_keyspace(catalog, &usage);
+    let mut findings: Vec<_> = all.iter().filter_map(warning).collect();
     if findings.is_empty() {
-        findings.push(Finding::ok(CHECK, "no keyspace is near its byte quota"));
+        let is_counting = all.iter().any(|it| it.quota.bytes.is_some() && it.unmeasured_shards > 0);
+        let rest = if is_counting { " so far; some shards are not counted yet" } else { "" };
+        findings.push(Finding::ok(CHECK, format!("no keyspace is near its byte quota{rest}")));
     }
     findings
 }

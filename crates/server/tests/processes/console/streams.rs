@@ -1,5 +1,7 @@
 //! The messages and the dead letters of a stream.
 
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
 use atoll_client::{Client, NewMessage, Retention, StreamOptions};
 use serde_json::{Value, json};
 

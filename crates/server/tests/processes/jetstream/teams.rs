@@ -1,5 +1,7 @@
 //! Users who manage their own streams, and whose JetStream is in a keyspace of their own.
 
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
 use atoll_client::{
     Action, AuthChange, Client, KeyEnd, KeyspaceSpec, Permission, Secret, password,
 };
@@ -22,6 +24,7 @@ async fn add_team(root: &Client, name: &str, keyspace: &str) {
         AuthChange::AddRole { role: name.into() },
         grant(Permission { keyspace: keyspace.into(), start, end, action }),
         grant(Permission::for_subjects(&format!("{name}.>"), action)),
+        grant(Permission::for_subjects(&format!("last-{name}"), action)),
         AuthChange::AddUser { user: name.into(), password, roles: vec![name.into()] },
         AuthChange::SetJetStreamKeyspace { user: name.into(), keyspace: keyspace.into() },
     ] {
@@ -123,6 +126,10 @@ async fn teams_in_two_keyspaces_share_names_but_no_messages_or_advisories() {
             nats.subscribe(ADVISORIES, "advisory").await;
             nats.subscribe("push", "push").await;
         }
+        let member = if name == "red" { &mut near } else { &mut far };
+        member.subscribe(&format!("{ADVISORIES} handlers"), "queued").await;
+        // The catalog is applied in order, so the far node then knows `DEAD` too.
+        create(&mut far, "LAST", &format!("last-{name}")).await;
         teams.push((name, keyspace, near, far));
     }
     // Red's second round shows that it got nothing of blue's first.
@@ -136,6 +143,8 @@ async fn teams_in_two_keyspaces_share_names_but_no_messages_or_advisories() {
                 assert!(advisory.body.contains(&format!(r#""reason":"{name}""#)), "{advisory:?}");
                 assert_eq!(advisory.headers, format!("|Atoll-Keyspace: {keyspace}"));
             }
+            let member = if *name == "red" { &mut *near } else { &mut *far };
+            assert!(member.next("queued").await.body.contains(&format!(r#""reason":"{name}""#)));
             assert_eq!(messages(near, "DEAD").await, round);
             assert_eq!(
                 root.keyspace(keyspace).stream("JOBS").status().await.unwrap().messages,

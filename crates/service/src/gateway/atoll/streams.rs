@@ -50,7 +50,7 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamCreateRequest>,
     ) -> RpcResult<pb::StreamCreateResponse> {
         let login = login_of(&request)?;
-        let owner = login_of(&request)?.owner().map_err(refused)?;
+        let owner = login.owner().map_err(refused)?;
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let options = decode_stream_options(wire.options);
         let stream = keyspace.owned_by(owner).stream(wire.stream);

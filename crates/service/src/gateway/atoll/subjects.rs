@@ -366,9 +366,10 @@ impl Reader {
         if let Err(failure) = self.login.check_subscribe(&protected, &pattern, queue) {
             return self.deny(number, "", failure);
         }
-        let subscriber = self.subscriber.clone();
+        let (subscriber, queue) =
+            (self.subscriber.clone(), self.login.queue_group(&pattern, queue));
         let subscription =
-            self.connection.subscribe(pattern, queue, subscriber, &number.to_string());
+            self.connection.subscribe(pattern, queue.as_deref(), subscriber, &number.to_string());
         self.subscriptions.insert(number, subscription);
         Ok(())
     }

@@ -38,7 +38,10 @@ pub(super) async fn prefixes(
     let _permit = live.reads.acquire().await;
     let (client, readable) = caller.readable().await?;
     let found = client.prefixes_within(&readable, &keyspace, unescape(&prefix)?).await?;
-    let row = |it: &PrefixUsage| json!({ "prefix": escape(&it.prefix), "keys": it.keys, "bytes": it.bytes });
+    let row = |PrefixUsage { prefix, keys, bytes, .. }: &PrefixUsage| {
+        let prefix = escape(prefix);
+        json!({ "prefix": prefix, "keys": keys, "bytes": bytes })
+    };
     let rows = Vec::from_iter(found.largest.iter().map(row));
     Ok(Json(json!({ "rows": rows, "complete": found.is_complete })))
 }

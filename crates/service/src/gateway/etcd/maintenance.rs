@@ -23,6 +23,7 @@ use crate::spawn::{Scope, spawn};
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(5);
 /// How often a call asks whether compacted versions are deleted.
 const COLLECTION_POLL: Duration = Duration::from_millis(20);
 
@@ -74,9 +75,20 @@ impl Call {
     async fn ask_replica(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         let (node, shard) = (self.store.ctx.node, self.store.shard);
         let is_here = self.replicas().iter().any(|r| r.node == node && r.role != Role::Witness);
-        match is_here {
-            true => self.client.ask_node(node, shard, body, REPLICA_TIMEOUT).await,
-            false => self.keyspace.ask(body).await,
+        if !is_here {
+            return self.keyspace.ask(body).await;
+        }
+        let deadline = tokio::time::Instant::now() + self.timeout;
+        loop {
+            match self.client.ask_node(node, shard, body.clone(), REPLICA_TIMEOUT).await {
+                // A snapshot of many pages must not fail at a rate quota.
+                Err(it)
+                    if it.code == Code::Overloaded && tokio::time::Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(OVERLOAD_PAUSE).await;
+                }
+                result => return result,
+            }
         }
     }
 

@@ -146,8 +146,7 @@ impl Drop for QueueEntry {
                 then: vec![TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false })],
                 otherwise: Vec::new(),
             };
-            // Unlike `Call::apply`, this waits for a rate quota.
-            let _ = call.keyspace.transact(txn).await;
+            let _ = call.apply(Op::Txn(txn)).await;
         });
     }
 }

@@ -446,8 +446,9 @@ impl Connection {
         if let Err(failure) = self.login.check_subscribe(&protected, &pattern, queue) {
             return self.deny_subscription(&pattern, queue, &failure);
         }
-        let subscriber = self.subscriber.clone();
-        let subscription = self.connection.subscribe(pattern, queue, subscriber, name);
+        let (subscriber, queue) =
+            (self.subscriber.clone(), self.login.queue_group(&pattern, queue));
+        let subscription = self.connection.subscribe(pattern, queue.as_deref(), subscriber, name);
         // It may be the deliver subject of a push consumer.
         self.subjects.lookups.add(subscription.interest.pattern.as_str());
         self.subscriptions.insert(name.into(), subscription);

@@ -1,6 +1,6 @@
 //! The checks of a change of a stream's subjects, for JetStream's API and Atoll's own alike.
 
-use atoll_base::Failure;
+use atoll_base::{ClusterFormat, Failure};
 use atoll_client::Stream;
 use atoll_cluster::Catalog;
 use atoll_cluster::auth::{AuthMode, Check, Level};
@@ -20,9 +20,11 @@ impl Login {
         let (keyspace, name) = (stream.keyspace().name(), stream.name());
         let all = catalog.stream_subjects();
         self.check(call, |rights| Check { rights, keyspace }.stream_subjects(name, new, all))?;
-        if !self.is_restricted()? {
+        if new.is_empty() || !self.is_restricted()? {
             return Ok(());
         }
+        // Older nodes would end the subscriptions of others because of such a stream.
+        catalog.format().require(ClusterFormat::V4, "subjects of streams that users set")?;
         let caller = self.caller()?;
         Check { rights: &caller.rights, keyspace }.pattern_limit(name, new, all)?;
         all.check_unclaimed(&stream.full_name(), new, catalog.revision()).map(drop)

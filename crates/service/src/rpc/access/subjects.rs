@@ -1,7 +1,9 @@
 //! The checks of publish-subscribe, for gRPC and NATS alike.
 
 use atoll_base::{Code, Failure};
-use atoll_cluster::auth::{Action, AuthMode, Check, ProtectedSubjects, Protection, SubjectUse};
+use atoll_cluster::auth::{
+    Action, AuthMode, Check, JETSTREAM_DEFAULT, ProtectedSubjects, Protection, SubjectUse,
+};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use bytes::Bytes;
@@ -67,6 +69,20 @@ impl Login {
             return Ok(());
         }
         self.check("subscribe", |rights| protected.check_subscription(rights, pattern, queue))
+    }
+
+    /// Returns the queue group that a subscription joins. For advisories each keyspace has groups
+    /// of its own, since a node chooses a member without knowing whose advisories it may get.
+    pub(crate) fn queue_group(&self, pattern: &Pattern, queue: Option<&str>) -> Option<String> {
+        let (queue, caller) = (queue?, self.caller().ok());
+        match caller.as_ref().map(|it| it.rights.jetstream_keyspace()) {
+            Some(keyspace)
+                if keyspace != JETSTREAM_DEFAULT && pattern.as_str().starts_with("$JS.") =>
+            {
+                Some(format!("{queue} in {keyspace}"))
+            }
+            _ => Some(queue.to_owned()),
+        }
     }
 
     /// Returns why a subscription must end after a change of rights. An invalid login is no reason:

@@ -1,6 +1,6 @@
 //! etcd's errors. Its clients match both code and text.
 
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Happened};
 use atoll_state_machine::refusal::Refusal;
 use atoll_transport::status::to_status;
 use tonic::{Code as Grpc, Status};
@@ -52,6 +52,8 @@ refusals! {
 /// Translates a failure to etcd's error. The original is attached as metadata.
 pub(crate) fn refused(failure: &Failure) -> Status {
     let known = match failure.code {
+        // Only a retry was refused, and etcd's errors for these codes mean that nothing happened.
+        Code::DiskFull | Code::Overloaded if failure.happened != Happened::No => timed_out(),
         _ if let Some(known) = Refusal::of(failure).and_then(translate) => known,
         Code::Unauthenticated => no_user(),
         Code::PermissionDenied => permission_denied(),

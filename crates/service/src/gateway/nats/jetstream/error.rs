@@ -1,6 +1,6 @@
 //! The errors of JetStream's API. Clients match the numbers, and some of the texts.
 
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Happened};
 use atoll_state_machine::refusal::Refusal;
 use serde::Serialize;
 
@@ -51,7 +51,9 @@ impl From<Failure> for ApiError {
             | Code::Unsupported
             | Code::AlreadyExists
             | Code::PreconditionFailed => Self::bad_request(failure.message),
-            Code::DiskFull => Self::new(JsCode::StorageExceeded, failure.message),
+            Code::DiskFull if failure.happened == Happened::No => {
+                Self::new(JsCode::StorageExceeded, failure.message)
+            }
             _ => Self::new(JsCode::Unavailable, failure.to_string()),
         }
     }
