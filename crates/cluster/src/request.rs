@@ -436,6 +436,9 @@ pub enum ResponseBody {
     WritesDelayed,
     /// The keys are reserved, or released.
     Reserved,
+    /// No response, but a link's report of where the node has spent the time of the response with
+    /// the same id, in microseconds: in the queue, for the disk, and to apply it.
+    Stages([u32; 3]),
     /// The result of a leaderless operation.
     Leaderless(LeaderlessResponse),
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Epoch, Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_wire::v1::StageTimes;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
@@ -102,12 +101,6 @@ pub trait AnswerSource: Send {
     ///
     /// A failure ends the connection.
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>>;
-
-    /// The times that the node has reported with the last responses.
-    #[doc(hidden)]
-    fn take_stages(&mut self) -> Vec<StageTimes> {
-        Vec::new()
-    }
 }
 
 /// Creates links to nodes by client address.

@@ -307,12 +307,16 @@ impl Shared {
         batch.retain(|call| state.slots.mark_sent(call.id));
     }
 
-    fn deliver(&self, replies: &mut Vec<Reply>, mut stages: Vec<StageTimes>) {
+    fn deliver(&self, replies: &mut Vec<Reply>) {
         let mut done = Vec::with_capacity(replies.len());
-        let mut cancelled = false;
+        let (mut cancelled, mut stages) = (false, Vec::new());
         let mut state = self.lock();
         state.silent_intervals = 0;
         for (id, body) in replies.drain(..) {
+            if let Ok(ResponseBody::Stages([queue_us, disk_us, apply_us])) = body {
+                stages.push(StageTimes { id, queue_us, disk_us, apply_us });
+                continue;
+            }
             match state.slots.get_mut(id) {
                 None => {}
                 Some(Slot::Watch { feed, shard }) => {
@@ -467,7 +471,7 @@ async fn serve(shared: &Shared, connection: Connection) -> Failure {
         let mut replies = Vec::new();
         loop {
             match answers.receive(&mut replies).await {
-                Ok(()) => shared.deliver(&mut replies, answers.take_stages()),
+                Ok(()) => shared.deliver(&mut replies),
                 Err(failure) => return failure,
             }
         }
@@ -505,7 +509,7 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
         }
         batch.clear();
         if !refused.is_empty() {
-            shared.deliver(&mut refused, Vec::new());
+            shared.deliver(&mut refused);
         }
     }
 }

@@ -27,6 +27,12 @@ pub trait Observer: Send + Sync {
     }
 }
 
+/// Wraps times, so that a link can deliver them in one batch with their response.
+#[must_use]
+pub fn as_reply(it: &StageTimes) -> (u64, Response) {
+    (it.id, Ok(ResponseBody::Stages([it.queue_us, it.disk_us, it.apply_us])))
+}
+
 tokio::task_local! {
     static OBSERVER: Option<Arc<dyn Observer>>;
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use atoll_base::{Failure, ShardId, Time};
 use atoll_client::link::{Answers, InProcessNode};
+use atoll_client::observer::as_reply;
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
-use atoll_wire::v1::StageTimes;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -17,30 +17,27 @@ pub(super) struct InProcessEndpoint {
     ctx: Arc<NodeContext>,
     /// Watches and their shards, by call.
     watches: Arc<Mutex<Watches>>,
-    /// The times of the responses that each caller is taking.
-    stages: Arc<Mutex<BTreeMap<CallerId, Vec<StageTimes>>>>,
 }
 
 type Watches = BTreeMap<(CallerId, u64), ShardId>;
 
 impl InProcessEndpoint {
     pub(super) fn new(ctx: Arc<NodeContext>) -> Self {
-        Self { ctx, watches: Arc::default(), stages: Arc::default() }
+        Self { ctx, watches: Arc::default() }
     }
 }
 
 impl InProcessNode for InProcessEndpoint {
     fn attach(&self) -> (CallerId, Answers) {
         let Attached { origin, answers, sender: _ } = self.ctx.attach();
-        let (ctx, watches, stages) = (self.ctx.clone(), self.watches.clone(), self.stages.clone());
-        let answers = ReceiverStream::new(answers).map(move |batch| {
+        let (ctx, watches) = (self.ctx.clone(), self.watches.clone());
+        let answers = ReceiverStream::new(answers).map(move |mut batch| {
             observe(&ctx.metrics.reply, batch.left_at.elapsed());
             let credits = batch.answers.iter().filter_map(|it| credit(it, &watches));
             // Delivered events return credits to their watches.
             ctx.credit(credits.collect());
-            if !batch.stages.is_empty() {
-                lock(&stages).entry(origin).or_default().extend(batch.stages);
-            }
+            let stages = batch.stages.iter().map(as_reply);
+            batch.answers.extend(stages.map(|(id, body)| ShardResponse { origin, id, body }));
             batch.answers
         });
         // Only the node holds a sender, so that the queue closes when it disconnects.
@@ -49,7 +46,6 @@ impl InProcessNode for InProcessEndpoint {
 
     fn detach(&self, origin: CallerId) {
         lock(&self.watches).retain(|(owner, _), _| *owner != origin);
-        lock(&self.stages).remove(&origin);
         self.ctx.detach(origin);
     }
 
@@ -67,10 +63,6 @@ impl InProcessNode for InProcessEndpoint {
 
     fn now(&self) -> Time {
         self.ctx.now()
-    }
-
-    fn take_stages(&self, origin: CallerId) -> Vec<StageTimes> {
-        lock(&self.stages).remove(&origin).unwrap_or_default()
     }
 }
 

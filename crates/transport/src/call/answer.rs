@@ -65,6 +65,9 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::WatchCompacted { compacted } => {
             Body::Watch(pb::WatchResponse { compacted: compacted.0, ..Default::default() })
         }
+        ResponseBody::Stages(_) => {
+            return Err(Failure::new(Code::Internal, "stages are no response"));
+        }
         ResponseBody::WatchCancelled => Body::Cancel(pb::CancelResponse {}),
         ResponseBody::KeptAlive(kept) => Body::KeepAlive(encode_kept_alive(kept)),
         ResponseBody::Lease(status) => Body::LeaseShow(encode_lease_status(status)),

@@ -7,7 +7,6 @@ use std::task::Poll;
 
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ShardRequest, ShardResponse};
-use atoll_wire::v1::StageTimes;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 
@@ -33,12 +32,6 @@ pub trait InProcessNode: Send + Sync + 'static {
 
     /// The node's clock.
     fn now(&self) -> Time;
-
-    /// The times of the responses that this caller has received since the last call.
-    #[doc(hidden)]
-    fn take_stages(&self, _origin: CallerId) -> Vec<StageTimes> {
-        Vec::new()
-    }
 }
 
 /// Calls a node in the same process.
@@ -59,7 +52,7 @@ impl Link for LocalLink {
         let (origin, answers) = self.node.attach();
         let attached = Arc::new(Attached { node: Arc::clone(&self.node), origin });
         let calls = LocalCalls { attached: Arc::clone(&attached) };
-        let answers = LocalResponses { answers, attached };
+        let answers = LocalResponses { answers, _attached: attached };
         let connection = Connection { calls: Box::new(calls), answers: Box::new(answers) };
         Box::pin(async { Ok(connection) })
     }
@@ -107,14 +100,10 @@ impl CallSink for LocalCalls {
 
 struct LocalResponses {
     answers: Answers,
-    attached: Arc<Attached>,
+    _attached: Arc<Attached>,
 }
 
 impl AnswerSource for LocalResponses {
-    fn take_stages(&mut self) -> Vec<StageTimes> {
-        self.attached.node.take_stages(self.attached.origin)
-    }
-
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(poll_fn(|cx| {
             let had = out.len();

@@ -18,7 +18,7 @@ use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
 use atoll_transport::{Tls, connect, wrong_port};
-use atoll_wire::v1::{ClientFrame, ClusterStatusRequest, ServerFrame, StageTimes};
+use atoll_wire::v1::{ClientFrame, ClusterStatusRequest, ServerFrame};
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message as _;
@@ -35,6 +35,7 @@ use super::{
     Reply,
 };
 use crate::rpc::address::has_port;
+use crate::rpc::observer::as_reply;
 
 /// Frames that may wait for flow control. Small, because calls are batched only while they are
 /// still in the connection's queue.
@@ -223,7 +224,7 @@ impl RemoteLink {
             Err(failure) => return Err(self.explain(failure, start).await),
         };
         let _channel = self.links.directory.on_connected(&self.address, channel);
-        let answers = RemoteResponses { stream, stages: Vec::new(), _channel };
+        let answers = RemoteResponses { stream, _channel };
         Ok(Connection { calls: Box::new(calls), answers: Box::new(answers) })
     }
 
@@ -253,7 +254,7 @@ impl RemoteLink {
         tracing::debug!(address = self.address, "the session is relayed");
         let unrepeatable = calls.unrepeatable.insert(Arc::default()).clone();
         let direct = Box::pin(self.clone().await_direct(unrepeatable.clone()));
-        let answers = RelayedResponses { stream, stages: Vec::new(), direct, unrepeatable };
+        let answers = RelayedResponses { stream, direct, unrepeatable };
         Some(Connection { calls: Box::new(calls), answers: Box::new(answers) })
     }
 
@@ -380,38 +381,28 @@ impl CallSink for RemoteCalls {
 
 struct RemoteResponses {
     stream: Streaming<ServerFrame>,
-    stages: Vec<StageTimes>,
     /// Keeps the connection in the directory.
     _channel: Arc<Channel>,
 }
 
 impl AnswerSource for RemoteResponses {
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(receive(&mut self.stream, out, &mut self.stages))
-    }
-
-    fn take_stages(&mut self) -> Vec<StageTimes> {
-        std::mem::take(&mut self.stages)
+        Box::pin(receive(&mut self.stream, out))
     }
 }
 
 struct RelayedResponses {
     stream: Streaming<ServerFrame>,
-    stages: Vec<StageTimes>,
     /// Completes when the relay is no longer needed.
     direct: BoxFuture<'static, ()>,
     unrepeatable: Arc<Unrepeatable>,
 }
 
 impl AnswerSource for RelayedResponses {
-    fn take_stages(&mut self) -> Vec<StageTimes> {
-        std::mem::take(&mut self.stages)
-    }
-
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             tokio::select! {
-                received = receive(&mut self.stream, out, &mut self.stages) => {
+                received = receive(&mut self.stream, out) => {
                     let mut open = self.unrepeatable.lock().unwrap_or_else(PoisonError::into_inner);
                     out.iter().for_each(|(id, _)| _ = open.remove(id));
                     received
@@ -425,15 +416,10 @@ impl AnswerSource for RelayedResponses {
     }
 }
 
-async fn receive(
-    stream: &mut Streaming<ServerFrame>,
-    out: &mut Vec<Reply>,
-    stages: &mut Vec<StageTimes>,
-) -> Result<(), Failure> {
+async fn receive(stream: &mut Streaming<ServerFrame>, out: &mut Vec<Reply>) -> Result<(), Failure> {
     let frame = stream.message().await.map_err(|status| from_status(&status))?;
     let closed = || Failure::new(Code::Indeterminate, "the node closed the connection");
-    let frame = frame.ok_or_else(closed)?;
-    out.extend(frame.answers.into_iter().map(decode_answer));
-    *stages = frame.stages;
+    let ServerFrame { answers, stages } = frame.ok_or_else(closed)?;
+    out.extend(answers.into_iter().map(decode_answer).chain(stages.iter().map(as_reply)));
     Ok(())
 }
