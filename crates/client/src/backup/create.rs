@@ -25,6 +25,7 @@ use super::previous::{self, Bases, Previous};
 use super::streams::StreamBackup;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::{leaderless, users};
+use crate::kv::keyspace::is_internal;
 use crate::{
     Client, Code, Keys, Keyspace, KeyspaceInfo, Page, ReadOptions, Revision, Snapshot, SnapshotPart,
 };
@@ -259,11 +260,6 @@ async fn begin(
     manifest.encrypt(folder)?;
     blocking(|| destination.save_progress(&manifest))?;
     Ok((manifest, snapshot, bases))
-}
-
-/// Whether backups leave the keyspace out.
-pub fn is_internal(keyspace: &str) -> bool {
-    keyspace == "system" || keyspace.starts_with("atoll.")
 }
 
 fn range_of(part: &SnapshotPart) -> SavedRange {

@@ -6,9 +6,9 @@
 use atoll_api::{KeyRange, MarkOp, Token, ValidTokens};
 use atoll_cluster::{RequestBody, ResponseBody};
 
-use super::create::is_internal;
 use super::error::BackupError;
 use super::transfer::{Backup, concurrently};
+use crate::kv::keyspace::is_internal;
 use crate::{ClusterFormat, KeyspaceId, KeyspaceInfo, LoadedKeyspace};
 
 const REQUESTS_AT_ONCE: usize = 128;

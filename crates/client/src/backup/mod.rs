@@ -49,11 +49,12 @@ use crate::client::Client;
 /// For `atoll backup create --from-data`, which writes the same files. Not a stable interface.
 #[doc(hidden)]
 pub mod offline {
-    pub use super::create::{COPIES, clear, describe, is_internal, lock};
+    pub use super::create::{COPIES, clear, describe, lock};
     pub use super::leaderless::pair;
     pub use super::saved_stream::SavedStream;
     pub use super::streams::stream_files;
     pub use super::users::save as save_users;
+    pub use crate::kv::keyspace::is_internal;
 }
 
 /// What a backup holds.

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use atoll_base::checksum::crc32c;
 use atoll_cluster::plan::{can_split, validate_name};
 
-use super::create::is_internal;
 use super::error::BackupError;
 use super::files::manifest::{Manifest, SavedKeyspace};
 use super::transfer::Backup;
 use super::users::Users;
 use crate::Protocol;
+use crate::kv::keyspace::is_internal;
 
 impl Backup {
     /// Restores this keyspace, and leaves out those that no such call names. Users and roles are

@@ -506,3 +506,9 @@ fn deleted(applied: Applied) -> Result<DeleteResponse, Failure> {
         other => Err(unexpected("a delete", &other)),
     }
 }
+
+/// Whether a keyspace belongs to the cluster. Backups leave it out, and it can't be rewound.
+#[must_use]
+pub fn is_internal(keyspace: &str) -> bool {
+    keyspace == "system" || keyspace.starts_with("atoll.")
+}

@@ -22,7 +22,7 @@ use super::snapshot::{Snapshot, SnapshotPart};
 use crate::client::Client;
 use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Where, unexpected};
-use crate::rpc::clock::millis;
+use crate::rpc::clock;
 use crate::rpc::keys::Keys;
 
 /// A version of a key, or its deletion.
@@ -91,21 +91,22 @@ impl Client {
         }
         let (deadline, mut backoff, mut before) = (self.default_deadline(), Backoff::new(), None);
         loop {
-            let failure = match self.ask_as_of(&names, keys, timestamp(time), deadline).await {
-                Ok(Round { parts, now }) if before.as_ref() == Some(&parts) => {
-                    return Ok((self.hold(parts), system_time(Timestamp(now.0.saturating_sub(1)))));
-                }
-                Ok(round) => match before.replace(round.parts) {
-                    None => continue,
-                    Some(_) => {
-                        let text =
-                            format!("the clock of a shard has not reached {}", rfc3339(time));
-                        Failure::new(Code::Overloaded, text)
+            let failure =
+                match self.ask_as_of(&names, keys, Timestamp(millis(time)), deadline).await {
+                    Ok(Round { parts, now }) if before.as_ref() == Some(&parts) => {
+                        return Ok((self.hold(parts), from_millis(now.0.saturating_sub(1))));
                     }
-                },
-                Err(failure) if failure.code == Code::StaleEpoch => failure,
-                Err(failure) => return Err(failure),
-            };
+                    Ok(round) => match before.replace(round.parts) {
+                        None => continue,
+                        Some(_) => {
+                            let text =
+                                format!("the clock of a shard has not reached {}", rfc3339(time));
+                            Failure::new(Code::Overloaded, text)
+                        }
+                    },
+                    Err(failure) if failure.code == Code::StaleEpoch => failure,
+                    Err(failure) => return Err(failure),
+                };
             backoff.pause(self.inner(), failure, deadline).await?;
         }
     }
@@ -144,7 +145,7 @@ impl Client {
         let Some((earliest, name)) = earliest.filter(|(earliest, _)| time < *earliest) else {
             return Ok(round);
         };
-        let [time, earliest] = [time, earliest].map(|it| rfc3339(system_time(it)));
+        let [time, earliest] = [time, earliest].map(|it| rfc3339(from_millis(it.0)));
         let text = format!(
             "keyspace {name} can't be read as of {time}, because its history was trimmed, restored or \
              upgraded since, or has a transaction of an older client or with wrong clocks: the \
@@ -171,7 +172,7 @@ impl Keyspace {
         let body = RequestBody::KeyHistory { key: key.clone(), before };
         let version = |DatedVersion { revision, time, kv }| KeyVersion {
             revision,
-            time: time.map(system_time),
+            time: time.map(|it| from_millis(it.0)),
             kv,
         };
         match self.inner().read(dest, body, self.deadline()).await?.1 {
@@ -184,16 +185,20 @@ impl Keyspace {
 /// Formats a time as in RFC 3339, in UTC and with milliseconds.
 #[must_use]
 pub fn rfc3339(time: SystemTime) -> String {
-    let at = UtcDateTime::from_unix_timestamp_nanos(i128::from(timestamp(time).0) * 1_000_000);
+    let at = UtcDateTime::from_unix_timestamp_nanos(i128::from(millis(time)) * 1_000_000);
     let at = at.unwrap_or(UtcDateTime::MAX);
     let (hour, minute, second, milli) = at.as_hms_milli();
     format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", at.date())
 }
 
-fn timestamp(time: SystemTime) -> Timestamp {
-    Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+/// Milliseconds since 1970.
+#[must_use]
+pub fn millis(time: SystemTime) -> u64 {
+    clock::millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-fn system_time(time: Timestamp) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(time.0)
+/// The time this many milliseconds after 1970.
+#[must_use]
+pub fn from_millis(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms)
 }

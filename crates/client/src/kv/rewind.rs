@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::batch::{BYTES_MAX, STEPS_MAX};
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, is_internal};
 use super::past::rfc3339;
 use super::scan::Scan;
 use super::snapshot::SnapshotKeyspace;
@@ -110,7 +110,7 @@ impl Keyspace {
     /// before the keyspace's first write.
     pub async fn rewind(&self, keys: Keys, time: SystemTime) -> Result<Rewind, Failure> {
         let (client, name) = (self.client(), self.name());
-        if name == "system" || name.starts_with("atoll.") {
+        if is_internal(name) {
             let text = format!(
                 "keyspace {name} belongs to the cluster and can't be rewound; a dropped keyspace \
                  comes back only from a backup"

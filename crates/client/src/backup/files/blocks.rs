@@ -5,7 +5,7 @@ use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use atoll_base::checksum::{crc32c, crc32c_append};
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -16,6 +16,7 @@ use super::encryption::{Identity, Recipient};
 use super::folder::Folder;
 use super::packing::{BLOCK_BYTES_MAX, Counts, Packed, pack};
 use crate::backup::error::BackupError;
+pub use crate::kv::past::{from_millis, millis};
 use crate::{Bytes, KeyValue, LeaseId, LoadData};
 
 const HEADER_BYTES: usize = 8;
@@ -63,16 +64,6 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 fn keys_in(data: &LoadData) -> u64 {
     if let LoadData::Pairs(pairs) = data { pairs.len() as u64 } else { 0 }
-}
-
-/// Milliseconds since 1970.
-pub fn millis(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
-/// The time this many milliseconds after 1970.
-pub fn from_millis(ms: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(ms)
 }
 
 pub fn failed(operation: &str, path: &Path) -> impl Fn(io::Error) -> BackupError + use<> {
