@@ -25,7 +25,9 @@ use super::snapshot::SnapshotKeyspace;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 
-const REQUESTS_AT_ONCE: usize = 16;
+/// The writes that are sent together are limited in number and in bytes.
+const REQUESTS_AT_ONCE: usize = 128;
+const BYTES_AT_ONCE: usize = 16 * BYTES_MAX;
 /// A report names this many keys.
 const EXAMPLES_MAX: usize = 20;
 
@@ -49,6 +51,8 @@ pub struct Rewind {
     past: SnapshotKeyspace,
     present: SnapshotKeyspace,
     undo_time: SystemTime,
+    /// The number of keys that may share a revision.
+    keys_max: usize,
     /// Keys whose TTL has ended by then do not come back.
     planned_at: SystemTime,
 }
@@ -127,9 +131,13 @@ impl Keyspace {
             );
             return Err(Failure::new(Code::PreconditionFailed, text));
         }
-        let (past, present) =
-            (past.keyspace(name)?, client.snapshot([name]).await?.keyspace(name)?);
-        Ok(Rewind { keyspace, keys, past, present, undo_time, planned_at: SystemTime::now() })
+        let present = client.snapshot([name]).await?;
+        // Clients of etcd can use any keyspace with one shard. Their watchers resume after the
+        // revision of their last event, and would miss its others.
+        let keys_max = if present.parts().count() == 1 { 1 } else { STEPS_MAX / 2 };
+        let (past, present) = (past.keyspace(name)?, present.keyspace(name)?);
+        let planned_at = SystemTime::now();
+        Ok(Rewind { keyspace, keys, past, present, undo_time, keys_max, planned_at })
     }
 }
 
@@ -159,20 +167,20 @@ impl Rewind {
     /// # Errors
     /// As [`Keyspace::put`]. Some keys may then have their old values: plan the rewind again.
     pub async fn apply(self) -> Result<RewindReport, Failure> {
-        // Watchers of etcd resume at the revision of their last event, and would miss its others.
-        let keys_max = if self.keyspace.name() == "etcd" { 1 } else { STEPS_MAX / 2 };
         let (mut differences, mut report) = (self.differences(), RewindReport::default());
         let (mut batch, mut bytes, mut writes) = (Vec::new(), 0, FuturesUnordered::new());
+        let mut sent_bytes = 0;
         loop {
             let next = differences.next().await?;
             let size = next.as_ref().map_or(0, Undo::size);
-            let is_full = batch.len() >= keys_max || bytes + size > BYTES_MAX;
+            let is_full = batch.len() >= self.keys_max || bytes + size > BYTES_MAX;
             let expires = batch.last().into_iter().chain(&next).any(|it| it.expires_at().is_some());
             if !batch.is_empty() && (is_full || expires || next.is_none()) {
+                sent_bytes += take(&mut bytes);
                 writes.push(self.write(take(&mut batch)));
-                bytes = 0;
             }
-            if next.is_none() || writes.len() >= REQUESTS_AT_ONCE {
+            if next.is_none() || writes.len() >= REQUESTS_AT_ONCE || sent_bytes >= BYTES_AT_ONCE {
+                sent_bytes = 0;
                 while let Some(written) = writes.next().await {
                     for (undo, is_written) in written? {
                         if is_written { report.add(undo) } else { report.overwritten += 1 }

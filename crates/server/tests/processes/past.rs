@@ -1,5 +1,6 @@
 //! Reads of the past, and rewinds.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{Client, Code, KeyValue, Keys, Keyspace, PutOp, rfc3339};
@@ -225,6 +226,8 @@ async fn rewind_keeps_later_writes_leases_and_expiry_times() {
     let (time, expires_at) = (time_of(&keyspace, "ttl").await, expiry().await);
     keyspace.delete_in_batches(Keys::all()).await.unwrap();
     keyspace.put_with(on_lease("leased")).await.unwrap();
+    // With several shards, a rewind writes many keys in one transaction.
+    keyspace.client().split("default", "z").await.unwrap();
 
     let rewind = keyspace.rewind(Keys::all(), time).await.unwrap();
     keyspace.client().split("default", "many/300").await.unwrap();
@@ -236,4 +239,17 @@ async fn rewind_keeps_later_writes_leases_and_expiry_times() {
     assert!(expires_at.is_some() && expiry().await == expires_at);
     let empty = keyspace.rewind(Keys::between("b", "a"), time).await;
     assert_eq!(empty.err().map(|failure| failure.code), Some(Code::InvalidArgument));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_gives_each_key_a_revision_in_any_keyspace_that_etcd_can_use() {
+    let cluster = Cluster::start(1, &["--lanes=1"]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    let many = (0..300).fold(keyspace.batch(), |batch, n| batch.put(format!("{n}"), "1"));
+    many.commit().await.unwrap();
+    let time = time_of(&keyspace, "299").await;
+    keyspace.delete_in_batches(Keys::all()).await.unwrap();
+    keyspace.rewind(Keys::all(), time).await.unwrap().apply().await.unwrap();
+    let all = keyspace.scan(Keys::all()).collect().await.unwrap();
+    assert_eq!(all.iter().map(|kv| kv.mod_revision).collect::<BTreeSet<_>>().len(), 300);
 }
