@@ -253,3 +253,44 @@ async fn rewind_gives_each_key_a_revision_in_any_keyspace_that_etcd_can_use() {
     let all = keyspace.scan(Keys::all()).collect().await.unwrap();
     assert_eq!(all.iter().map(|kv| kv.mod_revision).collect::<BTreeSet<_>>().len(), 300);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn primary_backup_keeps_its_past_through_a_move_and_a_failover() {
+    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    expect(&cluster, "cluster balance off", 0, "").await;
+    let create = "keyspace create orders --protocol=primary-backup --min-in-sync=1";
+    expect(&cluster, create, 0, "").await;
+    let shard = client.describe_keyspace("orders").await.unwrap().shards[0].shard;
+    // Waits for two replicas in sync, of which none is on `left`. Returns the primary and both.
+    let in_sync = async |left: u64| {
+        eventually("two replicas are in sync", LONG, async || {
+            let catalog = client.newest_catalog().await.map_err(|it| it.to_string())?;
+            let record = catalog.in_sync(shard).unwrap();
+            let nodes: Vec<u64> = record.nodes.iter().map(|node| node.0).collect();
+            let primary = record.primary.filter(|_| nodes.len() == 2 && !nodes.contains(&left));
+            primary.map(|node| (node.0, nodes)).ok_or_else(|| format!("{record:?}"))
+        })
+        .await
+    };
+    let (first, nodes) = in_sync(0).await;
+    let orders = client.keyspace("orders");
+    orders.batch().put("a", "old").put("b", "old").commit().await.unwrap();
+    let then = rfc3339(time_of(&orders, "b").await);
+    orders.put("a", "new").await.unwrap();
+    orders.delete("b").await.unwrap();
+
+    let third = (1..=3).find(|node| !nodes.contains(node)).unwrap();
+    expect(&cluster, &format!("cluster add {third} --shard={shard}"), 0, "").await;
+    expect(&cluster, &format!("cluster remove {first} --shard={shard}"), 0, "").await;
+    in_sync(first).await;
+    let read = format!("get -k orders b --as-of {then}");
+    expect(&cluster, &read, 0, "old").await;
+    // Only the replica that the move has created is left.
+    cluster.kill_node(nodes.into_iter().find(|node| *node != first).unwrap() as usize);
+    orders.put("c", "new").await.unwrap();
+    expect(&cluster, &read, 0, "old").await;
+    let rewind = format!("keyspace rewind orders --to {then} --yes");
+    expect(&cluster, &rewind, 0, "1 restored, 1 reverted, 1 deleted").await;
+    assert_eq!(contents(&orders).await, "a=old b=old");
+}

@@ -101,6 +101,23 @@ async fn every_method_refuses_callers_without_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_of_the_past_needs_permission_to_read_all_keys() {
+    let cluster = Cluster::start(1, &[]).await;
+    let keyspace = enable(&cluster).await.keyspace("default");
+    keyspace.put("secret", "1").await.unwrap();
+    let time = keyspace.key_history("secret", None).await.unwrap()[0].time.unwrap();
+    let as_of_ms = Some(time.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64);
+    let denied = Some(Code::PermissionDenied);
+    for (user, expected) in [("guest", denied), ("app", denied), ("root", None)] {
+        let caller = Caller::log_in(&cluster.client_address(1), user).await;
+        let take = pb::SnapshotTakeRequest { keyspaces: vec!["default".into()], as_of_ms };
+        let mut snapshots = stub::snapshots_client::SnapshotsClient::new(caller.channel.clone());
+        let refusal = snapshots.take(caller.request(take)).await.err();
+        assert_eq!(refusal.as_ref().map(Status::code), expected, "{user}: {refusal:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_permission_ends_grpc_watches() {
     let cluster = Cluster::start(1, &[]).await;
     let root = enable(&cluster).await;

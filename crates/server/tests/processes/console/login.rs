@@ -29,7 +29,7 @@ async fn every_route_checks_permissions() {
         format!("Bearer {}", body["token"].as_str().expect("a token"))
     });
     client.keyspace("default").put("admin", "").await.unwrap();
-    for route in ["keys", "key", "edit", "watch", "locks", "streams"] {
+    for route in ["keys", "key", "history", "edit", "watch", "locks", "streams"] {
         let cases = [
             ("", "default", "app/", 401),
             ("Bearer wrong", "default", "app/", 401),
