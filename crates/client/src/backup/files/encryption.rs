@@ -11,12 +11,14 @@ use std::sync::Arc;
 
 use age::secrecy::ExposeSecret as _;
 use age::{Decryptor, EncryptError, Encryptor, pq, x25519};
+use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
+use ring::rand::SystemRandom;
 
 use crate::backup::error::BackupError;
 
 const PRIVATE_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
-/// The key whose bytes are all zero. It has no private key, and age panics on it.
-const ZERO_KEY: &str = "age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq5cu47z";
+/// The digits of Bech32, each of which stands for five bits.
+const BECH32_DIGITS: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
 
 /// A public key that a backup is encrypted to. It is parsed from its text, `age1...`.
 #[derive(Clone)]
@@ -95,8 +97,11 @@ impl FromStr for Recipient {
 
     fn from_str(text: &str) -> Result<Self, BackupError> {
         let classic = text.parse::<x25519::Recipient>().map(Self::new);
+        if let Ok(recipient) = &classic {
+            check_order(&recipient.text)?;
+        }
         match classic.or_else(|_| text.parse::<pq::Recipient>().map(Self::new)) {
-            Ok(recipient) if recipient.text != ZERO_KEY => Ok(recipient),
+            Ok(recipient) => Ok(recipient),
             _ if text.starts_with(PRIVATE_KEY_PREFIX) => {
                 Err(refused("this is a private key; give its public key, which begins with age1"))
             }
@@ -137,6 +142,22 @@ impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the private key of {}", self.recipient)
     }
+}
+
+/// Refuses an X25519 key of low order, because age panics when it encrypts to one. `text` is a valid
+/// key in lower case. For post-quantum keys, age makes this check itself.
+fn check_order(text: &str) -> Result<(), BackupError> {
+    let digits = text.chars().skip("age1".len()).filter_map(|digit| BECH32_DIGITS.find(digit));
+    let bits = digits.flat_map(|digit| (0..5).rev().map(move |at| ((digit >> at) & 1) as u8));
+    let mut key = [0_u8; 32];
+    for (at, bit) in bits.take(8 * key.len()).enumerate() {
+        key[at / 8] |= bit << (7 - at % 8);
+    }
+    let secret = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())
+        .map_err(|_| BackupError::Local("the system has no random numbers".to_owned()))?;
+    agree_ephemeral(secret, &UnparsedPublicKey::new(&X25519, key), |_| ()).map_err(|_| {
+        refused("this is not a valid public key: it has a low order, so no private key fits it")
+    })
 }
 
 /// Returns a complete file of age.
@@ -208,8 +229,6 @@ mod tests {
         let why = parse_keys::<Recipient>(&text).unwrap_err();
         assert!(why.starts_with("line 2: this is a private key") && !why.contains(one), "{why}");
         assert!(parse_keys::<Identity>(&public).is_err() && parse_keys::<Identity>("#").is_err());
-        assert!(ZERO_KEY.parse::<x25519::Recipient>().is_ok());
-        assert!(ZERO_KEY.parse::<Recipient>().is_err());
     }
 
     #[test]

@@ -113,3 +113,26 @@ async fn killed_encrypted_backup_continues_without_the_private_key() {
     expect(&cluster, restore, 0, "orders: 200 keys").await;
     assert!(content(&cluster.client(LONG).await, "orders").await == expected);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn public_key_of_low_order_is_refused() {
+    let cluster = Cluster::start(1, &[]).await;
+    // 0, 1, a point of order 8, p - 1, p + 1, and that point with the unused bit set.
+    let keys = [
+        "age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq5cu47z",
+        "age1qyqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqj7vrya",
+        "age1ur4h5lpmgxu2u9jku0a0r87ydtdqnr0tnsetrlvxvgz3vh6fhqqqzyt4v9",
+        "age1anlllllllllllllllllllllllllllllllllllllllllllllllals4n2t7m",
+        "age1amlllllllllllllllllllllllllllllllllllllllllllllllalselrwrv",
+        "age1ur4h5lpmgxu2u9jku0a0r87ydtdqnr0tnsetrlvxvgz3vh6fhzqqxqejhu",
+    ];
+    // A node parses the keys of a schedule in this way before each backup.
+    for key in keys.into_iter().flat_map(|key| [key.to_owned(), key.to_uppercase()]) {
+        assert!(key.parse::<atoll_client::backup::Recipient>().is_err(), "{key}");
+    }
+    for key in keys {
+        expect(&cluster, &format!("backup create no --encrypt-to {key}"), 2, "low order").await;
+    }
+    let add = format!("backup schedule add no /no --every=1h --keep=1d --encrypt-to {}", keys[2]);
+    expect(&cluster, &add, 2, "low order").await;
+}
