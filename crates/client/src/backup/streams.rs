@@ -9,9 +9,14 @@
 //! which a stream counts as an *edit*, the offsets of the removed messages are saved, and a restore
 //! skips them. Only if the leader has forgotten some is the stream copied again.
 //!
+//! Two rounds must fit into one delay of writes. If they are slow, they read only the streams that
+//! were seen to change, and copy nothing. After the snapshot, the other streams must be unchanged,
+//! and the remaining messages must all still exist. A stream that fails either check is read, or
+//! copied, in the rounds of the next attempt.
+//!
 //! An incremental backup continues the copy that the previous backup made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use atoll_api::pull_load::PullLoad;
@@ -37,10 +42,13 @@ use crate::{
     Snapshot, StreamInfo,
 };
 
-/// How often a backup starts over to include streams with partitions that were just created.
+/// How often a backup starts over to include streams with partitions that were just created, and
+/// how often it tries short rounds.
 const ATTEMPTS_MAX: usize = 10;
 /// The search for a snapshot begins once the new messages of all streams are copied in this time.
 const CAUGHT_UP: Duration = Duration::from_millis(100);
+/// After a round that took longer than this, the rounds are short.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
 /// During a copy, streams of more than so many bytes are asked for their removals this often.
 const FOLLOWED_BYTES_MIN: u64 = 1 << 20;
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,8 +61,10 @@ const RECOPIED_BYTES_MAX: u64 = 8 << 20;
 /// Keyspace, name and birth.
 type StreamId = (String, Bytes, u64);
 type Positions = BTreeMap<StreamId, SavedStream>;
-/// The expected numbers of consumers, by keyspace and name.
-type Streams = BTreeMap<(String, Bytes), u64>;
+/// Keyspace and name.
+type StreamName = (String, Bytes);
+/// The expected numbers of consumers.
+type Streams = BTreeMap<StreamName, u64>;
 
 /// The messages of one stream so far.
 struct MessageFile {
@@ -84,12 +94,22 @@ pub(super) struct StreamBackup<'a> {
     created: usize,
     positions: Positions,
     format: ClusterFormat,
+    /// The streams that short rounds read, because they were seen to change.
+    busy: BTreeSet<StreamName>,
+    /// The streams that short rounds copy, because they may remove a message before it is copied.
+    removing: BTreeSet<StreamName>,
+    /// How many snapshots from short rounds have failed their checks.
+    discarded: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pace {
     RateLimited,
     Unlimited,
+    /// In a short round: most messages are left for later.
+    ShortRound,
+    /// Copies exactly the messages up to the position, and stops at a gap.
+    AfterSnapshot,
 }
 
 impl<'a> StreamBackup<'a> {
@@ -111,6 +131,9 @@ impl<'a> StreamBackup<'a> {
             created: 0,
             positions: Positions::new(),
             format: ClusterFormat::V2,
+            busy: BTreeSet::new(),
+            removing: BTreeSet::new(),
+            discarded: 0,
         }
     }
 
@@ -118,14 +141,16 @@ impl<'a> StreamBackup<'a> {
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, BackupError> {
         let mut pace = Pace::RateLimited;
         self.refresh().await?;
-        // After `ATTEMPTS_MAX` attempts the partitioned streams can only become fewer, so this ends.
+        // After `ATTEMPTS_MAX` attempts the partitioned streams can only become fewer, and after as
+        // many discarded snapshots no round is short. So this ends.
         loop {
-            let taken = self.attempt(&mut pace).await;
+            let taken = self.attempt(&mut pace).await.transpose();
             // The attempt may have missed a new stream, or failed at a deleted one.
-            if !self.refresh().await? {
+            if self.refresh().await? {
+                self.attempts += 1;
+            } else if let Some(taken) = taken {
                 return taken;
             }
-            self.attempts += 1;
         }
     }
 
@@ -138,46 +163,86 @@ impl<'a> StreamBackup<'a> {
         self.left_out.iter().map(warning).collect()
     }
 
-    /// Returns a snapshot, and keeps the positions of its moment.
-    async fn attempt(&mut self, pace: &mut Pace) -> Result<Snapshot, BackupError> {
+    /// Returns a snapshot, and keeps the positions of its moment; `None` if it was discarded.
+    async fn attempt(&mut self, pace: &mut Pace) -> Result<Option<Snapshot>, BackupError> {
         let client = &self.transfer.client;
         // What is published during a long copy must not be left to the rounds, which delay writes.
         let mut last = Duration::MAX;
-        loop {
+        let mut took = loop {
             let began = Instant::now();
-            self.copy(&self.read_positions().await?, *pace).await?;
+            self.read_positions(Positions::new()).await?;
+            self.copy(*pace).await?;
             *pace = Pace::Unlimited;
             let took = began.elapsed();
             if took < CAUGHT_UP || took > std::mem::replace(&mut last, took) / 10 * 9 {
-                break;
+                break took;
             }
-        }
+        };
         self.refresh().await?;
-        self.positions = self.read_positions().await?;
+        self.read_positions(Positions::new()).await?;
         let keyspaces = self.keyspaces.iter().cloned().collect();
         let mut cut = Cut::begin(client, keyspaces, client.default_deadline()).await?;
-        loop {
-            if let Some(found) = cut.step(self.round(), client.default_deadline()).await? {
-                return Ok(client.snapshot_at(found));
+        let mut rounds = Pace::Unlimited;
+        let snapshot = loop {
+            let round = async {
+                if took > ROUND_TIME_MAX && self.discarded < ATTEMPTS_MAX {
+                    rounds = Pace::ShortRound;
+                }
+                let began = Instant::now();
+                let changed = self.round(rounds).await;
+                took = began.elapsed();
+                changed
+            };
+            if let Some(found) = cut.step(round, client.default_deadline()).await? {
+                break client.snapshot_at(found);
             }
             cut.wait().await;
-        }
+        };
+        // This ends the delay of writes.
+        drop(cut);
+        let is_complete = rounds != Pace::ShortRound || self.complete().await?;
+        self.discarded += usize::from(!is_complete);
+        Ok(is_complete.then_some(snapshot))
     }
 
     /// Copies the messages up to the last positions, and reads those again. Names what has changed.
-    async fn round(&mut self) -> Result<Option<String>, BackupError> {
-        let before = self.positions.clone();
-        self.copy(&before, Pace::Unlimited).await?;
-        self.positions = self.read_positions().await?;
-        let has_changed = |id: &&StreamId| match (before.get(*id), self.positions.get(*id)) {
-            (Some(before), Some(now)) => {
-                !now.is_unchanged_since(before) || self.removals[*id].is_copy_outdated(now)
-            }
-            _ => true,
-        };
-        let new = self.positions.keys().filter(|id| !before.contains_key(*id));
-        let changed = before.keys().chain(new).find(has_changed);
-        Ok(changed.map(|id| format!("stream {} of keyspace {}", id.1.escape_ascii(), id.0)))
+    async fn round(&mut self, pace: Pace) -> Result<Option<String>, BackupError> {
+        self.copy(pace).await?;
+        let unread = if pace == Pace::ShortRound { self.idle() } else { Positions::new() };
+        self.read_positions(unread).await
+    }
+
+    /// Does what short rounds have left undone. Returns whether the streams fit the snapshot.
+    async fn complete(&mut self) -> Result<bool, BackupError> {
+        let before = self.idle();
+        let now = self.read(streams_of(&before)).await?;
+        let changed: Vec<_> = before.keys().filter(|id| self.has_changed(id, &now)).collect();
+        self.busy.extend(changed.iter().copied().map(name_of));
+        if !changed.is_empty() {
+            return Ok(false);
+        }
+        // The copy lacks messages that grew old after the earlier read.
+        self.positions.extend(now.into_iter().filter(|(id, _)| before.contains_key(id)));
+        let paces = vec![Pace::AfterSnapshot; self.files.len()];
+        copy_all(self.transfer, &mut self.files, &self.positions, paces, REQUESTS_AT_ONCE).await?;
+        let files = self.files.iter();
+        let incomplete = files.filter(|(id, file)| file.saved.next < self.positions[*id].info.next);
+        let incomplete: Vec<_> = incomplete.map(|(id, _)| name_of(id)).collect();
+        self.removing.extend(incomplete.iter().cloned());
+        Ok(incomplete.is_empty())
+    }
+
+    /// The last positions of the streams that were not seen to change.
+    fn idle(&self) -> Positions {
+        let idle = self.positions.iter().filter(|(id, _)| !self.busy.contains(&name_of(id)));
+        idle.map(|(id, it)| (id.clone(), it.clone())).collect()
+    }
+
+    /// Whether a stream differs from its last position, or must be copied again.
+    fn has_changed(&self, id: &StreamId, now: &Positions) -> bool {
+        let (Some(before), Some(now)) = (self.positions.get(id), now.get(id)) else { return true };
+        !now.is_unchanged_since(before)
+            || self.removals.get(id).is_some_and(|it| it.is_copy_outdated(now))
     }
 
     /// Reads the catalog. Returns whether the partitioned streams to save have changed.
@@ -229,17 +294,27 @@ impl<'a> StreamBackup<'a> {
         Ok(files)
     }
 
-    /// Reads the streams of the last round while it lists them all, and then the new ones.
-    async fn read_positions(&self) -> Result<Positions, BackupError> {
-        let known = self.positions.iter();
-        let known: Streams =
-            known.map(|(id, it)| ((id.0.clone(), id.1.clone()), it.consumer_count)).collect();
-        let (listed, read) = tokio::join!(self.list(), self.read(known.clone()));
-        let (mut listed, mut positions) = (listed?, read?);
-        positions.retain(|id, _| listed.contains_key(&(id.0.clone(), id.1.clone())));
+    /// Reads the known streams, except `unread`, while it lists them all, and then the new ones.
+    /// Names a stream that has changed.
+    async fn read_positions(&mut self, unread: Positions) -> Result<Option<String>, BackupError> {
+        let (known, skipped) = (streams_of(&self.positions), streams_of(&unread));
+        let mut wanted = known.clone();
+        wanted.retain(|name, _| !skipped.contains_key(name));
+        let (listed, read) = tokio::join!(self.list(), self.read(wanted));
+        let (mut listed, mut now) = (listed?, read?);
+        now.extend(unread);
+        now.retain(|id, _| listed.contains_key(&name_of(id)));
+        self.busy.retain(|name| listed.contains_key(name));
         listed.retain(|name, _| !known.contains_key(name));
-        positions.append(&mut self.read(listed).await?);
-        Ok(positions)
+        now.append(&mut self.read(listed).await?);
+        let all = self.positions.keys().chain(now.keys());
+        let changed: Vec<_> = all.filter(|id| self.has_changed(id, &now)).map(name_of).collect();
+        // In the first read all streams are new.
+        if !known.is_empty() {
+            self.busy.extend(changed.iter().cloned());
+        }
+        self.positions = now;
+        Ok(changed.first().map(|it| format!("stream {} of keyspace {}", it.1.escape_ascii(), it.0)))
     }
 
     /// The streams that may exist.
@@ -308,9 +383,9 @@ impl<'a> StreamBackup<'a> {
         SavedMessages { stream, edits: now.edits, first, from, next: from }
     }
 
-    /// Copies the messages that are new since the last call, up to these positions.
-    async fn copy(&mut self, positions: &Positions, pace: Pace) -> Result<(), BackupError> {
-        let transfer = self.transfer;
+    /// Copies the messages that are new since the last call, up to the last positions.
+    async fn copy(&mut self, pace: Pace) -> Result<(), BackupError> {
+        let (transfer, positions) = (self.transfer, &self.positions);
         self.removals.retain(|id, _| positions.contains_key(id));
         let is_behind = |id: &StreamId, it: &Removals| it.is_behind(&positions[id]);
         update_removals(transfer, &mut self.removals, is_behind).await?;
@@ -323,7 +398,12 @@ impl<'a> StreamBackup<'a> {
         for (id, saved @ SavedStream { info, edits, .. }) in positions {
             let is_new = !self.files.contains_key(id);
             let is_large = is_new && *edits > 0 && info.bytes > RECOPIED_BYTES_MAX;
-            paces.push(if is_large { Pace::RateLimited } else { pace });
+            paces.push(match pace {
+                Pace::ShortRound if !self.removing.contains(&name_of(id)) => pace,
+                _ if is_large => Pace::RateLimited,
+                Pace::ShortRound => Pace::Unlimited,
+                _ => pace,
+            });
             if is_new {
                 self.created += 1;
                 let name = format!("messages-{}", self.created);
@@ -335,23 +415,39 @@ impl<'a> StreamBackup<'a> {
         }
         // The maps have the same keys now. Writes may be delayed meanwhile, so this must be quick.
         let copies_max = if pace == Pace::RateLimited { COPIES_AT_ONCE } else { REQUESTS_AT_ONCE };
-        let files = &mut self.files;
-        let copy = async {
-            let mut copies = FuturesUnordered::new();
-            for (((id, saved), file), pace) in positions.iter().zip(files.values_mut()).zip(paces) {
-                if copies.len() == copies_max {
-                    copies.next().await.transpose()?;
-                }
-                copies.push(file.copy(transfer, id, &saved.info, pace));
-            }
-            while copies.next().await.transpose()?.is_some() {}
-            Ok(())
-        };
+        let copy = copy_all(transfer, &mut self.files, positions, paces, copies_max);
         tokio::select! {
             copied = copy => copied,
             failure = follow_removals(transfer, &mut self.removals, positions) => Err(failure.into()),
         }
     }
+}
+
+fn name_of((keyspace, name, _): &StreamId) -> StreamName {
+    (keyspace.clone(), name.clone())
+}
+
+fn streams_of(positions: &Positions) -> Streams {
+    positions.iter().map(|(id, it)| (name_of(id), it.consumer_count)).collect()
+}
+
+/// The two maps must have the same keys, and `paces` their order.
+async fn copy_all(
+    transfer: &Backup,
+    files: &mut BTreeMap<StreamId, MessageFile>,
+    positions: &Positions,
+    paces: Vec<Pace>,
+    copies_max: usize,
+) -> Result<(), BackupError> {
+    let mut copies = FuturesUnordered::new();
+    for (((id, saved), file), pace) in positions.iter().zip(files.values_mut()).zip(paces) {
+        if copies.len() == copies_max {
+            copies.next().await.transpose()?;
+        }
+        copies.push(file.copy(transfer, id, &saved.info, pace));
+    }
+    while copies.next().await.transpose()?.is_some() {}
+    Ok(())
 }
 
 /// Keeps asking large streams for their removals, before their leaders forget any.
@@ -396,14 +492,28 @@ impl MessageFile {
         pace: Pace,
     ) -> Result<(), BackupError> {
         let stream = transfer.client.keyspace(&id.0).stream(id.1.clone());
+        self.saved.next = self.saved.next.max(info.first);
         let mut reader = stream.read().of_birth(info.birth).from(self.saved.next).start();
-        while self.saved.next < info.next {
-            let (page, next) = match reader.next_page().await {
-                None => break,
+        while self.saved.next < info.next && pace != Pace::ShortRound {
+            let (mut page, mut next) = match reader.next_page().await {
+                None if pace == Pace::AfterSnapshot => break,
+                // The last messages were removed.
+                None => {
+                    self.saved.next = info.next;
+                    break;
+                }
                 // Deleted meanwhile: the next read of the positions shows it.
                 Some(Err(failure)) if failure.code == Code::NotFound => break,
                 Some(page) => page?,
             };
+            if pace == Pace::AfterSnapshot {
+                page.messages.retain(|message| message.offset < info.next);
+                next = self.saved.next + page.messages.len() as u64;
+                // A missing message may have existed at the moment of the snapshot.
+                if page.messages.last().is_none_or(|last| last.offset != next - 1) {
+                    break;
+                }
+            }
             let block = LoadData::Messages { stream: id.1.clone(), messages: page.messages };
             let bytes = blocking(|| self.writer.write(&block))?;
             self.saved.next = next;

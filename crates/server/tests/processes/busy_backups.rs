@@ -7,9 +7,13 @@ use std::time::Duration;
 use atoll_client::backup::{Existing, Interrupted, Progress, Users};
 use atoll_client::pull::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start};
 use atoll_client::{Bytes, Client, KeyspaceSpec, NewMessage, PutOp, Stream, StreamOptions};
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::{Cluster, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 /// The messages that the bucket begins with.
@@ -189,4 +193,120 @@ async fn backup_ends_although_a_keyspace_is_replaced_in_every_attempt() {
     client.keyspace("default").delete("kept").await.unwrap();
     backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
     assert!(cluster.client(LONG).await.keyspace("default").get("kept").await.unwrap().is_some());
+}
+
+/// Starts a node whose responses reach each connection at `rate` bytes per second. The receiver has
+/// the most bytes that one connection has received.
+async fn start_behind_slow_link(rate: u32) -> (Cluster, watch::Receiver<usize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut cluster = Cluster::prepare(1, &["--lanes=1"]);
+    cluster.tell_client_port(1, listener.local_addr().unwrap().port());
+    let (address, (most, received)) = (cluster.client_address(1), watch::channel(0));
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(relay(client, address.clone(), rate, most.clone()));
+        }
+    });
+    cluster.start_all();
+    cluster.ready().await;
+    (cluster, received)
+}
+
+async fn relay(
+    mut client: TcpStream,
+    address: String,
+    rate: u32,
+    most: watch::Sender<usize>,
+) -> std::io::Result<()> {
+    let mut node = TcpStream::connect(address).await?;
+    client.set_nodelay(true)?;
+    node.set_nodelay(true)?;
+    let ((mut requests, mut to_client), (mut responses, mut to_node)) =
+        (client.split(), node.split());
+    let respond = async {
+        let (mut buffer, mut total) = (vec![0; 16 << 10], 0);
+        while let count @ 1.. = responses.read(&mut buffer).await? {
+            // This is the link's speed, not a wait for an event.
+            tokio::time::sleep(Duration::from_secs(count as u64) / rate).await;
+            to_client.write_all(&buffer[..count]).await?;
+            total += count;
+            most.send_modify(|most| *most = total.max(*most));
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = respond => ended,
+        ended = tokio::io::copy(&mut requests, &mut to_node) => ended.map(drop),
+    }
+}
+
+/// Publishes a message, and then counts it in a key.
+async fn publish_and_count(client: &Client, stream: String, bytes: usize, step: u64) {
+    let message = NewMessage { body: vec![7; bytes].into(), ..NewMessage::default() };
+    client.stream(stream).publish(message).await.unwrap();
+    client.keyspace("default").put("steps", (step + 1).to_string()).await.unwrap();
+}
+
+/// Makes a backup beside the application and restores it. The messages of the streams `s0` to `s5`
+/// must then fit their count.
+async fn check_backup(cluster: &Cluster, mut applications: JoinSet<()>) {
+    let backup = cluster.client(LONG).await.backup(cluster.folder().join("backup"));
+    let saved = within("the backup ends", 2 * LONG, backup.create(Interrupted::Restart)).await;
+    assert!(saved.unwrap().warnings.is_empty());
+    assert!(applications.try_join_next().is_none(), "no write failed");
+    applications.shutdown().await;
+    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    let (client, mut messages) = (cluster.client(LONG).await, 0);
+    for number in 0..6 {
+        let info = client.stream(format!("s{number}")).info().await.unwrap();
+        messages += info.next - info.first;
+    }
+    // The moment may lie between a message and its put.
+    let steps = steps(&client).await;
+    assert!(steps > 0 && (steps..=steps + 1).contains(&messages), "{steps} steps, {messages}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_ends_although_messages_arrive_faster_than_it_reads() {
+    const BYTES: usize = 64 << 10;
+    let (cluster, received) = start_behind_slow_link(1 << 20).await;
+    let (client, mut applications) = (cluster.client(LONG).await, JoinSet::new());
+    for number in 0..6 {
+        client.stream(format!("s{number}")).create(StreamOptions::default()).await.unwrap();
+    }
+    // It begins with ten messages, and publishes two bytes for each one that the backup reads.
+    repeat(&mut applications, &client, move |client, step| {
+        let mut received = received.clone();
+        async move {
+            let is_due = |read: &usize| step as usize * BYTES < 10 * BYTES + 2 * read;
+            drop(received.wait_for(is_due).await.unwrap());
+            publish_and_count(&client, "s0".to_owned(), BYTES, step).await;
+        }
+    });
+    eventually("the messages are there", LONG, async || {
+        (steps(&client).await >= 10).then_some(()).ok_or(String::new())
+    })
+    .await;
+    check_backup(&cluster, applications).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_ends_although_a_read_of_all_streams_outlasts_the_delay_of_writes() {
+    // A read of all streams has about this many bytes, and takes two seconds.
+    const ALL: usize = 128 << 10;
+    let (cluster, received) = start_behind_slow_link(64 << 10).await;
+    let (client, mut applications) = (cluster.client(LONG).await, JoinSet::new());
+    let create = async |number| {
+        let stream = client.stream(format!("s{number}"));
+        stream.create(StreamOptions::default()).await.unwrap();
+        stream.pull_command(consumer("c".repeat(250), 0)).await.unwrap();
+    };
+    join_all((0..200).map(create)).await;
+    publish_and_count(&client, "s0".to_owned(), 1, 0).await;
+    // During each of the first reads, it turns to a stream that has been idle.
+    repeat(&mut applications, &client, move |client, step| {
+        let stream = format!("s{}", (*received.borrow() / ALL).min(5));
+        async move { publish_and_count(&client, stream, 1, step + 1).await }
+    });
+    check_backup(&cluster, applications).await;
 }
