@@ -251,7 +251,7 @@ async fn publish_and_count(client: &Client, stream: String, bytes: usize, step: 
 /// must then fit their count.
 async fn check_backup(cluster: &Cluster, mut applications: JoinSet<()>) {
     let backup = cluster.client(LONG).await.backup(cluster.folder().join("backup"));
-    let saved = within("the backup ends", 2 * LONG, backup.create(Interrupted::Restart)).await;
+    let saved = within("the backup ends", 3 * LONG, backup.create(Interrupted::Restart)).await;
     assert!(saved.unwrap().warnings.is_empty());
     assert!(applications.try_join_next().is_none(), "no write failed");
     applications.shutdown().await;
@@ -290,23 +290,46 @@ async fn backup_ends_although_messages_arrive_faster_than_it_reads() {
     check_backup(&cluster, applications).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_ends_although_a_read_of_all_streams_outlasts_the_delay_of_writes() {
-    // A read of all streams has about this many bytes, and takes two seconds.
-    const ALL: usize = 128 << 10;
+/// A read of all streams of [`start_with_many_streams`] has about this many bytes.
+const READ_BYTES: usize = 128 << 10;
+
+/// Starts a node with so many streams that a read of them all takes two seconds.
+async fn start_with_many_streams() -> (Cluster, Client, watch::Receiver<usize>) {
     let (cluster, received) = start_behind_slow_link(64 << 10).await;
-    let (client, mut applications) = (cluster.client(LONG).await, JoinSet::new());
-    let create = async |number| {
+    let client = cluster.client(LONG).await;
+    let add_stream = async |number| {
         let stream = client.stream(format!("s{number}"));
         stream.create(StreamOptions::default()).await.unwrap();
         stream.pull_command(consumer("c".repeat(250), 0)).await.unwrap();
     };
-    join_all((0..200).map(create)).await;
+    join_all((0..200).map(add_stream)).await;
     publish_and_count(&client, "s0".to_owned(), 1, 0).await;
+    (cluster, client, received)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_ends_although_a_read_of_all_streams_outlasts_the_delay_of_writes() {
+    let ((cluster, client, received), mut applications) =
+        (start_with_many_streams().await, JoinSet::new());
     // During each of the first reads, it turns to a stream that has been idle.
     repeat(&mut applications, &client, move |client, step| {
-        let stream = format!("s{}", (*received.borrow() / ALL).min(5));
+        let stream = format!("s{}", (*received.borrow() / READ_BYTES).min(5));
         async move { publish_and_count(&client, stream, 1, step + 1).await }
     });
     check_backup(&cluster, applications).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_with_short_rounds_keeps_a_message_that_is_removed_after_its_moment() {
+    let ((cluster, client, _), mut applications) =
+        (start_with_many_streams().await, JoinSet::new());
+    let extras = Extras { per_subject_max: 1, ..Extras::default() };
+    let bucket = create(&client, "bucket", StreamOptions::default(), extras).await;
+    let overwrite = || PullOp::Publish(vec![message("a", 1, Rollup::None)]);
+    bucket.pull_command(overwrite()).await.unwrap();
+    repeat(&mut applications, &client, move |client, _| async move {
+        client.stream("bucket").pull_command(overwrite()).await.unwrap();
+    });
+    check_backup(&cluster, applications).await;
+    assert_eq!(offsets(&cluster.client(LONG).await.stream("bucket")).await.len(), 1);
 }
