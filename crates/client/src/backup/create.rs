@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use atoll_base::ordkey::successor;
 use atoll_base::{ClusterFormat, KeyspaceId};
@@ -234,8 +234,8 @@ async fn begin(
     manifest.warnings.extend(left_out.iter().map(|(name, _)| {
         format!("keyspace {name} is left out: it was created or replaced during the backup")
     }));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    manifest.taken_at = now.as_micros() as u64;
+    let taken_at = streams.taken_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    manifest.taken_at = taken_at.as_micros() as u64;
     manifest.cluster = client.catalog().unique_id();
     for info in keyspaces {
         let mut saved = describe(&client.catalog(), info);

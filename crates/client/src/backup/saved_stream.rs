@@ -98,7 +98,7 @@ impl SavedStream {
     }
 
     /// Whether an acknowledgement can remove a message.
-    fn removes_settled(&self) -> bool {
+    pub(super) fn removes_settled(&self) -> bool {
         self.info.options.retention == Retention::Work
             || self.extras.as_ref().is_some_and(|it| it.keep != Keep::Limits)
     }

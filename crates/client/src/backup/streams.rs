@@ -17,7 +17,7 @@
 //! An incremental backup continues the copy that the previous backup made.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use atoll_api::pull_load::PullLoad;
 use atoll_api::{dead_letters_of, stream_home};
@@ -100,6 +100,8 @@ pub(super) struct StreamBackup<'a> {
     removing: BTreeSet<StreamName>,
     /// How many snapshots from short rounds have failed their checks.
     discarded: usize,
+    /// When the last snapshot was found.
+    pub(super) taken_at: SystemTime,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -134,6 +136,7 @@ impl<'a> StreamBackup<'a> {
             busy: BTreeSet::new(),
             removing: BTreeSet::new(),
             discarded: 0,
+            taken_at: SystemTime::now(),
         }
     }
 
@@ -200,6 +203,7 @@ impl<'a> StreamBackup<'a> {
         };
         // This ends the delay of writes.
         drop(cut);
+        self.taken_at = SystemTime::now();
         let is_complete = rounds != Pace::ShortRound || self.complete().await?;
         self.discarded += usize::from(!is_complete);
         Ok(is_complete.then_some(snapshot))
@@ -216,7 +220,15 @@ impl<'a> StreamBackup<'a> {
     async fn complete(&mut self) -> Result<bool, BackupError> {
         let before = self.idle();
         let now = self.read(streams_of(&before)).await?;
-        let changed: Vec<_> = before.keys().filter(|id| self.has_changed(id, &now)).collect();
+        // A worker may have come, acknowledged messages and left since the earlier read.
+        let has_lost_messages = |old: &SavedStream, new: &SavedStream| {
+            let may_expire = new.info.options.max_age_ms.is_some() && !new.removes_settled();
+            !may_expire && (old.removed, old.info.first) != (new.removed, new.info.first)
+        };
+        let changed = before
+            .iter()
+            .filter(|(id, old)| self.has_changed(id, &now) || has_lost_messages(old, &now[*id]));
+        let changed: Vec<_> = changed.map(|(id, _)| id).collect();
         self.busy.extend(changed.iter().copied().map(name_of));
         if !changed.is_empty() {
             return Ok(false);
