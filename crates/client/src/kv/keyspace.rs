@@ -509,6 +509,7 @@ fn deleted(applied: Applied) -> Result<DeleteResponse, Failure> {
 
 /// Whether a keyspace belongs to the cluster. Backups leave it out, and it can't be rewound.
 #[must_use]
+#[cfg_attr(not(feature = "backup"), allow(unreachable_pub, reason = "`backup` exports it"))]
 pub fn is_internal(keyspace: &str) -> bool {
     keyspace == "system" || keyspace.starts_with("atoll.")
 }

@@ -193,12 +193,14 @@ pub fn rfc3339(time: SystemTime) -> String {
 
 /// Milliseconds since 1970.
 #[must_use]
+#[cfg_attr(not(feature = "backup"), allow(unreachable_pub, reason = "`backup` exports it"))]
 pub fn millis(time: SystemTime) -> u64 {
     clock::millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 /// The time this many milliseconds after 1970.
 #[must_use]
+#[cfg_attr(not(feature = "backup"), allow(unreachable_pub, reason = "`backup` exports it"))]
 pub fn from_millis(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms)
 }

@@ -13,6 +13,7 @@ use atoll_api::{
 };
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
+use atoll_cluster::ShardOptions;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -28,6 +29,8 @@ use crate::rpc::keys::Keys;
 /// The writes that are sent together are limited in number and in bytes.
 const REQUESTS_AT_ONCE: usize = 128;
 const BYTES_AT_ONCE: usize = 16 * BYTES_MAX;
+/// With more revisions, a rewind would push the time that undoes it out of a default history.
+const SINGLE_KEYS_MAX: usize = 10_000;
 /// A report names this many keys.
 const EXAMPLES_MAX: usize = 20;
 
@@ -51,8 +54,8 @@ pub struct Rewind {
     past: SnapshotKeyspace,
     present: SnapshotKeyspace,
     undo_time: SystemTime,
-    /// The number of keys that may share a revision.
-    keys_max: usize,
+    /// So many keys get a revision of their own. Further ones share revisions.
+    single_keys: usize,
     /// Keys whose TTL has ended by then do not come back.
     planned_at: SystemTime,
 }
@@ -134,10 +137,16 @@ impl Keyspace {
         let present = client.snapshot([name]).await?;
         // Clients of etcd can use any keyspace with one shard. Their watchers resume after the
         // revision of their last event, and would miss its others.
-        let keys_max = if present.parts().count() == 1 { 1 } else { STEPS_MAX / 2 };
+        let options = client.catalog().keyspace(name).map(|it| it.record.options);
+        let is_store = options.is_some_and(|it| it.history_revisions == ShardOptions::ALL_HISTORY);
+        let single_keys = match present.parts().count() {
+            1 if is_store || name == "etcd" => usize::MAX,
+            1 => SINGLE_KEYS_MAX,
+            _ => 0,
+        };
         let (past, present) = (past.keyspace(name)?, present.keyspace(name)?);
         let planned_at = SystemTime::now();
-        Ok(Rewind { keyspace, keys, past, present, undo_time, keys_max, planned_at })
+        Ok(Rewind { keyspace, keys, past, present, undo_time, single_keys, planned_at })
     }
 }
 
@@ -169,14 +178,16 @@ impl Rewind {
     pub async fn apply(self) -> Result<RewindReport, Failure> {
         let (mut differences, mut report) = (self.differences(), RewindReport::default());
         let (mut batch, mut bytes, mut writes) = (Vec::new(), 0, FuturesUnordered::new());
-        let mut sent_bytes = 0;
+        let (mut sent_bytes, mut single_keys) = (0, self.single_keys);
         loop {
             let next = differences.next().await?;
             let size = next.as_ref().map_or(0, Undo::size);
-            let is_full = batch.len() >= self.keys_max || bytes + size > BYTES_MAX;
+            let is_full =
+                single_keys > 0 || batch.len() >= STEPS_MAX / 2 || bytes + size > BYTES_MAX;
             let expires = batch.last().into_iter().chain(&next).any(|it| it.expires_at().is_some());
             if !batch.is_empty() && (is_full || expires || next.is_none()) {
                 sent_bytes += take(&mut bytes);
+                single_keys = single_keys.saturating_sub(1);
                 writes.push(self.write(take(&mut batch)));
             }
             if next.is_none() || writes.len() >= REQUESTS_AT_ONCE || sent_bytes >= BYTES_AT_ONCE {
