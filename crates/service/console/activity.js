@@ -5,6 +5,8 @@ import { age, byId, cell, element, setText, showRows, size } from './dom.js';
 
 const STAGES = ['gateway', 'queue', 'consensus', 'disk', 'apply'];
 
+const ROWS_MAX = { slow: 10, hot_keys: 10, clients: 20, events: 200 };
+
 const time = (text) => cell(new Date(text).toLocaleString());
 const keys = (it) => cell(it.keyspace === null ? '' : `${it.keyspace}: ${it.keys}`, 'data');
 const who = (it) => [it.user, it.name, it.address].filter(Boolean).join(', ');
@@ -42,6 +44,7 @@ export function activity(_, signal, onError) {
   repeat(signal, async () => {
     const all = await request('activity', undefined, signal);
     for (const [name, toRow] of Object.entries(tables)) {
+      all[name].splice(ROWS_MAX[name]);
       const rows = byId(`${name}-rows`);
       // Rows don't move under the pointer or the focus, so that Close hits the intended client.
       const isInUse = name === 'clients' && rows.matches(':hover, :focus-within') && shown[name];

@@ -41,7 +41,7 @@ pub struct Call {
     pub body: RequestBody,
 }
 
-/// The id of a call and its result.
+/// The id of a call and its result. A node may add [`ResponseBody::Stages`] under the same id.
 pub type Reply = (u64, Result<ResponseBody, Failure>);
 
 /// Version and resource usage reported by a node.

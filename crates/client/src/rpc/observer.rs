@@ -20,15 +20,14 @@ pub trait Observer: Send + Sync {
     /// An attempt has ended. It has no response if it was cancelled.
     fn on_end(&self, response: Option<&Response>, stages: StageTimes);
 
-    /// Whether a client's call waits for the result. It then holds memory that all clients share,
-    /// so it is not retried when a rate quota refuses it.
+    /// Whether a client's call waits for only this request. It holds memory that all clients share,
+    /// so the request is not retried when a rate quota refuses it.
     fn is_awaited(&self) -> bool {
         false
     }
 }
 
 /// Wraps times, so that a link can deliver them in one batch with their response.
-#[must_use]
 pub fn as_reply(it: &StageTimes) -> (u64, Response) {
     (it.id, Ok(ResponseBody::Stages([it.queue_us, it.disk_us, it.apply_us])))
 }

@@ -14,13 +14,21 @@ pub(super) struct Cost {
     pub(super) requests: u64,
     /// The rate may not refuse it, because other shards have locked keys for it (QUOTA-3).
     pub(super) is_second_phase: bool,
-    /// It only deletes. It is admitted ahead of other requests, since it may release a lock of etcd's API.
+    /// It only deletes. It has spare tokens, since it may release a lock of etcd's API.
     pub(super) deletes: bool,
     /// It may add keys or messages (QUOTA-1).
-    pub(super) adds_data: bool,
+    adds_data: bool,
+    /// The messages that it adds delete keys of a bucket.
+    adds_markers: bool,
 }
 
 impl Cost {
+    /// Whether a keyspace with so many bytes refuses it. Markers take space too, so they end at
+    /// twice the limit.
+    pub(super) fn is_refused_at(self, bytes: u64, limit: u64) -> bool {
+        self.adds_data && bytes >= limit.saturating_mul(if self.adds_markers { 2 } else { 1 })
+    }
+
     pub(super) fn of(body: &RequestBody) -> Self {
         let read = Self { requests: 1, ..Self::default() };
         match body {
@@ -29,7 +37,12 @@ impl Cost {
                 LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
                     let removes = |it| matches!(it, &Write::Delete { .. } | &Write::Remove { .. });
                     let adds_data = !writes.iter().all(removes);
-                    Self { requests: writes.len().max(1) as u64, adds_data, ..read }
+                    Self {
+                        requests: writes.len().max(1) as u64,
+                        adds_data,
+                        deletes: !adds_data,
+                        ..read
+                    }
                 }
                 _ => read,
             },
@@ -59,14 +72,14 @@ impl Cost {
             _ => (messages, messages > 0 || command.creates_stream || matches!(op, Op::Load(_))),
         };
         let markers = command.conditional_messages;
-        let adds_data = adds_data && (markers.is_empty() || !markers.iter().all(is_delete_marker));
+        let adds_markers = !markers.is_empty() && markers.iter().all(is_delete_marker);
         let deletes = command.space == Space::DeletesKeys;
         let is_second_phase = match op {
             Op::Intent(IntentOp::Commit { intents, .. }) => !intents.is_empty(),
             Op::CommitOnce(commit) => !commit.intents.is_empty(),
             _ => false,
         };
-        Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds_data }
+        Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds_data, adds_markers }
     }
 }
 

@@ -69,7 +69,7 @@ impl Limiter {
         };
         let (cost, keyspace) = (Cost::of(&request.body), limited.name.as_str());
         let bytes = limited.size.quota_bytes().max(limited.complete_bytes);
-        if let Some(limit) = limited.bytes_max.filter(|limit| cost.adds_data && bytes >= *limit) {
+        if let Some(limit) = limited.bytes_max.filter(|limit| cost.is_refused_at(bytes, *limit)) {
             // Waiting does not help until someone deletes data.
             let refusal = Refusal::ByteQuota { keyspace, bytes, limit };
             return Err(Failure { retry: Retry::Never, ..refusal.into() });
@@ -78,8 +78,10 @@ impl Limiter {
         let Some(rate) = limited.rate.as_mut().filter(|_| cost.requests > 0 && !is_exempt) else {
             return Ok(());
         };
-        let has_token = rate.on_arrival(cost.requests, now) || cost.deletes && rate.can_lend();
-        if !has_token && !cost.is_second_phase {
+        if !rate.on_arrival(cost.requests, now) && !cost.is_second_phase {
+            if cost.deletes && rate.take_spare(cost.requests) {
+                return Ok(());
+            }
             let (rate, limit) = (rate.total_rate(now), rate.limit);
             return Err(Refusal::RateQuota { keyspace, rate, limit }.into());
         }

@@ -12,8 +12,6 @@ const TOKEN: i128 = 1_000_000_000;
 const BURST: Duration = Duration::from_millis(250);
 /// A large batch, or commits that can't be refused, use up at most this much of the future.
 const DEBT_MAX: Duration = Duration::from_secs(10);
-/// Deletes may use up this much of the future.
-const LOAN: Duration = Duration::from_secs(1);
 /// Higher limits are never reached, and would overflow.
 const LIMIT_MAX: u64 = 1 << 40;
 
@@ -23,6 +21,8 @@ pub(super) struct RateLimit {
     /// The tokens that this node gets per second.
     share: i128,
     tokens: i128,
+    /// A second bucket with a tenth of the rate, for deletes that find the first one empty.
+    spare: i128,
     filled_at: Time,
     /// The requests since `counted_from`, refused ones too.
     arrived: u64,
@@ -42,6 +42,7 @@ impl RateLimit {
             limit,
             share: tokens(limit) / nodes.max(1) as i128,
             tokens: TOKEN,
+            spare: TOKEN,
             filled_at: now,
             arrived: 0,
             counted_from: now,
@@ -56,17 +57,22 @@ impl RateLimit {
         self.arrived = self.arrived.saturating_add(requests);
         let gained = self.tokens_in(now.since(self.filled_at).min(DEBT_MAX * 2));
         self.tokens = (self.tokens + gained).min(self.tokens_in(BURST).max(TOKEN));
+        self.spare = (self.spare + gained / 10).min(self.tokens_in(BURST).max(TOKEN));
         self.filled_at = self.filled_at.max(now);
         self.tokens > 0
     }
 
-    /// Whether the bucket lacks less than the tokens of [`LOAN`].
-    pub(super) fn can_lend(&self) -> bool {
-        self.tokens > -self.tokens_in(LOAN).max(2 * TOKEN)
+    /// Takes tokens from the bucket that only deletes use, if it has any.
+    pub(super) fn take_spare(&mut self, requests: u64) -> bool {
+        let has_token = self.spare > 0;
+        if has_token {
+            self.spare = (self.spare - tokens(requests)).max(-self.tokens_in(DEBT_MAX).max(TOKEN));
+        }
+        has_token
     }
 
     pub(super) fn charge(&mut self, requests: u64) {
-        let debt_max = self.tokens_in(DEBT_MAX).max(3 * TOKEN);
+        let debt_max = self.tokens_in(DEBT_MAX).max(TOKEN);
         self.tokens = (self.tokens - tokens(requests)).max(-debt_max);
     }
 

@@ -113,7 +113,8 @@ fn delete_passes_a_flood_of_puts_but_not_without_limit() {
     let (mut limiter, now) = (limiter(&catalog(None, Some(30), &[])), Time::from_millis(1));
     while admit(&mut limiter, put(), now).is_ok() {}
     let revoke = || command(Op::Lease(LeaseOp::Revoke { id: LeaseId(1) }));
-    assert_eq!((0..100).filter(|_| admit(&mut limiter, revoke(), now).is_ok()).count(), 10);
+    assert_eq!((0..100).filter(|_| admit(&mut limiter, revoke(), now).is_ok()).count(), 2);
+    assert_eq!(admit(&mut limiter, put(), Time::from_millis(201)), Ok(()));
 }
 
 #[test]

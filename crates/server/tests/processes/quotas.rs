@@ -386,3 +386,10 @@ async fn holder_of_a_lock_has_a_user_host_and_age() {
     let denied = guest.lease_owners(&"app/own".into()).await.unwrap_err();
     assert_eq!(denied.code, Code::PermissionDenied);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_of_more_steps_than_a_burst_waits_for_the_rate() {
+    let cluster = Cluster::start(1, &[]).await;
+    run(&cluster, "keyspace quota default --rate 10").await;
+    run(&cluster, "stream create parts --partitions 12 --timeout 60").await;
+}

@@ -8,6 +8,7 @@ use atoll_client::observer::{Observer, OnResponse, Response, StageTimes, observe
 use atoll_cluster::RequestBody;
 
 use super::changes;
+use super::clients::Api;
 use super::record::{Record, Work, note_leases, on_request};
 use super::state::Diagnostics;
 use crate::mutex::lock;
@@ -27,11 +28,14 @@ struct Attempts {
     /// Since when `work.time` is growing.
     since: Option<Instant>,
     open: usize,
+    /// Another request has succeeded or runs, so giving up would leave the call half done.
+    has_steps: bool,
 }
 
 impl Attempts {
     fn begin(&mut self, shard: ShardId, body: &RequestBody) {
         self.since.get_or_insert_with(Instant::now);
+        self.has_steps |= self.open > 0;
         self.open += 1;
         self.work.on_request(shard, body);
     }
@@ -42,6 +46,7 @@ impl Attempts {
             Some(response) => self.work.on_response(response, stages),
             None => self.work.failure = Some(CANCELLED),
         }
+        self.has_steps |= self.work.failure.is_none();
         let now = Instant::now();
         self.work.time += now - self.since.unwrap_or(now);
         self.since = (self.open > 0 || self.work.failure.is_some()).then_some(now);
@@ -99,7 +104,9 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 
 impl Observer for ObservedCall {
     fn is_awaited(&self) -> bool {
-        self.scope == Scope::WholeCall
+        let (record, attempts) = &*lock(&self.state);
+        // A NATS connection has one call at a time, and no error that would name the quota.
+        self.scope == Scope::WholeCall && record.call.api != Api::Nats && !attempts.has_steps
     }
 
     fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {

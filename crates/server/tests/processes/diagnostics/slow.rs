@@ -103,3 +103,19 @@ async fn forwarded_request_is_listed_once_with_the_stages_of_the_leader() {
     let [it] = &all[..] else { panic!("{all:?}") };
     assert!(ms(it, "disk") >= 300.0 && it["client"].as_str().unwrap().starts_with("2-"), "{it}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_sorted_range_shows_its_keys_and_what_it_read() {
+    let cluster = Cluster::start(1, &["--slow-request-time=1ms"]).await;
+    let caller = Caller::anonymous(&cluster.client_address(1));
+    open_etcd(&caller).await;
+    let store = cluster.client(LONG).await.keyspace("etcd");
+    let puts = (0..2000).map(|number| store.put(format!("heavy/{number}"), vec![7; 2000]));
+    futures_util::future::try_join_all(puts).await.unwrap();
+    let (key, range_end) = ("heavy/".into(), "heavy0".into());
+    let sort_target = etcd::range_request::SortTarget::Value.into();
+    let range = etcd::RangeRequest { key, range_end, sort_target, limit: 1, ..Default::default() };
+    KvClient::new(caller.channel.clone()).range(range).await.unwrap();
+    let it = find(&cluster, "", "cluster slow", |it| it["keys"] == "prefix heavy/").await;
+    assert!(it["response_bytes"].as_u64() >= Some(4_000_000) && ms(&it, "apply") > 0.0, "{it}");
+}

@@ -13,8 +13,8 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::{Caller, Live};
 
-/// Rows of each table.
-const ROWS_MAX: u32 = 10;
+/// Rows of each table. The page shows fewer of some.
+const ROWS_MAX: u32 = 200;
 
 #[derive(Deserialize)]
 pub(super) struct Connection {

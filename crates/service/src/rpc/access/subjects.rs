@@ -75,13 +75,14 @@ impl Login {
     /// of its own, since a node chooses a member without knowing whose advisories it may get.
     pub(crate) fn queue_group(&self, pattern: &Pattern, queue: Option<&str>) -> Option<String> {
         let (queue, caller) = (queue?, self.caller().ok());
+        if !pattern.as_str().starts_with("$JS.") {
+            return Some(queue.to_owned());
+        }
+        // Without spaces, no client can name the group of another keyspace.
+        let queue = queue.replace(' ', "\t");
         match caller.as_ref().map(|it| it.rights.jetstream_keyspace()) {
-            Some(keyspace)
-                if keyspace != JETSTREAM_DEFAULT && pattern.as_str().starts_with("$JS.") =>
-            {
-                Some(format!("{queue} in {keyspace}"))
-            }
-            _ => Some(queue.to_owned()),
+            None | Some(JETSTREAM_DEFAULT) => Some(queue),
+            Some(keyspace) => Some(format!("{queue} in {keyspace}")),
         }
     }
 

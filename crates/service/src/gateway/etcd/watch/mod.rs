@@ -49,7 +49,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
 const NO_LEADER_CHECKS_MAX: u32 = 7;
 /// How long a new watch waits for its user's share.
-const SHARE_WAIT: Duration = Duration::from_secs(30);
+const SHARE_WAIT: Duration = Duration::from_secs(5);
 const SHARE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
@@ -77,6 +77,7 @@ impl watch_server::Watch for Etcd {
             open: BTreeMap::new(),
             next_id: 0,
             sweep_at: 0,
+            share_deadline: None,
             progress_requests: VecDeque::new(),
         };
         spawn(Scope::Isolated, watches.serve(request.into_inner(), wants_leader));
@@ -100,6 +101,8 @@ struct Watches {
     next_id: i64,
     /// The size of `open` at which ended watches are next removed.
     sweep_at: usize,
+    /// Until when new watches wait for their share, once one has had to.
+    share_deadline: Option<Instant>,
     /// Pending progress requests. Each waits until all watches reach its revision.
     progress_requests: VecDeque<Revision>,
     /// Signals that a watch may have advanced.
@@ -335,12 +338,15 @@ impl Watches {
 
     /// Waits a while for the user's share: after a restart many watches resume at once, and each
     /// needs it only until it has caught up.
-    async fn take_share(&self) -> Result<WatchGuard, Failure> {
-        let (requester, end) = (self.login.requester(), Instant::now() + SHARE_WAIT);
+    ///
+    /// The stream does nothing else meanwhile, so all its watches share one deadline.
+    async fn take_share(&mut self) -> Result<WatchGuard, Failure> {
+        let requester = self.login.requester();
+        let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
         loop {
             match requester.admit_watch(None) {
                 Err(_) if Instant::now() < end => tokio::time::sleep(SHARE_RETRY_PAUSE).await,
-                result => return result,
+                result => return result.inspect(|_| self.share_deadline = None),
             }
         }
     }
