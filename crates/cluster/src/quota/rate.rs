@@ -66,7 +66,8 @@ impl RateLimit {
     pub(super) fn take_spare(&mut self, requests: u64) -> bool {
         let has_token = self.spare > 0;
         if has_token {
-            self.spare = (self.spare - tokens(requests)).max(-self.tokens_in(DEBT_MAX).max(TOKEN));
+            let debt_max = (self.tokens_in(DEBT_MAX) / 10).max(TOKEN);
+            self.spare = (self.spare - tokens(requests)).max(-debt_max);
         }
         has_token
     }

@@ -28,14 +28,21 @@ struct Attempts {
     /// Since when `work.time` is growing.
     since: Option<Instant>,
     open: usize,
-    /// Another request has succeeded or runs, so giving up would leave the call half done.
+    /// Another request has succeeded or runs.
     has_steps: bool,
+    has_command: bool,
 }
 
 impl Attempts {
+    /// Whether giving up would leave the call half done.
+    fn must_finish(&self) -> bool {
+        self.has_steps && self.has_command
+    }
+
     fn begin(&mut self, shard: ShardId, body: &RequestBody) {
         self.since.get_or_insert_with(Instant::now);
         self.has_steps |= self.open > 0;
+        self.has_command |= matches!(body, RequestBody::Command(_));
         self.open += 1;
         self.work.on_request(shard, body);
     }
@@ -106,7 +113,7 @@ impl Observer for ObservedCall {
     fn is_awaited(&self) -> bool {
         let (record, attempts) = &*lock(&self.state);
         // A NATS connection has one call at a time, and no error that would name the quota.
-        self.scope == Scope::WholeCall && record.call.api != Api::Nats && !attempts.has_steps
+        self.scope == Scope::WholeCall && record.call.api != Api::Nats && !attempts.must_finish()
     }
 
     fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {

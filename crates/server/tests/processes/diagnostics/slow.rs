@@ -114,7 +114,9 @@ async fn large_sorted_range_shows_its_keys_and_what_it_read() {
     futures_util::future::try_join_all(puts).await.unwrap();
     let (key, range_end) = ("heavy/".into(), "heavy0".into());
     let sort_target = etcd::range_request::SortTarget::Value.into();
-    let range = etcd::RangeRequest { key, range_end, sort_target, limit: 1, ..Default::default() };
+    let sort_order = etcd::range_request::SortOrder::Ascend.into();
+    let first = etcd::RangeRequest { sort_target, sort_order, limit: 1, ..Default::default() };
+    let range = etcd::RangeRequest { key, range_end, ..first };
     KvClient::new(caller.channel.clone()).range(range).await.unwrap();
     let it = find(&cluster, "", "cluster slow", |it| it["keys"] == "prefix heavy/").await;
     assert!(it["response_bytes"].as_u64() >= Some(4_000_000) && ms(&it, "apply") > 0.0, "{it}");

@@ -342,6 +342,7 @@ impl Watches {
     /// The stream does nothing else meanwhile, so all its watches share one deadline.
     async fn take_share(&mut self) -> Result<WatchGuard, Failure> {
         let requester = self.login.requester();
+        self.share_deadline.take_if(|end| end.elapsed() > SHARE_WAIT);
         let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
         loop {
             match requester.admit_watch(None) {
