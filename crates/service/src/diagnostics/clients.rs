@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use atoll_base::{Code, Failure, LeaseId, NodeId, Rng};
+use atoll_base::{Code, Failure, LeaseId, NodeId};
 use atoll_wire::v1 as pb;
 use tokio::sync::Notify;
 
-use super::hot_keys::SAMPLE_EVERY;
+use super::sampler::Sampler;
 use crate::mutex::lock;
 
 /// Rates cover one to two of these intervals.
@@ -73,9 +73,7 @@ struct Activity {
     interval_end: Instant,
     /// Requests and bytes of the current interval, and of the one before.
     counts: [[u64; 2]; 2],
-    rng: Rng,
-    /// Requests until the next sample.
-    until_sample: u64,
+    sampler: Sampler,
     /// The leases that it has granted or renewed, and when they end unless it renews them.
     leases: BTreeMap<LeaseId, Instant>,
     /// The number of leases at which the ended ones are next removed.
@@ -106,23 +104,23 @@ impl Connection {
         pb::Requester { node: node.0, connection: self.number, address, name, user: user.into() }
     }
 
-    /// Adds to the rates. Returns whether the request is a sample for the hot keys.
-    pub(crate) fn count(&self, api: Api, (requests, bytes): (u64, u64), now: Instant) -> bool {
+    /// Adds to the rates.
+    pub(crate) fn count(&self, api: Api, (requests, bytes): (u64, u64), now: Instant) {
         let mut activity = lock(&self.activity);
         activity.apis |= 1 << api as u8;
         activity.advance(now);
         activity.counts[0][0] += requests;
         activity.counts[0][1] += bytes;
-        if requests == 0 {
-            return false;
-        }
-        if activity.until_sample > 0 {
-            activity.until_sample -= 1;
-            return false;
-        }
-        // A fixed distance would always hit the same step of a loop.
-        activity.until_sample = distance(&mut activity.rng);
-        true
+    }
+
+    /// Takes a request, and returns its weight if it is a sample for the hot keys.
+    pub(super) fn sample(&self, now: Instant) -> Option<u64> {
+        lock(&self.activity).sampler.next(now)
+    }
+
+    /// Returns a sampler for one of its sessions, with a seed of its own.
+    pub(super) fn new_sampler(&self, now: Instant) -> Sampler {
+        lock(&self.activity).sampler.fork(now)
     }
 
     /// Notes that a lease lives for `ttl` from now on, or has ended.
@@ -164,12 +162,6 @@ impl Connection {
             leases: activity.leases.len() as u64,
         }
     }
-}
-
-/// The requests that are skipped, if each one is a sample with the same chance.
-fn distance(rng: &mut Rng) -> u64 {
-    let uniform = (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
-    ((1.0 - uniform).ln() / (1.0 - 1.0 / SAMPLE_EVERY as f64).ln()) as u64
 }
 
 /// The connections of the client port and of the NATS port.
@@ -235,13 +227,11 @@ impl Clients {
     /// Returns a connection that is not listed.
     pub(crate) fn connection(&self, address: String) -> Arc<Connection> {
         let (number, since) = (self.next.fetch_add(1, Relaxed), Instant::now());
-        let mut rng = Rng::new(number);
         let activity = Activity {
             apis: 0,
             interval_end: since + RATE_INTERVAL,
             counts: Default::default(),
-            until_sample: distance(&mut rng),
-            rng,
+            sampler: Sampler::new(number, since),
             leases: BTreeMap::new(),
             sweep_at: 0,
         };
@@ -357,11 +347,10 @@ mod tests {
     }
 
     #[test]
-    fn rates_cover_the_last_seconds_and_samples_a_fixed_part() {
+    fn rates_cover_the_last_seconds() {
         let connection = Clients::new(1).connection(String::new());
         let at = |ms| connection.since + Duration::from_millis(ms);
-        let samples = (0..32_000).filter(|ms| connection.count(Api::Etcd, (1, 10), at(*ms)));
-        assert!((1800..2200).contains(&samples.count()));
+        (0..32_000).for_each(|ms| connection.count(Api::Etcd, (1, 10), at(ms)));
         let report = connection.report(NodeId(1), "", at(32_000));
         assert_eq!((report.requests_per_second, report.bytes_per_second), (1000.0, 10_000.0));
         assert_eq!(connection.report(NodeId(1), "", at(45_000)).requests_per_second, 0.0);

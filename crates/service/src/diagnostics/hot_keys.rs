@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use atoll_wire::v1 as pb;
 
 use super::keys::Keys;
+use super::sampler::SAMPLE_EVERY;
 use crate::mutex::lock;
 
-/// On average, one in so many requests is a sample.
-pub(super) const SAMPLE_EVERY: u64 = 16;
 /// Rates cover one to two of these intervals.
 const INTERVAL: Duration = Duration::from_secs(30);
 const KEYS_MAX: usize = 256;
@@ -21,17 +20,21 @@ const CALLERS_MAX: usize = 8;
 struct Frequent<K, V, const MAX: usize>(BTreeMap<K, (u64, V)>);
 
 impl<K: Ord, V: Default, const MAX: usize> Frequent<K, V, MAX> {
-    /// Counts an item, and returns its value if it is kept.
-    fn add(&mut self, item: K) -> Option<&mut V> {
+    /// Counts an item `count` times, and returns its value if it is kept.
+    fn add(&mut self, item: K, mut count: u64) -> Option<&mut V> {
         if self.0.len() == MAX && !self.0.contains_key(&item) {
+            let least = self.0.values().map(|(weight, _)| *weight).fold(count, u64::min);
             self.0.retain(|_, (weight, _)| {
-                *weight -= 1;
+                *weight -= least;
                 *weight > 0
             });
-            return None;
+            count -= least;
+            if count == 0 {
+                return None;
+            }
         }
         let (weight, value) = self.0.entry(item).or_default();
-        *weight += 1;
+        *weight += count;
         Some(value)
     }
 }
@@ -82,14 +85,20 @@ impl HotKeys {
         Self(Mutex::new(Intervals { since: now, end: now + INTERVAL, samples: Default::default() }))
     }
 
-    pub(super) fn add(&self, keys: &Keys, is_write: bool, requester: pb::Requester, now: Instant) {
+    pub(super) fn add(
+        &self,
+        keys: &Keys,
+        (is_write, weight): (bool, u64),
+        requester: pb::Requester,
+        now: Instant,
+    ) {
         let (keys, caller) = (keys.detached(), caller_of(&requester));
         let mut intervals = lock(&self.0);
         intervals.advance(now);
-        let Some(samples) = intervals.samples[0].add(keys) else { return };
-        *(if is_write { &mut samples.writes } else { &mut samples.reads }) += 1;
-        if let Some(caller) = samples.callers.add(caller) {
-            *caller = (caller.0 + 1, requester);
+        let Some(samples) = intervals.samples[0].add(keys, weight) else { return };
+        *(if is_write { &mut samples.writes } else { &mut samples.reads }) += weight;
+        if let Some(caller) = samples.callers.add(caller, weight) {
+            *caller = (caller.0 + weight, requester);
         }
     }
 
@@ -128,21 +137,26 @@ mod tests {
     fn hot_key_is_found_among_many_and_forgotten_later() {
         let start = Instant::now();
         let hot = HotKeys::new(start);
-        for number in 0..20_000 {
+        for number in 0..19_950 {
             let (key, user) = match number % 50 {
                 0 => ("hot".to_owned(), "a".to_owned()),
                 _ => (format!("{number:0300}"), number.to_string()),
             };
             let key = if key == "hot" { key } else { key.chars().rev().collect() };
             let keys = Keys::range(ShardId(2), &key.into(), &KeyEnd::Single);
-            hot.add(&keys, true, pb::Requester { user, ..Default::default() }, start);
+            hot.add(
+                &keys,
+                (true, 1 + number % 3),
+                pb::Requester { user, ..Default::default() },
+                start,
+            );
         }
         let report =
             |seconds| hot.report(|_| Default::default(), start + Duration::from_secs(seconds));
         let all = report(40);
         assert!(all.len() <= KEYS_MAX);
         let first = all.iter().max_by(|a, b| a.writes.total_cmp(&b.writes)).unwrap();
-        assert_eq!(first.writes, (400 * SAMPLE_EVERY / 40) as f64);
+        assert_eq!(first.writes, (798 * SAMPLE_EVERY) as f64 / 40.0);
         assert_eq!(first.callers[0].requester.as_ref().unwrap().user, "a");
         assert_eq!(report(61), []);
     }

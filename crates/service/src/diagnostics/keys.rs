@@ -41,7 +41,7 @@ impl Keys {
         }
     }
 
-    fn key(shard: ShardId, key: &Bytes) -> Self {
+    pub(super) fn key(shard: ShardId, key: &Bytes) -> Self {
         Self::range(shard, key, &KeyEnd::Single)
     }
 

@@ -31,7 +31,14 @@ struct Histogram {
 }
 
 impl Latencies {
-    pub(super) fn observe(&self, connection: u64, api: Api, call: &'static str, took: Duration) {
+    /// Adds `count` requests that each `took` so long.
+    pub(super) fn observe(
+        &self,
+        connection: u64,
+        (api, call): (Api, &'static str),
+        took: Duration,
+        count: u64,
+    ) {
         let mut all = lock(&self.0[connection as usize % PARTS]);
         // Comparing addresses is faster. Equal names at different addresses are added up later.
         let at = all.iter().position(|it| std::ptr::eq(it.call, call) && it.api == api);
@@ -41,8 +48,8 @@ impl Latencies {
         });
         let micros = took.as_micros() as u64;
         let bucket = u64::BITS - (micros.saturating_sub(1) >> FIRST_BOUND_BITS).leading_zeros();
-        all[at].micros += micros;
-        all[at].counts[(bucket as usize).min(BUCKETS - 1)] += 1;
+        all[at].micros += micros * count;
+        all[at].counts[(bucket as usize).min(BUCKETS - 1)] += count;
     }
 }
 

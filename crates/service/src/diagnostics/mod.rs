@@ -1,7 +1,8 @@
 //! What a node records for operators: slow requests, latencies, traces, clients, hot keys, events.
 //!
 //! A request is recorded once, by the node that its client is connected to. Each gateway makes the
-//! same [`Record`], and [`Record::finish`] passes it to everything else.
+//! same [`Record`], and [`Record::finish`] passes it to everything else. A session's gets and puts
+//! that have nothing to report are only counted, by [`KeyCallCounter`].
 //!
 //! ```text
 //!   sessions, batched reads ───────────────────────┐             ┌─> clients (rates, leases)
@@ -19,10 +20,12 @@ mod changes;
 mod clients;
 mod events;
 mod hot_keys;
+mod key_calls;
 mod keys;
 mod latency;
 mod observed_call;
 mod record;
+mod sampler;
 mod slow_log;
 mod state;
 mod traces;
@@ -31,6 +34,7 @@ mod watch_shares;
 pub(crate) use self::clients::{Api, Connection, Port};
 pub(crate) use self::events::Kind;
 pub(crate) use self::hot_keys::caller_of;
+pub(crate) use self::key_calls::{KeyCall, KeyCallCounter};
 pub(crate) use self::observed_call::{Background, ObservedCall, Scope, SharedWork};
 pub(crate) use self::record::{Call, Record};
 pub(crate) use self::state::{Diagnostics, Requester, Role};

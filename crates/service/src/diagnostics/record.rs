@@ -151,13 +151,19 @@ impl Record {
         let Self { requester, call, work, .. } = self;
         let (diagnostics, connection) = (&requester.diagnostics, &requester.connection);
         let (took, bytes) = (now - self.began, work.summary.bytes + work.response_bytes);
-        diagnostics.latencies.observe(connection.number, call.api, call.name, took);
+        diagnostics.latencies.observe(connection.number, (call.api, call.name), took, 1);
+        connection.count(call.api, (1, bytes), now);
         // A redirect to the leader is not the request's outcome.
-        if connection.count(call.api, (1, bytes), now)
-            && work.failure != Some(Code::NotLeader.name())
+        if work.failure != Some(Code::NotLeader.name())
             && let Some(keys) = &work.summary.keys
+            && let Some(weight) = connection.sample(now)
         {
-            diagnostics.hot_keys.add(keys, work.summary.is_write, requester.describe(), now);
+            diagnostics.hot_keys.add(
+                keys,
+                (work.summary.is_write, weight),
+                requester.describe(),
+                now,
+            );
         }
         changes::on_purged(requester, work.purged_messages, work.summary.keys.as_ref());
         let describe = || self.describe(took, shard_time());

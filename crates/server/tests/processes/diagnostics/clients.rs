@@ -25,7 +25,7 @@ async fn hot_key_leads_to_its_client_which_is_then_closed() {
         WatchClient::new(caller.channel.clone()).watch(requests).await.unwrap().into_inner();
     assert!(watch.next().await.unwrap().unwrap().created);
     let mut kv = KvClient::new(caller.channel.clone());
-    for number in 0..600 {
+    for number in 0..1800 {
         let key = if number % 4 == 0 { format!("app/{number}") } else { "app/hot".to_owned() };
         let get = etcd::RangeRequest { key: key.into(), ..Default::default() };
         kv.range(caller.request(get)).await.unwrap();

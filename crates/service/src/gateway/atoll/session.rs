@@ -201,11 +201,7 @@ async fn read_requests(
             });
             break;
         }
-        let calls = frame.calls.into_iter().map(|call| {
-            let bytes = call.len();
-            Call::decode(call).map(|call| (call, bytes))
-        });
-        let Ok(calls) = calls.collect::<Result<Vec<_>, _>>() else { break };
+        let Some(calls) = decode_calls(frame) else { break };
         let Taken { refused, to_defer } = session.take(calls, &access);
         for (request, verdict) in to_defer {
             deferred.start(&access, request, verdict);
@@ -219,6 +215,17 @@ async fn read_requests(
         // No further response will close the response stream, so close it here.
         session.ctx.detach(session.origin);
     }
+}
+
+/// Returns the calls of a frame with their sizes; `None` if one is malformed.
+fn decode_calls(frame: ClientFrame) -> Option<Vec<(Call, usize)>> {
+    // Calls are large, so growing the vector would copy a lot.
+    let mut calls = Vec::with_capacity(frame.calls.len().min(1024));
+    for call in frame.calls {
+        let bytes = call.len();
+        calls.push((Call::decode(call).ok()?, bytes));
+    }
+    Some(calls)
 }
 
 /// Forwards a request to the leader of the catalog, or to all copies of a lease.
