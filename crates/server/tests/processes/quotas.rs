@@ -199,7 +199,7 @@ async fn clients_of_etcd_and_nats_get_their_own_errors() {
     default.stream("parts").create_with_partitions(StreamOptions::default(), 2).await.unwrap();
     let message = NewMessage { body: VALUE.to_vec().into(), ..NewMessage::default() };
     default.stream("parts").publish(message.clone()).await.unwrap();
-    run(&cluster, "keyspace quota default --bytes 5000").await;
+    run(&cluster, "keyspace quota default --bytes 8000").await;
     refused_put(&default).await;
     assert_eq!(default.stream("parts").publish(message).await.unwrap_err().code, Code::DiskFull);
     let error = nats.store("S.a", "", "body").await["error"].to_string();
