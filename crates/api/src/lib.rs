@@ -14,6 +14,7 @@
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`], [`history_op`],
 //!   [`mark_op`]: one kind of command each.
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
+//! - [`stream_view`]: how a backup reads the streams of a shard at one moment.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
 
@@ -47,6 +48,7 @@ pub mod resource;
 pub mod shape_op;
 pub mod stream_codec;
 pub mod stream_op;
+pub mod stream_view;
 pub mod version;
 pub mod write;
 

@@ -50,11 +50,6 @@ pub enum PullQuery {
         /// The consumer.
         consumer: Bytes,
     },
-    /// The offsets of messages that were removed lately. Since format 4.
-    Removals {
-        /// An earlier value of [`Described::removed`].
-        since: u64,
-    },
 }
 
 /// The messages of a scan.
@@ -127,14 +122,6 @@ pub struct Described {
     pub edits: u64,
 }
 
-impl Described {
-    /// Counts the offsets whose messages are removed. It never goes down.
-    #[must_use]
-    pub fn removed(&self) -> u64 {
-        self.next.saturating_sub(self.messages)
-    }
-}
-
 /// The state of a pull consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PullInfo {
@@ -201,13 +188,6 @@ pub enum PullResponse {
     Targets(Vec<Target>),
     /// In so many milliseconds; `None` if no unreported message has had its last delivery.
     NextReport(Option<u64>),
-    /// The messages that were removed since then, other than from the head of the stream.
-    Removals {
-        /// The present value of [`Described::removed`]; `None` if the replica has forgotten some.
-        through: Option<u64>,
-        /// Their offsets.
-        offsets: Vec<u64>,
-    },
 }
 
 impl PullResponse {
@@ -225,7 +205,6 @@ impl PullResponse {
                 all.iter().flat_map(|it| [&it.stream, &it.consumer, &it.subject]).map(text).sum()
             }
             Self::NextReport(_) => 0,
-            Self::Removals { offsets, .. } => 8 * offsets.len() as u64,
         }
     }
 }

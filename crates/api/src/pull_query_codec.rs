@@ -47,7 +47,6 @@ impl PullQuery {
                 w.varint(*from).varint(*limit).optional(*unless, write_seen)
             }
             Self::NextReport { consumer } => w.u8(7).bytes(consumer),
-            Self::Removals { since } => w.u8(8).varint(*since),
         };
     }
 
@@ -71,14 +70,13 @@ impl PullQuery {
                 unless: r.optional("state seen", read_seen)?,
             },
             7 => Self::NextReport { consumer: r.bytes("consumer name")? },
-            8 => Self::Removals { since: r.varint("removed messages")? },
             other => return Err(unknown("pull query", other)),
         })
     }
 }
 
 impl Described {
-    fn encode(&self, w: &mut Writer) {
+    pub(crate) fn encode(&self, w: &mut Writer) {
         self.options.encode(w);
         w.optional(self.extras.as_ref(), |w, extras| {
             extras.encode(w);
@@ -89,7 +87,7 @@ impl Described {
         w.varint(self.subjects).varint(self.consumers).varint(self.edits);
     }
 
-    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             options: StreamOptions::decode(r)?,
             extras: r.optional("extras", |r, _| Extras::decode(r))?,
@@ -167,9 +165,6 @@ impl PullResponse {
                 });
             }
             Self::NextReport(ms) => _ = w.u8(7).optional(*ms, Writer::varint),
-            Self::Removals { through, offsets } => {
-                w.u8(8).optional(*through, Writer::varint).list(offsets, |it, w| _ = w.varint(*it));
-            }
         }
     }
 
@@ -192,10 +187,6 @@ impl PullResponse {
                 Ok(Target { stream, consumer, subject: r.bytes("target")? })
             })?),
             7 => Self::NextReport(r.optional("time until a report", Reader::varint)?),
-            8 => Self::Removals {
-                through: r.optional("removed messages", Reader::varint)?,
-                offsets: r.list("offsets", |r| r.varint("offset"))?,
-            },
             other => return Err(unknown("pull response", other)),
         })
     }

@@ -75,7 +75,7 @@ impl LeaderlessOp {
             | RequestBody::LeaseOwners { .. }
             | RequestBody::Observe { .. }
             | RequestBody::ValidTokens => Err("locks"),
-            RequestBody::Stream(_) => Err("streams"),
+            RequestBody::Stream(_) | RequestBody::StreamView(_) => Err("streams"),
             RequestBody::Transfer(_) => Err("leaders"),
             RequestBody::Members(_) | RequestBody::Retire { .. } | RequestBody::Status => {
                 Err("changes of members")

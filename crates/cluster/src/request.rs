@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_api::stream_view::{ViewRequest, ViewResponse};
 use atoll_api::{
     Command, Compare, DatedVersion, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership,
     LeaseOwner, ListedLock, LockInfo, LockOp, Op, PastRevisions, RangePage, RangeQuery, Reply,
@@ -136,6 +137,9 @@ pub enum RequestBody {
     },
     /// Reads the messages, deliveries or state of a stream.
     Stream(StreamQuery),
+    /// Opens, reads or closes a view of the shard's streams. Only opening needs the leader, or even
+    /// a replica. Since format 4.
+    StreamView(Box<ViewRequest>),
     /// Describes all replicas of the lane that the shard id maps to. The shard need not exist.
     Report,
     /// Asks the node how it is connected. The shard need not exist.
@@ -396,6 +400,8 @@ pub enum ResponseBody {
     Observed(Option<Leadership>),
     /// The result of a stream query.
     Stream(StreamQueryResponse),
+    /// The result of a request about a view of streams.
+    StreamView(ViewResponse),
     /// The replicas of a lane.
     Report(crate::balance::LaneReport),
     /// How the node is connected.

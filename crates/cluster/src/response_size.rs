@@ -25,6 +25,7 @@ impl ResponseBody {
             Self::LeaseCopies(inner) => inner.0.size(),
             Self::Locks(locks) => of_items(locks.iter().map(|lock| &lock.name)),
             Self::Stream(response) => response.size(),
+            Self::StreamView(response) => response.cost(),
             Self::Leaderless(response) => response.result.size(),
             _ => 0,
         }

@@ -53,6 +53,7 @@
 //! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
 //! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
+//! | `stream_views` | The views of streams that backups read | |
 //! | `records` | A replica's records in the engine | |
 //! | | Sending snapshots, for all protocols | `chunk_window`, `log_hold` |
 
@@ -71,6 +72,7 @@ mod partners;
 mod pending_request;
 pub mod records;
 mod scrubs;
+mod stream_views;
 mod strict;
 mod turn;
 

@@ -15,6 +15,7 @@ use crate::activity::Activity;
 use crate::config::LaneConfig;
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
+use crate::stream_views::StreamViews;
 
 /// The environment and the accumulated output of a turn.
 pub(crate) struct TurnContext {
@@ -47,6 +48,7 @@ pub(crate) struct TurnContext {
     /// What the turn applied should be persisted without delay.
     pub(crate) wants_persist: bool,
     pub(crate) scrubs: Scrubs,
+    pub(crate) stream_views: StreamViews,
     pub(crate) activity: Activity,
     /// How many replicas have work in this turn.
     pub(crate) replicas: usize,
@@ -96,6 +98,7 @@ impl TurnContext {
             in_sync_requests: Vec::new(),
             wants_persist: false,
             scrubs: Scrubs::default(),
+            stream_views: StreamViews::default(),
             activity: Activity::default(),
             replicas: 0,
             bytes_read: 0,
@@ -105,6 +108,14 @@ impl TurnContext {
             jobs_keyspace: None,
             disk_full: None,
         }
+    }
+
+    /// Takes `Input::DiskFull`.
+    pub(crate) fn on_disk_full(&mut self, failure: Option<Failure>) {
+        if failure.is_some() {
+            self.stream_views.on_disk_full();
+        }
+        self.disk_full = failure;
     }
 
     pub(crate) fn answer(&mut self, caller: PendingRequest, body: ResponseBody) {

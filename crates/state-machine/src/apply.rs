@@ -145,6 +145,9 @@ impl ApplyBatch<'_> {
             }
         }
         self.kv.flush_changes();
+        if self.streams.is_touched {
+            self.state_machine.streams_changed_at = entry.index;
+        }
         // Replicas of a closed shard stop at different entries, and must be equal.
         if !self.kv.shape.is_closed {
             let changes = self.kv.events.len() - events_before;

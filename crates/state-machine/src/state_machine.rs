@@ -48,6 +48,8 @@ pub struct StateMachine {
     pub(crate) locks: LockTable,
     pub(crate) intents: IntentTable,
     pub(crate) streams: StreamTable,
+    /// Not stored, so it begins at the applied index.
+    pub(crate) streams_changed_at: LogIndex,
     /// The limits are in the engine.
     pub(crate) limits_kept: bool,
     /// A batch was begun and not finished, so memory and engine differ.
@@ -112,6 +114,7 @@ impl StateMachine {
             locks,
             intents,
             streams,
+            streams_changed_at: state.applied,
             limits_kept,
             in_batch: false,
         })

@@ -18,8 +18,7 @@ use super::error::BackupError;
 use super::files::blocks::{BlockWriter, Recovered, Summary, failed};
 use super::files::encryption::Recipient;
 use super::files::manifest::{
-    DataFile, IN_PROGRESS, Key, Manifest, PULL_FILES, REMOVED_FILES, SavedKeyspace, SavedRange,
-    TEMPORARY, VERSION,
+    DataFile, IN_PROGRESS, Key, Manifest, PULL_FILES, SavedKeyspace, SavedRange, TEMPORARY, VERSION,
 };
 use super::previous::{self, Bases, Previous};
 use super::streams::StreamBackup;
@@ -41,8 +40,8 @@ const PAGE_TIME_MAX: Duration = Duration::from_millis(20);
 const ATTEMPTS_WITH_NEW_KEYSPACES: u32 = 3;
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
-const DATA_FILES: [&str; 7] =
-    ["shard-", "streams-", "messages-", "consumers-", PULL_FILES, REMOVED_FILES, users::FILE];
+const DATA_FILES: [&str; 6] =
+    ["shard-", "streams-", "messages-", "consumers-", PULL_FILES, users::FILE];
 
 /// What to do with an interrupted backup in the folder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -225,11 +224,10 @@ async fn begin(
     let strict: Vec<String> = strict.map(|info| info.keyspace.name.clone()).collect();
     let previous = previous.filter(|previous| previous.is_usable(transfer));
     let saved_before = previous.as_ref().map(|it| it.manifest.message_files()).unwrap_or_default();
-    let mut streams = StreamBackup::new(transfer, &strict, saved_before);
-    let snapshot = streams.snapshot().await?;
+    let (mut streams, snapshot) = StreamBackup::take(transfer, &strict, saved_before).await?;
     manifest.warnings = streams.warnings();
     let saved: BTreeSet<_> = keyspaces.iter().map(named_id).collect();
-    let mut left_out = keyspaces_of(&client.newest_catalog().await?);
+    let mut left_out = keyspaces_of(streams.catalog());
     left_out.retain(|it| !is_internal(&it.0) && !saved.contains(it));
     manifest.warnings.extend(left_out.iter().map(|(name, _)| {
         format!("keyspace {name} is left out: it was created or replaced during the backup")
@@ -238,7 +236,7 @@ async fn begin(
     manifest.taken_at = taken_at.as_micros() as u64;
     manifest.cluster = client.catalog().unique_id();
     for info in keyspaces {
-        let mut saved = describe(&client.catalog(), info);
+        let mut saved = describe(streams.catalog(), info);
         if strict.contains(&saved.name) && client.catalog().format() >= ClusterFormat::V4 {
             let shards = client.keyspace(&saved.name).history().await?;
             let set = shards.iter().find(|(_, history)| !history.is_default);

@@ -19,14 +19,17 @@ mod fencing;
 #[doc(hidden)]
 pub mod files;
 mod leaderless;
+mod message_file;
 mod previous;
 mod regions;
-mod removals;
 mod restore;
 mod saved_stream;
 mod selection;
 #[doc(hidden)]
 pub mod series;
+mod stream_rounds;
+mod stream_sources;
+mod stream_views;
 mod streams;
 mod transfer;
 mod users;

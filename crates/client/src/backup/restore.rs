@@ -14,7 +14,6 @@ use atoll_cluster::{Catalog, plan};
 use super::error::BackupError;
 use super::files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease};
 use super::files::merge::Part;
-use super::removals::Skipped;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
 use super::{fencing, leaderless, regions};
@@ -379,13 +378,10 @@ async fn load_streams(
     files: &[DataFile],
     loader: &Loader,
 ) -> Result<(), BackupError> {
-    let mut skipped = Skipped::default();
     for file in files {
         let mut blocks = blocking(|| file.open(&transfer.folder))?;
         while let Some(block) = blocking(|| blocks.next_block())? {
-            if let Some(block) = skipped.filter(&file.name, block) {
-                loader.load(block).await?;
-            }
+            loader.load(block).await?;
             transfer.advance(blocks.block_bytes()).await;
         }
     }

@@ -9,10 +9,8 @@ pub struct SavedStream {
     pub(super) info: StreamInfo,
     pub(super) extras: Option<Extras>,
     pub(super) edits: u64,
-    /// As [`Described::removed`].
-    pub(super) removed: u64,
     /// Whether messages were removed after the first one that is kept.
-    pub(super) has_gaps: bool,
+    has_gaps: bool,
     /// By name.
     pub(super) pull: Vec<PullInfo>,
     /// How many pull consumers it has, with those that are left out.
@@ -27,9 +25,9 @@ impl SavedStream {
         for reader in pull.extract_if(.., is_reader) {
             info.consumers.retain(|consumer| consumer.name != reader.name);
         }
-        let (removed, has_gaps) = (described.removed(), described.removed() > described.first);
+        let has_gaps = described.next.saturating_sub(described.messages) > described.first;
         let Described { extras, edits, consumers: consumer_count, .. } = described;
-        Self { info, extras, edits, removed, has_gaps, pull, consumer_count }
+        Self { info, extras, edits, has_gaps, pull, consumer_count }
     }
 
     /// Takes one round trip if the stream has the `expected` number of consumers.
@@ -44,7 +42,6 @@ impl SavedStream {
                 info,
                 extras: None,
                 edits: 0,
-                removed: 0,
                 has_gaps: false,
                 pull,
                 consumer_count: 0,
@@ -61,7 +58,7 @@ impl SavedStream {
         Ok(Self::new(status.info, described, pull))
     }
 
-    /// Whether only time has changed the stream since an earlier read.
+    /// Whether only time has changed the stream since an earlier read that had the same edits.
     ///
     /// While writes are delayed, messages still grow old or become due, and consumers expire. No
     /// write in the snapshot can follow from such a change, so the later read fits the snapshot too.
@@ -80,7 +77,6 @@ impl SavedStream {
         };
         (self.info.next, self.info.options) == (before.info.next, before.info.options)
             && self.extras == before.extras
-            && self.edits_without_expiries() == before.edits_without_expiries()
             && self.info.consumers.iter().all(is_same)
             && before.info.consumers.iter().all(is_kept_or_expired)
     }
@@ -91,14 +87,8 @@ impl SavedStream {
         !self.has_gaps || self.edits == edits && !self.removes_settled()
     }
 
-    /// Rises with every edit other than the end of a consumer.
-    fn edits_without_expiries(&self) -> u64 {
-        let ends_are_edits = self.extras.is_some() && self.removes_settled();
-        self.edits.saturating_add(if ends_are_edits { self.consumer_count } else { 0 })
-    }
-
     /// Whether an acknowledgement can remove a message.
-    pub(super) fn removes_settled(&self) -> bool {
+    fn removes_settled(&self) -> bool {
         self.info.options.retention == Retention::Work
             || self.extras.as_ref().is_some_and(|it| it.keep != Keep::Limits)
     }

@@ -116,6 +116,11 @@ impl Cut {
         Ok(None)
     }
 
+    /// The shards that the next step asks.
+    pub(crate) fn shards(&self) -> &[NamedShard] {
+        &self.shards
+    }
+
     /// The time between the last step and the next one.
     pub(crate) fn pause(&self) -> Duration {
         self.rounds.pause()
@@ -172,7 +177,7 @@ fn rounds_of(shards: &[NamedShard]) -> (SnapshotRounds, Vec<(usize, RequestBody)
 }
 
 /// Sends a request to a shard's leader. Does not retry `StaleEpoch`, which restarts the snapshot.
-pub(super) async fn send(
+pub(crate) async fn send(
     inner: &Inner,
     shard: ShardId,
     body: RequestBody,

@@ -159,19 +159,6 @@ impl Stream {
         }
     }
 
-    /// Returns the present value of [`Described::removed`], and the offsets that were removed behind
-    /// the head of the stream since an earlier one. The value is `None` if the leader has forgotten
-    /// some. Needs cluster format 4.
-    ///
-    /// # Errors
-    /// As [`Stream::info`].
-    pub async fn removals(&self, since: u64) -> Result<(Option<u64>, Vec<u64>), Failure> {
-        match self.pull_query(PullQuery::Removals { since }).await? {
-            PullResponse::Removals { through, offsets } => Ok((through, offsets)),
-            other => Err(unexpected("a stream query", &other)),
-        }
-    }
-
     async fn pull_query(&self, query: PullQuery) -> Result<PullResponse, Failure> {
         let response = self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await;
         if response.as_ref().is_err_and(is_missing) && Box::pin(self.confirmed()).await.is_some() {

@@ -221,6 +221,7 @@ impl Lane {
         self.run_lane_maintenance(output);
         self.count_sizes();
         self.serve_scrubs();
+        self.turn.stream_views.expire(self.turn.now);
         for shard in touched.drain(..) {
             self.settle(shard);
         }
@@ -242,6 +243,7 @@ impl Lane {
             self.reporting.next_deadline(),
             self.full_disks.update_at,
             self.turn.scrubs.next_deadline(),
+            self.turn.stream_views.next_deadline(),
         ])
     }
 
@@ -294,7 +296,7 @@ impl Lane {
                 self.finish_drops(ticket, output);
                 self.retirements.on_durable(ticket);
             }
-            Input::DiskFull(failure) => self.turn.disk_full = failure,
+            Input::DiskFull(failure) => self.turn.on_disk_full(failure),
             Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
             Input::Catalog(descriptors) => self.on_catalog(descriptors, output),
             Input::InSync(records) => self.on_in_sync(records),
@@ -360,6 +362,12 @@ impl Lane {
             }
             if let RequestBody::Scrub(step) = request.body {
                 let response = self.scrub(shard, step).map(ResponseBody::Scrub);
+                self.turn.answers.push(caller.answer(response));
+                continue;
+            }
+            if let RequestBody::StreamView(view) = &request.body
+                && let Some(response) = self.turn.use_view(shard, view)
+            {
                 self.turn.answers.push(caller.answer(response));
                 continue;
             }

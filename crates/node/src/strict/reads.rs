@@ -50,6 +50,12 @@ pub(crate) enum ReadOp {
         as_of: Option<Timestamp>,
         writers: Option<Vec<TxnId>>,
     },
+    /// Opens a view of the streams in the range, after the same transactions as `Revision`.
+    OpenView {
+        id: u64,
+        range: KeyRange,
+        writers: Option<Vec<TxnId>>,
+    },
     /// About streams; may wait for messages.
     Stream(StreamQuery),
     /// The revision, once the decisions are deleted that existed when the read was confirmed.
@@ -66,7 +72,7 @@ impl ReadOp {
     /// The shard may have been split or closed since the read was admitted.
     fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
         match self {
-            Self::Revision { range, .. } => {
+            Self::Revision { range, .. } | Self::OpenView { range, .. } => {
                 state_machine.check_serves(&range.start, &range.key_end())
             }
             _ => state_machine.check_open(),
@@ -89,6 +95,7 @@ impl ReadOp {
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
             Self::Revision { .. }
+            | Self::OpenView { .. }
             | Self::Resolved(_)
             | Self::Coordination(_)
             | Self::History(_)
@@ -120,7 +127,7 @@ impl ReadOp {
                 decided.retain(|txn| state_machine.has_decision(*txn));
                 !decided.is_empty()
             }
-            Self::Revision { range, writers, .. } => {
+            Self::Revision { range, writers, .. } | Self::OpenView { range, writers, .. } => {
                 let all = || state_machine.writers(&range.start, &range.key_end());
                 let writers = writers.get_or_insert_with(all);
                 writers.retain(|txn| state_machine.has_intent(*txn));
@@ -426,6 +433,7 @@ impl Reads {
             ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
                 (Ok(ResponseBody::Revision(newest)), 0)
             }
+            ReadOp::OpenView { id, range, .. } => (Ok(turn.open_view(id, range, state_machine)), 0),
             ReadOp::Stream(query) => {
                 return leases.deliveries.on_request(caller, query, state_machine, turn);
             }

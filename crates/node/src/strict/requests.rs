@@ -16,6 +16,7 @@ use atoll_cluster::{
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::command_codec::DEPTH_MAX;
+use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
     Proposer, PutOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
@@ -108,6 +109,12 @@ impl Replica {
                 self.reads.push(caller, ReadOp::History(self.descriptor.options));
             }
             RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
+            RequestBody::StreamView(request) => {
+                // The lane serves the other requests about a view.
+                if let ViewRequest { id, op: ViewOp::Open(range) } = *request {
+                    self.reads.push(caller, ReadOp::OpenView { id, range, writers: None });
+                }
+            }
             RequestBody::Transfer(to) => self.transfer(caller, to, turn),
             RequestBody::Members(members) => self.await_members(caller, &members, turn),
             RequestBody::Check { compares } => self.reads.push(caller, ReadOp::Check(compares)),

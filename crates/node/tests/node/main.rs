@@ -13,5 +13,6 @@ mod primary_backup;
 mod split;
 mod stale;
 mod storm;
+mod stream_views;
 mod undecodable;
 mod witness;

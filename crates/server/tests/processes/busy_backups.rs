@@ -2,17 +2,25 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::time::Duration;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
-use atoll_client::backup::{Existing, Interrupted, Progress, Users};
+use atoll_client::backup::{Backup, Existing, Interrupted, Progress, Users};
 use atoll_client::pull::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start};
-use atoll_client::{Bytes, Client, KeyspaceSpec, NewMessage, PutOp, Stream, StreamOptions};
+use atoll_client::{
+    Bytes, Client, KeyspaceSpec, Message, NewMessage, NodeId, PutOp, Retention, Role, Stream,
+    StreamOptions,
+};
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, block_in_place};
 
+use crate::auth::enable;
 use crate::harness::{Cluster, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -64,12 +72,16 @@ async fn filled_bucket(client: &Client, name: &'static str, bytes: usize) -> Str
     bucket
 }
 
-async fn offsets(stream: &Stream) -> Vec<u64> {
+async fn messages(stream: &Stream) -> Vec<Message> {
     let (mut reader, mut all) = (stream.read().start(), Vec::new());
     while let Some(message) = reader.next().await {
-        all.push(message.unwrap().offset);
+        all.push(message.unwrap());
     }
     all
+}
+
+async fn offsets(stream: &Stream) -> Vec<u64> {
+    messages(stream).await.iter().map(|message| message.offset).collect()
 }
 
 async fn steps(client: &Client) -> u64 {
@@ -175,14 +187,14 @@ async fn backup_ends_although_a_keyspace_is_replaced_in_every_attempt() {
     let client = cluster.client(LONG).await;
     client.keyspace("default").put("kept", "1").await.unwrap();
     client.create_keyspace(&KeyspaceSpec::new("result")).await.unwrap();
-    let (application, runtime) = (client.clone(), tokio::runtime::Handle::current());
+    let (application, runtime) = (client.clone(), Handle::current());
     let replace = move |progress: Progress<'_>| {
         let replace = async {
             application.drop_keyspace("result").await.unwrap();
             application.create_keyspace(&KeyspaceSpec::new("result")).await.unwrap();
         };
         if matches!(progress, Progress::Keyspace("result")) {
-            tokio::task::block_in_place(|| runtime.block_on(replace));
+            block_in_place(|| runtime.block_on(replace));
         }
     };
     let backup = client.backup(cluster.folder().join("backup"));
@@ -195,29 +207,33 @@ async fn backup_ends_although_a_keyspace_is_replaced_in_every_attempt() {
     assert!(cluster.client(LONG).await.keyspace("default").get("kept").await.unwrap().is_some());
 }
 
-/// Starts a node whose responses reach each connection at `rate` bytes per second. The receiver has
-/// the most bytes that one connection has received.
-async fn start_behind_slow_link(rate: u32) -> (Cluster, watch::Receiver<usize>) {
+/// The connections of the clients to a node.
+#[derive(Clone, Default)]
+struct Link {
+    /// The bytes per second at which responses reach each connection; 0 is unlimited.
+    rate: Arc<AtomicU32>,
+    /// The most bytes that one connection has received at a limited rate.
+    received: watch::Sender<usize>,
+}
+
+async fn start_behind_link() -> (Cluster, Client, Link) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut cluster = Cluster::prepare(1, &["--lanes=1"]);
     cluster.tell_client_port(1, listener.local_addr().unwrap().port());
-    let (address, (most, received)) = (cluster.client_address(1), watch::channel(0));
+    let (address, link) = (cluster.client_address(1), Link::default());
+    let shared = link.clone();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(relay(client, address.clone(), rate, most.clone()));
+            tokio::spawn(relay(client, address.clone(), shared.clone()));
         }
     });
     cluster.start_all();
     cluster.ready().await;
-    (cluster, received)
+    let client = cluster.client(LONG).await;
+    (cluster, client, link)
 }
 
-async fn relay(
-    mut client: TcpStream,
-    address: String,
-    rate: u32,
-    most: watch::Sender<usize>,
-) -> std::io::Result<()> {
+async fn relay(mut client: TcpStream, address: String, link: Link) -> std::io::Result<()> {
     let mut node = TcpStream::connect(address).await?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
@@ -226,11 +242,13 @@ async fn relay(
     let respond = async {
         let (mut buffer, mut total) = (vec![0; 16 << 10], 0);
         while let count @ 1.. = responses.read(&mut buffer).await? {
-            // This is the link's speed, not a wait for an event.
-            tokio::time::sleep(Duration::from_secs(count as u64) / rate).await;
+            if let rate @ 1.. = link.rate.load(Relaxed) {
+                // This is the link's speed, not a wait for an event.
+                tokio::time::sleep(Duration::from_secs(count as u64) / rate).await;
+                total += count;
+                link.received.send_modify(|most| *most = total.max(*most));
+            }
             to_client.write_all(&buffer[..count]).await?;
-            total += count;
-            most.send_modify(|most| *most = total.max(*most));
         }
         Ok(())
     };
@@ -240,96 +258,264 @@ async fn relay(
     }
 }
 
-/// Publishes a message, and then counts it in a key.
-async fn publish_and_count(client: &Client, stream: String, bytes: usize, step: u64) {
-    let message = NewMessage { body: vec![7; bytes].into(), ..NewMessage::default() };
-    client.stream(stream).publish(message).await.unwrap();
-    client.keyspace("default").put("steps", (step + 1).to_string()).await.unwrap();
+/// A message of at least eight bytes that begins with its number.
+fn numbered(number: u64, bytes: usize) -> NewMessage {
+    let mut body = number.to_le_bytes().to_vec();
+    body.resize(bytes, 7);
+    NewMessage { body: body.into(), ..NewMessage::default() }
 }
 
-/// Makes a backup beside the application and restores it. The messages of the streams `s0` to `s5`
-/// must then fit their count.
-async fn check_backup(cluster: &Cluster, mut applications: JoinSet<()>) {
-    let backup = cluster.client(LONG).await.backup(cluster.folder().join("backup"));
-    let saved = within("the backup ends", 3 * LONG, backup.create(Interrupted::Restart)).await;
-    assert!(saved.unwrap().warnings.is_empty());
+async fn numbers(stream: &Stream) -> Vec<u64> {
+    let number = |it: &Message| u64::from_le_bytes(it.body[..8].try_into().unwrap());
+    messages(stream).await.iter().map(number).collect()
+}
+
+/// One transaction that publishes the number of a step, and counts the step in a key.
+async fn publish_and_count(client: &Client, streams: Range<usize>, bytes: usize, step: u64) {
+    let txn = client.keyspace("default").txn().put("steps", (step + 1).to_string());
+    let txn = streams.fold(txn, |txn, at| txn.publish(format!("s{at}"), numbered(step, bytes)));
+    txn.commit().await.unwrap();
+}
+
+/// Beside the application, makes a backup at the link's `rate` and then an incremental one at full
+/// speed. Restores each, and has `check` compare the streams with the restored count of steps.
+async fn check_backups(
+    (cluster, link, rate): (&Cluster, &Link, u32),
+    mut applications: JoinSet<()>,
+    check: impl AsyncFn(&Client, u64),
+) {
+    let client = cluster.client(LONG).await;
+    let [full, next] = ["full", "next"].map(|name| cluster.folder().join(name));
+    let backups = [client.backup(&full), client.backup(next).after(&full)];
+    for (backup, rate) in backups.iter().zip([rate, 0]) {
+        link.rate.store(rate, Relaxed);
+        let saved = within("the backup ends", 3 * LONG, backup.create(Interrupted::Restart)).await;
+        assert!(saved.unwrap().warnings.is_empty());
+    }
     assert!(applications.try_join_next().is_none(), "no write failed");
     applications.shutdown().await;
-    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
-    let (client, mut messages) = (cluster.client(LONG).await, 0);
-    for number in 0..6 {
-        let info = client.stream(format!("s{number}")).info().await.unwrap();
-        messages += info.next - info.first;
+    for backup in backups {
+        backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+        let client = cluster.client(LONG).await;
+        check(&client, steps(&client).await).await;
     }
-    // The moment may lie between a message and its put.
-    let steps = steps(&client).await;
-    assert!(steps > 0 && (steps..=steps + 1).contains(&messages), "{steps} steps, {messages}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_ends_although_messages_arrive_faster_than_it_reads() {
+async fn backup_ends_although_messages_come_and_go_faster_than_it_reads() {
     const BYTES: usize = 64 << 10;
-    let (cluster, received) = start_behind_slow_link(1 << 20).await;
-    let (client, mut applications) = (cluster.client(LONG).await, JoinSet::new());
-    for number in 0..6 {
-        client.stream(format!("s{number}")).create(StreamOptions::default()).await.unwrap();
+    const KEPT: u64 = 40;
+    let ((cluster, client, link), mut applications) = (start_behind_link().await, JoinSet::new());
+    let options = StreamOptions { max_messages: Some(KEPT), ..StreamOptions::default() };
+    client.stream("s0").create(options).await.unwrap();
+    for step in 0..KEPT {
+        publish_and_count(&client, 0..1, BYTES, step).await;
     }
-    // It begins with ten messages, and publishes two bytes for each one that the backup reads.
+    // It publishes two bytes for each one that the backup reads.
+    let received = link.received.clone();
     repeat(&mut applications, &client, move |client, step| {
-        let mut received = received.clone();
+        let mut received = received.subscribe();
         async move {
-            let is_due = |read: &usize| step as usize * BYTES < 10 * BYTES + 2 * read;
-            drop(received.wait_for(is_due).await.unwrap());
-            publish_and_count(&client, "s0".to_owned(), BYTES, step).await;
+            drop(received.wait_for(|read| step as usize * BYTES < 2 * read).await.unwrap());
+            publish_and_count(&client, 0..1, BYTES, KEPT + step).await;
         }
     });
-    eventually("the messages are there", LONG, async || {
-        (steps(&client).await >= 10).then_some(()).ok_or(String::new())
+    check_backups((&cluster, &link, 1 << 20), applications, async |client, steps| {
+        assert_eq!(numbers(&client.stream("s0")).await, Vec::from_iter(steps - KEPT..steps));
     })
     .await;
-    check_backup(&cluster, applications).await;
 }
 
-/// A read of all streams of [`start_with_many_streams`] has about this many bytes.
-const READ_BYTES: usize = 128 << 10;
+/// A read of the positions of so many streams has about `READ_BYTES`.
+const STREAMS: usize = 50;
+const READ_BYTES: usize = 32 << 10;
+/// At this rate, that read takes two seconds.
+const SLOW_RATE: u32 = 16 << 10;
 
-/// Starts a node with so many streams that a read of them all takes two seconds.
-async fn start_with_many_streams() -> (Cluster, Client, watch::Receiver<usize>) {
-    let (cluster, received) = start_behind_slow_link(64 << 10).await;
-    let client = cluster.client(LONG).await;
+async fn add_many_streams(client: &Client) {
     let add_stream = async |number| {
         let stream = client.stream(format!("s{number}"));
         stream.create(StreamOptions::default()).await.unwrap();
         stream.pull_command(consumer("c".repeat(250), 0)).await.unwrap();
     };
-    join_all((0..200).map(add_stream)).await;
-    publish_and_count(&client, "s0".to_owned(), 1, 0).await;
-    (cluster, client, received)
+    join_all((0..STREAMS).map(add_stream)).await;
+}
+
+async fn numbers_of_many_streams(client: &Client) -> Vec<Vec<u64>> {
+    let read = async |number| {
+        let stream = client.stream(format!("s{number}"));
+        assert_eq!(stream.describe().await.unwrap().consumers, 1);
+        numbers(&stream).await
+    };
+    join_all((0..STREAMS).map(read)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_ends_although_a_read_of_all_streams_outlasts_the_delay_of_writes() {
-    let ((cluster, client, received), mut applications) =
-        (start_with_many_streams().await, JoinSet::new());
-    // During each of the first reads, it turns to a stream that has been idle.
+async fn backup_ends_although_a_read_of_the_busy_streams_outlasts_the_delay_of_writes() {
+    let ((cluster, client, link), mut applications) = (start_behind_link().await, JoinSet::new());
+    add_many_streams(&client).await;
+    publish_and_count(&client, 0..STREAMS, 8, 0).await;
+    // It writes to all streams eight times during each read of them.
+    let received = link.received.clone();
     repeat(&mut applications, &client, move |client, step| {
-        let stream = format!("s{}", (*received.borrow() / READ_BYTES).min(5));
-        async move { publish_and_count(&client, stream, 1, step + 1).await }
+        let mut received = received.subscribe();
+        async move {
+            drop(received.wait_for(|read| step as usize * READ_BYTES < 8 * read).await.unwrap());
+            publish_and_count(&client, 0..STREAMS, 8, step + 1).await;
+        }
     });
-    check_backup(&cluster, applications).await;
+    check_backups((&cluster, &link, SLOW_RATE), applications, async |client, steps| {
+        assert_eq!(numbers_of_many_streams(client).await, vec![Vec::from_iter(0..steps); STREAMS]);
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_with_short_rounds_keeps_a_message_that_is_removed_after_its_moment() {
-    let ((cluster, client, _), mut applications) =
-        (start_with_many_streams().await, JoinSet::new());
-    let extras = Extras { per_subject_max: 1, ..Extras::default() };
-    let bucket = create(&client, "bucket", StreamOptions::default(), extras).await;
-    let overwrite = || PullOp::Publish(vec![message("a", 1, Rollup::None)]);
-    bucket.pull_command(overwrite()).await.unwrap();
-    repeat(&mut applications, &client, move |client, _| async move {
-        client.stream("bucket").pull_command(overwrite()).await.unwrap();
+async fn backup_ends_although_idle_streams_keep_becoming_busy() {
+    let ((cluster, client, link), mut applications) = (start_behind_link().await, JoinSet::new());
+    add_many_streams(&client).await;
+    publish_and_count(&client, 0..1, 8, 0).await;
+    // During each read of all streams, it turns to one that has been idle.
+    let received = link.received.clone();
+    repeat(&mut applications, &client, move |client, step| {
+        let mut received = received.subscribe();
+        async move {
+            let is_due = |read: &usize| step as usize * READ_BYTES < 256 * read;
+            let at = *received.wait_for(is_due).await.unwrap() / READ_BYTES % STREAMS;
+            publish_and_count(&client, at..at + 1, 8, step + 1).await;
+        }
     });
-    check_backup(&cluster, applications).await;
-    assert_eq!(offsets(&cluster.client(LONG).await.stream("bucket")).await.len(), 1);
+    check_backups((&cluster, &link, SLOW_RATE), applications, async |client, steps| {
+        let mut all = numbers_of_many_streams(client).await.concat();
+        all.sort_unstable();
+        assert_eq!(all, Vec::from_iter(0..steps));
+    })
+    .await;
+}
+
+/// A page of a backup has one such message.
+const LARGE_BYTES: usize = 300 << 10;
+
+/// Publishes the messages 0 to 2, which a backup reads in three pages.
+async fn fill_pages(stream: &Stream) {
+    for number in 0..3 {
+        let message = NewMessage { key: "key".into(), ..numbered(number, LARGE_BYTES) };
+        stream.publish(message).await.unwrap();
+    }
+}
+
+/// Makes a backup that waits for `meanwhile` after the first page of each stream. Returns its notes.
+async fn create_around(backup: &Backup, meanwhile: impl Future<Output = ()>) -> Vec<String> {
+    let (has_page, mut first_page) = watch::channel(false);
+    let (resume, resumed) = watch::channel(false);
+    let (note, notes) = std::sync::mpsc::channel();
+    let backup = backup.clone().on_progress(move |progress| match progress {
+        Progress::Bytes(_) => {
+            has_page.send_replace(true);
+            let mut resumed = resumed.clone();
+            block_in_place(|| drop(Handle::current().block_on(resumed.wait_for(|it| *it))));
+        }
+        Progress::Note(text) => note.send(text.to_owned()).unwrap(),
+        _ => {}
+    });
+    let create = async move { backup.create(Interrupted::Restart).await.unwrap() };
+    let change = async move {
+        drop(first_page.wait_for(|it| *it).await.unwrap());
+        meanwhile.await;
+        resume.send_replace(true);
+    };
+    let (saved, ()) = tokio::join!(create, change);
+    assert_eq!(saved.warnings, [""; 0]);
+    notes.try_iter().collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_keeps_the_messages_that_are_removed_after_its_moment() {
+    let cluster = Cluster::start(1, &[]).await;
+    let (client, options) = (cluster.client(LONG).await, StreamOptions::default());
+    let names = ["work", "purged", "deleted", "parted"];
+    let [work, purged, deleted, parted] = names.map(|name| client.stream(name));
+    work.create(StreamOptions { retention: Retention::Work, ..options }).await.unwrap();
+    create(&client, "purged", options, Extras::default()).await;
+    deleted.create(options).await.unwrap();
+    parted.create_with_partitions(options, 2).await.unwrap();
+    join_all([&work, &purged, &deleted, &parted].map(fill_pages)).await;
+    let backup = client.backup(cluster.folder().join("backup"));
+    let notes = create_around(&backup, async {
+        parted.delete().await.unwrap();
+        deleted.delete().await.unwrap();
+        purged.pull_command(PullOp::Remove { from: 1, before: 4, filter: None }).await.unwrap();
+        // A worker comes, acknowledges all messages and leaves no trace.
+        let mut worker = work.consumer("c").ttl(LONG).start().await.unwrap();
+        for _ in 0..3 {
+            let delivery = worker.next().await.unwrap().unwrap();
+            let txn = client.keyspace("default").txn().ack(&delivery).put("steps", "1");
+            txn.commit().await.unwrap();
+        }
+        worker.close().await.unwrap();
+        work.delete_consumer("c").await.unwrap();
+        assert_eq!(offsets(&work).await, [0; 0]);
+    })
+    .await;
+    assert_eq!(notes, [""; 0], "the backup has not started over");
+
+    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    let client = cluster.client(LONG).await;
+    assert_eq!(steps(&client).await, 0);
+    for name in names {
+        assert_eq!(numbers(&client.stream(name)).await, [0, 1, 2], "stream {name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_root_keeps_its_moment_while_a_shard_is_split_merged_and_moved() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let second = NodeId(cluster.join_node(&cluster.client(LONG).await).await as u64);
+    let root = enable(&cluster).await;
+    let mut spec = KeyspaceSpec::new("moving");
+    (spec.replicas, spec.split_keys) = (Some(1), vec!["m".into()]);
+    root.create_keyspace(&spec).await.unwrap();
+    let stream = root.keyspace("moving").stream("x");
+    stream.create(StreamOptions::default()).await.unwrap();
+    fill_pages(&stream).await;
+    let backup = root.backup(cluster.folder().join("backup"));
+    let notes = create_around(&backup, async {
+        stream.publish(numbered(3, 8)).await.unwrap();
+        root.merge("moving", "m").await.unwrap();
+        let [_, shard] = root.split("moving", "w").await.unwrap();
+        let from = shard.members[0].node;
+        let to = if from == second { NodeId(1) } else { second };
+        root.change_members(to).shard(shard.shard).add(Role::Voter).await.unwrap();
+        root.change_members(from).shard(shard.shard).remove().await.unwrap();
+    })
+    .await;
+    assert_eq!(notes, [""; 0], "the backup has not started over");
+
+    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    assert_eq!(numbers(&root.keyspace("moving").stream("x")).await, [0, 1, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_starts_over_after_a_restart_and_obeys_the_rate_limit() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    client.stream("s0").create(StreamOptions::default()).await.unwrap();
+    fill_pages(&client.stream("s0")).await;
+    let backup = client.backup(cluster.folder().join("backup"));
+    let mut resumed_at = Instant::now();
+    let notes = create_around(&backup.clone().rate_limit(3 * LARGE_BYTES as u64), async {
+        cluster.kill_node(1);
+        cluster.start_all();
+        cluster.ready().await;
+        publish_and_count(&cluster.client(LONG).await, 0..1, LARGE_BYTES, 3).await;
+        resumed_at = Instant::now();
+    })
+    .await;
+    assert!(matches!(&notes[..], [note] if note.ends_with("the backup starts over")), "{notes:?}");
+    // The limit allows three of the four messages in a second, and one at once.
+    assert!(resumed_at.elapsed() >= Duration::from_secs(1), "{:?}", resumed_at.elapsed());
+
+    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    let client = cluster.client(LONG).await;
+    assert_eq!((numbers(&client.stream("s0")).await, steps(&client).await), (vec![0, 1, 2, 3], 4));
 }

@@ -166,6 +166,10 @@ impl Engine for GuardedEngine {
         Box::new(GuardedView { inner: self.inner.view(), guard: self.guard.clone() })
     }
 
+    fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
+        Box::new(GuardedView { inner: self.inner.long_view(trees), guard: self.guard.clone() })
+    }
+
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         let changes_records = RecordsCopy::is_changed_by(&batch);
         self.guard.watch(self.inner.write(batch))?;

@@ -99,9 +99,9 @@ impl StreamTable {
         self.with_spent.extend(self.streams.keys().cloned());
     }
 
-    /// Renews the budget of consumers.
+    /// Resets what is counted per entry, such as the budget of consumers.
     pub(crate) fn begin_entry(&mut self) {
-        self.passed = 0;
+        (self.passed, self.is_touched) = (0, false);
     }
 
     /// Runs the cleanup at the end of an entry.

@@ -79,7 +79,6 @@ mod pull_read;
 mod pull_report;
 mod pull_state;
 mod read;
-mod recent_removals;
 mod record;
 mod removal;
 mod search;
@@ -89,6 +88,7 @@ mod stored_ids;
 mod subjects;
 mod table;
 mod txn;
+mod view;
 mod work;
 
 pub use atoll_api::stream_op::{
@@ -98,6 +98,7 @@ pub use atoll_api::stream_op::{
 pub use pull_read::NewSubjects;
 pub(crate) use stored_ids::is_id_key;
 pub(crate) use table::StreamTable;
+pub use view::StreamView;
 
 /// Bytes of the name of a stream or consumer.
 pub const NAME_BYTES_MAX: usize = 256;

@@ -69,7 +69,6 @@ impl StateMachine {
                 .scan(lookup, select, (*from, *limit), (now, self.counters.rules))
                 .map(PullResponse::Scanned),
             PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
-            PullQuery::Removals { since } => Ok(stream.removals(*since)),
         };
         response.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,
@@ -150,7 +149,7 @@ impl StateMachine {
     }
 }
 
-fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Option<PullInfo> {
+pub(super) fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Option<PullInfo> {
     let pull = found.pull.as_ref()?;
     let first = found.open().keys().next().and_then(|at| Some((found.sent(*at)?.1, *at)));
     let (sequence, offset) = first.unwrap_or((pull.sequence + 1, found.cursor));
@@ -194,7 +193,7 @@ struct Selection<'a> {
 }
 
 impl StreamState {
-    fn describe(&self) -> Described {
+    pub(super) fn describe(&self) -> Described {
         Described {
             options: self.options,
             extras: self.extras().cloned(),
@@ -208,13 +207,6 @@ impl StreamState {
             subjects: self.extended.as_ref().map_or(0, |it| it.subjects),
             consumers: self.pull_consumers() as u64,
             edits: self.extended.as_ref().map_or(0, |it| it.edits),
-        }
-    }
-
-    fn removals(&self, since: u64) -> PullResponse {
-        match &self.extended {
-            Some(extended) => extended.removals.between(since, self.removed()),
-            None => PullResponse::Removals { through: None, offsets: Vec::new() },
         }
     }
 

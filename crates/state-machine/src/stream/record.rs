@@ -17,7 +17,6 @@ use bytes::Bytes;
 use super::consumer::{Consumer, Member, Open, State};
 use super::progress::Progress;
 use super::pull_state::PullState;
-use super::recent_removals::RecentRemovals;
 use super::state::{Extended, Format3Fields, Restore, StreamState};
 use crate::keys::{self, Scope, Span};
 
@@ -192,9 +191,8 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     if version == VERSION_WITH_EXTRAS {
         let (subjects, edits) = (r.varint("subjects")?, r.varint("edits")?);
         let restore = r.one_of("restore", &[Restore::Done, Restore::Loading, Restore::Sweeping])?;
-        let removals = RecentRemovals::after(stream.removed());
         stream.extended =
-            Some(Box::new(Extended { subjects, edits, restore, removals, ..Extended::default() }));
+            Some(Box::new(Extended { subjects, edits, restore, ..Extended::default() }));
         stream.set_extras(Extras::decode(&mut r)?);
     }
     r.finish("stream")?;

@@ -43,10 +43,6 @@ impl StreamState {
         } else {
             self.added.gaps += 1;
             self.added.gaps_end = self.added.gaps_end.max(offset + 1);
-            let count = self.removed();
-            if let Some(extended) = &mut self.extended {
-                extended.removals.add(count, offset, self.bytes);
-            }
         }
         for consumer in self.consumers.values_mut() {
             let lost = consumer.lost;

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::consumer::Consumer;
 use super::ids::MessageIds;
-use super::recent_removals::RecentRemovals;
 use crate::lock::Step;
 
 /// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
@@ -46,8 +45,6 @@ pub(super) struct Extended {
     /// Counts the changes after which a restore can't repeat the earlier removals.
     pub(super) edits: u64,
     pub(super) restore: Restore,
-    /// Not stored.
-    pub(super) removals: RecentRemovals,
 }
 
 /// How far a restore is. Limits apply only when it is done, because a backup may hold messages
@@ -145,11 +142,6 @@ impl StreamState {
     /// The number of messages that are kept.
     pub(super) fn count(&self) -> u64 {
         self.next - self.first - self.added.gaps
-    }
-
-    /// As [`Described::removed`](atoll_api::pull_query::Described::removed).
-    pub(super) fn removed(&self) -> u64 {
-        self.first.saturating_add(self.added.gaps)
     }
 
     /// The smallest offset that is not settled by all consumers; `None` without a consumer.

@@ -31,6 +31,9 @@ pub(crate) struct StreamTable {
     pub(super) by_lease: BTreeMap<LeaseId, BTreeSet<Membership>>,
     /// Streams changed since the last flush.
     pub(super) changed: BTreeSet<Bytes>,
+    /// Whether the entry may have changed a stream so far. Its commands reach one only through
+    /// `live_mut` and `insert`.
+    pub(crate) is_touched: bool,
     /// Records of consumers that were deleted.
     pub(super) gone: Vec<Vec<u8>>,
     /// Messages that the entry appended or settled.
@@ -102,6 +105,7 @@ impl StreamTable {
     }
 
     pub(super) fn live_mut(&mut self, name: &Bytes) -> Result<&mut StreamState, Failure> {
+        self.is_touched = true;
         self.changed.insert(name.clone());
         let found = self.streams.get_mut(name).filter(|stream| !stream.is_deleted);
         found.ok_or_else(|| not_found(name))
@@ -247,6 +251,7 @@ impl StreamTable {
             )));
         }
         let birth = step.counters.next_serial();
+        self.is_touched = true;
         self.changed.insert(name.clone());
         let mut stream = StreamState::new(options, birth);
         if step.counters.rules >= FormatRules::Format3 {

@@ -17,6 +17,7 @@ use lsm_tree::AbstractTree;
 
 use super::error::{EngineError, Scan};
 use super::flush::{LsmStore, MemtableView};
+use super::long_view::LongView;
 use super::lsm_errors::error;
 use super::merged::merge_scans;
 use super::tables::{LsmOptions, Tables, TablesView};
@@ -131,6 +132,11 @@ impl Engine for LsmEngine {
     fn view(&self) -> Box<dyn ReadView> {
         let (memtables, tables) = self.store.view();
         Box::new(LsmView { memtables, tables })
+    }
+
+    fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
+        let (memtables, tables) = self.store.view();
+        Box::new(LongView::new(memtables, &tables, trees))
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {

@@ -97,6 +97,8 @@ impl Tail {
 #[derive(Default)]
 struct State {
     trees: BTreeMap<Tree, Changes>,
+    /// The changes of dropped trees, for scans of views below the number of the drop.
+    dropped: BTreeMap<Tree, (BatchNumber, Changes)>,
     newest: BatchNumber,
     arena: Arena,
 }
@@ -197,7 +199,11 @@ impl Memtable {
         count_max: usize,
     ) -> Vec<Change> {
         let state = self.sorted(tree);
-        let Some(changes) = state.trees.get(&tree) else { return Vec::new() };
+        let changes = match state.dropped.get(&tree) {
+            Some((dropped_at, changes)) if number < *dropped_at => Some(changes),
+            _ => state.trees.get(&tree),
+        };
+        let Some(changes) = changes else { return Vec::new() };
         if is_empty_range(&range) {
             return Vec::new();
         }
@@ -241,9 +247,18 @@ impl Memtable {
         run
     }
 
-    /// Drops a tree's changes, also from views.
+    /// Drops a tree's changes. Only scans of the views that hold a number still see them.
     pub(super) fn forget(&self, tree: Tree) {
-        self.write_state().trees.remove(&tree);
+        let mut state = self.write_state();
+        let views = self.views();
+        if !views.is_empty() {
+            state.sort_in(tree, &views);
+        }
+        if let Some(changes) = state.trees.remove(&tree).filter(|_| !views.is_empty()) {
+            state.newest += 1;
+            let dropped_at = state.newest;
+            state.dropped.entry(tree).or_insert((dropped_at, changes));
+        }
     }
 
     /// The state with all changes of `tree` sorted in.
@@ -307,7 +322,7 @@ fn sort(run: &mut Run) {
 impl State {
     /// Returns by how many bytes the memtable grew.
     fn set(&mut self, tree: Tree, key: Bytes, value: Option<Bytes>, views: &Views) -> u64 {
-        let Self { trees, newest: number, arena } = self;
+        let Self { trees, newest: number, arena, .. } = self;
         let changes = trees.entry(tree).or_default();
         let kept = value.map(|value| arena.keep(&value));
         let (value, grown) = kept.map_or((None, 0), |(value, grown)| (Some(value), grown));

@@ -23,6 +23,7 @@ mod digest;
 mod error;
 mod flush;
 mod free_space;
+mod long_view;
 pub mod lsm;
 mod lsm_errors;
 pub mod mem;
@@ -104,6 +105,13 @@ pub trait Engine: Send + Sync {
 
     /// A view of everything written so far.
     fn view(&self) -> Box<dyn ReadView>;
+
+    /// As [`Engine::view`], for a reader that takes long. Only `trees` may be read from it. In
+    /// [`LsmEngine`] it keeps only the space that they have now, and it outlives their keyspace.
+    fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
+        let _ = trees;
+        self.view()
+    }
 
     /// Applies `batch` atomically across trees and in order: a later operation on a key wins. Trees
     /// are created on first write. No fsync.

@@ -16,7 +16,7 @@ use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::config::{CompressionPolicy, FilterPolicy, PinningPolicy};
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, Guard, IterGuardImpl, SeqNo,
+    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, Guard, KvPair, SeqNo,
     SequenceNumberCounter,
 };
 use rustix::process::{Resource, getrlimit};
@@ -407,6 +407,11 @@ impl TablesView {
         Some(Box::new(TableScan::new(below, range_cache, keyspace, (from, to))))
     }
 
+    /// A tree and the number at which this view reads it; `None` if it was never flushed.
+    pub(super) fn tree(&self, tree: Tree) -> Option<(&Arc<StoredTree>, SeqNo)> {
+        Some((self.trees.get(&tree)?, self.seqno))
+    }
+
     /// Reads every pair of every tree from the tables themselves.
     pub(super) fn check(&self) -> Result<(), EngineError> {
         let everything = (Bound::Unbounded, Bound::Unbounded);
@@ -426,7 +431,7 @@ impl TablesView {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
         }
-        let found = handle.range::<&[u8], _>(range, self.seqno, None);
+        let found = handle.range::<&[u8], _>(range, self.seqno, None).map(Guard::into_inner);
         match direction {
             Direction::Forward => until_error(found),
             Direction::Backward => until_error(found.rev()),
@@ -435,10 +440,12 @@ impl TablesView {
 }
 
 /// The pairs of `found`, ending after the first error.
-fn until_error<'a>(found: impl Iterator<Item = IterGuardImpl> + 'a) -> Scan<'a> {
+pub(super) fn until_error<'a>(
+    found: impl Iterator<Item = lsm_tree::Result<KvPair>> + 'a,
+) -> Scan<'a> {
     let mut rest = Some(found);
     Box::new(std::iter::from_fn(move || {
-        let pair = rest.as_mut()?.next().map(Guard::into_inner);
+        let pair = rest.as_mut()?.next();
         if matches!(pair, None | Some(Err(_))) {
             rest = None;
         }

@@ -722,3 +722,39 @@ fn scans_beside_flushes_see_their_view() {
     assert_eq!(scan(&*engine.view(), &mut rng), 120);
     assert!(engine.range_cache_bytes() > 0, "scans keep what they found");
 }
+
+#[test]
+fn long_view_keeps_its_own_files_only_and_outlives_its_keyspace() {
+    let bench = LsmBench::new();
+    let (engine, keyspace) = (bench.engine(), KeyspaceId(1));
+    let (tree, mut rng) = (Tree::Messages(keyspace), Rng::new(1));
+    let mut replace_all = |old: u64| {
+        let mut batch = WriteBatch::new();
+        for key in 0..16 {
+            let value: Vec<u8> = (0..4096).map(|_| rng.below(256) as u8).collect();
+            batch.put(tree, b(&format!("{}/{key}", old + 1)), Bytes::from(value));
+            batch.delete(tree, b(&format!("{old}/{key}")));
+        }
+        engine.write(batch).unwrap();
+        engine.defragment().unwrap();
+    };
+    let size = |path: &std::path::PathBuf| path.metadata().map_or(0, |it| it.len());
+    let bytes = || files_below(bench.dir.path()).iter().map(size).sum::<u64>();
+    replace_all(0);
+    engine.write(WriteBatch::new().put(tree, b("in memory"), b("1")).clone()).unwrap();
+    let (before, expected) = (bytes(), all(&*engine.view(), tree));
+    let view = engine.long_view(&[tree, Tree::Meta]);
+    (1..9).for_each(&mut replace_all);
+    assert!(bytes() < before + 3 * 16 * 4096, "from {before} to {} bytes", bytes());
+
+    engine.write(WriteBatch::new().put(tree, b("later"), b("2")).clone()).unwrap();
+    let later = (engine.long_view(&[tree]), all(&*engine.view(), tree));
+    engine.drop_keyspace(keyspace).unwrap();
+    assert_eq!(all(&*view, tree), expected);
+    assert_eq!(all(&*later.0, tree), later.1);
+    assert_eq!(view.get(tree, b"in memory").unwrap(), Some(b("1")));
+    assert_eq!(view.get(Tree::Meta, b"never flushed").unwrap(), None);
+    assert_eq!(all(&*engine.view(), tree), []);
+    drop((view, later));
+    assert!(bytes() < before, "from {before} to {} bytes", bytes());
+}

@@ -79,6 +79,7 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::Locks(locks) => Body::LockList(encode_lock_list(locks)),
         ResponseBody::Observed(leadership) => Body::Observe(encode_observed(leadership)),
         ResponseBody::Stream(response) => Body::StreamQuery(stream::encode_response(response)),
+        ResponseBody::StreamView(it) => Body::StreamView(encoded::encode(|w| it.encode(w))),
         ResponseBody::Scrub(step) => Body::Scrub(super::scrub::encode_response(step)),
         ResponseBody::Report(report) => Body::Report(super::report::encode(report)),
         ResponseBody::Transferred => Body::Transfer(pb::TransferResponse {}),
@@ -188,6 +189,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::EncodedReply(bytes) => ResponseBody::Command(encoded::decode_reply(bytes)?),
         Body::Stream(reply) => stream::decode_reply(reply)?,
         Body::StreamQuery(response) => stream::decode_response(response)?,
+        Body::StreamView(bytes) => encoded::decode_view_response(bytes)?,
         Body::Status(status) => ResponseBody::Status(decode_status(status)?),
         Body::Leaderless(response) => ResponseBody::Leaderless(decode_response(response)?),
     })

@@ -1,9 +1,10 @@
 //! Commands and replies that travel in the log's encoding, as all do that are newer than format 3.
 
+use atoll_api::stream_view::{ViewRequest, ViewResponse};
 use atoll_api::{Command, Proposer, Reply, ValidTokens};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
-use atoll_cluster::ResponseBody;
+use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 
 use super::malformed;
@@ -48,6 +49,16 @@ pub(super) fn decode_valid_tokens(encoded: Bytes) -> Result<ResponseBody, Failur
     Ok(ResponseBody::ValidTokens(Box::new(valid)))
 }
 
+pub(super) fn decode_view_request(encoded: Bytes) -> Result<RequestBody, Failure> {
+    let request = decode("view request", encoded, ViewRequest::decode, Code::InvalidArgument)?;
+    Ok(RequestBody::StreamView(Box::new(request)))
+}
+
+pub(super) fn decode_view_response(encoded: Bytes) -> Result<ResponseBody, Failure> {
+    decode("view response", encoded, ViewResponse::decode, Code::Internal)
+        .map(ResponseBody::StreamView)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +67,8 @@ mod tests {
     fn fuzz_encoded_calls() {
         atoll_fuzz::check(decode_reply);
         atoll_fuzz::check(decode_valid_tokens);
+        atoll_fuzz::check(decode_view_request);
+        atoll_fuzz::check(decode_view_response);
         // Commands of the released formats are decoded and then refused.
         atoll_fuzz::check(|bytes| {
             decode("command", bytes.clone(), Command::decode, Code::Internal)

@@ -141,6 +141,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         }
         Body::EncodedCommand(bytes) => RequestBody::Command(encoded::decode_command(bytes)?),
         Body::StreamQuery(query) => stream::decode_query(query)?,
+        Body::StreamView(bytes) => encoded::decode_view_request(bytes)?,
         Body::Leaderless(wire) => RequestBody::Leaderless(decode_request(wire)?),
     })
 }
@@ -257,6 +258,7 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
             Body::Observe(pb::ObserveRequest { lock, ..Default::default() })
         }
         RequestBody::Stream(query) => Body::StreamQuery(stream::encode_query(query)),
+        RequestBody::StreamView(it) => Body::StreamView(encoded::encode(|w| it.encode(w))),
         RequestBody::Transfer(to) => Body::Transfer(pb::TransferRequest { to: to.0 }),
         RequestBody::Members(members) => Body::Members(pb::MembersRequest {
             members: members.into_iter().map(encode_member).collect(),

@@ -24,8 +24,6 @@ use crate::{Bytes, HistoryLimits, KeyRange, Keys, Revision, ShardId, SnapshotPar
 pub const VERSION: u32 = 4;
 /// The start of the names of the files that need version 3.
 pub const PULL_FILES: &str = "pull-";
-/// The start of the names of the files with the offsets of removed messages. They need version 4.
-pub const REMOVED_FILES: &str = "removed-";
 pub const COMPLETE: &str = "backup.json";
 pub const IN_PROGRESS: &str = "progress.json";
 /// The manifest's name before the atomic rename.
@@ -478,8 +476,7 @@ impl Manifest {
         let is_new = self.has_jetstream() || self.has_partitions() || has_regions;
         let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
         let is_packed = self.files().any(|file| file.summary.unpacked_bytes > 0);
-        let has_removals = self.files().any(|file| file.name.starts_with(REMOVED_FILES));
-        let version = if is_packed || has_removals { 4 } else { version };
+        let version = if is_packed { 4 } else { version };
         Self { version, ..self.clone() }
     }
 

@@ -276,7 +276,7 @@ async fn removal_during_a_backup_brings_no_displaced_message_back() {
     client.backup(&first).create(Interrupted::Continue).await.unwrap();
     put("overwritten").await;
 
-    // The first bytes are those of the new message, which is copied before the snapshot.
+    // The first bytes are those of the new message, which is copied after the snapshot.
     let (stream, once) = (client.stream("bucket"), Once::new());
     let backup = client.backup(&second).after(&first).on_progress(move |progress| {
         if let Progress::Bytes(_) = progress {
@@ -287,5 +287,5 @@ async fn removal_during_a_backup_brings_no_displaced_message_back() {
     backup.create(Interrupted::Continue).await.unwrap();
     client.backup(&second).restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
     let restored = messages(&cluster.client(LONG).await.stream("bucket")).await;
-    assert_eq!(Vec::from_iter(restored.iter().map(|message| message.offset)), [1]);
+    assert_eq!(Vec::from_iter(restored.iter().map(|message| message.offset)), [1, 3]);
 }

@@ -1,6 +1,6 @@
 //! Data and a backup of the release `905dea4`.
 
-use atoll_client::{AuthChange, ClusterFormat};
+use atoll_client::{AuthChange, ClusterFormat, KeyspaceSpec};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -49,6 +49,32 @@ async fn backup_is_made_from_the_data() {
     unpack("format-3-killed", &nodes.cluster.folder().join("old"));
     stdout(&nodes.cluster, "backup create made --from-data old/node-1 old/node-2 old/node-3");
     stdout(&nodes.cluster, "backup restore made");
+    check_contents(&nodes).await;
+    check_consumers(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_is_made_under_load_before_the_upgrade() {
+    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    unpack("format-3-killed", cluster.folder());
+    let nodes = Nodes::start_prepared(cluster).await;
+    let client = nodes.cluster.client(LONG).await;
+    client.create_keyspace(&KeyspaceSpec::new("busy")).await.expect("a keyspace");
+    let busy = client.keyspace("busy");
+    busy.stream("log").create(Default::default()).await.expect("a stream");
+    let writer = tokio::spawn(async move {
+        for next in 2_u64.. {
+            let txn = busy.txn().put("next", next.to_string()).publish("log", Default::default());
+            txn.commit().await.expect("a publish");
+        }
+    });
+    done(&nodes.cluster, &["backup", "create", "made"]).await;
+    assert!(!writer.is_finished(), "no write failed");
+    writer.abort();
+    stdout(&nodes.cluster, "backup restore made --replace");
+    let busy = nodes.cluster.client(LONG).await.keyspace("busy");
+    let next = busy.get("next").await.expect("a get").map_or("1".into(), |kv| kv.value);
+    assert_eq!(next, busy.stream("log").info().await.expect("the stream").next.to_string());
     check_contents(&nodes).await;
     check_consumers(&nodes).await;
 }

@@ -553,6 +553,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
         Ok(ResponseBody::Leaderless(response)) => response.result.cost(),
         Ok(ResponseBody::Watch(batch)) => batch.events.iter().map(event_bytes).sum(),
         Ok(ResponseBody::Stream(answer)) => stream_bytes(answer),
+        Ok(ResponseBody::StreamView(page)) => 1024 + page.cost() as usize,
         Ok(_) => 1024,
         Err(failure) => failure.message.len() + 64,
     }

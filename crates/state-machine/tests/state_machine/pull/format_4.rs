@@ -1,13 +1,14 @@
-//! What format 4 changes for pull consumers: expiry, overwritten messages, and reports.
+//! What format 4 changes for pull consumers: expiry, overwritten messages, reports, and views.
 
 use atoll_state_machine::pull_op::{
     Acks, Extras, Keep, PullOp, PullOptions, PullReply, REPORT_WAIT_MS, REPORTED_MAX, Sent, Start,
     Verdict,
 };
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::{Op, StreamOptions};
+use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
+use atoll_state_machine::{KeyRange, Op, StreamOp, StreamOptions};
 
-use super::shard::{Shard, message};
+use super::shard::{STREAM, Shard, message};
 
 /// A stream with the consumer `c`, under the rules of format 3 or 4.
 fn shard(rules: &Op, extras: Extras, options: PullOptions) -> Shard {
@@ -135,24 +136,37 @@ fn reports_come_in_pages_also_after_the_clock_went_back() {
 }
 
 #[test]
-fn a_stream_tells_all_removals_since_a_count_or_none() {
-    let extras = Extras { per_subject_max: 1, ..Extras::default() };
-    let mut shard = Shard::new(StreamOptions::default(), extras);
-    let removals = |shard: &Shard, since| match shard.query(PullQuery::Removals { since }) {
-        Ok(PullResponse::Removals { through, offsets }) => through.map(|count| (count, offsets)),
-        other => panic!("{other:?}"),
-    };
-    shard.publish(["head", "a", "b", "c"].map(message).to_vec());
-    let start = shard.describe().removed();
-    shard.publish(vec![message("b")]);
-    shard.pull(PullOp::Remove { from: 2, before: 3, filter: None }).unwrap();
-    assert_eq!(removals(&shard, start), Some((start + 2, vec![3, 2])));
-    assert_eq!(removals(&shard, start + 1), Some((shard.describe().removed(), vec![2])));
+fn a_view_keeps_its_moment_and_only_commands_count_as_changes() {
+    let options = StreamOptions { max_age_ms: Some(500), ..StreamOptions::default() };
+    let mut shard = Shard::new(options, Extras::default());
+    let options = PullOptions { wait_ms: vec![100], ..PullOptions::default() };
+    for name in ["c", "d"] {
+        let (options, start) = (options.clone(), Start::Offset(0));
+        shard
+            .pull(PullOp::PutConsumer { name: name.into(), options, start, replaces: None })
+            .unwrap();
+    }
+    shard.publish(["a", "b"].map(message).to_vec());
+    let (messages, state_machine) = (shard.messages(), &shard.replica.state_machine);
+    let (info, pull) =
+        (state_machine.stream_info(&STREAM).unwrap(), state_machine.describe(&STREAM).unwrap().1);
+    let changed_at = state_machine.streams_changed_at();
+    let view = state_machine.stream_view(&shard.replica.engine, KeyRange::ALL).unwrap();
 
-    shard.replica.reopen();
-    assert_eq!(removals(&shard, start + 1), None);
-    shard.publish(vec![message("b"); 256]);
-    assert_eq!(removals(&shard, start + 2), Some((start + 258, (5..261).collect())));
-    shard.publish(vec![message("b")]);
-    assert_eq!(removals(&shard, start + 2), None);
+    shard.advance(500);
+    assert_eq!(shard.messages(), []);
+    assert_eq!(shard.replica.state_machine.streams_changed_at(), changed_at);
+    shard.run(Op::Stream(StreamOp::Delete { stream: STREAM }));
+    assert!(shard.replica.state_machine.streams_changed_at() > changed_at);
+
+    let page = view.read(&ViewQuery::Messages { stream: STREAM, from: 0 });
+    assert_eq!(page, Ok(ViewResponse::Messages(messages)));
+    let consumers: Vec<_> = info.consumers.into_iter().zip(pull.into_iter().map(Some)).collect();
+    for (after, rest) in [("", 0), ("c", 1), ("d", 2)] {
+        let page = view.read(&ViewQuery::Consumers { stream: STREAM, after: after.into() });
+        assert_eq!(page, Ok(ViewResponse::Consumers(consumers[rest..].to_vec())));
+    }
+    let page = view.read(&ViewQuery::Streams { after: "".into() });
+    assert!(matches!(&page, Ok(ViewResponse::Streams(all)) if all[0].1.messages == 2), "{page:?}");
+    assert_eq!(view.read(&ViewQuery::Streams { after: STREAM }), Ok(ViewResponse::Streams(vec![])));
 }

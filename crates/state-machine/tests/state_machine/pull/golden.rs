@@ -4,14 +4,17 @@ use std::fmt::{Debug, Write};
 use std::ops::Bound;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{KeyspaceId, Rng};
+use atoll_base::{KeyspaceId, LogIndex, NodeId, Rng};
 use atoll_state_machine::pull_load::PullLoad;
 use atoll_state_machine::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
     Verdict,
 };
 use atoll_state_machine::pull_query::{PullQuery, PullResponse, Select};
-use atoll_state_machine::{Appended, Command, LoadData, Op, Reply, StreamOp, StreamOptions};
+use atoll_state_machine::stream_view::{OpenedView, ViewOp, ViewQuery, ViewRequest, ViewResponse};
+use atoll_state_machine::{
+    Appended, Command, ConsumerInfo, KeyRange, LoadData, Op, Reply, StreamOp, StreamOptions,
+};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
@@ -174,9 +177,44 @@ fn reports_of_format_4_have_not_changed() {
 }
 
 #[test]
-fn removals_of_format_4_have_not_changed() {
-    let query = PullQuery::Removals { since: 3 };
-    assert_eq!(checked(&query, PullQuery::encode, PullQuery::decode), "0803");
-    let response = PullResponse::Removals { through: Some(5), offsets: vec![9, 7] };
-    assert_eq!(checked(&response, PullResponse::encode, PullResponse::decode), "080105020907");
+fn views_of_format_4_have_not_changed() {
+    let read = |query| ViewOp::Read(LogIndex(5), query);
+    for (op, bytes) in [
+        (ViewOp::Open(KeyRange::ALL), "09010000"),
+        (read(ViewQuery::Streams { after: STREAM }), "090205010173"),
+        (read(ViewQuery::Consumers { stream: STREAM, after: "c".into() }), "0902050201730163"),
+        (read(ViewQuery::Messages { stream: STREAM, from: 7 }), "09020503017307"),
+        (ViewOp::Renew, "0903"),
+        (ViewOp::Close, "0904"),
+    ] {
+        let request = ViewRequest { id: 9, op };
+        assert_eq!(checked(&request, ViewRequest::encode, ViewRequest::decode), bytes);
+    }
+    let (applied, changed_at) = (LogIndex(5), LogIndex(4));
+    let opened = OpenedView { node: NodeId(3), applied, changed_at, has_streams: true };
+    let consumer = ConsumerInfo {
+        name: "c".into(),
+        cursor: 2,
+        unacknowledged: vec![1],
+        waiting: 3,
+        held: 4,
+        paused: 5,
+        delayed: 6,
+        spent: 7,
+        lost: 8,
+        failures: 9,
+        workers: 10,
+        by_key: true,
+        tries: 11,
+        hold_ms: 12,
+    };
+    for (response, bytes) in [
+        (ViewResponse::Opened(opened), "0103050401"),
+        (ViewResponse::Streams(vec![]), "0200"),
+        (ViewResponse::Consumers(vec![(consumer, None)]), "03010163020101030405060708090a010b0c00"),
+        (ViewResponse::Messages(vec![]), "0400"),
+        (ViewResponse::Done, "05"),
+    ] {
+        assert_eq!(checked(&response, ViewResponse::encode, ViewResponse::decode), bytes);
+    }
 }

@@ -1,0 +1,92 @@
+//! A view of a few trees that may be kept for hours.
+//!
+//! An ordinary view keeps every table file that exists at any time while it is open, so its cost
+//! grows with the writes. This one holds the files and memtables of its own moment and no others.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use atoll_base::Direction;
+use bytes::Bytes;
+use lsm_tree::{AbstractTree as _, SeqNo};
+
+use super::ReadView;
+use super::error::{EngineError, Scan};
+use super::flush::MemtableView;
+use super::memtable::NEWEST;
+use super::merged::merge_scans;
+use super::tables::{TablesView, until_error};
+use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
+use super::tree_list::StoredTree;
+
+pub(super) struct LongView {
+    /// Newest first.
+    memtables: Vec<MemtableView>,
+    /// `None` for a tree that was never flushed.
+    trees: BTreeMap<Tree, Option<PinnedTables>>,
+}
+
+/// Scans one version of a tree. The library does not export the type of a version.
+type ScanVersion = Box<dyn Fn(KeyRange<'_>, Direction) -> Scan<'static> + Send>;
+
+/// The table files of a tree at one moment. Those that a compaction replaces are deleted when this
+/// is dropped.
+struct PinnedTables {
+    scan: ScanVersion,
+    /// Keeps the folder of a tree that is dropped.
+    _tree: Arc<StoredTree>,
+}
+
+impl LongView {
+    /// Takes over the parts of an ordinary view.
+    pub(super) fn new(
+        mut memtables: Vec<MemtableView>,
+        tables: &TablesView,
+        trees: &[Tree],
+    ) -> Self {
+        // Only a view with a number of its own sees a tree that is dropped later.
+        for sealed in memtables.iter_mut().filter(|it| it.number == NEWEST) {
+            sealed.number = sealed.memtable.hold();
+        }
+        let trees = trees.iter().map(|tree| (*tree, tables.tree(*tree).map(PinnedTables::new)));
+        Self { memtables, trees: trees.collect() }
+    }
+}
+
+impl PinnedTables {
+    fn new((tree, seqno): (&Arc<StoredTree>, SeqNo)) -> Self {
+        let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+        let scan: ScanVersion = Box::new(move |(from, to), direction| {
+            let range = (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec));
+            let found = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
+            let found = found.map(|item| item.map(|it| (it.key.user_key, it.value)));
+            match direction {
+                Direction::Forward => until_error(found),
+                Direction::Backward => until_error(found.rev()),
+            }
+        });
+        Self { scan, _tree: Arc::clone(tree) }
+    }
+}
+
+impl ReadView for LongView {
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let only = (Bound::Included(key), Bound::Included(key));
+        let pair = self.scan(tree, only, Direction::Forward).next().transpose()?;
+        Ok(pair.map(|(_, value)| value))
+    }
+
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        let tables = self.trees.get(&tree).expect("only the trees of the view are read");
+        let range = with_short_bounds(range);
+        let tables: Scan<'a> = match tables {
+            Some(tables) if !is_empty_range(&range) => (tables.scan)(range, direction),
+            _ => Box::new(std::iter::empty()),
+        };
+        // The newest memtable goes on top.
+        self.memtables.iter().rev().fold(tables, |below, held| {
+            merge_scans(held.memtable.scan(tree, range, direction, held.number), below, direction)
+        })
+    }
+}
