@@ -34,7 +34,8 @@ pub enum ViewOp {
     /// range, with every transaction over several shards that was committed before. Refused with
     /// `StaleEpoch` when the shard does not hold all of the range.
     Open(KeyRange),
-    /// Reads a page. Refused with `NotFound` unless the view is open at this [`OpenedView::applied`].
+    /// Reads a page. Refused with `NotFound` unless the view is open at this
+    /// [`OpenedView::applied`].
     Read(LogIndex, ViewQuery),
     /// Keeps the view open for another [`VIEW_KEPT_FOR`].
     Renew,

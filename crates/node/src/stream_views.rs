@@ -25,7 +25,7 @@ struct OpenView {
     streams: StreamView,
     applied: LogIndex,
     until: Time,
-    /// Whether the disk was full already when it was opened.
+    /// Whether the disk has been full ever since it was opened.
     began_on_full_disk: bool,
 }
 
@@ -54,6 +54,11 @@ impl StreamViews {
     /// Frees space for writes. The other views stay, so that a full node can be backed up.
     pub(crate) fn on_disk_full(&mut self) {
         self.open.retain(|_, view| view.began_on_full_disk);
+    }
+
+    /// From now on, all views give way to writes.
+    pub(crate) fn on_disk_free(&mut self) {
+        self.open.values_mut().for_each(|view| view.began_on_full_disk = false);
     }
 
     fn insert(&mut self, id @ (shard, _): ViewId, view: OpenView) {
@@ -124,7 +129,10 @@ impl TurnContext {
         let Some(view) = self.stream_views.renew(id, self.now).filter(|it| it.applied == applied)
         else {
             let (node, shard) = (self.config.node, id.0);
-            let text = format!("node {node} has closed its view of the streams of shard {shard}");
+            let text = format!(
+                "node {node} has closed its view of the streams of shard {shard}, as it does at a \
+                 restart and when its disk becomes full"
+            );
             return Err(Failure::new(Code::NotFound, text));
         };
         let page = view.streams.read(query)?;

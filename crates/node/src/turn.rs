@@ -112,8 +112,9 @@ impl TurnContext {
 
     /// Takes `Input::DiskFull`.
     pub(crate) fn on_disk_full(&mut self, failure: Option<Failure>) {
-        if failure.is_some() {
-            self.stream_views.on_disk_full();
+        match failure {
+            Some(_) => self.stream_views.on_disk_full(),
+            None => self.stream_views.on_disk_free(),
         }
         self.disk_full = failure;
     }

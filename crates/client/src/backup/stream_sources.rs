@@ -10,8 +10,8 @@ use atoll_cluster::catalog::partitions::Partitions;
 use super::transfer::Backup;
 use crate::{Bytes, Failure};
 
-/// How often the search for a snapshot starts over to include streams with partitions that were just
-/// created. After that they can only become fewer, so the search ends.
+/// How often the search for a snapshot starts over to include streams with partitions that were
+/// just created. After that they can only become fewer, so the search ends.
 const ATTEMPTS_MAX: usize = 10;
 
 pub(super) struct StreamSources<'a> {

@@ -36,7 +36,8 @@ use crate::{Bytes, Client, Code, Failure, KeyspaceId, NodeId, ShardId, Snapshot,
 
 /// How often the copy starts over because a node has lost a view or can't be reached.
 const RESTARTS_MAX: usize = 10;
-/// Views, and then streams, that are read at a time.
+/// Views, and then streams, that are read at a time. Each restart halves it, since the pages of so
+/// many reads may be too much for a slow link.
 const READS_AT_ONCE: usize = 32;
 const RENEW_EVERY: Duration = Duration::from_secs(VIEW_KEPT_FOR.as_secs() / 6);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -54,8 +55,10 @@ pub(super) async fn copy(
             continue;
         }
         let (snapshot, mut files) = (found?, 0);
+        views.close_unused();
+        let at_once = (READS_AT_ONCE >> restarts).max(1);
         let copied = tokio::select! {
-            copied = views.copy(sources, &previous, &mut files) => copied,
+            copied = views.copy(sources, &previous, at_once, &mut files) => copied,
             never = views.keep_open() => match never {},
         };
         match copied {
@@ -131,11 +134,21 @@ impl Views {
         changed
     }
 
+    /// Closes the views that earlier rounds have left on former leaders.
+    fn close_unused(&mut self) {
+        let is_used = |(shard, node): &(ShardId, NodeId)| {
+            self.last.get(shard).is_some_and(|(_, it)| it.has_streams && it.node == *node)
+        };
+        let places = self.places.extract_if(.., |place| !is_used(place)).collect();
+        drop(Self { client: self.client.clone(), id: self.id, last: BTreeMap::new(), places });
+    }
+
     /// Copies all streams. `files` is set to the number of files of messages that it may create.
     async fn copy(
         &self,
         sources: &StreamSources<'_>,
         previous: &Arc<PreviousFiles>,
+        at_once: usize,
         files: &mut usize,
     ) -> Result<CopiedStreams, BackupError> {
         let mut lists = Vec::new();
@@ -150,7 +163,7 @@ impl Views {
             lists.push(async move { Ok((view.streams().await?, Arc::new(view))) });
         }
         let mut copies = Vec::new();
-        for (streams, view) in concurrently(READS_AT_ONCE, lists).await? {
+        for (streams, view) in concurrently(at_once, lists).await? {
             for (name, described) in streams {
                 if !sources.is_saved(&view.keyspace.0, &name) {
                     continue;
@@ -163,7 +176,7 @@ impl Views {
                 });
             }
         }
-        Ok(concurrently(READS_AT_ONCE, copies).await?.into_iter().collect())
+        Ok(concurrently(at_once, copies).await?.into_iter().collect())
     }
 
     /// A view may wait for its turn or for the rate limit. If one is lost, its next read fails.

@@ -93,4 +93,7 @@ fn views_are_closed_at_their_limit_and_when_the_disk_becomes_full() {
     let late = open(&mut cluster, 1);
     fill(&mut cluster);
     assert_eq!(streams(&mut cluster, late), Ok(1));
+    cluster.nodes.values_mut().for_each(|node| node.inputs.push(Input::DiskFull(None)));
+    fill(&mut cluster);
+    assert_eq!(streams(&mut cluster, late), Err(Code::NotFound));
 }

@@ -404,7 +404,8 @@ async fn fill_pages(stream: &Stream) {
     }
 }
 
-/// Makes a backup that waits for `meanwhile` after the first page of each stream. Returns its notes.
+/// Makes a backup that waits for `meanwhile` after the first page of each stream.
+/// Returns its notes.
 async fn create_around(backup: &Backup, meanwhile: impl Future<Output = ()>) -> Vec<String> {
     let (has_page, mut first_page) = watch::channel(false);
     let (resume, resumed) = watch::channel(false);

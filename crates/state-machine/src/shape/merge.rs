@@ -92,7 +92,10 @@ impl ApplyBatch<'_> {
         }
         self.absorb_records(&right.scope)?;
         self.kv.absorb_past(&right)?;
-        self.reload_tables()
+        self.reload_tables()?;
+        // A backup must see that the streams of the right shard have arrived.
+        self.streams.is_touched = true;
+        Ok(())
     }
 
     /// Both histories stay readable, each from its own compact revision.

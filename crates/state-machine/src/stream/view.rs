@@ -1,5 +1,5 @@
-//! The streams of a shard at one moment, for a backup. They are read from their records in a view of
-//! the engine, so opening costs the same for any number of streams, consumers and messages.
+//! The streams of a shard at one moment, for a backup. They are read from their records in a view
+//! of the engine, so opening costs the same for any number of streams, consumers and messages.
 
 use std::ops::Bound;
 

@@ -20,6 +20,9 @@ use super::tables::{TablesView, until_error};
 use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::tree_list::StoredTree;
 
+/// Deleting more than this may take too long for the caller's thread.
+const DELETED_INLINE_BYTES_MAX: u64 = 256 << 20;
+
 pub(super) struct LongView {
     /// Newest first.
     memtables: Vec<MemtableView>,
@@ -34,6 +37,7 @@ type ScanVersion = Box<dyn Fn(KeyRange<'_>, Direction) -> Scan<'static> + Send>;
 /// is dropped.
 struct PinnedTables {
     scan: ScanVersion,
+    bytes: u64,
     /// Keeps the folder of a tree that is dropped.
     _tree: Arc<StoredTree>,
 }
@@ -54,6 +58,17 @@ impl LongView {
     }
 }
 
+impl Drop for LongView {
+    fn drop(&mut self) {
+        let bytes: u64 = self.trees.values().flatten().map(|tables| tables.bytes).sum();
+        if bytes > DELETED_INLINE_BYTES_MAX {
+            let trees = std::mem::take(&mut self.trees);
+            // If no thread can be started, the tables are dropped here.
+            let _ = std::thread::Builder::new().name("close-view".into()).spawn(|| drop(trees));
+        }
+    }
+}
+
 impl PinnedTables {
     fn new((tree, seqno): (&Arc<StoredTree>, SeqNo)) -> Self {
         let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
@@ -66,7 +81,7 @@ impl PinnedTables {
                 Direction::Backward => until_error(found.rev()),
             }
         });
-        Self { scan, _tree: Arc::clone(tree) }
+        Self { scan, bytes: tree.disk_space(), _tree: Arc::clone(tree) }
     }
 }
 
