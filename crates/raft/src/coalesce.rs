@@ -5,10 +5,16 @@
 //!   followers report lost data in response to it.
 //! - The commit index of entries that the driver names ([`RaftCore::defer_commit_notices`]) waits
 //!   for the next append or heartbeat. If no append follows, `Quiesce` carries it.
+//! - In a quick series of proposals, the commit index waits for the next append, but at most for
+//!   [`OMITTED_MESSAGE_DELAY`] ([`RaftCore::delay_commit_notices`]).
+//! - In a quick series of single reads, a round goes only to the followers that confirmed the
+//!   previous one. The others get it after the same delay, if it is still unconfirmed.
 //! - A follower that waits for commits, for a read or a watch, gets them at once. It says so with
 //!   `ReadIndex` or `Wake`.
 //!
 //! None of this affects safety: each rule omits a message that could also be lost.
+
+use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, Time};
 
@@ -18,13 +24,30 @@ use crate::progress::{Progress, SendState};
 /// One of this many heartbeats is never replaced.
 const REPLACED_PERIOD: u32 = 4;
 
+/// One of this many read rounds goes to all followers, to find the fastest ones.
+const FULL_ROUND_PERIOD: u64 = 16;
+
+/// How long a commit notice or a read round that was omitted for a follower may wait. Requests that
+/// follow each other within this time are a quick series.
+pub const OMITTED_MESSAGE_DELAY: Duration = Duration::from_millis(5);
+
 /// The state of these rules.
 #[derive(Default, Debug)]
 pub(crate) struct Coalescing {
     is_on: bool,
     beats: u32,
-    /// The first and the last of the consecutive entries whose commit notices are deferred.
-    pub(crate) deferred: Option<(LogIndex, LogIndex)>,
+    pub(crate) deferred: Option<DeferredNotices>,
+    /// The time of the last call of `delay_commit_notices`.
+    proposed_at: Option<Time>,
+}
+
+/// Consecutive entries whose commit notices are deferred.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeferredNotices {
+    first: LogIndex,
+    last: LogIndex,
+    /// When they are sent, unless they wait for a heartbeat.
+    due: Option<Time>,
 }
 
 impl RaftCore {
@@ -38,9 +61,54 @@ impl RaftCore {
     /// the next append or heartbeat, at most two heartbeat intervals later. A follower that needs
     /// it sooner sends [`Body::Wake`](crate::Body::Wake) once per election timeout.
     pub fn defer_commit_notices(&mut self, first: LogIndex) {
-        let earlier = self.coalescing.deferred.filter(|(_, last)| last.next() == first);
-        let first = earlier.map_or(first, |(first, _)| first);
-        self.coalescing.deferred = Some((first, self.log.last()));
+        self.defer_notices_until(first, None);
+    }
+
+    fn defer_notices_until(&mut self, first: LogIndex, due: Option<Time>) {
+        let earlier = self.coalescing.deferred.filter(|it| it.last.next() == first);
+        let first = earlier.map_or(first, |it| it.first);
+        self.coalescing.deferred = Some(DeferredNotices { first, last: self.log.last(), due });
+    }
+
+    /// As [`Self::defer_commit_notices`], but for at most [`OMITTED_MESSAGE_DELAY`], and only if
+    /// the previous call was that recent.
+    pub fn delay_commit_notices(&mut self, first: LogIndex, now: Time) {
+        if is_recent(self.coalescing.proposed_at.replace(now), now) {
+            self.defer_notices_until(first, Some(now.after(OMITTED_MESSAGE_DELAY)));
+        }
+    }
+
+    /// Whether the read round `number` may go only to the followers that confirmed the last one.
+    pub(crate) fn may_narrow_round(&self, number: u64, now: Time) -> bool {
+        self.coalescing.is_on
+            && self.reads.rounds.is_empty()
+            && !number.is_multiple_of(FULL_ROUND_PERIOD)
+            && is_recent(self.reads.lease_from, now)
+            && self.is_quorum_of(|progress| progress.has_confirmed_round && progress.alive)
+    }
+
+    /// When a leader sends the messages that it has omitted.
+    pub(crate) fn omitted_messages_due(&self) -> Option<Time> {
+        Time::earliest([self.coalescing.deferred.and_then(|it| it.due), self.full_round_due()])
+    }
+
+    fn full_round_due(&self) -> Option<Time> {
+        let round = self.reads.rounds.front().filter(|round| round.is_narrow)?;
+        Some(round.began.after(OMITTED_MESSAGE_DELAY))
+    }
+
+    /// Sends the omitted messages that are due.
+    pub(crate) fn send_omitted_messages(&mut self, t: &mut StepContext<'_>) {
+        if self.full_round_due().is_some_and(|due| due <= t.now) {
+            atoll_base::cov_mark!("a read round was repeated for all followers");
+            self.reads.rounds.iter_mut().for_each(|round| round.is_narrow = false);
+            self.heartbeat(t);
+        }
+        if self.coalescing.deferred.take_if(|it| it.due.is_some_and(|due| due <= t.now)).is_some() {
+            for at in 0..self.progress.len() {
+                self.notify_commit(t, self.progress[at].0);
+            }
+        }
     }
 
     /// When the heartbeat after `now` is due.
@@ -58,7 +126,7 @@ impl RaftCore {
         self.coalescing.beats = (self.coalescing.beats + 1) % REPLACED_PERIOD;
         let may_replace = self.may_replace_heartbeats();
         let is_replicating = self.progress.iter().any(|(_, it)| self.is_replicating(it, t.now));
-        let is_deferred = self.coalescing.deferred.is_some_and(|(_, last)| last == self.log.last());
+        let is_deferred = self.coalescing.deferred.is_some_and(|it| it.last == self.log.last());
         let is_early =
             may_replace && is_deferred && !is_replicating && self.is_idle_after(LogIndex::ZERO);
         if is_early {
@@ -103,7 +171,7 @@ impl RaftCore {
     /// Whether the follower at `at` can wait for the commit index.
     pub(crate) fn is_notice_deferred(&self, at: usize, now: Time) -> bool {
         let progress = &self.progress[at].1;
-        self.coalescing.deferred.is_some_and(|(first, last)| {
+        self.coalescing.deferred.is_some_and(|DeferredNotices { first, last, .. }| {
             first <= progress.commit_sent.next() && self.commit <= last
         }) && now >= progress.awaits_commits_until
     }
@@ -117,4 +185,8 @@ impl RaftCore {
             self.notify_commit(t, node);
         }
     }
+}
+
+fn is_recent(time: Option<Time>, now: Time) -> bool {
+    time.is_some_and(|time| now < time.after(OMITTED_MESSAGE_DELAY))
 }

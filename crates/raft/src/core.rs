@@ -481,7 +481,9 @@ impl RaftCore {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let timer = match self.role {
-            CoreRole::Leader => self.heartbeat_deadline,
+            CoreRole::Leader => {
+                Time::earliest([self.heartbeat_deadline, self.omitted_messages_due()])
+            }
             _ => self.election_deadline,
         };
         let transfer = self.transfer.as_ref().map(|transfer| transfer.deadline);

@@ -37,6 +37,7 @@ impl RaftCore {
         self.on_forward_timer(t);
         if self.role == CoreRole::Leader {
             self.on_transfer_deadline(t);
+            self.send_omitted_messages(t);
             if self.heartbeat_deadline.is_some_and(|d| d <= t.now) {
                 self.on_heartbeat_due(t);
             }

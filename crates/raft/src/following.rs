@@ -21,6 +21,23 @@ impl RaftCore {
         self.last_contact
     }
 
+    /// Whether the completion of a pending write may have an effect at once: on the commit index,
+    /// on what can be applied, or as a message. If not, the driver may report it with a later input.
+    #[must_use]
+    pub fn awaits_write(&self) -> bool {
+        match self.role {
+            CoreRole::Follower => self.commit > self.durable() || self.verified > self.acknowledged,
+            CoreRole::Leader => {
+                self.is_quorum_of(|_| false)
+                    || self
+                        .progress
+                        .iter()
+                        .any(|(_, it)| it.is_witness || it.matched > self.durable())
+            }
+            CoreRole::PreCandidate | CoreRole::Candidate => true,
+        }
+    }
+
     /// Accepts `from` as the leader of this term and resets the election timer. Returns `false` if
     /// this core is itself the leader, which only a faulty peer can cause.
     pub(crate) fn accept_leader(&mut self, t: &mut StepContext<'_>, from: NodeId) -> bool {

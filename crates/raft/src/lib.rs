@@ -93,6 +93,7 @@ mod writes;
 
 pub use atoll_base::{InSyncRecord, Member, Role};
 
+pub use coalesce::OMITTED_MESSAGE_DELAY;
 pub use config::{Config, ConfigError};
 pub use core::{CoreRole, RaftCore};
 pub use counters::Counters;

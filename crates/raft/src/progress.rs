@@ -64,6 +64,8 @@ pub struct Progress {
     pub(crate) appended_until: Time,
     /// Its commit notices are not deferred before this time.
     pub(crate) awaits_commits_until: Time,
+    /// It was in the quorum that confirmed the last read round.
+    pub(crate) has_confirmed_round: bool,
 }
 
 impl Progress {
@@ -89,6 +91,7 @@ impl Progress {
             rebuild_check: None,
             appended_until: Time::ZERO,
             awaits_commits_until: Time::ZERO,
+            has_confirmed_round: false,
         }
     }
 

@@ -109,9 +109,11 @@ impl RaftCore {
             self.reads.round += 1;
         }
         let (number, began, index) = (self.reads.round, t.now, self.commit);
-        self.reads.rounds.push_back(Round { number, began, index, readers });
+        let is_narrow = self.may_narrow_round(number, began);
+        self.reads.rounds.push_back(Round { number, began, index, readers, is_narrow });
         for at in 0..self.progress.len() {
-            if self.counts_for_quorum(self.progress[at].0) {
+            let (node, progress) = &self.progress[at];
+            if self.counts_for_quorum(*node) && (progress.has_confirmed_round || !is_narrow) {
                 self.send_heartbeat(t, at, number);
             }
         }
@@ -124,7 +126,8 @@ impl RaftCore {
             self.reads.round += 1;
             let (number, index) = (self.reads.round, self.commit);
             self.reads.rounds.retain(|r| !r.readers.is_empty() || r.began >= now);
-            self.reads.rounds.push_back(Round { number, began: now, index, readers: Vec::new() });
+            let (readers, is_narrow) = (Vec::new(), false);
+            self.reads.rounds.push_back(Round { number, began: now, index, readers, is_narrow });
         }
         self.reads.round
     }
@@ -136,6 +139,9 @@ impl RaftCore {
                 break;
             }
             let Some(round) = self.reads.rounds.pop_front() else { break };
+            for (_, progress) in &mut self.progress {
+                progress.has_confirmed_round = progress.round >= number;
+            }
             self.reads.lease_from = self.reads.lease_from.max(Some(round.began));
             self.counters.read_rounds += u64::from(!round.readers.is_empty());
             self.serve(t, round.readers.into_iter(), round.index);

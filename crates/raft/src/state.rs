@@ -65,6 +65,8 @@ pub(crate) struct Round {
     pub(crate) began: Time,
     pub(crate) index: LogIndex,
     pub(crate) readers: Vec<Reader>,
+    /// It was not sent to all followers (`coalesce`).
+    pub(crate) is_narrow: bool,
 }
 
 /// The leader's reads.

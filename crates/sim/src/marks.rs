@@ -75,6 +75,7 @@ pub const ALL: &[&str] = &[
     "a quiesced leader stepped down and woke its followers",
     "a read index request needed no round",
     "a read of the past met a transaction that was resolved later",
+    "a read round was repeated for all followers",
     "a read waited for its index to be applied",
     "a read waited for the first commit of the term",
     "a read waited for the lock of a transaction",

@@ -247,6 +247,17 @@ impl Lane {
         ])
     }
 
+    /// Whether `Input::Written` needs a turn at once. If not, it may wait a few milliseconds for
+    /// the next turn: a follower's acknowledgement leaves with the write, and a leader needs its own
+    /// write only together with an acknowledgement.
+    #[must_use]
+    pub fn awaits_log(&self) -> bool {
+        let is_awaited = |write: &CoreWrite| {
+            self.replicas.get(&write.shard).is_none_or(|it| it.group.core().awaits_write())
+        };
+        self.in_flight.iter().any(|it| it.writes.is_empty() || it.writes.iter().any(is_awaited))
+    }
+
     /// Defers commit notices and gathers commands as if many shards were written, so that tests
     /// with few shards cover that.
     #[doc(hidden)]

@@ -43,15 +43,18 @@ impl Replica {
         })
     }
 
-    /// On a busy lane, saves the commit notices of clients' entries. Nodes follow the catalog, and
-    /// followers of builds before format 3 don't say that they have watches.
+    /// Saves the commit notices of clients' entries, on a busy lane and in a quick series of writes.
+    /// Nodes follow the catalog, and followers of builds before format 3 don't say that they have
+    /// watches.
     pub(crate) fn defer_commit_notices(&mut self, first: LogIndex, turn: &mut TurnContext) {
         let interval = turn.config.raft.heartbeat_interval;
-        if turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval)
-            && turn.format >= ClusterFormat::V3
-            && self.shard() != ShardId::SYSTEM
-        {
-            self.group.defer_commit_notices(first);
+        let is_busy = turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval);
+        if turn.format < ClusterFormat::V3 || self.shard() == ShardId::SYSTEM {
+            return;
+        }
+        match is_busy {
+            true => self.group.defer_commit_notices(first),
+            false => self.group.delay_commit_notices(first, turn.now),
         }
     }
 

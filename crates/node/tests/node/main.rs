@@ -9,6 +9,7 @@ mod installing;
 mod leases;
 mod lost_engine;
 mod members;
+mod one_client;
 mod primary_backup;
 mod split;
 mod stale;

@@ -197,6 +197,11 @@ impl RaftGroup {
         self.core.defer_commit_notices(first);
     }
 
+    /// As [`RaftCore::delay_commit_notices`].
+    pub fn delay_commit_notices(&mut self, first: LogIndex, now: Time) {
+        self.core.delay_commit_notices(first, now);
+    }
+
     /// The log's first entry kept.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
