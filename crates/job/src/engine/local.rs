@@ -10,7 +10,7 @@ use atoll_storage::RealDisk;
 use bytes::Bytes;
 
 use super::function::Functions;
-use super::input::{Split, SplitSize};
+use super::input::{Split, SplitSize, regroup};
 use super::object_output::ObjectOutput;
 use super::options::Options;
 use super::output::{Staging, success};
@@ -114,7 +114,13 @@ pub fn run_local(
     staging.create()?;
     let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
     let run = LocalRun { job, functions, options, progress, id: &id, folder: staging.folder() };
-    let result = run.tasks(&functions.splits(job, &files, size)).and_then(|(done, paths)| {
+    let mut splits = functions.splits(job, &files, size);
+    // Each task sorts and writes all keys of its table, so few tasks are cheaper. Small ones pay off
+    // only where tasks are repeated.
+    if matches!(size, SplitSize::Slots(_)) && job.skip_bad == 0 && functions.only_adds_up() {
+        splits = regroup(splits, options.slots);
+    }
+    let result = run.tasks(&splits).and_then(|(done, paths)| {
         let success = success(&format!("job {id}"), &progress.report().skipped);
         match objects {
             Some(objects) => {

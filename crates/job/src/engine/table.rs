@@ -3,10 +3,9 @@
 //! An open-addressing hash table with linear probing, at most 60 % full. A slot has 32 bytes, two
 //! to a cache line: the first 16 bytes of the key, so that most keys are compared by one
 //! instruction, the total, the key's length, and where the rest of a longer key is. Keys come in
-//! batches: a word of each slot is read before the first is updated, so that the cache misses of a
-//! batch overlap.
+//! batches: the slot of each key is prefetched while the batch is collected, so that cache misses
+//! overlap with each other and with the search for the next keys.
 
-use std::hint::black_box;
 use std::ops::Range;
 
 use super::huge_pages::HugeBuffer;
@@ -46,6 +45,8 @@ pub(crate) struct Addition {
 
 pub(crate) struct Table {
     slots: HugeBuffer<Slot>,
+    /// The high bits of a hash select its first slot: those that remain after this shift.
+    shift: u32,
     used: usize,
     /// The key bytes beyond [`PREFIX`].
     long: Vec<u8>,
@@ -62,7 +63,15 @@ impl Table {
         // Rounded down to a power of two.
         let slots_max = 1 << slots_max.ilog2();
         let long_max = (memory / 4).min(1 << 30);
-        Self { slots: HugeBuffer::empty(), used: 0, long: Vec::new(), slots_max, long_max, seed }
+        Self {
+            slots: HugeBuffer::empty(),
+            shift: 0,
+            used: 0,
+            long: Vec::new(),
+            slots_max,
+            long_max,
+            seed,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -70,13 +79,17 @@ impl Table {
     }
 
     /// Describes the key `padded[key]`; [`PADDING`] more bytes must follow the text.
+    #[inline]
     pub(crate) fn addition(&self, padded: &[u8], key: Range<usize>, number: i64) -> Addition {
         let len = key.len();
         let word = padded[key.start..].first_chunk::<PREFIX>().expect("the text is padded");
-        let prefix = u128::from_be_bytes(*word) & prefix_mask(len);
+        let prefix = u128::from_be_bytes(*word) & PREFIX_MASKS[len.min(PREFIX)];
         let mut hash = mix(prefix, self.seed ^ len as u64);
         if len > PREFIX {
             hash = hash_rest(&padded[key.start + PREFIX..key.end], hash);
+        }
+        if let Some(slot) = self.slots.get((hash >> self.shift) as usize) {
+            prefetch(slot);
         }
         Addition { prefix, hash, start: key.start as u32, len: len as u32, number }
     }
@@ -90,35 +103,27 @@ impl Table {
         }
         yield_point();
         let (slots, long) = (&mut *self.slots, &mut self.long);
-        let shift = u64::BITS - slots.len().ilog2();
-        let mut loaded = 0;
-        for key in batch {
-            loaded ^= slots[(key.hash >> shift) as usize].len;
-        }
-        black_box(loaded);
         let mask = slots.len() - 1;
         for (done, key) in batch.iter().enumerate() {
-            let mut at = (key.hash >> shift) as usize;
+            let mut at = (key.hash >> self.shift) as usize;
             loop {
-                let slot = slots[at];
+                let slot = &mut slots[at];
+                if slot.prefix == key.prefix
+                    && slot.len == key.len + 1
+                    && (key.len as usize <= PREFIX || rest_of(slot, long) == rest_in(padded, key))
+                {
+                    let Some(total) = slot.total.checked_add(key.number) else { return done };
+                    slot.total = total;
+                    break;
+                }
                 if slot.len == 0 {
                     let rest = long.len() as u32;
                     if key.len as usize > PREFIX {
                         long.extend_from_slice(rest_in(padded, key));
                     }
-                    slots[at] =
-                        Slot { prefix: key.prefix, total: key.number, len: key.len + 1, rest };
+                    *slot = Slot { prefix: key.prefix, total: key.number, len: key.len + 1, rest };
                     self.used += 1;
                     break;
-                }
-                if slot.prefix == key.prefix && slot.len == key.len + 1 {
-                    let is_same =
-                        key.len as usize <= PREFIX || rest_of(&slot, long) == rest_in(padded, key);
-                    if is_same {
-                        let Some(total) = slot.total.checked_add(key.number) else { return done };
-                        slots[at].total = total;
-                        break;
-                    }
                 }
                 at = (at + 1) & mask;
             }
@@ -137,7 +142,7 @@ impl Table {
             return false;
         }
         let old = std::mem::replace(&mut self.slots, HugeBuffer::zeroed(len));
-        let shift = u64::BITS - len.ilog2();
+        self.shift = u64::BITS - len.ilog2();
         for slot in
             old.chunks(SLOTS_MIN).inspect(|_| yield_point()).flatten().filter(|it| it.len > 0)
         {
@@ -145,7 +150,7 @@ impl Table {
             if slot.len as usize > PREFIX + 1 {
                 hash = hash_rest(rest_of(slot, &self.long), hash);
             }
-            let mut at = (hash >> shift) as usize;
+            let mut at = (hash >> self.shift) as usize;
             while self.slots[at].len > 0 {
                 at = (at + 1) & (len - 1);
             }
@@ -195,10 +200,21 @@ impl Table {
     }
 }
 
-/// Keeps the first `len` bytes of a big-endian word.
-fn prefix_mask(len: usize) -> u128 {
-    let unused = 8 * (PREFIX - len.min(PREFIX)) as u32;
-    u128::MAX.checked_shl(unused).unwrap_or(0)
+/// The mask at `len` keeps the first `len` bytes of a big-endian word.
+static PREFIX_MASKS: [u128; PREFIX + 1] = {
+    let (mut masks, mut len) = ([0; PREFIX + 1], 1);
+    while len <= PREFIX {
+        masks[len] = u128::MAX << (8 * (PREFIX - len));
+        len += 1;
+    }
+    masks
+};
+
+fn prefetch(slot: &Slot) {
+    #[cfg(target_arch = "x86_64")]
+    safe_arch::prefetch_t0(slot);
+    #[cfg(not(target_arch = "x86_64"))]
+    std::hint::black_box(slot.len);
 }
 
 /// A 128-bit product folded to 64 bits, multiplied once more so that the high bits depend on all.

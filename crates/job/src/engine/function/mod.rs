@@ -238,6 +238,13 @@ impl Functions {
         }
     }
 
+    /// Whether a built-in map function feeds totals, so that the order of the input has no effect.
+    pub(crate) fn only_adds_up(&self) -> bool {
+        matches!(self.map, Map::Words | Map::Lines | Map::ExactLines | Map::Pairs)
+            && matches!(self.combine(), Combine::Sum | Combine::Count)
+            && self.combiner.is_none()
+    }
+
     /// True if all pairs must be in one part.
     #[must_use]
     pub fn needs_one_part(&self) -> bool {

@@ -14,5 +14,5 @@ pub use files::expand;
 pub(crate) use files::expand_with;
 pub use lines::LINE_BYTES_MAX;
 pub(crate) use lines::{LineReader, Lines, PADDING, without_return};
-pub(crate) use split::split_with;
 pub use split::{SplitSize, split};
+pub(crate) use split::{regroup, split_with};

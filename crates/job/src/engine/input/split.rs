@@ -77,6 +77,23 @@ pub(crate) fn split_with(
     splits
 }
 
+/// Joins splits of files into at most `count` splits of similar size, in any order.
+pub(crate) fn regroup(mut splits: Vec<Split>, count: u32) -> Vec<Split> {
+    let count = count.max(1) as usize;
+    if splits.len() <= count {
+        return splits;
+    }
+    splits.sort_by_cached_key(|split| std::cmp::Reverse(split.len()));
+    let mut groups = vec![(0, Split::default()); count];
+    for split in splits {
+        let smallest = groups.iter_mut().min_by_key(|(bytes, _)| *bytes);
+        let (bytes, group) = smallest.expect("there is a group");
+        *bytes += split.len();
+        group.ranges.extend(split.ranges);
+    }
+    groups.into_iter().map(|(_, group)| group).collect()
+}
+
 fn range(file: &InputFile, bytes: Range<u64>) -> SplitRange {
     SplitRange { file: file.clone(), bytes }
 }
@@ -94,6 +111,14 @@ mod tests {
         let range = |r: &SplitRange| format!("{}[{}..{}]", r.file.name, r.bytes.start, r.bytes.end);
         let ranges = |split: &Split| split.ranges.iter().map(range).collect::<Vec<_>>().join(" ");
         splits.iter().map(ranges).collect()
+    }
+
+    #[test]
+    fn regrouped_splits_have_similar_sizes_and_all_ranges() {
+        let files = [file("a", 2), file("b", 9), file("c", 4), file("d", 4)];
+        let splits = split(&files, SplitSize::File);
+        assert_eq!(show(&regroup(splits.clone(), 2)), ["b[0..9]", "c[0..4] d[0..4] a[0..2]"]);
+        assert_eq!(regroup(splits.clone(), 4), splits);
     }
 
     #[test]
