@@ -8,6 +8,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::{self, LogFormat, NodeConfig};
+use crate::driver::NetworkThreads;
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
 use crate::restart::{self, restart};
@@ -50,7 +51,7 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     start_logging(&config)?;
     restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);
-    runtime(config.network_threads())?.block_on(async {
+    NetworkThreads::run(config.network_threads(), async {
         // Before the start, which may take long: without a handler the signal ends the process.
         spawn(
             Scope::Shared("the handler of SIGHUP"),
@@ -81,7 +82,7 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
             None => tracing::info!("stopped"),
         }
         Ok(ExitCode::SUCCESS)
-    })
+    })?
 }
 
 async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
@@ -120,19 +121,6 @@ async fn reload_on(mut signals: Signal, tls: Option<Tls>) {
         tracing::info!("SIGHUP: reading the certificates again");
         let _ = tokio::task::spawn_blocking(move || tls.reload()).await;
     }
-}
-
-/// Builds the runtime for connections.
-///
-/// A single thread uses the current-thread scheduler, which runs tasks in wakeup order. That
-/// batches better: all responses of a turn are buffered before their connection sends them. The
-/// multi-thread scheduler would run a connection as soon as its first response arrives.
-pub(crate) fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
-    let mut builder = match threads {
-        1 => tokio::runtime::Builder::new_current_thread(),
-        _ => tokio::runtime::Builder::new_multi_thread(),
-    };
-    builder.worker_threads(threads).enable_all().thread_name("net").build()
 }
 
 /// Sends log lines to standard error.

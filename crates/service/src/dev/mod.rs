@@ -25,9 +25,10 @@ use self::proxy::Network;
 use self::supervisor::Supervisor;
 use self::topology::{RoundTrip, Topology};
 use crate::config::{self, Bootstrap, Member, NodeConfig};
+use crate::driver::NetworkThreads;
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
-use crate::serve::{StopSignals, runtime, start_logging};
+use crate::serve::{StopSignals, start_logging};
 use crate::spawn::{Scope, spawn};
 use atoll_text::{note, show};
 
@@ -109,7 +110,7 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     let folder = args.data.as_deref().or(temporary.as_ref().map(tempfile::TempDir::path));
     let folder = folder.context("there is a data folder")?;
     start_logging(&defaults(&args.log_level())?)?;
-    runtime(NETWORK_THREADS)?.block_on(async {
+    NetworkThreads::run(NETWORK_THREADS, async {
         let mut signals = StopSignals::listen()?;
         let nodes = start_all(args, network.as_ref(), folder).await?;
         let ready = tokio::select! {
@@ -136,7 +137,7 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
         show!("stopping");
         nodes.stop_all().await;
         failure.map_or(Ok(ExitCode::SUCCESS), |why| bail!(why))
-    })
+    })?
 }
 
 /// Serves the console on the port after the nodes' ports, and returns its address. If that port is

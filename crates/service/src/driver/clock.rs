@@ -24,6 +24,11 @@ impl Clock {
         Time::ZERO.after(instant - self.start)
     }
 
+    /// The inverse of [`Self::at`]; `None` for a time that never comes.
+    pub(crate) fn instant(&self, time: Time) -> Option<Instant> {
+        self.start.checked_add(time.since(Time::ZERO))
+    }
+
     /// Wall-clock time; zero if the clock is before 1970.
     pub(crate) fn wall() -> Timestamp {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -2,7 +2,7 @@
 //!
 //! The data folder contains a file of `disk_reserve_bytes`. When free space runs low, the file is
 //! deleted to make space for writes in progress, and new data is rejected until the file fits
-//! again. The log thread checks before every commit, the maintenance thread periodically.
+//! again. The log thread checks before its commits, the maintenance thread periodically.
 
 use std::fs::File;
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! The input queues of a node's lanes.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use atoll_base::{Code, Failure, LaneId, NodeId, ShardId};
 use atoll_cluster::{CallerId, Descriptor, ShardRequest};
@@ -10,12 +10,12 @@ use atoll_replica::PeerMessage;
 use atoll_transport::link::Links;
 
 use super::mailbox::{Mailbox, Refused, Urgency};
+use super::scheduler::Scheduler;
 use crate::mutex::lock;
 
 /// The input queues of all lanes of a node.
-#[derive(Debug)]
 pub(crate) struct Lanes {
-    boxes: Vec<Mailbox<Input>>,
+    boxes: Vec<Arc<Scheduler>>,
     /// The nodes that share a shard with each lane.
     partners: Mutex<Vec<BTreeSet<NodeId>>>,
 }
@@ -23,7 +23,7 @@ pub(crate) struct Lanes {
 impl Lanes {
     /// Creates `count` queues, each for `queue_max` requests or messages.
     pub(crate) fn new(count: u16, queue_max: usize) -> Self {
-        let boxes: Vec<_> = (0..count.max(1)).map(|_| Mailbox::new(queue_max)).collect();
+        let boxes: Vec<_> = (0..count.max(1)).map(|_| Scheduler::new(queue_max)).collect();
         Self { partners: Mutex::new(vec![BTreeSet::new(); boxes.len()]), boxes }
     }
 
@@ -46,6 +46,10 @@ impl Lanes {
 
     /// The queue of one lane.
     pub(crate) fn mailbox(&self, lane: LaneId) -> &Mailbox<Input> {
+        &self.scheduler(lane).mailbox
+    }
+
+    pub(super) fn scheduler(&self, lane: LaneId) -> &Arc<Scheduler> {
         &self.boxes[usize::from(lane.0)]
     }
 
@@ -75,7 +79,7 @@ impl Lanes {
             let Some((_, requests)) = parts.into_iter().next() else { return Ok(()) };
             let weight = requests.len();
             let pushed =
-                self.mailbox(lane).try_push(Input::Requests(requests), weight, Urgency::Normal);
+                self.scheduler(lane).submit(Input::Requests(requests), weight, Urgency::Normal);
             return pushed.map_err(|refused| refusal(lane, refused));
         }
         for (lane, part) in &parts {
@@ -104,7 +108,7 @@ impl Lanes {
         for (lane, messages) in self.split(messages, |m| m.shard) {
             let weight = messages.len();
             let input = Input::Peer { from, messages };
-            if self.mailbox(lane).try_push(input, weight, Urgency::Urgent).is_err() {
+            if self.scheduler(lane).submit(input, weight, Urgency::Urgent).is_err() {
                 dropped += weight;
             }
         }
@@ -113,8 +117,8 @@ impl Lanes {
 
     /// Sends an input to every lane.
     pub(crate) fn broadcast(&self, input: impl Fn() -> Input) {
-        for mailbox in &self.boxes {
-            mailbox.push(input());
+        for lane in &self.boxes {
+            lane.mailbox.push(input());
         }
     }
 
@@ -130,12 +134,12 @@ impl Lanes {
 
     /// Wakes every lane without an input, so that it checks its request flags.
     pub(crate) fn nudge(&self) {
-        self.boxes.iter().for_each(Mailbox::nudge);
+        self.boxes.iter().for_each(|lane| lane.mailbox.nudge());
     }
 
     /// Rejects further inputs. Lanes exit after draining their queues.
     pub(crate) fn close(&self) {
-        self.boxes.iter().for_each(Mailbox::close);
+        self.boxes.iter().for_each(|lane| lane.mailbox.close());
     }
 }
 

@@ -72,19 +72,37 @@ impl<T> Mailbox<T> {
 
     /// Pushes an item that must not be lost, ignoring the limit. The producer must bound these.
     pub(crate) fn push(&self, item: T) {
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         if !state.is_closed {
-            self.add(state, item, 0);
+            state.add(item, 0);
+            self.notify(state);
         }
     }
 
-    /// Adds an item of this weight if there is space.
+    /// As [`Self::push`], for an item that may wait: it wakes nobody, and has no queueing time.
+    pub(crate) fn push_untimed(&self, item: T) {
+        let mut state = lock(&self.state);
+        if !state.is_closed {
+            state.items.push(item);
+        }
+    }
+
+    /// Starts the queueing time of the items from [`Self::push_untimed`].
+    pub(crate) fn start_timing(&self) {
+        let mut state = lock(&self.state);
+        if !state.items.is_empty() {
+            state.since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Adds an item of this weight if there is space. The caller must have it taken, at the latest
+    /// by [`Self::wake`].
     pub(crate) fn try_push(&self, item: T, weight: usize, urgency: Urgency) -> Result<(), Refused> {
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         match self.refusal(&state, weight, urgency) {
             Some(refused) => Err(refused),
             None => {
-                self.add(state, item, weight);
+                state.add(item, weight);
                 Ok(())
             }
         }
@@ -94,17 +112,15 @@ impl<T> Mailbox<T> {
     pub(crate) fn nudge(&self) {
         let mut state = lock(&self.state);
         state.is_nudged = true;
-        self.wake(state);
+        self.notify(state);
     }
 
-    fn add(&self, mut state: MutexGuard<'_, State<T>>, item: T, weight: usize) {
-        state.items.push(item);
-        state.weight += weight;
-        state.since.get_or_insert_with(Instant::now);
-        self.wake(state);
+    /// Wakes the consumer if it sleeps.
+    pub(crate) fn wake(&self) {
+        self.notify(lock(&self.state));
     }
 
-    fn wake(&self, mut state: MutexGuard<'_, State<T>>) {
+    fn notify(&self, mut state: MutexGuard<'_, State<T>>) {
         let was_asleep = std::mem::take(&mut state.is_asleep);
         drop(state);
         if was_asleep {
@@ -130,46 +146,92 @@ impl<T> Mailbox<T> {
         (waiting > 0 && waiting + weight > limit).then_some(Refused::Full { waiting, limit })
     }
 
+    /// Whether `take` would wait.
+    pub(crate) fn is_idle(&self) -> bool {
+        lock(&self.state).is_idle()
+    }
+
+    pub(crate) fn has_items(&self) -> bool {
+        !lock(&self.state).items.is_empty()
+    }
+
+    /// The weight of the queued items.
+    pub(crate) fn weight(&self) -> usize {
+        lock(&self.state).weight
+    }
+
     /// Swaps all items into `out`, which must be empty. Waits up to `timeout` for the first one.
     pub(crate) fn take(&self, out: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
         let end = timeout.map(|t| Instant::now() + t);
         let mut state = lock(&self.state);
         loop {
-            if let Some(taken) = state.take(out) {
-                return taken;
+            let is_nudged = std::mem::take(&mut state.is_nudged);
+            match state.take(out) {
+                Some(taken) => return taken,
+                None if state.is_closed => return Taken::Closed,
+                None if is_nudged => return Taken::Nudged,
+                None => {}
             }
-            state.is_asleep = true;
-            state = match end {
-                None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
-                Some(end) => {
-                    let left = end.saturating_duration_since(Instant::now());
-                    if left.is_zero() {
-                        state.is_asleep = false;
-                        return Taken::TimedOut;
-                    }
-                    self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
-                }
-            };
+            let left = end.map(|end| end.saturating_duration_since(Instant::now()));
+            if left == Some(Duration::ZERO) {
+                return Taken::TimedOut;
+            }
+            state = self.sleep(state, left);
         }
+    }
+
+    /// Takes the items, if there are any, in place of the consumer.
+    pub(crate) fn try_take(&self, out: &mut Vec<T>) -> Option<Taken> {
+        lock(&self.state).take(out)
+    }
+
+    /// Waits as `take` does, but takes nothing. Also returns when the consumer is woken.
+    pub(crate) fn wait(&self, timeout: Duration) {
+        let state = lock(&self.state);
+        if state.is_idle() {
+            drop(self.sleep(state, Some(timeout)));
+        }
+    }
+
+    fn sleep<'a>(
+        &self,
+        mut state: MutexGuard<'a, State<T>>,
+        timeout: Option<Duration>,
+    ) -> MutexGuard<'a, State<T>> {
+        state.is_asleep = true;
+        state = match timeout {
+            None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+            Some(left) => {
+                self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
+            }
+        };
+        state.is_asleep = false;
+        state
     }
 
     /// Rejects further pushes. Queued items can still be taken.
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.is_closed = true;
-        self.wake(state);
+        self.notify(state);
     }
 }
 
 impl<T> State<T> {
-    /// Swaps all items into `out`; `None` if the consumer has to wait.
+    fn add(&mut self, item: T, weight: usize) {
+        self.items.push(item);
+        self.weight += weight;
+        self.since.get_or_insert_with(Instant::now);
+    }
+
+    fn is_idle(&self) -> bool {
+        self.items.is_empty() && !self.is_nudged && !self.is_closed
+    }
+
+    /// Swaps all items into `out`; `None` if there are none.
     fn take(&mut self, out: &mut Vec<T>) -> Option<Taken> {
-        let is_nudged = std::mem::take(&mut self.is_nudged);
-        if self.items.is_empty() && self.is_closed {
-            return Some(Taken::Closed);
-        }
         if self.items.is_empty() {
-            return is_nudged.then_some(Taken::Nudged);
+            return None;
         }
         std::mem::swap(&mut self.items, out);
         self.weight = 0;

@@ -41,6 +41,8 @@ pub(crate) struct Metrics {
     pub(crate) engine_persist: Histogram,
     /// Turns of all lanes.
     pub(crate) turns: Counter,
+    /// Turns that a network thread ran.
+    pub(crate) inline_turns: Counter,
     /// Requests accepted.
     pub(crate) requests: Counter,
     /// Requests rejected on arrival.
@@ -116,6 +118,7 @@ impl Metrics {
             log_group: counts(r, "log_group_writes", "Writes in one group commit"),
             log_bytes: add(r, "log_bytes", "Bytes written to the log"),
             turns: add(r, "turns", "Turns of all lanes"),
+            inline_turns: add(r, "inline_turns", "Turns that a network thread ran"),
             requests: add(r, "requests", "Requests accepted"),
             requests_rejected: add(r, "requests_rejected", "Requests rejected on arrival"),
             byte_quota_refusals: refusals_by("bytes"),

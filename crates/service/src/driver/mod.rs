@@ -9,7 +9,10 @@
 //!                                      └──> maintenance thread ──> Persisted to lanes
 //! ```
 //!
-//! A lane is an OS thread that owns its replicas. The log has one thread, so the writes of all
+//! A lane owns its replicas and has a thread of its own. Under light load, the network thread that
+//! brings an input runs the turn instead ([`scheduler`]).
+//!
+//! The log has one thread, so the writes of all
 //! lanes share an fsync. Another thread persists the engine and checks disk space. All of them
 //! sleep when idle. Connections run on tokio, with one thread per two cores. Senders never block:
 //! they push into a [`mailbox`], or write as much as a link accepts immediately.
@@ -73,6 +76,7 @@ mod join;
 mod lanes;
 mod mailbox;
 mod metrics;
+mod network_threads;
 mod node;
 mod node_context;
 mod node_health;
@@ -84,6 +88,7 @@ mod replica_stats;
 mod request_budget;
 mod response_memory;
 mod response_router;
+mod scheduler;
 mod settle;
 mod snapshot_pacer;
 mod stream_stats;
@@ -98,6 +103,7 @@ pub(crate) use counts::{deprecated, described};
 pub(crate) use identity::replace_file;
 pub(crate) use in_sync::write_in_sync;
 pub(crate) use metrics::observe;
+pub(crate) use network_threads::NetworkThreads;
 pub(crate) use node::{Node, StartError};
 pub(crate) use node_context::{Caller, NodeContext, WatchCredit};
 pub(crate) use quotas::follow_quotas;

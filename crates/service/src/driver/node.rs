@@ -389,7 +389,6 @@ pub(super) fn ctx(
         // Each lane bounds its own writes in flight.
         log: Mailbox::new(usize::MAX),
         log_segment_bytes: config.wal_segment_bytes,
-        log_synced_at: std::time::Instant::now().into(),
         // One request per lane and one drop per keyspace at a time.
         maintenance: Mailbox::new(usize::MAX),
         unsettled: Reports::new(),

@@ -1,9 +1,9 @@
 //! State shared by the threads and tasks of one node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
@@ -46,8 +46,6 @@ pub(crate) struct NodeContext {
     pub(crate) links: Arc<Links>,
     pub(super) log: Mailbox<LogJob>,
     pub(super) log_segment_bytes: u64,
-    /// When the last write to the log became durable.
-    pub(super) log_synced_at: Mutex<Instant>,
     pub(super) maintenance: Mailbox<MaintenanceJob>,
     /// Abandoned transactions that lanes report.
     pub(super) unsettled: Reports,

@@ -23,6 +23,10 @@ impl Pause {
         self.resumed.notify_all();
     }
 
+    pub(super) fn is_on(&self) -> bool {
+        *lock(&self.is_paused)
+    }
+
     /// Blocks a lane's thread while the node is paused.
     pub(super) fn wait(&self) {
         let paused = lock(&self.is_paused);

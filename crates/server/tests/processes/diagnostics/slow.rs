@@ -105,6 +105,32 @@ async fn forwarded_request_is_listed_once_with_the_stages_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gets_of_one_client_run_inline_while_all_disks_are_slow() {
+    let cluster = start(3, &[]).await;
+    let data = cluster.client(LONG).await.keyspace("default");
+    data.put("read", "").await.unwrap();
+    cluster.all().for_each(|node| std::fs::write(switch(&cluster, node), "").unwrap());
+    let inline_turns = || crate::quiet::sum(&cluster, &[1, 2, 3], "atoll_inline_turns_total");
+    crate::harness::eventually("gets overtake a put, inline", LONG, async || {
+        let (before, mut gets) = (inline_turns()?, 0);
+        let read = async {
+            while data.get("read").await.is_ok() {
+                gets += 1;
+            }
+        };
+        tokio::select! {
+            put = data.put("written", "") => drop(put.unwrap()),
+            () = read => panic!("a get failed"),
+        }
+        let turns = inline_turns()? - before;
+        (gets >= 20 && turns >= 20)
+            .then_some(())
+            .ok_or(format!("{gets} gets, {turns} inline turns"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_sorted_range_shows_its_keys_and_what_it_read() {
     let cluster = Cluster::start(1, &["--slow-request-time=1ms"]).await;
     let caller = Caller::anonymous(&cluster.client_address(1));

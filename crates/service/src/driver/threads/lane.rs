@@ -1,4 +1,4 @@
-//! The thread of a lane.
+//! The turns of a lane, and the processing of their outputs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use atoll_base::LaneId;
 use atoll_cluster::scrub::ScrubResponse;
 use atoll_cluster::{CallerId, ResponseBody, ShardResponse};
-use atoll_node::{Lane, Output};
-use atoll_transport::fatal::AbortOnPanic;
+use atoll_node::{Input, Lane, Output};
 use atoll_wire::v1::StageTimes;
 
 use super::running::Running;
@@ -18,23 +17,43 @@ use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
+use crate::driver::scheduler::{Place, Turns};
 use crate::driver::work::{LogJob, MaintenanceJob};
 use crate::mutex::lock;
 
 /// Starts a thread that runs `lane` until its queue is closed and empty.
 pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("lane-{}-{id}", ctx.node);
-    Running::start(name, move || run(lane, id, &ctx))
+    let scheduler = ctx.lanes.scheduler(id).clone();
+    let timer = StageTimer::new(ctx.diagnostics.stage_time_min());
+    let (output, traffic) = Default::default();
+    let driver = LaneDriver { lane, id, ctx, output, traffic, timer, turned: None };
+    Running::start(name, move || scheduler.run(Box::new(driver)))
 }
 
-fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
-    let _guard = AbortOnPanic("a lane");
-    let (inputs, output) = (&mut Vec::new(), &mut Output::default());
-    let mut traffic = TrafficLog::default();
-    let mut timer = StageTimer::new(ctx.diagnostics.stage_time_min());
-    loop {
-        let timeout = lane.next_deadline().map(|at| at.since(ctx.now()));
-        let taken = ctx.lanes.mailbox(id).take(inputs, timeout);
+struct LaneDriver {
+    lane: Lane,
+    id: LaneId,
+    ctx: Arc<NodeContext>,
+    output: Output,
+    traffic: TrafficLog,
+    timer: StageTimer,
+    /// When the turn ended whose output is not processed yet, and how long it took.
+    turned: Option<(Instant, Duration)>,
+}
+
+impl Turns for LaneDriver {
+    fn deadline(&self) -> Option<Instant> {
+        self.ctx.clock.instant(self.lane.next_deadline()?)
+    }
+
+    fn is_paused(&self) -> bool {
+        self.ctx.pause.is_on()
+    }
+
+    fn run(&mut self, inputs: &mut Vec<Input>, taken: Taken) {
+        let Self { lane, ctx, output, traffic, timer, .. } = self;
+        let id = self.id;
         ctx.pause.wait();
         if ctx.raft_counts.is_requested(id) {
             // The Raft counters go last, because they wake the waiting scrape.
@@ -45,32 +64,43 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
         match taken {
             Taken::Items(waited) => observe(&ctx.metrics.queue, waited),
             Taken::TimedOut => {}
-            Taken::Nudged => continue,
-            Taken::Closed => return,
+            Taken::Nudged | Taken::Closed => return,
         }
         let began = Instant::now();
         let waited = if let Taken::Items(waited) = taken { waited } else { Duration::ZERO };
         traffic.on_inputs(inputs, began.checked_sub(waited).unwrap_or(began));
-        timer.on_inputs(inputs, waited, || *lock(&ctx.log_synced_at));
+        timer.on_inputs(inputs, waited, || *lock(&ctx.lanes.scheduler(id).written_at));
         let wall = Clock::wall();
-        lane.step(ctx.clock.now(), wall, inputs, output);
+        lane.step(ctx.clock.at(began), wall, inputs, output);
         let stepped = Instant::now();
         if lane.apply() {
             observe(&ctx.metrics.apply, stepped.elapsed());
         }
         lane.serve(output);
         let turned = Instant::now();
-        let took = turned - began;
-        observe(&ctx.metrics.lane_turn, took);
+        observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
-        if let Some(partners) = lane.take_partners() {
-            ctx.lanes.on_partners(id, partners, &ctx.links);
-        }
         traffic.on_responses(&output.answers, turned, wall);
-        complete_usage(&mut output.answers, &traffic, ctx);
-        let stages = timer.on_output(output, took, turned);
-        process_output(output, stages, id, ctx);
+        self.turned = Some((turned, turned - began));
+    }
+
+    fn send_output(&mut self, place: Place) {
+        let Some((turned, took)) = self.turned.take() else { return };
+        let Self { lane, ctx, output, .. } = self;
+        if place == Place::NetworkThread {
+            ctx.metrics.inline_turns.inc();
+        }
+        if let Some(partners) = lane.take_partners() {
+            ctx.lanes.on_partners(self.id, partners, &ctx.links);
+        }
+        complete_usage(&mut output.answers, &self.traffic, ctx);
+        let stages = self.timer.on_output(output, took, turned);
+        process_output(output, stages, self.id, ctx);
         observe(&ctx.metrics.lane_output, turned.elapsed());
+    }
+
+    fn awaits_log(&self) -> bool {
+        self.lane.awaits_log()
     }
 }
 

@@ -38,7 +38,7 @@ impl StageTimer {
     }
 
     /// Takes the inputs of a turn, of which the oldest has `waited`. `synced_at` returns when the
-    /// log thread has finished its last write.
+    /// log thread has finished the lane's last write.
     pub(super) fn on_inputs(
         &mut self,
         inputs: &[Input],

@@ -23,7 +23,6 @@ use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::work::LogJob;
-use crate::mutex::lock;
 
 /// Idle time before log maintenance runs.
 const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
@@ -31,10 +30,15 @@ const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
 /// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 
+/// The free space is checked before a write once so much time has passed, or so many bytes were
+/// written, since the last check.
+const CHECK_AFTER: Duration = Duration::from_millis(5);
+const CHECK_AFTER_BYTES: u64 = 64 << 10;
+
 /// Starts the thread, which runs until the queue is closed and empty.
 pub(crate) fn start(writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("log-{}", ctx.node);
-    let mut worker = Worker { ctx, writer, is_full: false, wrote: false };
+    let mut worker = Worker { ctx, writer, is_full: false, wrote: false, unchecked: None };
     Running::start(name, move || worker.run())
 }
 
@@ -45,6 +49,8 @@ struct Worker {
     is_full: bool,
     /// Something was written since the last maintenance.
     wrote: bool,
+    /// When the free space was last checked, and the bytes written since then.
+    unchecked: Option<(Instant, u64)>,
 }
 
 /// Writes that become durable together.
@@ -95,7 +101,13 @@ impl Worker {
     /// other error aborts the process, since the disk's contents are then unknown.
     fn commit(&mut self, group: Group) {
         loop {
-            self.ctx.check_disk_space();
+            let is_recent = |(at, bytes): (Instant, u64)| {
+                at.elapsed() < CHECK_AFTER && bytes < CHECK_AFTER_BYTES
+            };
+            if !self.unchecked.is_some_and(is_recent) {
+                self.ctx.check_disk_space();
+                self.unchecked = Some((Instant::now(), 0));
+            }
             let began = Instant::now();
             match self.writer.write(&group.batches) {
                 Ok(written) => return self.done(group, written, began.elapsed()),
@@ -111,7 +123,6 @@ impl Worker {
     }
 
     fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {
-        *lock(&self.ctx.log_synced_at) = Instant::now();
         let metrics = &self.ctx.metrics;
         observe(&metrics.log_write, took.saturating_sub(written.sync_time));
         observe(&metrics.fsync, written.sync_time);
@@ -119,6 +130,7 @@ impl Worker {
         metrics.log_segments.set(self.writer.segment_count() as i64);
         metrics.log_group.observe(group.lanes.len() as f64);
         self.wrote = true;
+        self.unchecked = self.unchecked.map(|(at, bytes)| (at, bytes + written.bytes));
         self.full(None);
         for (to, messages) in std::mem::take(&mut group.after) {
             self.ctx.links.send(to, messages);
@@ -152,7 +164,7 @@ impl Worker {
         {
             let count = batch.records.iter().filter(|r| is_entry(r)).count();
             let entries = entries.by_ref().take(count).collect();
-            self.ctx.lanes.mailbox(lane).push(Input::Written { ticket, entries });
+            self.ctx.lanes.scheduler(lane).on_written(Input::Written { ticket, entries });
         }
     }
 
