@@ -31,10 +31,13 @@ const ON_ALL_NODES: &Cells = &[
     (Watch, 1000),
     (Lock, 64),
 ];
-const PUTS_AND_GETS: &Cells = &[(Put, 64), (Put, 1000), (Get, 64), (Get, 1000)];
+const PUTS_AND_GETS: &Cells = &[(Put, 1), (Put, 64), (Put, 1000), (Get, 1), (Get, 64), (Get, 1000)];
 /// In the order that YCSB recommends: the workloads that insert come last.
 const YCSB: &Cells =
     &[(YcsbA, 64), (YcsbB, 64), (YcsbC, 64), (YcsbF, 64), (YcsbD, 64), (YcsbE, 64)];
+
+/// A new leader of Atoll counts its keys, which takes about 14 s for a million.
+const YCSB_SETTLE_SECONDS: u64 = 20;
 
 #[derive(clap::Args)]
 pub(crate) struct AllArgs {
@@ -75,8 +78,10 @@ impl AllArgs {
             all.extend(rows::run(messages::measure(binary, &self.nats, plan)).await?);
             all.extend(jobs::measure(binary, &self.duckdb, &text)?);
         }
-        let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, YCSB, &many).await?;
-        let ours = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &many).await?;
+        let mut ycsb = many.clone();
+        ycsb.settle = YCSB_SETTLE_SECONDS;
+        let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, YCSB, &ycsb).await?;
+        let ours = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &ycsb).await?;
         all.extend(compare(&ours, &theirs, ""));
         println!("{}\n{}\n{}", theirs.table(), ours.table(), comparison::table(&all)?);
         if let Some(path) = &self.plot {

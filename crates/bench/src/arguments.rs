@@ -26,6 +26,9 @@ pub(crate) struct PlanArgs {
     /// Seconds of load before the measurement begins.
     #[arg(long, global = true, default_value_t = 1.0)]
     warmup: f64,
+    /// Seconds without load after the servers' restart, for their work at startup.
+    #[arg(long, global = true, default_value_t = 0)]
+    pub(crate) settle: u64,
     /// Keys to load first; keys have 16 bytes.
     #[arg(long, global = true, default_value_t = 100_000)]
     pub(crate) keys: u64,
@@ -38,6 +41,10 @@ pub(crate) struct PlanArgs {
     /// Which servers the clients connect to.
     #[arg(long, global = true, value_enum, default_value_t = target::Route::All)]
     pub(crate) route: target::Route,
+    /// Also counts the servers' system calls. This needs `perf` and the right to trace, and slows
+    /// the servers down a little.
+    #[arg(long, global = true)]
+    pub(crate) system_calls: bool,
     /// The folder below which the servers keep their data, on the disk that is to be measured.
     #[arg(long, global = true, default_value = "target")]
     pub(crate) folder: PathBuf,

@@ -40,6 +40,7 @@ pub(crate) async fn measure<T: Target>(
     target.start(folder.path()).await?;
     let restart_seconds = begin.elapsed().as_secs_f64();
     memory.restarted = memory_of(target.servers())?;
+    tokio::time::sleep(Duration::from_secs(args.settle)).await;
 
     let connections = target.connect(args.connections, args.route).await?;
     let mut cells = Vec::new();
@@ -80,8 +81,9 @@ async fn cell<T: Target>(
     let window = Window { from, to: from + args.seconds(), rate: args.rate };
     let servers = target.servers();
     let load = load::run(connections, clients, operation, workload, window);
-    let (seen, cost) = tokio::join!(load, cost(servers, window));
-    let (seen, cost) = (seen?, cost?);
+    let (seen, cost, system_calls) =
+        tokio::join!(load, cost(servers, window), system_calls(servers, window, args));
+    let (seen, cost, system_calls) = (seen?, cost?, system_calls?);
     let count = seen.latencies.total();
     let per_operation = |cpu: Duration| cpu.as_secs_f64() * 1e6 / count.max(1) as f64;
     Ok(CellReport {
@@ -96,17 +98,20 @@ async fn cell<T: Target>(
         p99_us: seen.latencies.quantile(990).as_micros() as u64,
         server_cpu_us: per_operation(cost.servers),
         load_cpu_us: per_operation(cost.load),
+        context_switches: cost.context_switches as f64 / count.max(1) as f64,
+        system_calls: system_calls.map(|rate| rate * args.seconds / count.max(1) as f64),
         other_cores: cost.others(args.seconds),
         memory_bytes: memory_of(servers)?.into_iter().max().unwrap_or(0),
     })
 }
 
-/// CPU times within a window, or up to a moment.
+/// CPU times and the servers' context switches within a window, or up to a moment.
 #[derive(Clone, Copy)]
 struct Cost {
     servers: Duration,
     load: Duration,
     machine: Duration,
+    context_switches: u64,
 }
 
 impl Cost {
@@ -115,7 +120,12 @@ impl Cost {
         for server in servers {
             sum += server.cpu()?;
         }
-        Ok(Self { servers: sum, load: process::own_cpu()?, machine: process::machine_cpu()? })
+        Ok(Self {
+            servers: sum,
+            load: process::own_cpu()?,
+            machine: process::machine_cpu()?,
+            context_switches: servers.iter().map(Server::context_switches).sum(),
+        })
     }
 
     /// Cores that neither the servers nor the load kept busy, over `seconds`.
@@ -134,7 +144,18 @@ async fn cost(servers: &[Server], window: Window) -> Result<Cost> {
         servers: after.servers - before.servers,
         load: after.load - before.load,
         machine: after.machine - before.machine,
+        // The switches of a thread that has ended are missing.
+        context_switches: after.context_switches.saturating_sub(before.context_switches),
     })
+}
+
+/// System calls per second. The count ends before the load does, since `perf` takes time to start.
+async fn system_calls(servers: &[Server], window: Window, args: &PlanArgs) -> Result<Option<f64>> {
+    if !args.system_calls {
+        return Ok(None);
+    }
+    tokio::time::sleep_until(window.from.into()).await;
+    process::system_calls_per_second(servers, args.seconds().mul_f64(0.9)).await.map(Some)
 }
 
 fn memory_of(servers: &[Server]) -> Result<Vec<u64>> {

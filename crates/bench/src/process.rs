@@ -68,10 +68,35 @@ impl Server {
         threads.into_iter().flatten().flatten().filter_map(read).collect()
     }
 
+    /// Voluntary and involuntary context switches of its running threads.
+    pub(crate) fn context_switches(&self) -> u64 {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
+        let status = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("status")).ok();
+        threads.into_iter().flatten().flatten().filter_map(status).map(|it| switches_in(&it)).sum()
+    }
+
     /// Resident memory in bytes.
     pub(crate) fn memory_bytes(&self) -> Result<u64> {
         memory_bytes_of(self.child.id())
     }
+}
+
+fn switches_in(status: &str) -> u64 {
+    let counts = status.lines().filter_map(|line| line.split_once("voluntary_ctxt_switches:"));
+    counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum()
+}
+
+/// The system calls per second of all `servers` during the next `time`, counted by `perf`.
+pub(crate) async fn system_calls_per_second(servers: &[Server], time: Duration) -> Result<f64> {
+    let ids: Vec<String> = servers.iter().map(|it| it.child.id().to_string()).collect();
+    let mut perf = Command::new("perf");
+    perf.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", &ids.join(",")]);
+    perf.args(["--", "sleep", &time.as_secs_f64().to_string()]);
+    let output = tokio::task::spawn_blocking(move || perf.output()).await?;
+    let text = String::from_utf8(output.context("cannot start perf")?.stderr)?;
+    let count = text.lines().find_map(|line| line.split(',').next()?.parse::<u64>().ok());
+    let count = count.with_context(|| format!("perf counted no system calls: {text}"))?;
+    Ok(count as f64 / time.as_secs_f64())
 }
 
 /// Bytes that the whole machine has written to its disks. The counter of a process would count a
@@ -197,6 +222,12 @@ mod tests {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 10 0 0 0 31 11 0 0 20 0 1 0 5 6 7";
         assert_eq!(ticks_in(stat), Some(42));
         assert_eq!(ticks_in("7 (a"), None);
+    }
+
+    #[test]
+    fn both_kinds_of_context_switches_count() {
+        let status = "Pid:\t7\nvoluntary_ctxt_switches:\t40\nnonvoluntary_ctxt_switches:\t2\n";
+        assert_eq!(switches_in(status), 42);
     }
 
     #[test]

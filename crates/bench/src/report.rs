@@ -73,6 +73,12 @@ pub(crate) struct CellReport {
     pub(crate) server_cpu_us: f64,
     /// CPU time of the load generator per operation, microseconds.
     pub(crate) load_cpu_us: f64,
+    /// Context switches of all servers per operation.
+    #[serde(default)]
+    pub(crate) context_switches: f64,
+    /// System calls of all servers per operation, if they were counted.
+    #[serde(default)]
+    pub(crate) system_calls: Option<f64>,
     /// Cores that other programs kept busy meanwhile.
     pub(crate) other_cores: f64,
     /// Resident bytes of the largest server at the cell's end.
@@ -99,6 +105,8 @@ impl Report {
             "p50 us",
             "p99 us",
             "server CPU us/op",
+            "context switches/op",
+            "system calls/op",
             "load CPU us/op",
             "largest RSS MiB",
             "cores busy elsewhere",
@@ -112,6 +120,8 @@ impl Report {
                 cell.p50_us.to_string(),
                 cell.p99_us.to_string(),
                 format!("{:.1}", cell.server_cpu_us),
+                format!("{:.1}", cell.context_switches),
+                cell.system_calls.map(|calls| format!("{calls:.1}")).unwrap_or_default(),
                 format!("{:.1}", cell.load_cpu_us),
                 mebibytes(cell.memory_bytes),
                 format!("{:.2}", cell.other_cores),
@@ -232,6 +242,8 @@ mod tests {
             p99_us: 20,
             server_cpu_us,
             load_cpu_us: 1.0,
+            context_switches: 4.0,
+            system_calls: None,
             other_cores,
             memory_bytes: 1 << 20,
         };
