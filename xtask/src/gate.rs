@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{clients, dist, lint, long_tests, python, quick_tests, releases, torture};
+use crate::{clients, lint, long_tests, pgo, python, quick_tests, releases, torture};
 
 /// The name of a step, and the function that runs it in the workspace's root.
 pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -52,7 +52,7 @@ pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
 pub(crate) const DIST: Step = ("distribution build", |root| {
-    ensure!(dist::run(root)?, "a build or the training failed");
+    ensure!(pgo::run(root)?, "a build or the training failed");
     Ok(())
 });
 

@@ -6,12 +6,12 @@
 
 mod cargo;
 mod clients;
-mod dist;
 mod flags;
 mod gate;
 mod lint;
 mod long_tests;
 mod modules;
+mod pgo;
 mod python;
 mod quick_tests;
 mod releases;
