@@ -1,11 +1,13 @@
 """A temporary cluster for tests."""
 
 import atexit
+import importlib.metadata
 import os
 import re
 import shutil
 import subprocess
 import tempfile
+from contextlib import suppress
 from typing import Self
 
 from .blocking import Client, connect
@@ -56,9 +58,9 @@ def dev(nodes: int = 1, *, binary: str | os.PathLike[str] | None = None) -> DevC
     """Starts a cluster on free ports of this machine, and returns when it serves requests.
 
     Args:
-        binary: The program `atoll`; by default the one in ATOLL_BIN, or on the PATH.
+        binary: The program `atoll`; by default the one in ATOLL_BIN, in this package's wheel, or on the PATH.
     """
-    program = binary or os.environ.get("ATOLL_BIN") or shutil.which("atoll")
+    program = binary or os.environ.get("ATOLL_BIN") or _program_of_wheel() or shutil.which("atoll")
     if not program:
         raise FileNotFoundError("atoll.dev() needs the program `atoll`: put it on the PATH, or name it in ATOLL_BIN")
     with tempfile.TemporaryFile("w+") as log:
@@ -80,3 +82,12 @@ def dev(nodes: int = 1, *, binary: str | os.PathLike[str] | None = None) -> DevC
         cluster.close()
         log.seek(0)
         raise RuntimeError(f"`atoll dev` ended with code {process.returncode}: {log.read().strip()}")
+
+
+def _program_of_wheel() -> str | None:
+    """The program that was installed with this package. It is not on the PATH unless the environment is activated."""
+    with suppress(importlib.metadata.PackageNotFoundError):
+        for file in importlib.metadata.files("atoll") or ():
+            if file.name == "atoll":
+                return shutil.which(str(file.locate()))
+    return None

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{clients, lint, long_tests, pgo, python, quick_tests, releases, torture};
+use crate::{clients, dist, lint, long_tests, python, quick_tests, releases, torture};
 
 /// The name of a step, and the function that runs it in the workspace's root.
 pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -40,6 +40,7 @@ pub(crate) const WALK: Step = ("random walk of the consensus core", long_tests::
 pub(crate) const TORTURE: Step =
     ("torture of real processes", |root| torture::run(root, torture::Options::default()));
 pub(crate) const TEST_WHEEL: Step = ("tests of the Python package", python::test);
+pub(crate) const PACKAGES: Step = ("tarball, Debian package and wheel", dist::test);
 pub(crate) const UPGRADE: Step =
     ("rolling upgrade from the last release", releases::upgrade_from_last);
 
@@ -51,10 +52,6 @@ pub(crate) const INSTALL_CLIENTS: Step = ("installation of applications", client
 pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test);
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
-pub(crate) const DIST: Step = ("distribution build", |root| {
-    ensure!(pgo::run(root)?, "a build or the training failed");
-    Ok(())
-});
 
 /// `cargo x check`. It makes one build, and needs no git history.
 pub(crate) const CHECK: &[Step] =
@@ -67,7 +64,7 @@ const CI_FOREGROUND: &[Step] = &[BUILD_LONG_TESTS, LONG_TESTS, SIMULATE, WALK, T
 pub(crate) const CI_BACKGROUND: &[Step] =
     &[RELEASED_API, CLIPPY, MINIMAL_CLIENT, DOC, BUILD_WHEEL, BUILD_RELEASE];
 /// These need what the background has built.
-const CI_LAST: &[Step] = &[TEST_WHEEL, UPGRADE];
+const CI_LAST: &[Step] = &[TEST_WHEEL, PACKAGES, UPGRADE];
 
 /// `cargo x ci`: all checks that [`CHECK`] leaves out.
 pub(crate) fn ci(root: &Path) -> Result<()> {

@@ -36,7 +36,11 @@ fn report(findings: &[Finding]) -> Result<()> {
 pub(crate) fn python(root: &Path) -> Result<()> {
     run_if_available(root, "ruff", "format --check --no-cache")?;
     run_if_available(root, "ruff", "check --no-cache")?;
-    run_if_available(root, "mypy", "--strict --cache-dir=target/mypy examples python/atoll")
+    run_if_available(
+        root,
+        "mypy",
+        "--strict --cache-dir=target/mypy examples packaging python/atoll",
+    )
 }
 
 pub(crate) fn workflows(root: &Path) -> Result<()> {

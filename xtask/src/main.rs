@@ -6,6 +6,7 @@
 
 mod cargo;
 mod clients;
+mod dist;
 mod flags;
 mod gate;
 mod lint;
@@ -42,7 +43,8 @@ parts of `check` and `ci`:
   walk     one minute of the consensus core's random walk
   torture  real processes under load with kills, power loss, pauses and partitions:
            [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
-  python   the Python package: lints, its released API, its wheel and the tests of the wheel
+  python   the Python package: lints, its released API, its wheel and the tests of the wheel;
+           the examples of the manual; the packages of `dist`, from the builds of the tests
   last-release
            builds the binary of the last release for `upgrade`, unless it is there
   upgrade  a rolling upgrade from the last release, built from the repository's history
@@ -58,7 +60,10 @@ parts of `soak`:
 other tasks:
   background
            the steps that `ci` runs beside its tests, at the lowest priority
-  dist     the distribution build, with profile-guided optimization; takes some minutes
+  dist     the tarball, Debian package and wheel of a release, with checksums; takes half an hour:
+           [--binary FILE] packs this binary instead of a build with profile-guided optimization
+           [--wheel FILE] adds the binary to this wheel instead of an optimized build
+           [--out target/packages]
   help     this text";
 
 fn main() -> ExitCode {
@@ -80,6 +85,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
     use gate::*;
     let steps: &[Step] = match task {
         "soak" => return soak::run(root, arguments),
+        "dist" => return dist::run(root, arguments),
         "long" => return long_tests::run(root, arguments),
         "torture" => return torture::run(root, torture::Options::parse(arguments)?),
         "fuzz" => {
@@ -94,14 +100,13 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "doc" => &[DOC],
         "sim" => &[BUILD_LONG_TESTS, SIMULATE],
         "walk" => &[BUILD_LONG_TESTS, WALK],
-        "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL],
+        "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],
         "last-release" => &[BUILD_RELEASE],
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
         "clients" => &[INSTALL_CLIENTS, CLIENTS],
         "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
         "aging" => &[BUILD_LONG_TESTS, AGING],
         "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
-        "dist" => &[DIST],
         "help" | "--help" | "-h" => {
             println!("{HELP}");
             return Ok(());

@@ -1,4 +1,4 @@
-//! `cargo x dist`: the distribution build, with profile-guided optimization.
+//! The binary of `cargo x dist`, built with profile-guided optimization.
 //!
 //! Builds an instrumented server, benchmarks three of them for about a minute, and rebuilds with
 //! the profile. Code that the training misses is treated as cold, so it covers both protocols, few
@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cargo;
+use crate::cargo::{self, require};
 
 /// The training operations, for each protocol.
 const OPERATIONS: &str = "put,get,range,page,cas,watch,watch-shared,lock";
@@ -30,8 +30,8 @@ struct Paths {
     target: PathBuf,
 }
 
-/// Builds it; `false` when a build or the training failed.
-pub(crate) fn run(root: &Path) -> Result<bool> {
+/// Builds the binary and returns its path.
+pub(crate) fn build(root: &Path) -> Result<PathBuf> {
     let paths = Paths::find(root)?;
     let counts = paths.target.join("dist-counts");
     if counts.exists() {
@@ -42,27 +42,19 @@ pub(crate) fn run(root: &Path) -> Result<bool> {
     let counting = paths.target.join("dist-counting");
     println!("== instrumented build");
     let flag = format!("-Cprofile-generate={}", counts.display());
-    if !paths.build(&counting, &flag)? {
-        return Ok(false);
-    }
+    paths.build(&counting, &flag)?;
     println!("== the load generator");
     let load = ["build", "--release", "--locked", "--package", "atoll-bench"];
-    if !succeeded(&mut cargo::command(root, &load))? {
-        return Ok(false);
-    }
+    require(&mut cargo::command(root, &load))?;
     for protocol in PROTOCOLS {
         println!("== training: {protocol}");
-        if !paths.train(protocol, &paths.built(&counting), &counts)? {
-            return Ok(false);
-        }
+        paths.train(protocol, &paths.built(&counting), &counts)?;
     }
     paths.merge(&counts, &profile)?;
     println!("== optimized build");
-    if !paths.build(&paths.target, &format!("-Cprofile-use={}", profile.display()))? {
-        return Ok(false);
-    }
+    paths.build(&paths.target, &format!("-Cprofile-use={}", profile.display()))?;
     println!("{}", paths.built(&paths.target).display());
-    Ok(true)
+    Ok(paths.built(&paths.target))
 }
 
 impl Paths {
@@ -82,13 +74,13 @@ impl Paths {
     }
 
     /// Builds the server below a target folder.
-    fn build(&self, target: &Path, flag: &str) -> Result<bool> {
+    fn build(&self, target: &Path, flag: &str) -> Result<()> {
         let args = ["build", "--profile", "dist", "--locked", "--package", SERVER];
         let mut command = cargo::command(&self.root, &args);
         command.args(["--target", &self.host]).arg("--target-dir").arg(target);
         let given = std::env::var("RUSTFLAGS").unwrap_or_default();
         let flags: Vec<&str> = given.split_whitespace().chain([flag]).collect();
-        succeeded(command.env_remove("RUSTFLAGS").env(FLAGS, flags.join(FLAGS_BETWEEN)))
+        require(command.env_remove("RUSTFLAGS").env(FLAGS, flags.join(FLAGS_BETWEEN)))
     }
 
     /// The path of the resulting binary.
@@ -97,7 +89,7 @@ impl Paths {
     }
 
     /// Benchmarks an instrumented build, which writes its profile on exit.
-    fn train(&self, protocol: &str, server: &Path, counts: &Path) -> Result<bool> {
+    fn train(&self, protocol: &str, server: &Path, counts: &Path) -> Result<()> {
         let mut command = Command::new(self.target.join("release/atoll-bench"));
         command
             .current_dir(&self.root)
@@ -109,16 +101,12 @@ impl Paths {
             .arg(self.target.join("dist-training.json"))
             .args([protocol, "--binary"])
             .arg(server);
-        succeeded(&mut command)
+        require(&mut command)
     }
 
     fn merge(&self, counts: &Path, profile: &Path) -> Result<()> {
         let mut command = Command::new(&self.merger);
-        command.args(["merge", "--sparse", "--output"]).arg(profile).arg(counts);
-        if !succeeded(&mut command)? {
-            bail!("{} can't be merged", counts.display());
-        }
-        Ok(())
+        require(command.args(["merge", "--sparse", "--output"]).arg(profile).arg(counts))
     }
 }
 
@@ -129,11 +117,6 @@ fn host_in(version: &str) -> Option<&str> {
 fn stdout_of(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
     Ok(String::from_utf8(output.stdout)?)
-}
-
-fn succeeded(command: &mut Command) -> Result<bool> {
-    let status = command.status().with_context(|| format!("cannot start {command:?}"))?;
-    Ok(status.success())
 }
 
 #[cfg(test)]

@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::cargo::{command, require, target_folder};
 use crate::{long_tests, releases};
 
+const INSTALL: &str = "-m pip install --quiet --no-compile --disable-pip-version-check";
+
 /// Whether the machine can run the steps. In CI they fail instead of skipping.
-fn is_possible() -> bool {
+pub(crate) fn is_possible() -> bool {
     let check = "import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))";
     let output = Command::new("python3").args(["-c", check]).output();
     let is_possible =
@@ -27,25 +29,32 @@ pub(crate) fn build(root: &Path) -> Result<()> {
         return Ok(());
     }
     let (package, folder) = (root.join("python"), folder()?);
-    let (wheels, target) = (folder.join("wheels"), folder.join("target"));
-    require(Command::new("python3").args(["-m", "venv"]).arg(folder.join("venv")))?;
-    let install = "-m pip install --quiet --no-compile --disable-pip-version-check";
-    require(&mut python(root, &format!("{install} --requirement tests/requirements.txt"))?)?;
+    install(root, "--requirement tests/requirements.txt")?;
     for name in ["atoll", "pyspark_atoll"] {
         let check = format!("-m griffe check {name} --search python --against {}", releases::LAST);
         require(python(root, &check)?.current_dir(root))?;
     }
     require(&mut command(&package, &["fmt", "--check"]))?;
     let clippy = ["clippy", "--quiet", "--locked", "--all-targets", "--", "-D", "warnings"];
-    require(command(&package, &clippy).env("CARGO_TARGET_DIR", &target))?;
-    let mut maturin = python(root, "-m maturin build --quiet --profile=dev --out")?;
-    require(maturin.arg(&wheels).env("CARGO_TARGET_DIR", &target))?;
-    let wheel = format!("{install} --force-reinstall --no-index atoll --find-links");
-    require(python(root, &wheel)?.arg(&wheels))?;
+    require(command(&package, &clippy).env("CARGO_TARGET_DIR", folder.join("target")))?;
+    let wheel = build_wheel(root, "dev")?;
+    require(python(root, &format!("{INSTALL} --force-reinstall --no-index"))?.arg(wheel))?;
     require(&mut python(root, "generate.py --check")?)?;
     let mypy = "-m mypy --strict atoll pyspark_atoll benchmark.py generate.py ../examples";
     require(python(root, mypy)?.env("MYPY_CACHE_DIR", folder.join("mypy")))?;
     require(python(root, "-m mypy.stubtest atoll._native")?.current_dir(&folder))
+}
+
+/// Builds the wheel for a release, still without the binary `atoll`, and returns its path.
+pub(crate) fn build_optimized(root: &Path) -> Result<PathBuf> {
+    install(root, "maturin --constraint tests/requirements.txt")?;
+    build_wheel(root, "release")
+}
+
+/// The wheel that was last built with one of cargo's profiles.
+pub(crate) fn wheel_of(profile: &str) -> Result<PathBuf> {
+    let wheel = std::fs::read_dir(wheels(profile)?)?.next();
+    Ok(wheel.with_context(|| format!("no wheel was built with the profile {profile}"))??.path())
 }
 
 pub(crate) fn test(root: &Path) -> Result<()> {
@@ -67,6 +76,27 @@ fn pytest(root: &Path, selection: &str) -> Result<()> {
     // In the package's folder, Python would import the sources instead of the wheel.
     pytest.current_dir(root.join("python/tests"));
     require(pytest.env("ATOLL_BIN", long_tests::atoll()?))
+}
+
+/// Creates the environment unless it exists, and installs packages into it.
+fn install(root: &Path, packages: &str) -> Result<()> {
+    require(Command::new("python3").args(["-m", "venv"]).arg(folder()?.join("venv")))?;
+    require(&mut python(root, &format!("{INSTALL} {packages}"))?)
+}
+
+fn build_wheel(root: &Path, profile: &str) -> Result<PathBuf> {
+    let wheels = wheels(profile)?;
+    // An earlier wheel may have another version in its name.
+    if wheels.exists() {
+        std::fs::remove_dir_all(&wheels)?;
+    }
+    let mut maturin = python(root, &format!("-m maturin build --quiet --profile={profile} --out"))?;
+    require(maturin.arg(wheels).env("CARGO_TARGET_DIR", folder()?.join("target")))?;
+    wheel_of(profile)
+}
+
+fn wheels(profile: &str) -> Result<PathBuf> {
+    Ok(folder()?.join("wheels").join(profile))
 }
 
 /// `target/python`.
