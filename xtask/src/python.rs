@@ -58,7 +58,9 @@ pub(crate) fn wheel_of(profile: &str) -> Result<PathBuf> {
 }
 
 pub(crate) fn test(root: &Path) -> Result<()> {
-    pytest(root, "--ignore=test_spark.py")
+    pytest(root, "--ignore=test_spark.py --ignore=test_examples.py")?;
+    // The pages mostly wait for their clusters.
+    pytest(root, "test_examples.py --numprocesses=2")
 }
 
 /// The wheel's data source in a Spark cluster; needs Java.
