@@ -60,9 +60,17 @@ pub struct SimArgs {
     /// Trace lines to print before a failure
     #[arg(long, default_value_t = REPORT_LINES, conflicts_with = "trace")]
     lines: usize,
-    /// Print each event of every run
-    #[arg(long)]
-    trace: bool,
+    /// Print each event of every run, or draw one run as a timeline in FILE.html
+    ///
+    /// The file shows nodes, terms, messages and faults, and a browser opens it without a network.
+    /// With --seeds it shows the first seed that fails, or the first seed if all pass.
+    #[arg(long, value_name = "FILE.html", num_args = 0..=1, value_parser = parse_html_file)]
+    trace: Option<Option<PathBuf>>,
+    /// Run one Raft group step by step, and print its terms and logs
+    #[arg(long, value_name = "STEPS", long_help = raft_help(), conflicts_with_all = [
+        "seed", "seeds", "only", "nodes", "faults", "script", "steps", "jobs", "bug", "lines", "trace"
+    ])]
+    raft: Option<String>,
 }
 
 /// A leaderless shard with little else on its nodes, or one of the models.
@@ -121,6 +129,20 @@ fn parse_faults(text: &str) -> Result<Faults, String> {
     kinds.collect::<Result<_, _>>().map(Faults)
 }
 
+/// The suffix is required, so that a slip can't overwrite a script.
+fn parse_html_file(text: &str) -> Result<PathBuf, String> {
+    match text.ends_with(".html") {
+        true => Ok(text.into()),
+        false => Err("the name of the timeline's file must end with .html".to_owned()),
+    }
+}
+
+fn raft_help() -> String {
+    let example = "atoll sim --raft 'elect 1; put 1 x=1; send 1 to 2'";
+    let steps = atoll_sim::raft_steps::HELP;
+    format!("Run one Raft group step by step, and print its terms and logs\n\n{steps}\n\n{example}")
+}
+
 fn parse_injected_bug(text: &str) -> Result<ShellBug, String> {
     ShellBug::from_name(text).ok_or_else(|| {
         let known: Vec<&str> = ShellBug::ALL.iter().map(|bug| bug.name()).collect();
@@ -130,6 +152,12 @@ fn parse_injected_bug(text: &str) -> Result<ShellBug, String> {
 
 impl SimArgs {
     pub(crate) fn run(self) -> Result<Ended, Problem> {
+        if let Some(steps) = &self.raft {
+            for line in atoll_sim::raft_steps::run(steps).map_err(Problem::usage)? {
+                show!("{line}");
+            }
+            return Ok(Ended::Success);
+        }
         let seeds = self.seeds.clone().unwrap_or(self.seed..=self.seed);
         if let Some(component) = self.only {
             return Ok(component.run(seeds));
@@ -144,13 +172,26 @@ impl SimArgs {
             if !outcome.is_ok() {
                 failures += 1;
             }
-            if self.trace || !outcome.is_ok() {
+            if self.prints_events() || !outcome.is_ok() {
                 self.report(outcome, &options);
             }
         }
         summarize(outcomes.values());
         report_speed(outcomes.values(), took);
+        let drawn = outcomes.values().find(|it| !it.is_ok()).or(outcomes.values().next());
+        if let (Some(Some(path)), Some(outcome)) = (&self.trace, drawn) {
+            let until = format!(" --until {}", outcome.steps);
+            let command = self.command(outcome) + if outcome.is_unfinished { &until } else { "" };
+            let (page, _) = atoll_sim::draw(&options, outcome, &command);
+            std::fs::write(path, page).map_err(Problem::file("writing", path))?;
+            show!("timeline of seed {}: {}", outcome.seed, path.display());
+        }
         Ok(if failures == 0 { Ended::Success } else { Ended::BugFound })
+    }
+
+    /// Whether `--trace` has no file.
+    fn prints_events(&self) -> bool {
+        self.trace == Some(None)
     }
 
     /// The options shared by all runs.
@@ -175,12 +216,17 @@ impl SimArgs {
     /// Reruns a seed to print its trace and the command that replays it.
     fn report(&self, outcome: &Outcome, options: &Options) {
         let mut options = Options { seed: outcome.seed, ..options.clone() };
-        options.lines_max = if self.trace { usize::MAX } else { self.lines };
+        options.lines_max = if self.prints_events() { usize::MAX } else { self.lines };
         if options.lines_max > 0 {
             for line in atoll_sim::run(&options).lines {
                 show!("  {line}");
             }
         }
+        show!("replay: {} --trace --until {}", self.command(outcome), outcome.steps);
+    }
+
+    /// The command that runs only this seed.
+    fn command(&self, outcome: &Outcome) -> String {
         let mut again = format!("atoll sim --seed {}", outcome.seed);
         if let Some(nodes) = self.nodes {
             again.push_str(&format!(" --nodes {nodes}"));
@@ -196,7 +242,7 @@ impl SimArgs {
         if let Some(bug) = self.bug {
             again.push_str(&format!(" --inject-bug {}", bug.name()));
         }
-        show!("replay: {again} --trace --until {}", outcome.steps);
+        again
     }
 }
 

@@ -13,6 +13,7 @@ use atoll_replica::PeerMessage;
 
 use crate::network::{Connection, Network, Place};
 use crate::queue::EventQueue;
+use crate::timeline::{Delivery, Timeline};
 use crate::trace::Trace;
 use crate::traffic::{Traffic, bytes_of};
 
@@ -95,6 +96,8 @@ pub(crate) struct Fabric {
     pub(crate) queue: EventQueue<Event>,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
+    /// Only in a run that is drawn.
+    pub(crate) timeline: Option<Box<Timeline>>,
     pub(crate) traffic: Traffic,
     /// The bytes of snapshot chunks on links whose bandwidth is limited.
     pub(crate) chunk_bytes: u64,
@@ -109,6 +112,7 @@ impl Fabric {
             queue: EventQueue::default(),
             network,
             trace,
+            timeline: None,
             traffic: Traffic::default(),
             chunk_bytes: 0,
             broken: BTreeSet::new(),
@@ -156,7 +160,9 @@ impl Fabric {
         to: Place,
         packet: Packet,
     ) {
+        self.draw(from, to, first, &packet);
         if let Some(at) = again {
+            self.draw(from, to, again, &packet);
             self.queue.at(at, Event::Arrive { from, to, packet: packet.clone() });
         }
         if let Some(at) = first {
@@ -170,9 +176,23 @@ impl Fabric {
             return;
         }
         let now = self.now();
-        match self.network.stream(now, from, to) {
+        let arrives = self.network.stream(now, from, to);
+        self.draw(from, to, arrives, &packet);
+        match arrives {
             Some(at) => self.queue.at(at, Event::Arrive { from, to, packet }),
             None => self.break_stream(from, to, origin),
+        }
+    }
+
+    /// Adds a packet to the timeline, if the run has one.
+    fn draw(&mut self, from: Place, to: Place, arrives: Option<Time>, packet: &Packet) {
+        let Some(timeline) = &mut self.timeline else { return };
+        let delivery = Delivery { from, to, arrives, is_cut: self.network.is_cut(from, to) };
+        match packet {
+            Packet::Peer(all) => all.iter().for_each(|it| timeline.on_peer_message(delivery, it)),
+            Packet::Request { request, .. } => timeline.on_request(delivery, request),
+            Packet::Answer(answer) => timeline.on_response(delivery, answer),
+            _ => {}
         }
     }
 
@@ -212,6 +232,9 @@ impl Fabric {
     pub(crate) fn trace_line(&mut self, text: std::fmt::Arguments<'_>) {
         let now = self.now();
         self.trace.line(now, text);
+        if let Some(timeline) = &mut self.timeline {
+            timeline.on_line(text);
+        }
     }
 }
 

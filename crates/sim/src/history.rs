@@ -164,6 +164,11 @@ impl History {
         self.stamp
     }
 
+    /// The last stamp that was taken.
+    pub(crate) fn last_stamp(&self) -> Stamp {
+        self.stamp
+    }
+
     /// A client calls.
     pub fn call(
         &mut self,

@@ -9,6 +9,8 @@
 //! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard, and [`scale`] runs
 //! with hundreds of nodes. [`slow_move`] adds a replica behind a slow link.
 //!
+//! [`draw`] shows a run as a timeline in HTML, and [`raft_steps`] runs one Raft group step by step.
+//!
 //! # What is checked
 //!
 //! [`check`] has one file per property. [`shell_bug`] lists bugs that can be injected to test the
@@ -34,6 +36,8 @@ pub mod moment;
 pub mod network;
 pub mod options;
 pub mod queue;
+pub mod raft_steps;
+mod raft_text;
 mod regions;
 pub mod run;
 pub mod scale;
@@ -42,6 +46,7 @@ pub mod shape;
 mod shell;
 pub mod shell_bug;
 pub mod slow_move;
+mod timeline;
 pub mod trace;
 mod traffic;
 pub mod value;
@@ -50,6 +55,6 @@ mod world;
 pub use faults::FaultKind;
 pub use models::{cache, jobs, subjects, transactions};
 pub use options::Options;
-pub use run::{Outcome, run};
+pub use run::{Outcome, draw, run};
 pub use script::Script;
 pub use shell_bug::ShellBug;

@@ -14,6 +14,7 @@ use crate::history;
 use crate::mix::Focus;
 use crate::network::NetworkCounts;
 use crate::options::Options;
+use crate::timeline::{Interest, Timeline};
 use crate::world::World;
 
 /// The result of a run.
@@ -94,13 +95,42 @@ pub fn run(options: &Options) -> Outcome {
     run_with(options, Focus::Any).0
 }
 
+/// Repeats the run that ended with `outcome`, and draws it as a self-contained HTML page. The page
+/// shows `command` as the way to get it again. Also returns the outcome of the repeated run.
+///
+/// Of a long run the page keeps the part around the violation. Without a violation it keeps the
+/// start, or the end if the run is unfinished.
+#[must_use]
+pub fn draw(options: &Options, outcome: &Outcome, command: &str) -> (String, Outcome) {
+    let interest = match outcome.violation.as_ref().and_then(Violation::call) {
+        Some(stamp) => Interest::Call(stamp),
+        None if outcome.is_ok() => Interest::Start,
+        None => Interest::End,
+    };
+    let options = Options { seed: outcome.seed, lines_max: 0, ..options.clone() };
+    let mut timeline = Some(Box::new(Timeline::new(interest)));
+    let (again, _) = run_recorded(&options, Focus::Any, &mut timeline);
+    let timeline = timeline.expect("the run gives the timeline back");
+    let summary = format!("{again}, trace {:016x}", again.trace);
+    (timeline.page(command, &summary, again.violation.as_ref()), again)
+}
+
 /// Also returns the event counts of the leaderless shard.
 pub(crate) fn run_with(options: &Options, focus: Focus) -> (Outcome, BTreeMap<&'static str, u64>) {
+    run_recorded(options, focus, &mut None)
+}
+
+fn run_recorded(
+    options: &Options,
+    focus: Focus,
+    timeline: &mut Option<Box<Timeline>>,
+) -> (Outcome, BTreeMap<&'static str, u64>) {
     atoll_base::injected_bug::inject(options.injected_bug);
     atoll_base::cov_mark::start();
     let mut world = None;
     let mut go = || {
         let world = world.insert(World::new(options, focus));
+        world.fabric.timeline = timeline.take();
         let mut steps = 0;
         while world.step() {
             steps += 1;
@@ -117,6 +147,7 @@ pub(crate) fn run_with(options: &Options, focus: Focus) -> (Outcome, BTreeMap<&'
     if let Some(mut world) = world {
         counts = std::mem::take(&mut world.observer.leaderless.counts);
         counts.insert("crashes", world.crashes);
+        *timeline = world.fabric.timeline.take();
         describe(world, &mut outcome);
     }
     match finished {
@@ -154,4 +185,53 @@ fn describe(world: World, outcome: &mut Outcome) {
         network: world.fabric.network.counts(),
     };
     outcome.lines = world.fabric.trace.into_lines();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Script, ShellBug};
+
+    fn scripted(faults: &str) -> Options {
+        let settings = "set nodes 3\nset replicas 3\nset shards 1\nset duration-ms 1500\n\
+                        set election-ms 150\nnetwork calm\n";
+        let script = Script::read(&format!("{settings}{faults}")).unwrap();
+        Options { script: Some(script.into()), ..Options::new(1) }
+    }
+
+    #[test]
+    fn drawing_changes_nothing_and_gives_the_same_page_again() {
+        let faults = "at 300ms crash node 2 for 200ms\nat 600ms isolate node 3 for 400ms";
+        let options = Options { steps_max: 4_000, ..scripted(faults) };
+        let outcome = run(&options);
+        let (page, again) = draw(&options, &outcome, "atoll sim");
+        assert_eq!(format!("{again:?}"), format!("{outcome:?}"));
+        assert!(page == draw(&options, &outcome, "atoll sim").0, "the pages differ");
+        for record in [
+            r#",500000,"node 2: power loss"]"#,
+            r#",0,2,"down","#,
+            r#",0,3,"link cut to node 1, 2","#,
+            r#","leader",1,"#,
+            r#","node 3","cut","#,
+            r#","Election","Vote: "#,
+            r#""checker":null"#,
+        ] {
+            assert!(page.contains(record), "{record}");
+        }
+    }
+
+    #[test]
+    fn page_of_a_wrong_history_points_at_the_call() {
+        let options = scripted("at 300ms isolate leader of shard 2 for 1s");
+        let options = Options { shell_bug: Some(ShellBug::StaleReads), ..options };
+        let mut outcomes = (1..40).map(|seed| run(&Options { seed, ..options.clone() }));
+        let names_call = |it: &Outcome| it.violation.as_ref().and_then(Violation::call).is_some();
+        let outcome = outcomes.find(names_call).expect("a checker of histories finds the bug");
+        let (page, again) = draw(&options, &outcome, "atoll sim");
+        assert_eq!((again.trace, &again.violation), (outcome.trace, &outcome.violation));
+        let (_, rest) = page.split_once("\"call\":").unwrap();
+        let at = format!("[{},", rest.split_once(',').unwrap().0);
+        let mut requests = page.lines().filter(|line| line.contains(r#","client "#));
+        assert!(requests.any(|line| line.starts_with(&at)), "no call at {at}: {outcome}");
+    }
 }

@@ -9,6 +9,8 @@
 
 use std::fmt;
 
+use crate::history::Stamp;
+
 pub mod bank;
 pub mod bounds;
 pub mod cache;
@@ -55,6 +57,18 @@ impl Violation {
     /// A violation found by `checker`.
     pub fn new(checker: &'static str, what: impl Into<String>) -> Self {
         Self { checker, what: what.into() }
+    }
+
+    /// The stamp of the offending call, for the checkers that name one. They run long after it.
+    pub(crate) fn call(&self) -> Option<Stamp> {
+        let before = match self.checker {
+            "linearizability" | "revision order" | "no lies" => " at ",
+            "durability" if self.what.starts_with("lost: ") => " at ",
+            "lists" => "called: ",
+            _ => return None,
+        };
+        let (_, rest) = self.what.split_once(before)?;
+        rest.split([' ', ',']).next()?.parse().ok()
     }
 }
 

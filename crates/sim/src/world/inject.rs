@@ -87,7 +87,7 @@ impl World {
     fn inject(&mut self, i: usize, until: Time) {
         let planned = self.schedule.faults[i].clone();
         let now = self.fabric.now();
-        self.fabric.trace_line(format_args!("fault until {until:?}: {:?}", planned.fault));
+        self.fabric.trace.line(now, format_args!("fault until {until:?}: {:?}", planned.fault));
         let extra = until.since(now);
         match planned.fault {
             Fault::Partition { side } => {
@@ -148,6 +148,9 @@ impl World {
             Fault::Transfer { shard, to } => self.transfer_leader(shard, to),
         }
         self.fabric.queue.at(until, Event::EndFault(i));
+        if let Some(timeline) = &mut self.fabric.timeline {
+            timeline.on_fault(&planned.fault, until);
+        }
     }
 
     fn fill_disk(&self, node: NodeId, short_writes: u64) {
@@ -196,7 +199,7 @@ impl World {
 
     /// The node that `target` currently refers to.
     fn resolve(&mut self, target: Target) -> NodeId {
-        match target {
+        let node = match target {
             Target::Node(i) => self.nodes[i].id,
             Target::Actor => match self.actor {
                 Some(node) => node,
@@ -209,7 +212,11 @@ impl World {
                 let any = self.nodes[self.rng.below(self.nodes.len() as u64) as usize].id;
                 leader.unwrap_or(any)
             }
+        };
+        if let Some(timeline) = &mut self.fabric.timeline {
+            timeline.fault_target = Some(node);
         }
+        node
     }
 
     fn node(&mut self, target: Target) -> &mut SimNode {

@@ -26,6 +26,7 @@ pub(crate) mod node;
 mod notable;
 pub(crate) mod observer;
 mod phases;
+mod sampling;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -217,6 +218,9 @@ impl World {
             return false;
         };
         self.fabric.trace.begin_step();
+        if let Some(timeline) = &mut self.fabric.timeline {
+            timeline.begin_step(now);
+        }
         self.fabric.trace.fold(&[now.0]);
         match due {
             Due::Alarm(place) => self.turn(place),
@@ -243,6 +247,7 @@ impl World {
         if let Some(line) = errors::take_first() {
             self.on_error_line(&line);
         }
+        self.sample_for_timeline();
         if self.record.violation.is_some() {
             self.describe_replicas();
         }

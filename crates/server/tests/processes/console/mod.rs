@@ -6,4 +6,5 @@ mod login;
 mod outage;
 mod page;
 mod streams;
+mod timeline;
 mod usage;

@@ -1,0 +1,35 @@
+//! The page that `atoll sim --trace FILE.html` writes.
+
+use super::browser::{Browser, ENTER};
+use crate::cli::Shell;
+
+const FAILING: &[&str] = &["sim", "--seeds=1..3", "--nodes=3", "--inject-bug=ack-before-sync"];
+
+#[test]
+fn trace_prints_events_without_a_file_and_refuses_other_files() {
+    let folder = tempfile::tempdir().unwrap();
+    let sh = Shell { folder: folder.path(), endpoint: String::new() };
+    let printed = sh.run(&["sim", "--trace", "--until", "10"]).out;
+    assert!(String::from_utf8(printed).unwrap().contains("n1 boots"));
+    sh.fails(&["sim", "--trace", "script.txt"], 2, &["must end with .html"]);
+    sh.fails(&["sim", "--until=10", "--trace", "missing/run.html"], 6, &["missing/run.html"]);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn page_of_a_failed_seed_opens_at_the_violation() {
+    let folder = tempfile::tempdir().unwrap();
+    let sh = Shell { folder: folder.path(), endpoint: String::new() };
+    let (plain, drawn) = (sh.run(FAILING), sh.run(&[FAILING, &["--trace", "run.html"]].concat()));
+    assert_eq!((plain.code, drawn.code), (7, 7));
+    let added = drawn.out.strip_prefix(&plain.out[..]).expect("the same report");
+    assert!(added.starts_with(b"timeline of seed ") && added.ends_with(b": run.html\n"));
+
+    let Some(browser) = Browser::start().await else { return };
+    browser.open(&format!("file://{}", folder.path().join("run.html").display()));
+    browser.shows("#summary", "VIOLATION").await;
+    browser.shows("tr.violation.selected", "VIOLATION").await;
+    browser.press_on("#whole", ENTER).await;
+    browser.shows("#rows", "leader, term 1").await;
+    browser.shows("#rows", "VoteReply: Granted").await;
+}

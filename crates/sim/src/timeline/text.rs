@@ -1,0 +1,140 @@
+//! Messages and faults in words, and texts as JSON.
+
+use std::fmt::{self, Write};
+
+use atoll_base::{Failure, NodeId};
+use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_replica::{PeerBody, PeerMessage};
+use atoll_state_machine::{Command, Op};
+
+use crate::faults::{Damage, Direction, Fault, Reach};
+use crate::raft_text::{Kind, describe};
+use crate::value::decode_value;
+
+const TEXT_BYTES_MAX: usize = 240;
+
+pub(super) fn peer_message(message: &PeerMessage) -> (Kind, String) {
+    match &message.body {
+        PeerBody::Raft(it) => {
+            (Kind::of(&it.body), format!("{} (term {})", describe(&it.body), it.term))
+        }
+        PeerBody::Leaderless(it) => (Kind::Log, shorten(format_args!("{:?}", it.body))),
+        PeerBody::SnapshotPull { index, term, chunk } => {
+            (Kind::Snapshot, format!("SnapshotPull: chunk {chunk} of {index}/t{term}"))
+        }
+        PeerBody::SnapshotChunk { index, term, chunk, .. } => {
+            (Kind::Snapshot, format!("SnapshotChunk: chunk {chunk} of {index}/t{term}"))
+        }
+        PeerBody::DiskFull => (Kind::Other, "DiskFull".to_owned()),
+    }
+}
+
+pub(super) fn request(body: &RequestBody) -> String {
+    match body {
+        RequestBody::Command(Command { op: Op::Put(put), .. }) => {
+            shorten(format_args!("Put: {}", pair(&put.key, &put.value)))
+        }
+        RequestBody::Command(command) => shorten(format_args!("{:?}", command.op)),
+        other => shorten(format_args!("{other:?}")),
+    }
+}
+
+pub(super) fn response(body: &Result<ResponseBody, Failure>) -> String {
+    match body {
+        Ok(ResponseBody::Get { kv, revision, .. }) => {
+            let found = kv.as_ref().map_or("no key".to_owned(), |kv| pair(&kv.key, &kv.value));
+            shorten(format_args!("Ok: {found}, at revision {revision}"))
+        }
+        Ok(ResponseBody::Command(reply)) => shorten(format_args!("Ok: {reply:?}")),
+        Ok(other) => shorten(format_args!("Ok: {other:?}")),
+        Err(failure) => shorten(format_args!("Failed: {failure}")),
+    }
+}
+
+/// A value of the workload is shown as its number, as in the text of a violation.
+fn pair(key: &[u8], value: &[u8]) -> String {
+    match decode_value(value) {
+        Some((number, _)) => format!("\"{}\" = {number}", key.escape_ascii()),
+        None => format!("\"{}\" = \"{}\"", key.escape_ascii(), value.escape_ascii()),
+    }
+}
+
+/// `target` is the node that the fault has chosen, if it chooses one.
+pub(super) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
+    let what = match fault {
+        // Runs with a leaderless shard cut links themselves, and use this fault to heal them.
+        Fault::Partition { side: 0 } => "random links are cut".into(),
+        Fault::Partition { side } => {
+            let nodes = (0..u64::BITS).filter(|bit| side >> bit & 1 == 1);
+            let nodes: Vec<_> = nodes.map(|bit| (bit + 1).to_string()).collect();
+            format!("partition with nodes {} on one side", nodes.join(", "))
+        }
+        Fault::Isolate { clients: Reach::Open, .. } => "isolated".into(),
+        Fault::Isolate { clients: Reach::Closed, .. } => "isolated, also from clients".into(),
+        Fault::OneWay { direction: Direction::Outgoing, .. } => "can't send".into(),
+        Fault::OneWay { direction: Direction::Incoming, .. } => "can't receive".into(),
+        Fault::Ring => "partition: a ring".into(),
+        Fault::Bridge { middle } => format!("partition: only node {} reaches all", middle + 1),
+        Fault::SlowLink { extra, .. } => format!("links slower by {extra:?}"),
+        Fault::Storm => "messages are lost, repeated and reordered".into(),
+        Fault::Crash { damage: Damage::None, .. } => "power loss".into(),
+        Fault::Crash { damage, .. } => format!("power loss with {damage:?}"),
+        Fault::Rot { .. } => "a bit of the log flips".into(),
+        Fault::Blackout => "power loss of all nodes".into(),
+        Fault::Pause { .. } => "paused".into(),
+        Fault::WallJump { by_ms, .. } => format!("wall clock jumps by {by_ms}ms"),
+        Fault::DiskStall { extra, .. } => format!("syncs slower by {extra:?}"),
+        Fault::DiskFull { .. } => "disk full".into(),
+        Fault::SyncFails { .. } => "a sync fails".into(),
+        Fault::Transfer { to, .. } => format!("leadership transfer to node {}", to + 1),
+    };
+    match target {
+        Some(node) => format!("node {node}: {what}"),
+        None => what,
+    }
+}
+
+/// Formats the beginning of a text, and stops there.
+pub(super) fn shorten(text: fmt::Arguments<'_>) -> String {
+    struct Bounded(String);
+    impl Write for Bounded {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            let fits = text.floor_char_boundary(TEXT_BYTES_MAX - self.0.len());
+            self.0.push_str(&text[..fits]);
+            if fits == text.len() { Ok(()) } else { Err(fmt::Error) }
+        }
+    }
+    let mut bounded = Bounded(String::new());
+    if bounded.write_fmt(text).is_err() {
+        bounded.0.push('…');
+    }
+    bounded.0
+}
+
+/// A JSON string. It has no `<`, so it can't end the element that holds it.
+pub(super) struct Quoted<'a>(pub(super) &'a str);
+
+impl fmt::Display for Quoted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_char('"')?;
+        for c in self.0.chars() {
+            match c {
+                '"' | '\\' => write!(f, "\\{c}")?,
+                '<' | '\0'..' ' => write!(f, "\\u{:04x}", u32::from(c))?,
+                _ => f.write_char(c)?,
+            }
+        }
+        f.write_char('"')
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        let short = shorten(format_args!("x{}", "é".repeat(TEXT_BYTES_MAX)));
+        assert_eq!(short, format!("x{}…", "é".repeat(TEXT_BYTES_MAX / 2 - 1)));
+    }
+}
