@@ -7,7 +7,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -57,18 +57,20 @@ pub struct SimArgs {
     /// Inject a known bug to verify that the checkers detect it
     #[arg(long = "inject-bug", alias = "plant", value_parser = parse_injected_bug)]
     bug: Option<ShellBug>,
-    /// Trace lines to print before a failure
-    #[arg(long, default_value_t = REPORT_LINES, conflicts_with = "trace")]
-    lines: usize,
+    /// Trace lines to print before a failure [default: 40]
+    #[arg(long)]
+    lines: Option<usize>,
     /// Print each event of every run, or draw one run as a timeline in FILE.html
     ///
     /// The file shows nodes, terms, messages and faults, and a browser opens it without a network.
-    /// With --seeds it shows the first seed that fails, or the first seed if all pass.
+    /// With --seeds the command stops at the first seed that fails, and draws it. If all pass, it
+    /// draws the first seed.
     #[arg(long, value_name = "FILE.html", num_args = 0..=1, value_parser = parse_html_file)]
     trace: Option<Option<PathBuf>>,
     /// Run one Raft group step by step, and print its terms and logs
     #[arg(long, value_name = "STEPS", long_help = raft_help(), conflicts_with_all = [
-        "seed", "seeds", "only", "nodes", "faults", "script", "steps", "jobs", "bug", "lines", "trace"
+        "seed", "seeds", "only", "nodes", "faults", "script", "steps", "jobs", "bug", "lines",
+        "trace"
     ])]
     raft: Option<String>,
 }
@@ -162,9 +164,13 @@ impl SimArgs {
         if let Some(component) = self.only {
             return Ok(component.run(seeds));
         }
+        if self.prints_events() && self.lines.is_some() {
+            return Err(Problem::usage("--lines can't be used with --trace without a file"));
+        }
         let options = self.options()?;
+        let failures_max = if matches!(self.trace, Some(Some(_))) { 1 } else { FAILURES_MAX };
         let begun = Instant::now();
-        let outcomes = run_all(&options, &seeds, self.jobs);
+        let outcomes = run_all(&options, &seeds, self.jobs, failures_max);
         let took = begun.elapsed();
         let mut failures = 0;
         for outcome in outcomes.values() {
@@ -216,7 +222,8 @@ impl SimArgs {
     /// Reruns a seed to print its trace and the command that replays it.
     fn report(&self, outcome: &Outcome, options: &Options) {
         let mut options = Options { seed: outcome.seed, ..options.clone() };
-        options.lines_max = if self.prints_events() { usize::MAX } else { self.lines };
+        options.lines_max =
+            if self.prints_events() { usize::MAX } else { self.lines.unwrap_or(REPORT_LINES) };
         if options.lines_max > 0 {
             for line in atoll_sim::run(&options).lines {
                 show!("  {line}");
@@ -246,25 +253,32 @@ impl SimArgs {
     }
 }
 
-/// Runs the seeds on `jobs` threads. Stops early after `FAILURES_MAX` failures.
+/// Runs the seeds on `jobs` threads. Stops early after `failures_max` failures.
 fn run_all(
     options: &Options,
     seeds: &std::ops::RangeInclusive<u64>,
     jobs: u64,
+    failures_max: usize,
 ) -> BTreeMap<u64, Outcome> {
-    let next = AtomicU64::new(0);
+    let (next, failures) = (AtomicU64::new(0), AtomicUsize::new(0));
     let (sender, receiver) = mpsc::sync_channel::<Outcome>(1024);
     let total = seeds.end() - seeds.start() + 1;
     let progress = ProgressBar::new(total);
     std::thread::scope(|scope| {
         for _ in 0..jobs {
-            let (next, sender) = (&next, sender.clone());
+            let (next, failures, sender) = (&next, &failures, sender.clone());
             scope.spawn(move || {
                 let advance = |index| (index < total).then(|| index + 1);
                 while let Ok(index) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, advance)
                 {
                     let options = Options { seed: seeds.start() + index, ..options.clone() };
-                    if sender.send(atoll_sim::run(&options)).is_err() {
+                    let outcome = atoll_sim::run(&options);
+                    if !outcome.is_ok()
+                        && failures.fetch_add(1, Ordering::Relaxed) + 1 >= failures_max
+                    {
+                        next.store(total, Ordering::Relaxed);
+                    }
+                    if sender.send(outcome).is_err() {
                         return;
                     }
                 }
@@ -272,14 +286,9 @@ fn run_all(
         }
         drop(sender);
         let mut outcomes = BTreeMap::new();
-        let mut failures = 0;
         for outcome in receiver {
             progress.inc(1);
-            failures += usize::from(!outcome.is_ok());
             outcomes.insert(outcome.seed, outcome);
-            if failures >= FAILURES_MAX {
-                next.store(total, Ordering::Relaxed);
-            }
         }
         progress.finish_and_clear();
         outcomes

@@ -163,6 +163,13 @@ mod tests {
 
     /// The group asserts Raft's invariants after every input.
     #[test]
+    fn a_long_value_is_printed() {
+        let value = "v".repeat(66_000);
+        let lines = run(&format!("elect 1; put 1 x={value}")).unwrap();
+        assert!(lines.iter().any(|line| line.contains(&value)));
+    }
+
+    #[test]
     fn any_order_of_steps_leaves_a_group_that_converges() {
         for seed in 0..40 {
             let (mut rng, mut group) = (Rng::new(seed), Group::new(3));

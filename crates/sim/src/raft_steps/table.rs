@@ -32,7 +32,11 @@ pub(super) fn lines(replicas: &BTreeMap<NodeId, Replica>) -> Vec<String> {
     }
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
     let line = |row: &Vec<String>| {
-        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at)));
+        // A width in `format!` panics above 65,535.
+        let pad = |(at, cell): (usize, &String)| {
+            cell.clone() + &" ".repeat(width(at) - cell.chars().count())
+        };
+        let cells = row.iter().enumerate().map(pad);
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect()

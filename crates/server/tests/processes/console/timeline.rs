@@ -3,7 +3,7 @@
 use super::browser::{Browser, ENTER};
 use crate::cli::Shell;
 
-const FAILING: &[&str] = &["sim", "--seeds=1..3", "--nodes=3", "--inject-bug=ack-before-sync"];
+const FAILING: &[&str] = &["sim", "--nodes=3", "--inject-bug=ack-before-sync"];
 
 #[test]
 fn trace_prints_events_without_a_file_and_refuses_other_files() {
@@ -20,7 +20,13 @@ fn trace_prints_events_without_a_file_and_refuses_other_files() {
 async fn page_of_a_failed_seed_opens_at_the_violation() {
     let folder = tempfile::tempdir().unwrap();
     let sh = Shell { folder: folder.path(), endpoint: String::new() };
-    let (plain, drawn) = (sh.run(FAILING), sh.run(&[FAILING, &["--trace", "run.html"]].concat()));
+    let drawn = sh.run(&[FAILING, &["--seeds=1..50", "--trace", "run.html", "--lines=5"]].concat());
+    // The command stops at the first seed that fails.
+    let report = String::from_utf8_lossy(&drawn.out);
+    assert_eq!(report.matches("replay: ").count(), 1, "{report}");
+    let runs = report.lines().filter(|line| line.starts_with("seed ")).count();
+    let seeds = format!("--seeds=1..{}", runs + 1);
+    let plain = sh.run(&[FAILING, &[&seeds, "--lines=5"]].concat());
     assert_eq!((plain.code, drawn.code), (7, 7));
     let added = drawn.out.strip_prefix(&plain.out[..]).expect("the same report");
     assert!(added.starts_with(b"timeline of seed ") && added.ends_with(b": run.html\n"));
