@@ -34,13 +34,19 @@ def main() -> None:
     args.folder.mkdir(parents=True, exist_ok=True)
     version = subprocess.check_output([binary, "--version"], text=True).split()[-1]
     packages = [
-        write_wheel(binary, version, args.wheel, args.folder, level),
+        write_wheel(binary, python_version(version), args.wheel, args.folder, level),
         write_tarball(binary, version, args.folder, level),
         write_deb(binary, args.folder, level),
     ]
     sums = "".join(f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in packages)
     (args.folder / "SHA256SUMS").write_text(sums)
     print(*packages, sep="\n")
+
+
+def python_version(version: str) -> str:
+    """Spells a pre-release as the name of a wheel does (PEP 440): 0.3.0-rc.1 is 0.3.0rc1."""
+    labels = {"alpha": "a", "beta": "b", "rc": "rc", "dev": ".dev"}
+    return re.sub(r"-(alpha|beta|rc|dev)\.?(\d*)$", lambda it: labels[it[1]] + (it[2] or "0"), version)
 
 
 def write_wheel(binary: Path, version: str, source: Path, folder: Path, level: int) -> Path:

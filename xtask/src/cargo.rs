@@ -42,7 +42,7 @@ pub(crate) fn is_available(program: &str) -> bool {
 }
 
 /// Whether a program is installed.
-fn is_on_path(program: &str) -> bool {
+pub(crate) fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }

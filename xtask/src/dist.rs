@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{is_available, require, target_folder};
+use crate::cargo::{is_available, is_on_path, require, target_folder};
 use crate::{flags, long_tests, pgo, python};
 
 /// Builds the inputs that `arguments` don't name, and packs them.
@@ -18,6 +18,12 @@ pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
         |path: &str| Path::new(path).canonicalize().with_context(|| format!("cannot read {path}"));
     let (binary, wheel) = (binary.map(existing).transpose()?, wheel.map(existing).transpose()?);
     let folder = absolute(folder.map_or(target_folder()?.join("packages"), PathBuf::from))?;
+    for program in ["python3", "dpkg-deb", "objdump", "readelf"] {
+        ensure!(is_on_path(program), "packing needs {program}, which is not on the path");
+    }
+    if binary.is_none() {
+        pgo::check_tools(root)?;
+    }
     let wheel = wheel.map_or_else(|| python::build_optimized(root), Ok)?;
     let binary = binary.map_or_else(|| pgo::build(root), Ok)?;
     pack_and_check(root, &[&binary, &wheel], &folder)

@@ -30,6 +30,11 @@ struct Paths {
     target: PathBuf,
 }
 
+/// Fails if a program that [`build`] needs is missing.
+pub(crate) fn check_tools(root: &Path) -> Result<()> {
+    Paths::find(root).map(drop)
+}
+
 /// Builds the binary and returns its path.
 pub(crate) fn build(root: &Path) -> Result<PathBuf> {
     let paths = Paths::find(root)?;
