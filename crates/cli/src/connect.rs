@@ -138,6 +138,16 @@ impl EndpointArgs {
 
     pub(crate) async fn client_with(&self, options: Options) -> Result<Client, Problem> {
         let Context { endpoints, tls_dir, user, password_file, region } = self.resolve()?;
+        let advice = match (self.endpoints.is_empty(), &tls_dir) {
+            (true, _) if endpoints == [DEFAULT_ENDPOINT] => {
+                "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`"
+            }
+            (false, None) if self.context_name.is_none() => {
+                "; check the addresses; a cluster with TLS needs --tls-dir, because the current \
+                 context is not used with --endpoints or ATOLL_ENDPOINTS"
+            }
+            _ => "; check the addresses, and that the nodes are running",
+        };
         let tls = tls_dir.map(|dir| match self.as_node {
             true => {
                 let name = std::env::var("ATOLL_TLS_NODE_NAME");
@@ -161,7 +171,7 @@ impl EndpointArgs {
                 Options { timeout: TIMEOUT, connect_timeout: CONNECT_TIMEOUT, ..options }
             }
         };
-        builder.options(options).connect().await.map_err(explain)
+        builder.options(options).connect().await.map_err(|failure| explain(failure, advice))
     }
 }
 
@@ -192,13 +202,11 @@ fn password_of(user: &str, file: Option<PathBuf>) -> Result<Secret, Problem> {
 }
 
 /// Adds a hint to a connection error.
-fn explain(failure: Failure) -> Problem {
+fn explain(failure: Failure, advice: &str) -> Problem {
     match failure.code {
         Code::NotFound => Problem::usage(format!("--region: {}", failure.message)),
         Code::InvalidArgument => Problem::usage(format!("--endpoints: {}", failure.message)),
-        Code::Unreachable | Code::DeadlineExceeded => Problem::Failure(failure).with(
-            "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`",
-        ),
+        Code::Unreachable | Code::DeadlineExceeded => Problem::Failure(failure).with(advice),
         _ => Problem::Failure(failure),
     }
 }

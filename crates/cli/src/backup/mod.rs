@@ -11,7 +11,7 @@ use atoll_client::backup::{
     self, Backup, BackupError, Contents, Existing, Identity, Interrupted, KeyspaceContents,
     Progress, Recipient, Users,
 };
-use atoll_client::{Client, Keys};
+use atoll_client::{AuthMode, Client, Keys};
 use atoll_storage::objects::is_url;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
@@ -283,6 +283,7 @@ impl BackupArgs {
                     true => backup.restore_users().await?,
                     false => report(&bar, &backup.restore(existing, users).await?),
                 }
+                note_if_users_are_off(&client).await;
                 if let Some(name) = new_name {
                     note_roles(&client, &name).await;
                 }
@@ -301,9 +302,10 @@ fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
     warnings.iter().for_each(|warning| note!("{warning}"));
     let keys: u64 = keyspaces.iter().map(|saved| saved.keys).sum();
     let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
+    let count = counted(keyspaces.len() as u64, "keyspace");
     match keyspaces.iter().any(|saved| saved.counts_changes) {
-        true => note!("{} keyspaces: {state}", keyspaces.len()),
-        false => note!("{} keyspaces, {keys} keys: {state}", keyspaces.len()),
+        true => note!("{count}: {state}"),
+        false => note!("{count}, {}: {state}", counted(keys, "key")),
     }
     if is_encrypted && identities.is_empty() {
         note!(
@@ -311,6 +313,14 @@ fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
         );
     }
     Ok(())
+}
+
+/// A restore adds users, but does not enable them.
+async fn note_if_users_are_off(client: &Client) {
+    let has_users = client.newest_catalog().await.is_ok_and(|it| !it.auth().users.is_empty());
+    if has_users && matches!(client.auth_mode().await, Ok(AuthMode::Off)) {
+        note!("authentication is off in this cluster; `atoll auth enable` turns it on");
+    }
 }
 
 /// Drops what an interrupted restore has left.
@@ -345,11 +355,15 @@ fn report(bar: &ProgressBar, contents: &Contents) {
 
 fn report_contents(contents: &Contents) {
     for KeyspaceContents { name, keys, counts_changes, streams, .. } in &contents.keyspaces {
-        let keys = if *counts_changes { format!("{keys} changed") } else { keys.to_string() };
+        let keys = counted(*keys, if *counts_changes { "changed key" } else { "key" });
         match streams {
-            0 => note!("{name}: {keys} keys"),
-            _ => note!("{name}: {keys} keys, {streams} streams"),
+            0 => note!("{name}: {keys}"),
+            _ => note!("{name}: {keys}, {}", counted(*streams as u64, "stream")),
         }
     }
     contents.warnings.iter().for_each(|warning| note!("{warning}"));
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

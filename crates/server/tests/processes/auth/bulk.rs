@@ -16,9 +16,11 @@ async fn backup_needs_root_and_restores_users() {
     std::fs::write(source.folder().join("pw"), PASSWORD).expect("a file");
     let path = source.folder().join("monday").display().to_string();
     expect(&source, &format!("backup create {path} {APP}"), 3, "app").await;
-    expect(&source, &format!("backup create {path} {ROOT}"), 0, "default: 1 keys").await;
+    expect(&source, &format!("backup create {path} {ROOT}"), 0, "default: 1 key\n").await;
     expect(&target, &format!("backup restore {path}"), 0, "users and roles").await;
     expect(&target, &format!("backup restore {path} --replace"), 0, "roles: 0 of").await;
+    expect(&target, &format!("backup restore {path} --only-users"), 0, "authentication is off")
+        .await;
 
     log_in(&target, "root").await.set_auth_mode(AuthMode::On).await.expect("root is restored");
     let app = log_in(&target, "app").await.keyspace("default");
