@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import textwrap
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -64,6 +64,9 @@ def steps_of(text):
             steps.append(("file", block, name[1]))
         else:
             steps.append(("python", block, ANY_OUTPUT))
+    for kind, code, output in steps:
+        if kind == "shell" and "until Ctrl-C" in code:
+            assert output and not output.startswith(ANY_OUTPUT), f"show the first line that this prints:\n{code}"
     return steps
 
 
@@ -105,6 +108,10 @@ def read_until(child, end):
 def output_of(child, request):
     """Sends code to the shell or the interpreter. Each of them runs a whole page, so that variables last."""
     print(request, file=child.stdin, flush=True)
+    return result_of(child)
+
+
+def result_of(child):
     output, code = read_until(child, END).split(END)
     # An interactive shell reports a killed command with this one word.
     output = re.sub(r"(?m)^bash: line \d+: +\d+ Killed.*", "Killed", output)
@@ -114,10 +121,17 @@ def output_of(child, request):
 
 
 def run_in_shell(bash, command):
-    if "until Ctrl-C" in command:
-        # The command must still run after a second, and must end at the signal.
-        command = f"timeout --foreground --signal=INT 1 {command}[ $? = 124 ]\n"
-    return output_of(bash, f'{{ {command}}} </dev/null; echo "{END}$?"')
+    if "until Ctrl-C" not in command:
+        return output_of(bash, f'{{ {command}}} </dev/null; echo "{END}$?"')
+    # `timeout` exits with 124 only if the command was still running. SIGALRM ends its wait early.
+    command = f"(echo $BASHPID; exec timeout --foreground --signal=INT 30 {command}) </dev/null; [ $? = 124 ]"
+    print(f'{command}; echo "{END}$?"', file=bash.stdin, flush=True)
+    pid, first_line = int(bash.stdout.readline()), bash.stdout.readline()
+    if END in first_line:
+        return "[exit code 1]\n"
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGALRM)
+    return first_line + result_of(bash)
 
 
 @pytest.fixture(scope="module")
@@ -177,7 +191,7 @@ def run_steps(steps, home, variables):
         interpreter = [sys.executable, "-u", Path(__file__).with_name("interpreter.py"), END]
         python = None
         for kind, code, expected in steps:
-            if NEW_CLUSTER in code:
+            if NEW_CLUSTER in code and NEW_CLUSTER not in addresses:
                 addresses[NEW_CLUSTER] = stack.enter_context(atoll.dev()).endpoints[0]
             code = ADDRESS.sub(lambda address: addresses[address[0]], code)
             code = code.replace("s3://", f"s3://manual/{home.name}/")
@@ -229,6 +243,7 @@ def test_output_matches_except_for_wildcards():
         "```console\natoll get a\n```",
         "```sh\natoll get a --endpoints db1:7400\n```",
         "```sh\nsudo true\n```",
+        "```sh\natoll watch  # until Ctrl-C\n```",
     ],
 )
 def test_block_that_would_not_run_needs_a_mark(block):
@@ -238,7 +253,8 @@ def test_block_that_would_not_run_needs_a_mark(block):
 
 
 @pytest.mark.parametrize(
-    "block", ["sh\nfalse\ntrue", "sh\ntrue  # until Ctrl-C", "python\nfor _ in None:  # until Ctrl-C\n    pass"]
+    "block",
+    ["sh\nfalse\ntrue", "console\n$ true  # until Ctrl-C\nready", "python\nfor _ in None:  # until Ctrl-C\n    pass"],
 )
 def test_block_that_fails_is_reported(block, tmp_path):
     with pytest.raises(AssertionError, match=r"\[exit code 1\]"):
