@@ -302,10 +302,9 @@ fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
     warnings.iter().for_each(|warning| note!("{warning}"));
     let keys: u64 = keyspaces.iter().map(|saved| saved.keys).sum();
     let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
-    let count = counted(keyspaces.len() as u64, "keyspace");
     match keyspaces.iter().any(|saved| saved.counts_changes) {
-        true => note!("{count}: {state}"),
-        false => note!("{count}, {}: {state}", counted(keys, "key")),
+        true => note!("{} keyspaces: {state}", keyspaces.len()),
+        false => note!("{} keyspaces, {keys} keys: {state}", keyspaces.len()),
     }
     if is_encrypted && identities.is_empty() {
         note!(
@@ -355,15 +354,11 @@ fn report(bar: &ProgressBar, contents: &Contents) {
 
 fn report_contents(contents: &Contents) {
     for KeyspaceContents { name, keys, counts_changes, streams, .. } in &contents.keyspaces {
-        let keys = counted(*keys, if *counts_changes { "changed key" } else { "key" });
+        let keys = if *counts_changes { format!("{keys} changed") } else { keys.to_string() };
         match streams {
-            0 => note!("{name}: {keys}"),
-            _ => note!("{name}: {keys}, {}", counted(*streams as u64, "stream")),
+            0 => note!("{name}: {keys} keys"),
+            _ => note!("{name}: {keys} keys, {streams} streams"),
         }
     }
     contents.warnings.iter().for_each(|warning| note!("{warning}"));
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -309,7 +309,7 @@ async fn selected_keyspaces_are_restored_and_all_else_stays() {
 
     flip_a_bit(&Path::new(&path).join(format!("shard-{shard}")));
     restore("-k orders --as damaged", 6, "wrong checksum").await;
-    restore("-k audit,carts", 0, "audit: 1 key, 1 stream").await;
+    restore("-k audit,carts", 0, "audit: 1 keys, 1 streams").await;
     client.keyspace("audit").put("k", "newer").await.expect("a put");
     restore("-k audit --as audit-monday", 0, "restored without subjects").await;
     let catalog = client.newest_catalog().await.expect("the catalog");

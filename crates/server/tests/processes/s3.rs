@@ -179,7 +179,7 @@ async fn backup_in_a_bucket_survives_an_interrupted_upload() {
     setup.expect(create, 2, "is not empty").await;
     setup.expect("backup verify s3://lake/monday/", 0, "41 keys: complete").await;
 
-    setup.expect("backup restore s3://lake/monday --replace", 0, "40 keys, 1 stream").await;
+    setup.expect("backup restore s3://lake/monday --replace", 0, "40 keys, 1 streams").await;
     client.newest_catalog().await.unwrap();
     let pairs = client.keyspace("default").scan(Keys::all()).collect().await.unwrap();
     let is_intact = |key: &[u8], value: &[u8]| {

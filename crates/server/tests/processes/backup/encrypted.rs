@@ -44,7 +44,7 @@ async fn encrypted_backup_hides_its_data_and_needs_a_key_that_fits() {
     expect(&cluster, "backup create no --encrypt-to age1typo", 2, "not a valid public key").await;
     assert!(!cluster.folder().join("no").exists());
     let keys = format!("--encrypt-to {first} --encrypt-to public");
-    expect(&cluster, &format!("backup create locked {keys}"), 0, "orders: 1 key").await;
+    expect(&cluster, &format!("backup create locked {keys}"), 0, "orders: 1 keys").await;
     expect(&cluster, "backup create open", 0, "").await;
     cluster.kill_node(1);
     expect_local(&cluster, &format!("backup create offline {keys} --from-data node-1"), 0, "");
@@ -77,7 +77,7 @@ async fn encrypted_backup_hides_its_data_and_needs_a_key_that_fits() {
     assert_eq!(names(&client).await, before);
     for name in ["locked", "offline"] {
         let restore = format!("backup restore {name} --replace --identity other --identity first");
-        expect(&cluster, &restore, 0, "orders: 1 key, 1 stream").await;
+        expect(&cluster, &restore, 0, "orders: 1 keys, 1 streams").await;
         let client = cluster.client(LONG).await;
         assert!(content(&client, "orders").await == expected);
         let shards = client.describe_keyspace("orders").await.unwrap().shards;

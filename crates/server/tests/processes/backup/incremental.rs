@@ -113,7 +113,7 @@ async fn each_link_of_an_encrypted_chain_restores_what_it_saw() {
         let _ = client.drop_keyspace("old").await;
         let _ = client.drop_keyspace("new").await;
         let restore = format!("backup restore {link} --replace --identity key");
-        expect(&source, &restore, 0, "default: 0 keys, 1 stream").await;
+        expect(&source, &restore, 0, "default: 0 keys, 1 streams").await;
         assert!(everything(&source.client(LONG).await).await == *expected, "backup {link}");
     }
 
