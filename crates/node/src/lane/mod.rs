@@ -6,6 +6,7 @@ mod full_disks;
 pub(crate) mod inspect;
 mod keyspace_drops;
 mod leaderless;
+mod log_writes;
 mod maintenance;
 mod merge;
 mod primary_backup;
@@ -24,10 +25,11 @@ use atoll_base::{
 };
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Counters;
-use atoll_replica::{CoreWrite, PeerBody, PeerMessage};
-use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard, WrittenEntry};
+use atoll_replica::{PeerBody, PeerMessage};
+use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard};
 use state::{
-    BootstrapReplicas, FullDisks, KeyspaceDrops, LaneMaintenance, Reporting, Retirements, Splits,
+    BootstrapReplicas, FullDisks, InFlight, KeyspaceDrops, LaneMaintenance, Reporting, Retirements,
+    Splits,
 };
 
 use crate::config::LaneConfig;
@@ -41,12 +43,6 @@ use crate::records::Held;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::snapshot::state::Piece;
 use crate::turn::TurnContext;
-
-/// A log write that is not yet durable.
-struct InFlight {
-    ticket: LogWriteId,
-    writes: Vec<CoreWrite>,
-}
 
 /// Owns the replicas of its shards and steps them, a turn at a time.
 pub struct Lane {
@@ -247,17 +243,6 @@ impl Lane {
         ])
     }
 
-    /// Whether `Input::Written` needs a turn at once. If not, it may wait a few milliseconds for
-    /// the next turn: a follower's acknowledgement leaves with the write, and a leader needs its own
-    /// write only together with an acknowledgement.
-    #[must_use]
-    pub fn awaits_log(&self) -> bool {
-        let is_awaited = |write: &CoreWrite| {
-            self.replicas.get(&write.shard).is_none_or(|it| it.group.core().awaits_write())
-        };
-        self.in_flight.iter().any(|it| it.writes.is_empty() || it.writes.iter().any(is_awaited))
-    }
-
     /// Defers commit notices and gathers commands as if many shards were written, so that tests
     /// with few shards cover that.
     #[doc(hidden)]
@@ -403,31 +388,6 @@ impl Lane {
                 let text = format!("node {node} has no working replica of shard {shard}");
                 self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
             }
-        }
-    }
-
-    fn on_written(&mut self, ticket: LogWriteId, entries: &[WrittenEntry]) {
-        let done = self.in_flight.pop_front().expect("a completed write was issued");
-        assert_eq!(done.ticket, ticket, "log writes complete in order");
-        for entry in entries.iter().filter(|e| !self.retirements.is_gone(e.shard, ticket)) {
-            if let Some(replica) = self.replicas.get_mut(&entry.shard) {
-                replica.group.located(entry);
-            } else {
-                self.leaderless.located(entry);
-            }
-        }
-        for write in done.writes {
-            if self.retirements.is_gone(write.shard, ticket) {
-                continue;
-            }
-            if self.leaderless.is_here(write.shard) {
-                self.leaderless.written(write, &mut self.turn);
-                continue;
-            }
-            self.guarded(write.shard, |replica, turn| {
-                replica.group.written(turn.now, write, &mut turn.sink);
-                replica.drain_output(turn);
-            });
         }
     }
 

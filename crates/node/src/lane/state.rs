@@ -256,3 +256,9 @@ impl Retirements {
         self.gone.get(&shard).is_some_and(|last| ticket <= *last)
     }
 }
+
+/// A log write that is not yet durable.
+pub(crate) struct InFlight {
+    pub(crate) ticket: LogWriteId,
+    pub(crate) writes: Vec<atoll_replica::CoreWrite>,
+}
