@@ -161,7 +161,7 @@ pub(crate) struct Tally<'c, 't> {
 }
 
 impl Tally<'_, '_> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add(&mut self, key: Range<usize>, number: i64) -> Result<(), JobError> {
         self.batch[self.len] = self.owner.table.addition(self.padded, key, number);
         self.len += 1;

@@ -79,7 +79,7 @@ impl Table {
     }
 
     /// Describes the key `padded[key]`; [`PADDING`] more bytes must follow the text.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn addition(&self, padded: &[u8], key: Range<usize>, number: i64) -> Addition {
         let len = key.len();
         let word = padded[key.start..].first_chunk::<PREFIX>().expect("the text is padded");
