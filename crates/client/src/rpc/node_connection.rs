@@ -496,14 +496,18 @@ async fn probe_while_watching(shared: &Shared) -> Failure {
 
 async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
     let (mut batch, mut refused) = (Vec::new(), Vec::new());
+    let mut was_alone = false;
     loop {
         shared.take_queue(&mut batch);
         if batch.is_empty() {
             shared.wake.notified().await;
-            // Lets callers that are ready to run add to the batch.
-            tokio::task::yield_now().await;
+            // Lets callers that are ready to run add to the batch, at the cost of a system call.
+            if !was_alone || shared.lock().slots.calls() > 1 {
+                tokio::task::yield_now().await;
+            }
             continue;
         }
+        was_alone = shared.lock().slots.calls() <= 1;
         if let Err(failure) = calls.send(&mut batch, &mut refused).await {
             return failure;
         }
