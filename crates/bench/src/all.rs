@@ -38,6 +38,8 @@ const YCSB: &Cells =
 
 /// A new leader of Atoll counts its keys, which takes about 14 s for a million.
 const YCSB_SETTLE_SECONDS: u64 = 20;
+/// The caches are empty after the restart.
+const YCSB_WARMUP_SECONDS: f64 = 5.0;
 
 #[derive(clap::Args)]
 pub(crate) struct AllArgs {
@@ -79,7 +81,7 @@ impl AllArgs {
             all.extend(jobs::measure(binary, &self.duckdb, &text)?);
         }
         let mut ycsb = many.clone();
-        ycsb.settle = YCSB_SETTLE_SECONDS;
+        (ycsb.settle, ycsb.warmup) = (YCSB_SETTLE_SECONDS, YCSB_WARMUP_SECONDS);
         let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, YCSB, &ycsb).await?;
         let ours = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &ycsb).await?;
         all.extend(compare(&ours, &theirs, ""));

@@ -25,7 +25,7 @@ pub(crate) struct PlanArgs {
     pub(crate) seconds: f64,
     /// Seconds of load before the measurement begins.
     #[arg(long, global = true, default_value_t = 1.0)]
-    warmup: f64,
+    pub(crate) warmup: f64,
     /// Seconds without load after the servers' restart, for their work at startup.
     #[arg(long, global = true, default_value_t = 0)]
     pub(crate) settle: u64,
