@@ -117,7 +117,8 @@ pub fn run_local(
     let mut splits = functions.splits(job, &files, size);
     // Each task sorts and writes all keys of its table, so few tasks are cheaper. Small ones pay off
     // only where tasks are repeated.
-    if matches!(size, SplitSize::Slots(_)) && job.skip_bad == 0 && functions.only_adds_up() {
+    let may_regroup = matches!(size, SplitSize::Slots(_)) && job.skip_bad == 0 && !options.plain;
+    if may_regroup && functions.only_adds_up() {
         splits = regroup(splits, options.slots);
     }
     let result = run.tasks(&splits).and_then(|(done, paths)| {

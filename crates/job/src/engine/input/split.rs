@@ -77,21 +77,22 @@ pub(crate) fn split_with(
     splits
 }
 
-/// Joins splits of files into at most `count` splits of similar size, in any order.
-pub(crate) fn regroup(mut splits: Vec<Split>, count: u32) -> Vec<Split> {
-    let count = count.max(1) as usize;
-    if splits.len() <= count {
+/// Joins consecutive splits of files into at most `count` splits of similar size.
+pub(crate) fn regroup(splits: Vec<Split>, count: u32) -> Vec<Split> {
+    let count = count.max(1);
+    if splits.len() <= count as usize {
         return splits;
     }
-    splits.sort_by_cached_key(|split| std::cmp::Reverse(split.len()));
-    let mut groups = vec![(0, Split::default()); count];
+    let share = splits.iter().map(Split::len).sum::<u64>() / u64::from(count) + 1;
+    let (mut groups, mut start) = (vec![Split::default(); count as usize], 0);
     for split in splits {
-        let smallest = groups.iter_mut().min_by_key(|(bytes, _)| *bytes);
-        let (bytes, group) = smallest.expect("there is a group");
-        *bytes += split.len();
-        group.ranges.extend(split.ranges);
+        // A split goes to the group that holds its middle.
+        let group = (start + split.len() / 2) / share;
+        start += split.len();
+        groups[group as usize].ranges.extend(split.ranges);
     }
-    groups.into_iter().map(|(_, group)| group).collect()
+    groups.retain(|group| !group.ranges.is_empty());
+    groups
 }
 
 fn range(file: &InputFile, bytes: Range<u64>) -> SplitRange {
@@ -114,10 +115,10 @@ mod tests {
     }
 
     #[test]
-    fn regrouped_splits_have_similar_sizes_and_all_ranges() {
+    fn regrouped_splits_have_similar_sizes_and_keep_their_order() {
         let files = [file("a", 2), file("b", 9), file("c", 4), file("d", 4)];
         let splits = split(&files, SplitSize::File);
-        assert_eq!(show(&regroup(splits.clone(), 2)), ["b[0..9]", "c[0..4] d[0..4] a[0..2]"]);
+        assert_eq!(show(&regroup(splits.clone(), 2)), ["a[0..2] b[0..9]", "c[0..4] d[0..4]"]);
         assert_eq!(regroup(splits.clone(), 4), splits);
     }
 
