@@ -143,8 +143,9 @@ impl EndpointArgs {
                 "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`"
             }
             (false, None) if self.context_name.is_none() => {
-                "; check the addresses; a cluster with TLS needs --tls-dir, because the current \
-                 context is not used with --endpoints or ATOLL_ENDPOINTS"
+                "; check the addresses, and that the nodes or `atoll dev` are running; a cluster \
+                 with TLS needs --tls-dir, because the current context is not used with \
+                 --endpoints or ATOLL_ENDPOINTS"
             }
             _ => "; check the addresses, and that the nodes are running",
         };

@@ -43,7 +43,7 @@ fn arguments(sh: &Shell<'_>) {
     sh.text(&["delete", "-1"]);
     let before = Instant::now();
     let nobody = ["get", "a", "--endpoints=127.0.0.1:1"];
-    sh.fails(&nobody, 4, &["127.0.0.1:1", "--tls-dir", "--endpoints"]);
+    sh.fails(&nobody, 4, &["127.0.0.1:1", "atoll dev", "--tls-dir", "--endpoints"]);
     // It must fail before the default timeout of ten seconds.
     assert!(before.elapsed() < Duration::from_secs(8), "{:?}", before.elapsed());
     sh.fails(&["bench", "get", "-d", "0.1"], 2, &["no keys to read", "--fill"]);

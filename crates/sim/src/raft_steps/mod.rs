@@ -161,7 +161,6 @@ mod tests {
         }
     }
 
-    /// The group asserts Raft's invariants after every input.
     #[test]
     fn a_long_value_is_printed() {
         let value = "v".repeat(66_000);
@@ -169,6 +168,7 @@ mod tests {
         assert!(lines.iter().any(|line| line.contains(&value)));
     }
 
+    /// The group asserts Raft's invariants after every input.
     #[test]
     fn any_order_of_steps_leaves_a_group_that_converges() {
         for seed in 0..40 {
