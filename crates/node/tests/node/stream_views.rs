@@ -1,5 +1,7 @@
 //! What closes a view of streams, and what does not.
 
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
+
 use atoll_base::{ClusterFormat, Code, Failure, NodeId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
