@@ -167,7 +167,7 @@ impl Lane {
             && descriptor.parent.is_none()
             && descriptor.protocol != Protocol::Leaderless;
         let made = match (is_here, is_member) {
-            (false, false) => return,
+            (false, false) => return self.stop_waiting(&descriptor),
             (false, true) if descriptor.epoch == INITIAL_EPOCH => self.bootstrap(descriptor),
             (false, true) if is_witness_of_child(&descriptor, node) => self.bootstrap(descriptor),
             _ if self.waits_for_keys(&descriptor) => return,

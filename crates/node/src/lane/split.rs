@@ -142,6 +142,14 @@ impl Lane {
         }
     }
 
+    /// Forgets an older descriptor that waits for its keys, since this one omits the node. A replica
+    /// made from it would never learn of its removal.
+    pub(crate) fn stop_waiting(&mut self, descriptor: &Descriptor) {
+        if self.waiting.get(&descriptor.shard).is_some_and(|it| it.epoch < descriptor.epoch) {
+            self.waiting.remove(&descriptor.shard);
+        }
+    }
+
     /// Records that the shard holds its keys on this node, or returns the shard that does.
     fn claim_keys(&mut self, descriptor: &Descriptor) -> Result<Option<ShardId>, RecordsError> {
         self.write_engine();

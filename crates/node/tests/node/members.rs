@@ -1,6 +1,6 @@
 //! Membership changes: join, promotion, removal, retirement and rejoining.
 
-use atoll_base::{Code, Epoch, LogIndex, NodeId, ShardId};
+use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId};
 use atoll_cluster::plan::members;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_node::Maintenance;
@@ -372,4 +372,28 @@ fn leader_with_old_descriptor_keeps_removed_member_out() {
     cluster.run(SECOND);
     assert_eq!(cluster.settle(DATA), removed, "no configuration followed the removal");
     retire(&mut cluster, DATA, FOUR, removed);
+}
+
+#[test]
+fn replica_that_is_removed_while_it_waits_for_its_keys_is_never_created() {
+    for is_removed in [false, true] {
+        let mut cluster = Cluster::new(3, Maintenance::default());
+        let (node, template) = (NodeId(1), cluster.descriptor(DATA));
+        let describe = |cluster: &mut Cluster, shard, epoch, is_member: bool| {
+            let mut it = template.clone();
+            (it.shard, it.keyspace, it.epoch) = (shard, KeyspaceId(9), Epoch(epoch));
+            it.members.retain(|member| is_member || member.node != node);
+            cluster.describe(node, vec![it]);
+        };
+        let (holder, waiter) = (ShardId(50), ShardId(51));
+        describe(&mut cluster, holder, 2, true);
+        describe(&mut cluster, waiter, 3, true);
+        assert!(cluster.has_replica(node, holder) && !cluster.has_replica(node, waiter));
+        describe(&mut cluster, waiter, 4, !is_removed);
+        describe(&mut cluster, holder, 3, false);
+        let retire = RequestBody::Retire { epoch: Epoch(3), index: LogIndex(1) };
+        cluster.ask(node, holder, retire).unwrap();
+        describe(&mut cluster, holder, 3, false);
+        assert_eq!(cluster.has_replica(node, waiter), !is_removed);
+    }
 }
