@@ -117,6 +117,7 @@ impl Cut {
     }
 
     /// The shards that the next step asks.
+    #[cfg(feature = "backup")]
     pub(crate) fn shards(&self) -> &[NamedShard] {
         &self.shards
     }
