@@ -2,7 +2,8 @@
 //!
 //! Many producers push; one consumer drains the whole queue. The consumer sleeps while the queue is
 //! empty and only the first push wakes it, so an idle node uses no CPU and a busy one processes a
-//! batch per wakeup.
+//! batch per wakeup. `try_push` and `push_untimed` wake nobody: the scheduler of a lane decides
+//! which thread takes those items.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
