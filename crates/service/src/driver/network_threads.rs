@@ -10,10 +10,11 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -62,7 +63,8 @@ impl NetworkThreads {
             Arc::new(builder.worker_threads(threads).enable_all().thread_name("net").build()?);
         this.runtime.get_or_init(|| (Arc::downgrade(&runtime), runtime.handle().clone()));
         CURRENT.set(Some(this));
-        let mut main = pin!(main);
+        // The set polls `main` only when it was woken, and not again after each turn.
+        let mut main = FuturesUnordered::from_iter([main]);
         let mut after: Option<AfterTurn> = None;
         let mut permit = None;
         loop {
@@ -73,11 +75,11 @@ impl NetworkThreads {
                 }
                 match queue.poll_recv(cx) {
                     Poll::Ready(Some(queued)) => Poll::Ready(Err(queued)),
-                    _ => main.as_mut().poll(cx).map(Ok),
+                    _ => main.poll_next_unpin(cx).map(Ok),
                 }
             }));
             match next {
-                Ok(result) => return Ok(result),
+                Ok(result) => return Ok(result.expect("the set has one future")),
                 Err((turn, held)) => (after, permit) = (Some(turn()), Some(held)),
             }
         }
