@@ -126,20 +126,17 @@ impl Lane {
     pub(crate) fn waits_for_keys(&mut self, descriptor: &Descriptor) -> bool {
         let shard = descriptor.shard;
         match self.claim_keys(descriptor) {
-            Ok(None) => false,
+            Ok(None) => return false,
             Ok(Some(holder)) => {
                 atoll_base::cov_mark!("a replica waited for its keys");
                 tracing::debug!(shard = shard.0, holder = holder.0, "replica waits for its keys");
-                if self.waiting.get(&shard).is_none_or(|known| known.epoch < descriptor.epoch) {
-                    self.waiting.insert(shard, descriptor.clone());
-                }
-                true
             }
-            Err(error) => {
-                tracing::error!(shard = shard.0, %error, "ranges can't be compared");
-                true
-            }
+            Err(error) => tracing::error!(shard = shard.0, %error, "ranges can't be compared"),
         }
+        if self.waiting.get(&shard).is_none_or(|known| known.epoch < descriptor.epoch) {
+            self.waiting.insert(shard, descriptor.clone());
+        }
+        true
     }
 
     /// Forgets an older descriptor that waits for its keys, since this one omits the node. A replica

@@ -200,11 +200,10 @@ impl CatalogView {
         let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);
         state.in_sync_sent = state.catalog.clone();
         let jobs = state.catalog.keyspace(atoll_cluster::job::KEYSPACE).map(|at| at.record.id);
-        // Sent under the lock, so that an older one can't follow it.
+        // These inputs are sent under the lock, so that older ones can't follow them.
         if state.summary_sent.replace((format, jobs)) != Some((format, jobs)) {
             lanes.broadcast(|| Input::CatalogSummary { format, jobs });
         }
-        drop(state);
         if !in_sync.is_empty() {
             lanes.broadcast(|| Input::InSync(in_sync.clone()));
         }
@@ -215,6 +214,7 @@ impl CatalogView {
             let descriptors: Vec<Descriptor> = changed.into_values().collect();
             lanes.describe(&descriptors);
         }
+        drop(state);
         // Always notifies, since tasks also wait here for other catalog changes.
         self.readiness.send_modify(|r| {
             r.is_bootstrapped = is_bootstrapped;

@@ -144,7 +144,8 @@ fn process_output(
     }
     if !output.described.is_empty() {
         let described = std::mem::take(&mut output.described);
-        ctx.lanes.describe(&ctx.catalog.with(|catalog| catalog.with_newer(described)));
+        // Sent under the catalog's lock, so that they can't follow newer ones.
+        ctx.catalog.with(|catalog| ctx.lanes.describe(&catalog.with_newer(described)));
     }
     if !output.dropped.is_empty() {
         ctx.on_dropped(lane, std::mem::take(&mut output.dropped));
