@@ -56,6 +56,8 @@ fn merge(left: &mut Replica, right: &mut Replica, idle_entries: u64) {
     }
     assert!(matches!(run(left, Op::Merge(MergeOp::Absorb(absorb))), Reply::Reshaped { .. }));
     assert!(!StateMachine::is_stored(RIGHT, &left.engine).unwrap());
+    // A backup must notice that the streams of the right shard have arrived.
+    assert_eq!(left.state_machine.streams_changed_at(), left.state_machine.applied());
 }
 
 fn is_stale(reply: &Reply) -> bool {

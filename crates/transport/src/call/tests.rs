@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use atoll_api::stream_view::{ViewOp, ViewRequest, ViewResponse};
 use atoll_api::*;
 use atoll_base::{
     ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Role,
@@ -111,6 +112,7 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::KeepHistory { range: KeyRange::ALL, from: Revision(8) },
         RequestBody::AwaitResolved,
         RequestBody::History,
+        RequestBody::StreamView(Box::new(ViewRequest { id: 7, op: ViewOp::Open(KeyRange::ALL) })),
         RequestBody::ValidTokens,
         RequestBody::LeaseOwners { name: "m".into() },
         RequestBody::Quota(atoll_cluster::quota::QuotaRequest::Exempt),
@@ -348,6 +350,7 @@ fn answers() -> Vec<ResponseBody> {
     let event = |kind, previous| Event { revision: Revision(6), key: "k".into(), kind, previous };
     vec![
         ResponseBody::Command(Reply::Put { revision: Revision(2), previous: Some(kv("k")) }),
+        ResponseBody::StreamView(ViewResponse::Done),
         ResponseBody::Command(Reply::Delete {
             revision: Revision(2),
             deleted: 2,
