@@ -62,7 +62,8 @@ pub enum LoadData {
         messages: Vec<Message>,
     },
     /// All consumers of a stream, after its messages. They are loaded together because a work
-    /// stream removes the messages that all its existing consumers have acknowledged.
+    /// stream removes the messages that all its existing consumers have acknowledged. From cluster
+    /// format 4 on, a later one gives unacknowledged messages to consumers that have none yet.
     Consumers {
         /// The stream.
         stream: Bytes,

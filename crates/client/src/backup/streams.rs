@@ -18,9 +18,6 @@ use super::transfer::Backup;
 use super::{stream_rounds, stream_views};
 use crate::{Bytes, ClusterFormat, ConsumerPosition, KeyspaceId, LoadData, Retention, Snapshot};
 
-/// A restore loads the consumers of a stream in one request, which has at most 16 MiB by default.
-const UNACKNOWLEDGED_MAX: usize = 3_000_000;
-
 pub(super) struct StreamBackup<'a> {
     sources: StreamSources<'a>,
     copied: CopiedStreams,
@@ -49,23 +46,13 @@ impl<'a> StreamBackup<'a> {
         &self.sources.catalog
     }
 
-    /// Names the streams that the snapshot lacks, and those that a restore may refuse.
+    /// Names the streams that the snapshot lacks.
     pub(super) fn warnings(&self) -> Vec<String> {
         let warning = |it: &Partitions| {
             let name = it.stream.escape_ascii();
             format!("stream {name} is left out: it was created with partitions during the backup")
         };
-        let too_large = self.copied.iter().filter_map(|((keyspace, name), (saved, _))| {
-            let count: usize = saved.info.consumers.iter().map(|it| it.unacknowledged.len()).sum();
-            (count > UNACKNOWLEDGED_MAX).then(|| {
-                format!(
-                    "stream {} of keyspace {keyspace} has {count} unacknowledged messages; a \
-                     restore may refuse more than {UNACKNOWLEDGED_MAX}",
-                    name.escape_ascii()
-                )
-            })
-        });
-        self.sources.left_out.iter().map(warning).chain(too_large).collect()
+        self.sources.left_out.iter().map(warning).collect()
     }
 
     /// Completes the files of the partitioned streams of a keyspace.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_api::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
+use atoll_api::{ConsumerPosition, KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::catalog::StreamSubjects;
 use atoll_cluster::subjects::Pattern;
@@ -12,12 +12,16 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::keyspace::Keyspace;
+use crate::ClusterFormat;
 use crate::client::Client;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 
 /// Concurrent requests of a call that goes to every shard.
 const SHARDS_AT_ONCE: usize = 64;
+/// A consumer with more unacknowledged messages is loaded by a request of its own. At this limit,
+/// the request that all consumers of a stream share has about 1 MiB at most.
+const UNACKNOWLEDGED_SHARED_MAX: usize = 64;
 
 /// Fills a new strict keyspace faster than puts do, without history and watch events. Any other
 /// write to a shard ends its loading, and the shards must not be split or merged meanwhile.
@@ -164,7 +168,8 @@ impl Loader {
         self.revision
     }
 
-    /// Stores data of about 1 MiB. Of pairs with the same key the last one is kept.
+    /// Stores data of about 1 MiB. Of pairs with the same key the last one is kept. From cluster
+    /// format 4 on, the consumers of a stream may have any size.
     ///
     /// Cancel safe: a part may be stored, the lowest keys first. Repeating the call is harmless.
     ///
@@ -173,9 +178,12 @@ impl Loader {
     pub async fn load(&self, data: LoadData) -> Result<(), Failure> {
         match data {
             LoadData::Pairs(pairs) => self.load_pairs(pairs).await,
-            LoadData::Stream { ref stream, .. }
-            | LoadData::Messages { ref stream, .. }
-            | LoadData::Consumers { ref stream, .. } => self.send(&stream_home(stream), data).await,
+            LoadData::Consumers { stream, consumers } => {
+                self.load_consumers(stream, consumers).await
+            }
+            LoadData::Stream { ref stream, .. } | LoadData::Messages { ref stream, .. } => {
+                self.send(&stream_home(stream), data).await
+            }
         }
     }
 
@@ -201,6 +209,32 @@ impl Loader {
             let rest = pairs.split_off(pairs.partition_point(|pair| shard.contains(&pair.key)));
             self.send(&first, LoadData::Pairs(pairs)).await?;
             pairs = rest;
+        }
+        Ok(())
+    }
+
+    /// All consumers are created at once, since a stream may remove what its existing consumers have
+    /// acknowledged. One with many unacknowledged messages gets its cursor at the oldest of them, so
+    /// that the stream keeps them. A second request then sets its real position.
+    async fn load_consumers(
+        &self,
+        stream: Bytes,
+        mut consumers: Vec<ConsumerPosition>,
+    ) -> Result<(), Failure> {
+        let (home, mut positions) = (stream_home(&stream), Vec::new());
+        let can_split = self.keyspace.client().catalog().format() >= ClusterFormat::V4;
+        for consumer in &mut consumers {
+            if can_split && consumer.unacknowledged.len() > UNACKNOWLEDGED_SHARED_MAX {
+                let unacknowledged = std::mem::take(&mut consumer.unacknowledged);
+                let first = unacknowledged[0];
+                positions.push(ConsumerPosition { unacknowledged, ..consumer.clone() });
+                consumer.cursor = first;
+            }
+        }
+        self.send(&home, LoadData::Consumers { stream: stream.clone(), consumers }).await?;
+        for position in positions {
+            let (stream, consumers) = (stream.clone(), vec![position]);
+            self.send(&home, LoadData::Consumers { stream, consumers }).await?;
         }
         Ok(())
     }

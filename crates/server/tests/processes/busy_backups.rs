@@ -3,15 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use atoll_base::Timestamp;
 use atoll_client::backup::{Backup, Existing, Interrupted, Progress, Users};
 use atoll_client::pull::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start};
 use atoll_client::{
-    Bytes, Client, KeyspaceSpec, Message, NewMessage, NodeId, PutOp, Retention, Role, Stream,
-    StreamOptions,
+    Bytes, Client, ConsumerPosition, KeyspaceSpec, LoadData, Message, NewMessage, NodeId, PutOp,
+    Retention, Revision, Role, Stream, StreamOptions,
 };
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -205,6 +207,56 @@ async fn backup_ends_although_a_keyspace_is_replaced_in_every_attempt() {
     client.keyspace("default").delete("kept").await.unwrap();
     backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
     assert!(cluster.client(LONG).await.keyspace("default").get("kept").await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unacknowledged_messages_that_exceed_one_request_are_restored() {
+    // Such an offset has nine bytes, so 100 consumers with 1,200 of them have over 1 MiB.
+    const FIRST: u64 = 1 << 60;
+    let source = Cluster::start(1, &[]).await;
+    let (client, stream) = (source.client(LONG).await, Bytes::from("work"));
+    let options = StreamOptions { retention: Retention::Work, ..StreamOptions::default() };
+    let message = |offset| {
+        let NewMessage { subject, key, headers, body, .. } = NewMessage::default();
+        Message { offset, appended_at: Timestamp(1), subject, key, headers, body, delay_ms: 0 }
+    };
+    let position = |number| ConsumerPosition {
+        name: format!("c{number:02}").into(),
+        by_key: true,
+        tries: 3,
+        hold_ms: 0,
+        cursor: FIRST + 1300,
+        unacknowledged: (FIRST + number..).take(1200).collect(),
+    };
+    let consumers: Vec<_> = (0..100).map(position).collect();
+    let messages = (FIRST..FIRST + 1400).map(message).collect();
+    let loader = client.keyspace("default").loader(Revision(2)).await.unwrap();
+    for data in [
+        LoadData::Stream { stream: stream.clone(), options, first: FIRST },
+        LoadData::Messages { stream: stream.clone(), messages },
+        LoadData::Consumers { stream, consumers: consumers.clone() },
+    ] {
+        loader.load(data).await.unwrap();
+    }
+
+    let loaded = client.stream("work").info().await.unwrap().consumers;
+    assert!(loaded.into_iter().map(ConsumerPosition::from).eq(consumers));
+    let [saved, saved_again] = ["saved", "again"].map(|name| source.folder().join(name));
+    client.backup(&saved).create(Interrupted::Restart).await.unwrap();
+
+    let target = Cluster::start(1, &["--message-bytes-max=1MiB"]).await;
+    let client = target.client(LONG).await;
+    client.backup(&saved).restore(Existing::Refuse, Users::IntoNewCluster).await.unwrap();
+    client.backup(&saved_again).create(Interrupted::Restart).await.unwrap();
+    let positions = |folder: &Path| std::fs::read(folder.join("consumers-default")).unwrap();
+    assert!(positions(&saved) == positions(&saved_again), "the consumers have their positions");
+    let restored = client.stream("work");
+    // All consumers have acknowledged only the message before their cursor.
+    let kept: Vec<_> = (FIRST..FIRST + 1400).filter(|offset| *offset != FIRST + 1299).collect();
+    eventually("the acknowledged message is removed", LONG, async || {
+        (offsets(&restored).await == kept).then_some(()).ok_or(String::new())
+    })
+    .await;
 }
 
 /// The connections of the clients to a node.

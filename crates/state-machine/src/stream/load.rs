@@ -132,12 +132,15 @@ impl StreamTable {
     pub(crate) fn load_consumers(
         &mut self,
         name: &Bytes,
-        positions: Vec<ConsumerPosition>,
+        mut positions: Vec<ConsumerPosition>,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         let stream = self.live(name)?;
         if !stream.consumers.is_empty() {
-            return Ok(());
+            positions.retain(|position| stream.awaits(position));
+            if positions.is_empty() || step.counters.rules < FormatRules::Format4 {
+                return Ok(());
+            }
         }
         let is_upgraded = step.counters.rules >= FormatRules::Format3;
         let limit = CONSUMERS_MAX + if is_upgraded { PULL_CONSUMERS_MAX } else { 0 };
@@ -154,6 +157,7 @@ impl StreamTable {
             let consumer = consumer_at(name, &position, (stream, next), step)?;
             consumers.push((position.name, consumer));
         }
+        consumers.iter().for_each(|(replaced, _)| self.delete_consumer(name, replaced, step));
         let stream = self.live_mut(name)?;
         stream.consumers.extend(consumers);
         stream.skip_offsets(next);
@@ -168,6 +172,15 @@ impl StreamTable {
 }
 
 impl StreamState {
+    /// Whether the position has the unacknowledged messages of a consumer that was loaded without
+    /// them, and that nobody has used since.
+    fn awaits(&self, position: &ConsumerPosition) -> bool {
+        let is_unused =
+            |it: &Consumer| it.open().is_empty() && it.members().is_empty() && it.pull.is_none();
+        !position.unacknowledged.is_empty()
+            && self.consumers.get(&position.name).is_some_and(is_unused)
+    }
+
     /// Its open messages are due at once, unless they are delayed, and have all their deliveries.
     fn make_pull_consumer(
         &mut self,

@@ -45,10 +45,17 @@ fn messages(offsets: std::ops::Range<u64>) -> LoadData {
     LoadData::Messages { stream: "s".into(), messages: offsets.map(message).collect() }
 }
 
+fn position(name: &'static str, cursor: u64, open: &[u64]) -> ConsumerPosition {
+    let (name, unacknowledged) = (name.into(), open.to_vec());
+    ConsumerPosition { name, by_key: true, tries: 3, hold_ms: 0, cursor, unacknowledged }
+}
+
 fn consumers(cursor: u64, open: &[u64]) -> LoadData {
-    let (name, unacknowledged) = ("c".into(), open.to_vec());
-    let one = ConsumerPosition { name, by_key: true, tries: 3, hold_ms: 0, cursor, unacknowledged };
-    LoadData::Consumers { stream: "s".into(), consumers: vec![one] }
+    alone(position("c", cursor, open))
+}
+
+fn alone(position: ConsumerPosition) -> LoadData {
+    LoadData::Consumers { stream: "s".into(), consumers: vec![position] }
 }
 
 #[test]
@@ -114,6 +121,37 @@ fn loaded_work_stream_keeps_its_gaps() {
     assert_eq!((status.info.first, status.info.next, status.messages), (5, 20, 2));
     let since = |time| replica.state_machine.offset_since(&replica.engine, &name, Timestamp(time));
     assert_eq!([5, 10, 11].map(|time| since(time).unwrap()), [5, 6, 11]);
+}
+
+#[test]
+fn consumers_get_their_unacknowledged_messages_one_by_one_in_format_4() {
+    let mut replica = Replica::new(MachineLimits::default());
+    let positions = |replica: &Replica| -> Vec<ConsumerPosition> {
+        let info = replica.state_machine.stream_info(&"s".into()).unwrap();
+        info.consumers.into_iter().map(Into::into).collect()
+    };
+    let first = vec![position("c", 7, &[]), position("d", 6, &[])];
+    let wanted = [position("c", 14, &[7, 10]), position("d", 11, &[6, 9])];
+    let all = LoadData::Consumers { stream: "s".into(), consumers: first.clone() };
+    let mut blocks = vec![stream(), messages(5..12), all];
+    blocks.extend(wanted.clone().map(alone));
+    replica.run(50, Command::anonymous(Op::UpgradeRules));
+    for data in blocks.clone() {
+        assert_eq!(load(&mut replica, 100, data), None);
+    }
+    assert_eq!(positions(&replica), first, "format 3 ignores all but the first consumers");
+
+    replica.run(50, Command::anonymous(Op::UseFormat4Rules));
+    assert_eq!(load(&mut replica, 100, consumers(11, &[10, 7])), Some(Code::InvalidArgument));
+    // An interrupted restore repeats all blocks.
+    for data in blocks.iter().chain(&blocks).cloned().chain([alone(position("new", 9, &[7]))]) {
+        assert_eq!(load(&mut replica, 100, data), None);
+        replica.reopen();
+    }
+    assert_eq!(positions(&replica), wanted);
+    // Both consumers have acknowledged the messages 5 and 8.
+    let status = replica.state_machine.stream_status(&"s".into()).unwrap();
+    assert_eq!((status.info.first, status.info.next, status.messages), (6, 14, 5));
 }
 
 #[test]
