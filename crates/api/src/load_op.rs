@@ -63,7 +63,8 @@ pub enum LoadData {
     },
     /// All consumers of a stream, after its messages. They are loaded together because a work
     /// stream removes the messages that all its existing consumers have acknowledged. From cluster
-    /// format 4 on, a later one gives unacknowledged messages to consumers that have none yet.
+    /// format 4 on, a further `Consumers` replaces the position of a consumer that has no
+    /// unacknowledged messages.
     Consumers {
         /// The stream.
         stream: Bytes,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_api::{ConsumerPosition, KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
+use atoll_api::{ConsumerPosition, KeyValue, LoadData, LoadOp, MarkOp, Op, TxnOp, stream_home};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::catalog::StreamSubjects;
 use atoll_cluster::subjects::Pattern;
@@ -231,6 +231,11 @@ impl Loader {
                 consumer.cursor = first;
             }
         }
+        if !positions.is_empty() {
+            // The shard ignores second requests until it has the rules of format 4. Any command of
+            // that format gives it those rules, or is refused. A sweep has nothing else to do here.
+            self.command(&home, Op::Marks(MarkOp::Sweep { from: Bytes::new() })).await?;
+        }
         self.send(&home, LoadData::Consumers { stream: stream.clone(), consumers }).await?;
         for position in positions {
             let (stream, consumers) = (stream.clone(), vec![position]);
@@ -240,8 +245,11 @@ impl Loader {
     }
 
     async fn send(&self, key: &Bytes, data: LoadData) -> Result<(), Failure> {
+        self.command(key, Op::Load(LoadOp { revision: self.revision, data })).await
+    }
+
+    async fn command(&self, key: &Bytes, op: Op) -> Result<(), Failure> {
         let shard = Where::Key { keyspace: self.keyspace.target(), key };
-        let op = Op::Load(LoadOp { revision: self.revision, data });
         self.keyspace.inner().command(shard, op, self.keyspace.deadline()).await.map(drop)
     }
 }

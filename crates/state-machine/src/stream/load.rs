@@ -172,8 +172,8 @@ impl StreamTable {
 }
 
 impl StreamState {
-    /// Whether the position has the unacknowledged messages of a consumer that was loaded without
-    /// them, and that nobody has used since.
+    /// Whether the position has unacknowledged messages, while its consumer has none, has no
+    /// workers and is not a pull consumer.
     fn awaits(&self, position: &ConsumerPosition) -> bool {
         let is_unused =
             |it: &Consumer| it.open().is_empty() && it.members().is_empty() && it.pull.is_none();
