@@ -6,7 +6,8 @@
 //! not retry together. The first few redirects are followed at once.
 //!
 //! A budget keeps retries from amplifying an overload: a tenth of all requests, plus a small
-//! reserve. Retries beyond it use the maximum backoff. All retries end at the deadline.
+//! reserve. Retries beyond it use the maximum backoff, with jitter too. All retries end at the
+//! deadline.
 
 use std::time::Duration;
 
@@ -109,10 +110,8 @@ impl RetryPolicy {
         if redirected && attempts.redirected <= REDIRECTIONS_AT_ONCE {
             return Decision::Retry { wait: Duration::ZERO, target };
         }
-        let mut wait = match budget.withdraw() {
-            true => self.backoff(attempts.failed, rng),
-            false => self.backoff_max,
-        };
+        let full = if budget.withdraw() { self.backoff(attempts.failed) } else { self.backoff_max };
+        let mut wait = with_jitter(full, rng);
         if let Retry::After(asked) = failure.retry {
             wait = wait.max(asked);
         }
@@ -122,13 +121,17 @@ impl RetryPolicy {
         Decision::Retry { wait, target }
     }
 
-    /// Between half of and the full exponential wait of this attempt.
-    fn backoff(&self, failed: u32, rng: &mut Rng) -> Duration {
+    /// The exponential wait of this attempt, without jitter.
+    fn backoff(&self, failed: u32) -> Duration {
         let doublings = failed.saturating_sub(1).min(16);
-        let full = self.backoff_min.saturating_mul(1 << doublings).min(self.backoff_max);
-        let half = u64::try_from(full.as_nanos() / 2).unwrap_or(u64::MAX / 2);
-        Duration::from_nanos(half + rng.below(half + 1))
+        self.backoff_min.saturating_mul(1 << doublings).min(self.backoff_max)
     }
+}
+
+/// Between half of and the full wait.
+fn with_jitter(full: Duration, rng: &mut Rng) -> Duration {
+    let half = u64::try_from(full.as_nanos() / 2).unwrap_or(u64::MAX / 2);
+    Duration::from_nanos(half + rng.below(half + 1))
 }
 
 fn target(failure: &Failure) -> Target {
@@ -321,17 +324,20 @@ mod tests {
     #[test]
     fn without_budget_retries_are_slow_not_refused() {
         let mut case = Case::new();
-        let slow = RetryPolicy::default().backoff_max;
+        let backoff_max = RetryPolicy::default().backoff_max;
+        let slow = backoff_max / 2..=backoff_max;
         let waits = |case: &mut Case| {
             case.attempts = Attempts::NONE;
             waited(&case.decide(failure(Code::NoLeader), Repeatable::Always, LONG))
         };
         for _ in 0..RetryBudget::RESERVE {
-            assert!(waits(&mut case) < slow);
+            assert!(waits(&mut case) < *slow.start());
         }
-        assert_eq!(waits(&mut case), slow);
+        let first = waits(&mut case);
         case.budget.observe(10);
-        assert!(waits(&mut case) < slow);
-        assert_eq!(waits(&mut case), slow);
+        assert!(waits(&mut case) < *slow.start());
+        let second = waits(&mut case);
+        assert!(slow.contains(&first) && slow.contains(&second), "{first:?}, {second:?}");
+        assert_ne!(first, second, "callers that failed together don't retry together");
     }
 }
