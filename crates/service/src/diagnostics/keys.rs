@@ -4,7 +4,9 @@ use atoll_base::ShardId;
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::{Catalog, LeaderlessOp, RequestBody, StreamQuery};
 use atoll_state_machine::pull_op::PullOp;
-use atoll_state_machine::{Description, KeyEnd, LockOp, Op, StreamOp, Target, TxnOp, TxnStep};
+use atoll_state_machine::{
+    Command, Description, KeyEnd, LoadData, LockOp, Op, StreamOp, Target, TxnOp, TxnStep,
+};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
@@ -96,6 +98,9 @@ impl Summary {
         let read =
             |keys: Keys| Self { bytes: keys.start.len() as u64, keys: Some(keys), is_write: false };
         match body {
+            RequestBody::Command(Command { op: Op::Load(load), .. }) => {
+                Self::of_load(shard, &load.data)
+            }
             RequestBody::Command(command) => Self::of_command(shard, &command.op.describe()),
             // Gateways read this key to learn the shard's revision.
             RequestBody::Get { key, .. } if key[..] == [0] => Self::default(),
@@ -127,6 +132,29 @@ impl Summary {
             },
             _ => Self::default(),
         }
+    }
+
+    fn of_load(shard: ShardId, data: &LoadData) -> Self {
+        let (keys, bytes) = match data {
+            LoadData::Pairs(pairs) => (
+                pairs.first().map(|first| Keys::key(shard, &first.key)),
+                pairs.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum(),
+            ),
+            LoadData::Messages { stream, messages } => {
+                (Some(Keys::stream(shard, stream)), messages.iter().map(|it| it.cost()).sum())
+            }
+            LoadData::Consumers { stream, consumers } => (
+                Some(Keys::stream(shard, stream)),
+                consumers
+                    .iter()
+                    .map(|it| (it.name.len() + 8 * it.unacknowledged.len()) as u64)
+                    .sum(),
+            ),
+            LoadData::Stream { stream, .. } => {
+                (Some(Keys::stream(shard, stream)), stream.len() as u64)
+            }
+        };
+        Self { keys, is_write: true, bytes }
     }
 
     fn of_command(shard: ShardId, command: &Description<'_>) -> Self {
@@ -205,5 +233,26 @@ fn name_of_op(op: &Op) -> &'static str {
         Op::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. }) => "Ack",
         Op::Stream(_) => "Stream",
         _ => "Other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::Revision;
+    use atoll_state_machine::{KeyValue, LoadOp};
+
+    use super::*;
+
+    #[test]
+    fn load_has_its_first_key_and_its_size() {
+        let pair = |key: &'static str| KeyValue {
+            key: key.into(),
+            value: "value".into(),
+            ..KeyValue::default()
+        };
+        let data = LoadData::Pairs(vec![pair("a"), pair("b")]);
+        let load = Command::anonymous(Op::Load(LoadOp { revision: Revision(2), data }));
+        let summary = Summary::of(ShardId(2), &RequestBody::Command(load));
+        assert_eq!((summary.keys, summary.bytes), (Some(Keys::key(ShardId(2), &"a".into())), 12));
     }
 }
