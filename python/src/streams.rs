@@ -134,7 +134,7 @@ impl Stream {
     /// The fields of `atoll.StreamInfo`.
     fn info(&self) -> PyResult<Call> {
         self.0.call(|it| async move {
-            let StreamStatus { info, messages, .. } = it.status().await?;
+            let (StreamStatus { info, messages, .. }, _) = it.counts().await?;
             let StreamOptions { retention, max_age_ms, max_bytes, max_messages } = info.options;
             let consumer =
                 |it: ConsumerInfo| (it.name, it.waiting, it.held, it.failures, it.workers);
@@ -160,7 +160,7 @@ impl Stream {
     }
 
     fn count(&self) -> PyResult<Call> {
-        self.0.call(|it| async move { Ok(it.status().await?.messages) })
+        self.0.call(|it| async move { Ok(it.counts().await?.0.messages) })
     }
 
     fn redrive(&self, limit: Option<u64>) -> PyResult<Call> {

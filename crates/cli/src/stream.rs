@@ -186,7 +186,7 @@ impl StreamArgs {
             StreamCommand::Consume(args) => return args.run().await,
             StreamCommand::Info(at) => {
                 let stream = at.stream().await?;
-                let (total, partitions) = stream.status_with_partitions().await?;
+                let (total, partitions) = stream.counts().await?;
                 let (subjects, encoding) = (stream.subjects(), at.text.encoding());
                 match at.data.format() {
                     Format::Json => {

@@ -25,6 +25,8 @@ pub enum StreamQuery {
     Info {
         /// The stream.
         stream: Bytes,
+        /// Leaves out the offsets of unacknowledged messages. Older nodes send them anyway.
+        counts_only: bool,
     },
     /// The names of the shard's streams.
     List,
@@ -75,7 +77,7 @@ impl StreamQuery {
             Self::Messages(MessagesQuery { stream, .. })
             | Self::Deliveries { stream, .. }
             | Self::Pull { stream, .. }
-            | Self::Info { stream } => Some(stream),
+            | Self::Info { stream, .. } => Some(stream),
             Self::List | Self::Targets(_) => None,
         }
     }

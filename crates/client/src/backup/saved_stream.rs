@@ -37,7 +37,7 @@ impl SavedStream {
         expected: u64,
     ) -> Result<Self, Failure> {
         if format < ClusterFormat::V3 {
-            let (info, pull) = (stream.own_status().await?.info, Vec::new());
+            let (info, pull) = (stream.own_status(false).await?.info, Vec::new());
             return Ok(Self {
                 info,
                 extras: None,
@@ -49,11 +49,11 @@ impl SavedStream {
         }
         let pull = stream.pull_consumers(Bytes::new(), expected);
         let (mut status, described, mut pull) =
-            tokio::try_join!(stream.own_status(), stream.describe(), pull)?;
+            tokio::try_join!(stream.own_status(false), stream.describe(), pull)?;
         if described.consumers != expected || pull.len() as u64 != expected {
             // In this order, a consumer that expires meanwhile is not taken for one of workers.
             pull = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
-            status = stream.own_status().await?;
+            status = stream.own_status(false).await?;
         }
         Ok(Self::new(status.info, described, pull))
     }

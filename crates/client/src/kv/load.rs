@@ -232,8 +232,8 @@ impl Loader {
             }
         }
         if !positions.is_empty() {
-            // The shard ignores second requests until it has the rules of format 4. Any command of
-            // that format gives it those rules, or is refused. A sweep has nothing else to do here.
+            // A shard ignores the later requests until it has the rules of format 4. A sweep gives
+            // it those rules or is refused, and a new shard has no marks to remove.
             self.command(&home, Op::Marks(MarkOp::Sweep { from: Bytes::new() })).await?;
         }
         self.send(&home, LoadData::Consumers { stream: stream.clone(), consumers }).await?;

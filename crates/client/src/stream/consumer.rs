@@ -147,7 +147,7 @@ impl ConsumerBuilder {
                 (vec![self.clone()], Semaphore::MAX_PERMITS)
             }
             None => {
-                self.stream.own_status().await?;
+                self.stream.own_counts().await?;
                 self.position.check(0, None).map(|()| (Vec::new(), 0))?
             }
         };

@@ -121,7 +121,7 @@ impl Stream {
     }
 
     async fn check_not_ordinary(&self) -> Result<(), Failure> {
-        match self.own_status().await {
+        match self.own_counts().await {
             Err(failure) if failure.code == Code::NotFound => Ok(()),
             Err(failure) => Err(failure),
             Ok(_) => {

@@ -237,7 +237,7 @@ impl Stream {
     }
 
     async fn redrive_own(&self, limit: u64, moved: &mut u64) -> Result<(), Failure> {
-        let before = match self.keyspace.stream(dead_letters_of(&self.home())).own_status().await {
+        let before = match self.keyspace.stream(dead_letters_of(&self.home())).own_counts().await {
             Ok(dead) => dead.info.next,
             Err(failure) if failure.code == Code::NotFound => 0,
             Err(failure) => return Err(failure),
@@ -259,7 +259,7 @@ impl Stream {
         let is_visible = self.confirmed().await.is_some();
         // A pending stream can be deleted too, but it hides no ordinary one.
         if let Some(record) = self.record()
-            && (is_visible || self.own_status().await.as_ref().is_err_and(partitions::is_missing))
+            && (is_visible || self.own_counts().await.as_ref().is_err_and(partitions::is_missing))
         {
             return Box::pin(self.delete_partitioned(&record)).await;
         }
@@ -331,7 +331,8 @@ impl Stream {
     /// `unacknowledged` is empty.
     ///
     /// # Errors
-    /// `NotFound` when there is no such stream, and as [`Keyspace::get`].
+    /// `NotFound` when there is no such stream; `TooLarge` when the offsets of the unacknowledged
+    /// messages exceed a response, which [`Stream::counts`] avoids; and as [`Keyspace::get`].
     pub async fn info(&self) -> Result<StreamInfo, Failure> {
         Ok(self.status().await?.info)
     }
@@ -344,9 +345,14 @@ impl Stream {
         Ok(self.status_with_partitions().await?.0)
     }
 
+    /// As [`Self::own_status`], without the offsets of unacknowledged messages.
+    async fn own_counts(&self) -> Result<StreamStatus, Failure> {
+        self.own_status(true).await
+    }
+
     /// The status of an ordinary stream, also if a partitioned one has its name.
-    pub(crate) async fn own_status(&self) -> Result<StreamStatus, Failure> {
-        match self.query(StreamQuery::Info { stream: self.name.clone() }).await? {
+    pub(crate) async fn own_status(&self, counts_only: bool) -> Result<StreamStatus, Failure> {
+        match self.query(StreamQuery::Info { stream: self.name.clone(), counts_only }).await? {
             StreamQueryResponse::Info(status) => Ok(status),
             other => Err(unexpected("a stream query", &other)),
         }

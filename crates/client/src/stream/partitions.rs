@@ -145,9 +145,28 @@ impl Stream {
     pub async fn status_with_partitions(
         &self,
     ) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
+        self.read_status(false).await
+    }
+
+    /// As [`Stream::status_with_partitions`], but the consumers' `unacknowledged` is left empty, so
+    /// that it works with any number of them. Nodes of version 0.1 send the offsets anyway.
+    ///
+    /// # Errors
+    /// `NotFound` when there is no such stream, and as [`Keyspace::get`](crate::Keyspace::get).
+    pub async fn counts(&self) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
+        self.read_status(true).await
+    }
+
+    async fn read_status(
+        &self,
+        counts_only: bool,
+    ) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
         self.routed(|record| async move {
-            let Some(record) = record else { return Ok((self.own_status().await?, Vec::new())) };
-            let all = try_join_all(self.all(&record).iter().map(Self::own_status)).await?;
+            let Some(record) = record else {
+                return Ok((self.own_status(counts_only).await?, Vec::new()));
+            };
+            let partitions = self.all(&record);
+            let all = try_join_all(partitions.iter().map(|it| it.own_status(counts_only))).await?;
             Ok((total(&record, &all), all))
         })
         .await

@@ -180,7 +180,7 @@ impl MessageReader {
             return Ok(());
         }
         let Some(record) = stream.confirmed().await else {
-            return stream.own_status().await.and_then(|_| self.resume.check(0, None));
+            return stream.own_counts().await.and_then(|_| self.resume.check(0, None));
         };
         self.partitions = Some(PartitionReader::open(&self.cursor, &record, &self.resume).await?);
         self.has_started = true;

@@ -93,7 +93,7 @@ impl Stream {
         self.routed(|record| async move {
             match record {
                 Some(_) => Err(self.unsupported("a publisher to subjects")),
-                None => self.own_status().await.map(drop),
+                None => self.own_counts().await.map(drop),
             }
         })
         .await

@@ -247,8 +247,12 @@ fn read(
                 state_machine.deliveries(engine, (stream, consumer), *worker, limits)?;
             StreamQueryResponse::Deliveries(deliveries)
         }
-        StreamQuery::Info { stream } => {
-            StreamQueryResponse::Info(state_machine.stream_status(stream)?)
+        StreamQuery::Info { stream, counts_only } => {
+            let mut status = state_machine.stream_status(stream)?;
+            if *counts_only {
+                status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());
+            }
+            StreamQueryResponse::Info(status)
         }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())

@@ -90,7 +90,7 @@ impl ReadOp {
             Self::Check(compares) => compares.iter().any(|c| part.would_stop_reads(&c.key, &c.end)),
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. })
-                | StreamQuery::Info { stream }
+                | StreamQuery::Info { stream, .. }
                 | StreamQuery::Pull { stream, .. },
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
@@ -118,7 +118,7 @@ impl ReadOp {
             }
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. })
-                | StreamQuery::Info { stream }
+                | StreamQuery::Info { stream, .. }
                 | StreamQuery::Pull { stream, .. },
             ) => state_machine.is_stream_locked(stream),
             Self::Resolved(decided) => {

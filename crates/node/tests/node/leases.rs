@@ -424,7 +424,13 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
     shard.0.clock_ahead_ms = 0;
     for (ms, held) in [(19_000, 0), (8_000, 1)] {
         shard.run(ms);
-        match shard.ask(&RequestBody::Stream(StreamQuery::Info { stream: key("jobs") })).unwrap() {
+        match shard
+            .ask(&RequestBody::Stream(StreamQuery::Info {
+                stream: key("jobs"),
+                counts_only: false,
+            }))
+            .unwrap()
+        {
             ResponseBody::Stream(StreamQueryResponse::Info(status)) => {
                 assert_eq!(status.info.consumers[0].held, held);
             }

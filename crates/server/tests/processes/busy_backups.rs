@@ -12,8 +12,8 @@ use atoll_base::Timestamp;
 use atoll_client::backup::{Backup, Existing, Interrupted, Progress, Users};
 use atoll_client::pull::{Conditional, Extras, Keep, PullOp, PullOptions, Rollup, Start};
 use atoll_client::{
-    Bytes, Client, ConsumerPosition, KeyspaceSpec, LoadData, Message, NewMessage, NodeId, PutOp,
-    Retention, Revision, Role, Stream, StreamOptions,
+    Bytes, Client, Code, ConsumerPosition, KeyspaceSpec, LoadData, Message, NewMessage, NodeId,
+    PutOp, Retention, Revision, Role, Stream, StreamOptions,
 };
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -251,6 +251,8 @@ async fn unacknowledged_messages_that_exceed_one_request_are_restored() {
     let positions = |folder: &Path| std::fs::read(folder.join("consumers-default")).unwrap();
     assert!(positions(&saved) == positions(&saved_again), "the consumers have their positions");
     let restored = client.stream("work");
+    assert_eq!(restored.info().await.unwrap_err().code, Code::TooLarge);
+    assert_eq!(restored.counts().await.unwrap().0.info.consumers[99].waiting, 1300);
     // All consumers have acknowledged only the message before their cursor.
     let kept: Vec<_> = (FIRST..FIRST + 1400).filter(|offset| *offset != FIRST + 1299).collect();
     eventually("the acknowledged message is removed", LONG, async || {

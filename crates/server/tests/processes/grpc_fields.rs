@@ -222,6 +222,12 @@ async fn node_forgets_deliveries_that_transactions_acknowledged() {
             kv.txn(txn(std::mem::take(&mut acks))).await.unwrap();
         }
     }
+    for counts_only in [false, true] {
+        let info =
+            pb::StreamInfoRequest { stream: "jobs".into(), counts_only, ..Default::default() };
+        let consumer = streams.info(info).await.unwrap().into_inner().consumers.remove(0);
+        assert_eq!((consumer.unacknowledged.is_empty(), consumer.held), (counts_only, 50));
+    }
     // A wrong offset is noticed only for a delivery that the node still has.
     send(Consume::Ack(ack(9, tokens[&2])));
     send(Consume::Ack(ack(9, tokens[&1])));

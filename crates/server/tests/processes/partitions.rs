@@ -284,7 +284,8 @@ async fn grpc_names_partitions_and_acknowledges_by_token() {
         kv.txn(txn).await.unwrap();
     }
     eventually("both are acknowledged", LONG, async || {
-        let info = pb::StreamInfoRequest { keyspace: keyspace(), stream: stream() };
+        let info =
+            pb::StreamInfoRequest { keyspace: keyspace(), stream: stream(), ..Default::default() };
         let info = streams.clone().info(info).await.unwrap().into_inner();
         match (info.partitions.len(), info.messages, info.consumers[0].held) {
             (2, Some(3), 0) => Ok(()),

@@ -208,7 +208,9 @@ impl StreamUsers {
             _ if publishes => {
                 return self.requests.set_timer(0, Duration::from_millis(20), ctx);
             }
-            (false, _) => (Job::Audit, RequestBody::Stream(StreamQuery::Info { stream })),
+            (false, _) => {
+                (Job::Audit, RequestBody::Stream(StreamQuery::Info { stream, counts_only: false }))
+            }
             (true, false) => (Job::Read, read(stream)),
             (true, true) => (Job::ReadDead, read(dead_letters_of(&stream))),
         };

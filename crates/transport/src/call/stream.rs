@@ -368,7 +368,9 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
             worker: decode_worker(wire.worker)?,
             after: Token(wire.after),
         },
-        Query::Info(info) => StreamQuery::Info { stream: info.stream },
+        Query::Info(pb::StreamInfoRequest { stream, counts_only, .. }) => {
+            StreamQuery::Info { stream, counts_only }
+        }
         Query::List(_) => StreamQuery::List,
         Query::Pull(wire) => pull::decode_query(wire)?,
         Query::Targets(wire) => StreamQuery::Targets(wire.subjects),
@@ -384,7 +386,9 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
             let after = after.0;
             Query::Deliveries(pb::StreamDeliveriesRequest { stream, consumer, worker, after })
         }
-        StreamQuery::Info { stream } => Query::Info(pb::StreamInfoRequest { keyspace, stream }),
+        StreamQuery::Info { stream, counts_only } => {
+            Query::Info(pb::StreamInfoRequest { keyspace, stream, counts_only })
+        }
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
         StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
         StreamQuery::Targets(subjects) => Query::Targets(pb::StreamTargets { subjects }),

@@ -146,8 +146,11 @@ impl streams_server::Streams for Services {
         request: Request<pb::StreamInfoRequest>,
     ) -> RpcResult<pb::StreamInfoResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let stream = keyspace.stream(request.into_inner().stream);
-        let (total, partitions) = stream.status_with_partitions().await.map_err(refused)?;
+        let pb::StreamInfoRequest { stream, counts_only, .. } = request.into_inner();
+        let stream = keyspace.stream(stream);
+        let status =
+            if counts_only { stream.counts().await } else { stream.status_with_partitions().await };
+        let (total, partitions) = status.map_err(refused)?;
         Ok(Response::new(pb::StreamInfoResponse {
             subjects: stream.subjects(),
             partitions: partitions.into_iter().map(encode_stream_info).collect(),

@@ -22,8 +22,8 @@ pub(super) async fn streams(
     names.retain(|name| name >= keys.start() && keys.end().is_none_or(|end| name < end));
     let mut rows = Vec::new();
     for name in names.iter().take(PAGE_ROWS) {
-        match keyspace.stream(name.clone()).status().await {
-            Ok(status) => rows.push(stream_json(name, &status)),
+        match keyspace.stream(name.clone()).counts().await {
+            Ok((status, _)) => rows.push(stream_json(name, &status)),
             // Deleted since it was listed.
             Err(failure) if failure.code == Code::NotFound => {}
             Err(failure) => return Err(failure.into()),

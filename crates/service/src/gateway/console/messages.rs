@@ -53,7 +53,7 @@ pub(super) async fn list(
             Ok((page, _)) => page,
             // The stream of dead letters exists only from the first one on.
             Err(failure) if failure.code == Code::NotFound => {
-                stream.keyspace().stream(stream_home(stream.name())).status().await?;
+                stream.keyspace().stream(stream_home(stream.name())).counts().await?;
                 break;
             }
             Err(failure) => return Err(failure.into()),
