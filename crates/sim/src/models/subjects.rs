@@ -255,14 +255,16 @@ impl World {
         let Some(direction) = self.pick(&directions) else { return };
         match self.open.get(&direction).copied() {
             None => self.connect(direction),
-            Some((connection, true)) => {
-                self.open.insert(direction, (connection, false));
-                let frames = self.frames.entry((direction, connection)).or_default();
-                frames.truncate(self.rng.below(frames.len() as u64 + 1) as usize);
-                frames.push_back(Frame::End);
-            }
+            Some((connection, true)) => self.cut(direction, connection),
             Some((_, false)) => self.close(direction),
         }
+    }
+
+    fn cut(&mut self, direction: Direction, connection: ConnectionNumber) {
+        self.open.insert(direction, (connection, false));
+        let frames = self.frames.entry((direction, connection)).or_default();
+        frames.truncate(self.rng.below(frames.len() as u64 + 1) as usize);
+        frames.push_back(Frame::End);
     }
 
     /// The node notices that its connection is broken.
@@ -290,7 +292,17 @@ impl World {
     fn on_frame(&mut self, (from, to): Direction, connection: ConnectionNumber, frame: Frame) {
         let table = &mut self.node(to).table;
         let gap = match frame {
-            Frame::Hello => table.peer_opened(from, connection),
+            Frame::Hello => {
+                let replaced = table.taken_in(from).map(|(replaced, _)| replaced);
+                let gap = table.peer_opened(from, connection);
+                // The node closes the replaced connection, which may be the newer one.
+                if let Some(replaced) = replaced
+                    && self.open.get(&(from, to)) == Some(&(replaced, true))
+                {
+                    self.cut((from, to), replaced);
+                }
+                gap
+            }
             Frame::End => table.peer_closed(from, connection),
             Frame::Confirmed { connection, change } => {
                 table.link_confirmed(from, connection, change)
@@ -340,15 +352,22 @@ impl World {
     /// Restores all links and flushes all clients. Later messages must all arrive.
     fn heal(&mut self) {
         self.has_cuts = false;
-        for direction in self.directions() {
-            if self.open.get(&direction).is_some_and(|(_, carries)| !carries) {
-                self.close(direction);
+        let is_intact = |world: &Self, it| matches!(world.open.get(&it), Some((_, true)));
+        // A connection that arrives late breaks its successor, which is restored in the next round.
+        loop {
+            for direction in self.directions() {
+                if self.open.get(&direction).is_some_and(|(_, carries)| !carries) {
+                    self.close(direction);
+                }
+                if !self.open.contains_key(&direction) {
+                    self.connect(direction);
+                }
             }
-            if !self.open.contains_key(&direction) {
-                self.connect(direction);
+            self.drain();
+            if self.directions().into_iter().all(|direction| is_intact(self, direction)) {
+                break;
             }
         }
-        self.drain();
         for node in self.nodes.values_mut() {
             let change = node.table.changes();
             node.flushes.extend(node.subscribers.keys().map(|id| (*id, change)));

@@ -4,7 +4,8 @@ use atoll_sim::subjects::run_subjects;
 
 #[test]
 fn publish_subscribe_keeps_its_guarantees_when_links_break() {
-    for seed in 0..100 {
+    // In the last seed, a connection that was given up arrives after its successor.
+    for seed in (0..100).chain([1_798_559_211_000_106]) {
         let history = run_subjects(seed, None);
         let history = history.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         assert!(history.len() > 100, "seed {seed} did nothing");

@@ -225,6 +225,11 @@ impl Receiver {
             }
             // May wait for slow subscribers, which applies backpressure to the peer.
             peer.end_batch().await;
+            // A connection that the peer has given up may arrive late and replace its successor.
+            // The peer must then connect again, or its subscriptions would stay unknown.
+            if peer.is_replaced() {
+                return Ok(());
+            }
             self.keep_alive(link, KeepaliveRate::Fast, &mut keepalive_at).await?;
             if timeout(settings.idle_timeout(), frames.read(link)).await?? == 0 {
                 return Ok(());

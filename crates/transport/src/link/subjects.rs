@@ -36,6 +36,8 @@ pub trait SubjectSink: Send + Sync + 'static {
 pub trait PeerSubjects: Send {
     /// Handles a frame.
     fn take(&mut self, frame: SubjectsFrame);
+    /// Whether another connection of the peer has replaced this one.
+    fn is_replaced(&self) -> bool;
     /// Ends a batch of frames. The next batch is read once the future is ready.
     fn end_batch(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }

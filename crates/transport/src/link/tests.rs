@@ -1,9 +1,11 @@
+use std::pin::Pin;
 use std::sync::Arc;
 
 use atoll_base::{Entry, EntryKind, Epoch, LogIndex, NodeId, ShardId, Term};
+use atoll_cluster::subjects::ConnectionNumber;
 use atoll_raft::{Body, Message};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
-use atoll_wire::peer_v1::{Hello, PeerFrame};
+use atoll_wire::peer_v1::{Hello, PeerFrame, SubjectsFrame};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::partners::{KeepaliveRate, Partners};
 use super::*;
+use crate::outbox::{Buffered, Outbox, OutboxLimits};
 use crate::shared_stream::SharedStream;
 
 enum SinkEvent {
@@ -292,6 +295,43 @@ async fn receiver_sends_keepalives_mid_frame() {
         tokio::task::yield_now().await;
     }
     assert_eq!(keepalives, [KeepaliveRate::Fast as u8; 3]);
+}
+
+/// A sink for which each inbound connection has been replaced.
+struct Replaced;
+
+impl SubjectSink for Replaced {
+    fn outbox(&self, _: NodeId) -> Arc<Outbox> {
+        Arc::new(Outbox::new(Arc::new(Buffered::new(OutboxLimits::default()))))
+    }
+    fn link_opened(&self, _: NodeId, _: ConnectionNumber) {}
+    fn link_closed(&self, _: NodeId) {}
+    fn peer_opened(&self, _: NodeId, _: ConnectionNumber) -> Box<dyn PeerSubjects> {
+        Box::new(Self)
+    }
+}
+
+impl PeerSubjects for Replaced {
+    fn take(&mut self, _: SubjectsFrame) {}
+    fn is_replaced(&self) -> bool {
+        true
+    }
+    fn end_batch(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {})
+    }
+}
+
+#[tokio::test]
+async fn replaced_connection_for_subjects_is_closed() {
+    let node = node_set(5, 1, fast_keepalives(Duration::from_secs(3600))).await;
+    let peer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    node.links.connect(Peer { node: NodeId(2), address: peer.local_addr().unwrap().to_string() });
+    node.links.carry_subjects(Arc::new(Replaced));
+    let hello = Hello { cluster: 5, from: 2, to: 1, format: 1, subjects: 7, ..Hello::default() };
+    let hello = queue::framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() });
+    let mut stream = TcpStream::connect(&node.address).await.unwrap();
+    stream.write_all(&[crate::accept::LINK, &hello].concat()).await.unwrap();
+    assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "it sends no keepalive and no refusal");
 }
 
 /// Connects to node 1 as node 2, in a cluster of this format.

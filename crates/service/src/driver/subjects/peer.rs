@@ -124,6 +124,11 @@ impl PeerSubjects for FromPeer {
         }
     }
 
+    fn is_replaced(&self) -> bool {
+        let current = self.subjects.read().taken_in(self.peer);
+        current.is_none_or(|(connection, _)| connection != self.connection)
+    }
+
     fn end_batch(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(self.delivers.end_batch())
     }
