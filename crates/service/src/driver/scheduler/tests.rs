@@ -27,7 +27,7 @@ struct FakeLane {
     controls: Arc<Controls>,
     numbers: Vec<u64>,
     /// The numbers of each turn's inputs; 0 stands for the timer.
-    turns: mpsc::UnboundedSender<(Vec<u64>, Place)>,
+    turns: mpsc::Sender<(Vec<u64>, Place)>,
 }
 
 impl Turns for FakeLane {
@@ -55,7 +55,7 @@ impl Turns for FakeLane {
 
     fn send_output(&mut self, place: Place) {
         if !self.numbers.is_empty() {
-            self.turns.send((std::mem::take(&mut self.numbers), place)).unwrap();
+            self.turns.try_send((std::mem::take(&mut self.numbers), place)).unwrap();
         }
     }
 
@@ -67,7 +67,7 @@ impl Turns for FakeLane {
 struct Running {
     scheduler: Arc<Scheduler>,
     controls: Arc<Controls>,
-    turns: mpsc::UnboundedReceiver<(Vec<u64>, Place)>,
+    turns: mpsc::Receiver<(Vec<u64>, Place)>,
 }
 
 fn input(number: u64) -> Input {
@@ -90,7 +90,8 @@ fn with_lane<F: Future<Output = ()> + Send + 'static>(test: impl Fn(Running) -> 
     for threads in [1, 2] {
         let main = async {
             let (scheduler, controls) = (Scheduler::new(usize::MAX), Arc::<Controls>::default());
-            let (sender, turns) = mpsc::unbounded_channel();
+            // No test has more than three inputs whose turns it has not read.
+            let (sender, turns) = mpsc::channel(16);
             let lane = FakeLane { controls: controls.clone(), numbers: Vec::new(), turns: sender };
             let own = scheduler.clone();
             let thread = std::thread::Builder::new().name("lane".into());
