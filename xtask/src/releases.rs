@@ -9,8 +9,8 @@ use crate::cargo::{command, require, target_folder};
 use crate::long_tests::process_tests;
 
 /// The commit of the last release.
-pub(crate) const LAST: &str = "905dea4";
-const OLDER: [&str; 2] = ["616c115", "dd5c1b4"];
+pub(crate) const LAST: &str = "c7cf89e";
+const OLDER: [&str; 3] = ["616c115", "dd5c1b4", "905dea4"];
 
 pub(crate) fn build_last(root: &Path) -> Result<()> {
     build(root, &[LAST])

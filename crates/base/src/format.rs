@@ -35,8 +35,10 @@ impl ClusterFormat {
     pub const V3: Self = Self(3);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V4: Self = Self(4);
+    /// Adds what `docs/formats/README.md` lists for it.
+    pub const V5: Self = Self(5);
     /// The newest that this build reads and writes. New clusters begin with it.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// Checks that a cluster of this format may write what is new in `needed`. `what` names that in
     /// the plural, for the message.

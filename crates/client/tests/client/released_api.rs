@@ -90,6 +90,18 @@ mod third_release {
     use atoll_job::{ExternalSort, ObjectOutput, SortedPairs, escape, run_in_background, unescape};
 }
 
+/// The names that `c7cf89e` added. None of its new types is exhaustive.
+#[allow(unused_imports, reason = "the names must exist")]
+mod fourth_release {
+    use atoll_client::backup::{Identity, Recipient, verify_with};
+    use atoll_client::json::{add_owner, keyspace_usage_json, quota_json};
+    use atoll_client::{
+        EtcdLock, EtcdLocks, HistoryLimits, KeyVersion, KeyspaceUsage, LeaseOwner, PrefixUsage,
+        Prefixes, Quota, Rewind, RewindAction, RewindReport, ShardHistory, StoredSize,
+    };
+    use atoll_raft::OMITTED_MESSAGE_DELAY;
+}
+
 structs! {
     atoll_base::Entry { term, index, kind, payload }
     atoll_base::ReplicaId { node, incarnation }

@@ -373,7 +373,8 @@ fn upgrade_needs_every_node_and_excludes_nodes_that_change_meanwhile() {
     start(&mut catalog, 1, next);
     start(&mut catalog, 2, ClusterFormat::NEWEST);
     let failure = upgrade(&catalog, next).unwrap_err();
-    assert!(failure.message.contains("the build of node 2 supports up to 4"), "{failure}");
+    let expected = format!("the build of node 2 supports up to {}", ClusterFormat::NEWEST);
+    assert!(failure.message.contains(&expected), "{failure}");
     start(&mut catalog, 2, next);
     let txn = upgrade(&catalog, next).unwrap().unwrap();
     // The node goes back to the older build in the last moment.

@@ -156,8 +156,10 @@ async fn a_folder_belongs_to_one_process_one_node_and_one_format() {
     cluster.kill_node(1);
     check(as_other, &["belongs to node 1, this is node 2", "--node-id"]).await;
     let good = std::fs::read_to_string(&identity).expect("it is there");
-    std::fs::write(&identity, good.replace("format 4", "format 9")).expect("a file");
-    check(again.clone(), &["format 9", "up to 4", "version of atoll"]).await;
+    let newest = atoll_client::ClusterFormat::NEWEST;
+    let future = good.replace(&format!("format {newest}"), "format 99");
+    std::fs::write(&identity, future).expect("a file");
+    check(again.clone(), &["format 99", &format!("up to {newest}"), "version of atoll"]).await;
     std::fs::write(&identity, "").expect("a file");
     check(again, &["IDENTITY", "can't be read", "restore"]).await;
     std::fs::write(&identity, good).expect("a file");

@@ -270,9 +270,10 @@ mod tests {
         assert_eq!(folder.identity().unwrap(), Some(raised), "it never goes down");
         let removed = folder.mark_removed(NodeId(2)).unwrap().to_string();
         assert_eq!(folder.identity_of(NodeId(2)).unwrap_err().to_string(), removed);
-        std::fs::write(dir.path().join("IDENTITY"), "format 9\n").unwrap();
+        std::fs::write(dir.path().join("IDENTITY"), "format 99\n").unwrap();
         let error = folder.identity().unwrap_err().to_string();
-        assert!(error.contains("has format 9, this build knows up to 4"), "{error}");
+        let expected = format!("has format 99, this build knows up to {}", ClusterFormat::NEWEST);
+        assert!(error.contains(&expected), "{error}");
         std::fs::write(dir.path().join("IDENTITY"), "what").unwrap();
         assert!(matches!(folder.identity(), Err(FolderError::Unreadable { .. })));
     }

@@ -255,12 +255,13 @@ async fn refused_peer_gets_the_reason() {
     };
     let empty = queue::framed(&PeerFrame::default());
     let no_hello = "the first frame of a peer has no hello";
+    let too_new = format!(
+        "peer link refused: node 2 uses cluster format 99, the build of node 1 supports up to {}",
+        atoll_base::ClusterFormat::NEWEST
+    );
     let cases = [
         (hello(0, 1), "peer link refused: node 2 uses cluster format 0"),
-        (
-            hello(9, 1),
-            "peer link refused: node 2 uses cluster format 9, the build of node 1 supports up to 4",
-        ),
+        (hello(99, 1), &too_new),
         (hello(1, 3), "peer link refused: node 2 looked for node 3 at the address of node 1"),
         (hello(2, 1), "peer link refused: node 2 is not a member that node 1 knows"),
         (empty, no_hello),
