@@ -34,7 +34,7 @@ pub(crate) const PROCESS_TESTS: &[&str] = &[
     "subjects::nats_clients_of_different_nodes_talk_with_each_other",
     "tls::certificates_identify_users_and_nodes",
     "transactions::keys_messages_and_a_guard_commit_over_shards",
-    "upgrade::format_3::data_opens_and_upgrades",
+    "upgrade::format_4::data_opens_and_upgrades",
 ];
 
 /// Naming packages instead would build the dependencies again, with other features.

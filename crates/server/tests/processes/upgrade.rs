@@ -1,6 +1,8 @@
 //! Data and nodes of the releases.
 
+mod contents;
 mod format_3;
+mod format_4;
 mod stopped_shard;
 
 use std::path::{Path, PathBuf};

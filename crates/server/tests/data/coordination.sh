@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Writes format-3-coordination.tar.zst into the current folder: the data of three nodes in three
-# regions, with region policies, leases and held locks, after kill -9. $1 is the binary of 905dea4.
+# Writes format-N-coordination.tar.zst into the current folder: the data of three nodes in three
+# regions, with region policies, leases and held locks, after kill -9. $1 is the binary of a release.
 set -euo pipefail
 atoll=$1 started=()
 trap 'kill -9 "${started[@]}" 2>/dev/null || true; rm -rf data ./*.out' EXIT
@@ -34,4 +34,5 @@ hold holding elect chair first --ttl 1000000
 
 kill -9 "${started[@]}"
 wait || true
-tar --sparse --owner=0 --group=0 -c data | zstd -19 >format-3-coordination.tar.zst
+format=$(sed -n 's/^format //p' data/node-1/IDENTITY)
+tar --sparse --owner=0 --group=0 -c data | zstd -19 >"format-$format-coordination.tar.zst"
