@@ -2,6 +2,7 @@
 //! core types.
 //!
 //! - [`stub`]: generated services and clients.
+//! - [`grpc_service`]: serves the methods of a generated service.
 //! - [`link`]: connections between a node and its peers.
 //! - [`node_token`]: how a node's own client identifies itself.
 //! - [`outbox`]: a write buffer that many tasks share for one connection.
@@ -16,6 +17,8 @@ pub mod accept;
 pub mod call;
 mod connect;
 pub mod fatal;
+#[cfg(feature = "links")]
+pub mod grpc_service;
 pub mod limits;
 #[cfg(feature = "links")]
 pub mod link;

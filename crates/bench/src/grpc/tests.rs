@@ -1,11 +1,12 @@
 //! The client against a small server of etcd's KV service.
 
-use atoll_transport::stub::etcdserverpb::kv_server::{Kv, KvServer};
+use atoll_transport::stub::etcdserverpb::kv_server::{self, Kv};
 use atoll_wire::etcd::etcdserverpb as pb;
 use atoll_wire::etcd::mvccpb::KeyValue;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::service::Routes;
 use tonic::{Response, transport::Server};
 
 use super::*;
@@ -17,7 +18,6 @@ struct Small {
     was_asked: Arc<Notify>,
 }
 
-#[tonic::async_trait]
 impl Kv for Small {
     async fn range(
         &self,
@@ -80,10 +80,10 @@ impl Kv for Small {
 async fn serve(small: Small) -> (u16, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let service = KvServer::new(small).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let server = Server::builder()
-        .add_service(service)
-        .serve_with_incoming(TcpListenerStream::new(listener));
+    let mut routes = Routes::default();
+    kv_server::service(Arc::new(small)).request_bytes_max(MESSAGE_BYTES_MAX).add_to(&mut routes);
+    let server =
+        Server::builder().add_routes(routes).serve_with_incoming(TcpListenerStream::new(listener));
     (port, tokio::spawn(async move { server.await.unwrap() }))
 }
 

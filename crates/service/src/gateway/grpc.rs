@@ -6,15 +6,7 @@ use std::time::Duration;
 use atoll_client::Client;
 use atoll_client::link::LocalLink;
 use atoll_transport::limits::WireLimits;
-use atoll_transport::stub::v1::admin_server::AdminServer;
-use atoll_transport::stub::v1::coordination_server::CoordinationServer;
-use atoll_transport::stub::v1::diagnostics_server::DiagnosticsServer;
-use atoll_transport::stub::v1::jobs_server::JobsServer;
-use atoll_transport::stub::v1::kv_server::KvServer;
-use atoll_transport::stub::v1::session_server::SessionServer;
-use atoll_transport::stub::v1::snapshots_server::SnapshotsServer;
-use atoll_transport::stub::v1::streams_server::StreamsServer;
-use atoll_transport::stub::v1::subjects_server::SubjectsServer;
+use atoll_transport::stub::v1 as stub;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -87,38 +79,10 @@ pub(super) fn serve(
     let etcd = Etcd::new(&config, ctx.clone(), client, stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
-    let bytes_max = config.message_bytes_max;
-    let mut routes = Routes::builder();
-    routes
-        .add_service(
-            SessionServer::from_arc(atoll.clone())
-                .max_decoding_message_size(bytes_max)
-                .max_encoding_message_size(bytes_max),
-        )
-        .add_service(
-            KvServer::from_arc(atoll.clone())
-                .max_decoding_message_size(bytes_max)
-                .max_encoding_message_size(bytes_max),
-        )
-        .add_service(
-            CoordinationServer::from_arc(atoll.clone())
-                .max_decoding_message_size(bytes_max)
-                .max_encoding_message_size(bytes_max),
-        )
-        .add_service(SnapshotsServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
-        .add_service(SubjectsServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
-        .add_service(
-            StreamsServer::from_arc(atoll.clone())
-                .max_decoding_message_size(bytes_max)
-                .max_encoding_message_size(bytes_max),
-        )
-        .add_service(AdminServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
-        .add_service(DiagnosticsServer::from_arc(atoll.clone()))
-        .add_service(JobsServer::from_arc(atoll).max_decoding_message_size(bytes_max))
-        .add_service(health)
-        .add_service(reflection);
+    let mut routes = Routes::new(health).add_service(reflection);
+    add_atoll_services(&atoll, config.message_bytes_max, &mut routes);
     etcd.add_to(&mut routes);
-    let router = routes.routes().into_axum_router().merge(site);
+    let router = routes.into_axum_router().merge(site);
     let routes = router.fallback(super::etcd::http::not_found).into();
     let service =
         Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
@@ -127,6 +91,22 @@ pub(super) fn serve(
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
     crate::rpc::serving::serve(limits, incoming, service, stop)
+}
+
+fn add_atoll_services(atoll: &Arc<Services>, bytes_max: usize, routes: &mut Routes) {
+    for service in [
+        stub::session_server::service(atoll.clone()).response_bytes_max(bytes_max),
+        stub::kv_server::service(atoll.clone()).response_bytes_max(bytes_max),
+        stub::coordination_server::service(atoll.clone()).response_bytes_max(bytes_max),
+        stub::streams_server::service(atoll.clone()).response_bytes_max(bytes_max),
+        stub::snapshots_server::service(atoll.clone()),
+        stub::subjects_server::service(atoll.clone()),
+        stub::admin_server::service(atoll.clone()),
+        stub::jobs_server::service(atoll.clone()),
+    ] {
+        service.request_bytes_max(bytes_max).add_to(routes);
+    }
+    stub::diagnostics_server::service(atoll.clone()).add_to(routes);
 }
 
 fn wire_limits(config: &NodeConfig) -> WireLimits {

@@ -32,7 +32,7 @@ use super::partners::{KeepaliveRate, Partners};
 use super::stats::add;
 use crate::accept::{AcceptLimits, Accepted, AcceptedProtocols, LINK, Protocol, accept};
 use crate::limits::WireLimits;
-use crate::stub::peer_v1::peer_server::{Peer, PeerServer};
+use crate::stub::peer_v1::peer_server::{self, Peer};
 use crate::tls::Callers;
 
 /// Timeout for reading a peer's hello, and for sending it the reason for a refusal.
@@ -87,7 +87,8 @@ impl Receiver {
         let tls = self.links.tls.clone().map(|tls| (tls, Callers::Nodes));
         let mut incoming = std::pin::pin!(accept(listener, limits, tls));
         let (calls, called) = mpsc::channel(1);
-        let routes = self.routes.clone().add_service(PeerServer::new(self.clone()));
+        let mut routes = self.routes.clone();
+        peer_server::service(Arc::new(self.clone())).add_to(&mut routes);
         let server = WireLimits::default().server().add_routes(routes);
         let mut links = JoinSet::new();
         links.spawn(crate::fatal::supervised("the gRPC server for peers", async move {
@@ -437,7 +438,6 @@ impl Drop for Opened {
     }
 }
 
-#[tonic::async_trait]
 impl Peer for Receiver {
     async fn node_token(
         &self,

@@ -164,7 +164,6 @@ impl Services {
     }
 }
 
-#[tonic::async_trait]
 impl admin_server::Admin for Services {
     type MovesStream = ReceiverStream<Result<pb::MovesResponse, Status>>;
 

@@ -71,7 +71,6 @@ async fn keep(
     Ok(())
 }
 
-#[tonic::async_trait]
 impl coordination_server::Coordination for Services {
     type KeepAliveStream = Answers<pb::KeepAliveResponse>;
     type ObserveStream = Answers<pb::ObserveResponse>;

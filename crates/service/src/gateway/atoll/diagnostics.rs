@@ -22,7 +22,6 @@ const LIMIT_MAX: u32 = 10_000;
 /// The callers that are shown for a hot key.
 const CALLERS_MAX: usize = 5;
 
-#[tonic::async_trait]
 impl diagnostics_server::Diagnostics for Services {
     async fn inspect(
         &self,

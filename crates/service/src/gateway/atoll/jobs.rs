@@ -15,7 +15,6 @@ use super::kv::{invalid, refused};
 use crate::job::{load_result, read_result};
 use crate::rpc::response::RpcResult;
 
-#[tonic::async_trait]
 impl jobs_server::Jobs for Services {
     async fn run(&self, request: Request<pb::JobRunRequest>) -> RpcResult<pb::JobRunResponse> {
         let wire = request.into_inner();

@@ -251,7 +251,6 @@ pub(super) async fn page(
     Ok(Some(wire))
 }
 
-#[tonic::async_trait]
 impl kv_server::Kv for Services {
     type ScanStream = Answers<pb::RangeResponse>;
     type WatchStream = Answers<pb::WatchResponse>;

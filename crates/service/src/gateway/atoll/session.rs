@@ -109,7 +109,6 @@ impl Drop for Session {
     }
 }
 
-#[tonic::async_trait]
 impl session_server::Session for Services {
     type OpenStream = Answers<ServerFrame>;
 

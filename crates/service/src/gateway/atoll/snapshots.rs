@@ -20,7 +20,6 @@ use crate::rpc::streaming::{self, Answers};
 
 const KEPT_MS: u64 = HISTORY_KEPT_FOR.as_millis() as u64;
 
-#[tonic::async_trait]
 impl snapshots_server::Snapshots for Services {
     type ScanStream = Answers<pb::RangeResponse>;
 

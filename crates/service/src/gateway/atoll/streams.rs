@@ -40,7 +40,6 @@ fn stopping() -> Status {
     refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
 }
 
-#[tonic::async_trait]
 impl streams_server::Streams for Services {
     type ReadStream = Answers<pb::StreamReadResponse>;
     type ConsumeStream = Answers<pb::StreamConsumeResponse>;

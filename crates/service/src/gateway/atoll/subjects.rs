@@ -39,7 +39,6 @@ const STREAM: u64 = 0;
 /// Bytes counted per frame, in addition to its message.
 const FRAME_BYTES: usize = 64;
 
-#[tonic::async_trait]
 impl subjects_server::Subjects for Services {
     type OpenStream = Responses;
 

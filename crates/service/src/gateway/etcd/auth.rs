@@ -20,7 +20,6 @@ use crate::rpc::response::RpcResult;
 /// As a first key and as an end: no bound.
 const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 
-#[tonic::async_trait]
 impl auth_server::Auth for Etcd {
     /// Reports what this node enforces, so that a change can wait for each node.
     async fn auth_status(

@@ -82,7 +82,6 @@ impl Call {
     }
 }
 
-#[tonic::async_trait]
 impl cluster_server::Cluster for Etcd {
     async fn member_add(
         &self,

@@ -53,7 +53,6 @@ impl Call {
     }
 }
 
-#[tonic::async_trait]
 impl election_server::Election for Etcd {
     type ObserveStream = Answers<pb::LeaderResponse>;
 

@@ -60,7 +60,6 @@ impl Drop for PendingWrite<'_> {
     }
 }
 
-#[tonic::async_trait]
 impl kv_server::Kv for Etcd {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         check::range(request.get_ref())?;

@@ -55,7 +55,6 @@ impl Call {
     }
 }
 
-#[tonic::async_trait]
 impl lease_server::Lease for Etcd {
     type LeaseKeepAliveStream = Answers<pb::LeaseKeepAliveResponse>;
 

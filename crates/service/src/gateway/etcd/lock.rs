@@ -14,7 +14,6 @@ use crate::rpc::etcd::refusal::{self, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
 
-#[tonic::async_trait]
 impl lock_server::Lock for Etcd {
     async fn lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
         let call = Arc::new(self.open(&request).await?);

@@ -130,7 +130,6 @@ pub(super) fn everything(at: u64) -> RangeQuery {
     RangeQuery { at, ..RangeQuery::new(Bytes::new(), KeyEnd::ToEnd) }
 }
 
-#[tonic::async_trait]
 impl maintenance_server::Maintenance for Etcd {
     type SnapshotStream = Answers<pb::SnapshotResponse>;
 

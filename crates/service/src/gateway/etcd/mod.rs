@@ -46,11 +46,11 @@ use atoll_client::{Client, Keyspace, KeyspaceSpec, ShardOptions};
 use atoll_cluster::routing::as_follower_read;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_transport::stub::etcdserverpb as stub;
-use atoll_transport::stub::v3electionpb::election_server::ElectionServer;
-use atoll_transport::stub::v3lockpb::lock_server::LockServer;
+use atoll_transport::stub::v3electionpb::election_server;
+use atoll_transport::stub::v3lockpb::lock_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::sync::watch as signal;
-use tonic::service::RoutesBuilder;
+use tonic::service::Routes;
 use tonic::{Request, Status};
 
 use self::etcd_store::EtcdStore;
@@ -127,18 +127,20 @@ impl Etcd {
     }
 
     /// Adds etcd's services to those of a server.
-    pub(super) fn add_to(self: &Arc<Self>, routes: &mut RoutesBuilder) {
+    pub(super) fn add_to(self: &Arc<Self>, routes: &mut Routes) {
         let bytes_max = self.limits.request_bytes_max + OVERHEAD_BYTES;
-        let kv = stub::kv_server::KvServer::from_arc(self.clone());
-        routes
-            .add_service(kv.max_decoding_message_size(bytes_max))
-            .add_service(stub::lease_server::LeaseServer::from_arc(self.clone()))
-            .add_service(stub::watch_server::WatchServer::from_arc(self.clone()))
-            .add_service(stub::cluster_server::ClusterServer::from_arc(self.clone()))
-            .add_service(stub::maintenance_server::MaintenanceServer::from_arc(self.clone()))
-            .add_service(stub::auth_server::AuthServer::from_arc(self.clone()))
-            .add_service(LockServer::from_arc(self.clone()))
-            .add_service(ElectionServer::from_arc(self.clone()));
+        for service in [
+            stub::kv_server::service(self.clone()).request_bytes_max(bytes_max),
+            stub::lease_server::service(self.clone()),
+            stub::watch_server::service(self.clone()),
+            stub::cluster_server::service(self.clone()),
+            stub::maintenance_server::service(self.clone()),
+            stub::auth_server::service(self.clone()),
+            lock_server::service(self.clone()),
+            election_server::service(self.clone()),
+        ] {
+            service.add_to(routes);
+        }
     }
 
     /// The size limit of a JSON request, with room for Base64 and the names of fields.

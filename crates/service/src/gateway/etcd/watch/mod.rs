@@ -54,7 +54,6 @@ const SHARE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
 
-#[tonic::async_trait]
 impl watch_server::Watch for Etcd {
     type WatchStream = Answers<pb::WatchResponse>;
 

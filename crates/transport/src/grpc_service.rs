@@ -1,0 +1,257 @@
+//! Serves the methods of one gRPC service. `build.rs` generates the code that registers them.
+//!
+//! tonic does the framing, the limits and the statuses, as it does under its own generated servers.
+//! Those would take a quarter of the time that `atoll-service` needs to compile, for two reasons:
+//!
+//! - They instantiate tonic for the message types of each method. Here all methods that take one
+//!   message share one instance, which sees only bytes and boxed messages.
+//! - Their traits use `async_trait`. Its lifetime bounds keep the compiler from caching the proof
+//!   that the node's state is `Send`, so it would repeat that proof for each method.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use tokio_stream::{Stream, StreamExt};
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::{BoxFuture, BoxStream, StdError, http};
+use tonic::server::Grpc;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+
+/// The methods of a service, and the limits of their messages.
+#[derive(Clone)]
+pub struct GrpcService {
+    /// The name with its package, such as `atoll.v1.Kv`.
+    name: &'static str,
+    /// Each method under its path. The router clones the service for every call.
+    methods: Arc<Vec<(String, Arc<Method>)>>,
+    limits: MessageLimits,
+}
+
+/// Without a limit, tonic's default applies: 4 MiB for a request, and none for a response.
+#[derive(Clone, Copy, Default)]
+struct MessageLimits {
+    request_bytes_max: Option<usize>,
+    response_bytes_max: Option<usize>,
+}
+
+type Method = dyn Fn(http::Request<Body>, MessageLimits) -> HttpFuture + Send + Sync;
+type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
+
+/// A method that takes one message, which is not yet decoded.
+type UntypedMethod = dyn Fn(Request<Bytes>) -> UntypedFuture + Send + Sync;
+type UntypedFuture = BoxFuture<Response<BoxStream<Box<dyn Encode>>>, Status>;
+
+impl GrpcService {
+    /// Refuses a request message that is larger than `bytes`.
+    #[must_use]
+    pub fn request_bytes_max(mut self, bytes: usize) -> Self {
+        self.limits.request_bytes_max = Some(bytes);
+        self
+    }
+
+    /// Fails a call instead of sending a message that is larger than `bytes`.
+    #[must_use]
+    pub fn response_bytes_max(mut self, bytes: usize) -> Self {
+        self.limits.response_bytes_max = Some(bytes);
+        self
+    }
+
+    /// Makes `routes` send all calls of this service here, also those of unknown methods.
+    pub fn add_to(self, routes: &mut Routes) {
+        let pattern = format!("/{}/{{*method}}", self.name);
+        let router = routes.axum_router_mut();
+        *router = std::mem::take(router).route_service(&pattern, self);
+    }
+
+    pub(crate) fn new(name: &'static str) -> Self {
+        Self { name, methods: Arc::default(), limits: MessageLimits::default() }
+    }
+
+    /// Adds a method that takes one message and returns one.
+    pub(crate) fn unary<S, In, Out, F>(
+        self,
+        name: &str,
+        server: &Arc<S>,
+        handle: fn(Arc<S>, Request<In>) -> F,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        In: Message + Default + 'static,
+        Out: Message + 'static,
+        F: Future<Output = Result<Response<Out>, Status>> + Send + 'static,
+    {
+        let server = server.clone();
+        let method = move |request| -> UntypedFuture {
+            let server = server.clone();
+            Box::pin(async move {
+                let (metadata, message, extensions) =
+                    handle(server, decode(request)?).await?.into_parts();
+                Ok(Response::from_parts(metadata, only(Box::new(message)), extensions))
+            })
+        };
+        self.with_untyped(name, Arc::new(method))
+    }
+
+    /// Adds a method that takes one message and returns a stream.
+    pub(crate) fn server_streaming<S, In, Out, Messages, F>(
+        self,
+        name: &str,
+        server: &Arc<S>,
+        handle: fn(Arc<S>, Request<In>) -> F,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        In: Message + Default + 'static,
+        Out: Message + 'static,
+        Messages: Stream<Item = Result<Out, Status>> + Send + 'static,
+        F: Future<Output = Result<Response<Messages>, Status>> + Send + 'static,
+    {
+        let server = server.clone();
+        let method = move |request| -> UntypedFuture {
+            let server = server.clone();
+            Box::pin(async move { Ok(handle(server, decode(request)?).await?.map(boxed)) })
+        };
+        self.with_untyped(name, Arc::new(method))
+    }
+
+    /// Adds a method that takes a stream and returns one. These are few, and sessions are among
+    /// them, so each has an instance of tonic for its own types.
+    pub(crate) fn streaming<S, In, Out, Messages, F>(
+        self,
+        name: &str,
+        server: &Arc<S>,
+        handle: fn(Arc<S>, Request<Streaming<In>>) -> F,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        In: Message + Default + 'static,
+        Out: Message + 'static,
+        Messages: Stream<Item = Result<Out, Status>> + Send + 'static,
+        F: Future<Output = Result<Response<Messages>, Status>> + Send + 'static,
+    {
+        let server = server.clone();
+        let method = move |request, limits: MessageLimits| -> HttpFuture {
+            let server = server.clone();
+            let service = service_fn(move |request| handle(server.clone(), request));
+            let mut grpc = limits.apply(ProstCodec::default());
+            Box::pin(async move { Ok(grpc.streaming(service, request).await) })
+        };
+        self.with(name, Arc::new(method))
+    }
+
+    /// On the wire, a single response is a stream of one message.
+    fn with_untyped(self, name: &str, untyped: Arc<UntypedMethod>) -> Self {
+        let method = move |request, limits: MessageLimits| -> HttpFuture {
+            let untyped = untyped.clone();
+            let service = service_fn(move |request| untyped(request));
+            let mut grpc = limits.apply(UntypedCodec);
+            Box::pin(async move { Ok(grpc.server_streaming(service, request).await) })
+        };
+        self.with(name, Arc::new(method))
+    }
+
+    fn with(mut self, name: &str, method: Arc<Method>) -> Self {
+        let path = format!("/{}/{name}", self.name);
+        Arc::make_mut(&mut self.methods).push((path, method));
+        self
+    }
+}
+
+impl<B> tower::Service<http::Request<B>> for GrpcService
+where
+    B: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = HttpFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<B>) -> HttpFuture {
+        match self.methods.iter().find(|(path, _)| path == request.uri().path()) {
+            Some((_, method)) => method(request.map(Body::new), self.limits),
+            None => Box::pin(async { Ok(Status::unimplemented("").into_http()) }),
+        }
+    }
+}
+
+impl MessageLimits {
+    fn apply<C: Codec>(self, codec: C) -> Grpc<C> {
+        Grpc::new(codec)
+            .apply_max_message_size_config(self.request_bytes_max, self.response_bytes_max)
+    }
+}
+
+/// gRPC's specification gives a message that can't be parsed the code `INTERNAL`.
+fn decode<M: Message + Default>(request: Request<Bytes>) -> Result<Request<M>, Status> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Request::from_parts(metadata, extensions, message))
+}
+
+fn only(message: Box<dyn Encode>) -> BoxStream<Box<dyn Encode>> {
+    Box::pin(tokio_stream::once(Ok(message)))
+}
+
+fn boxed<M: Message + 'static>(
+    messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+) -> BoxStream<Box<dyn Encode>> {
+    Box::pin(messages.map(|message| Ok(Box::new(message?) as Box<dyn Encode>)))
+}
+
+/// A message of any type. `prost::Message::encode` is generic, so it can't be called on a box.
+trait Encode: Send {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
+}
+
+impl<M: Message> Encode for M {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
+        self.encode(buffer).expect("the buffer grows");
+    }
+}
+
+/// Passes a request on as bytes, and encodes boxed responses.
+struct UntypedCodec;
+
+impl Codec for UntypedCodec {
+    type Encode = Box<dyn Encode>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for UntypedCodec {
+    type Item = Box<dyn Encode>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.encode_to(buffer);
+        Ok(())
+    }
+}
+
+impl Decoder for UntypedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
