@@ -71,7 +71,7 @@ pub(crate) struct Instance {
     node: Node,
     addresses: Addresses,
     gateways: Gateways,
-    pub(crate) tasks: Tasks,
+    tasks: Tasks,
     events: Arc<EventFile>,
     shutdown_timeout: Duration,
 }

@@ -33,7 +33,5 @@ pub mod serve;
 mod spawn;
 mod systemd;
 mod tasks;
-#[cfg(test)]
-mod tests;
 
 pub use config::ConfigError;

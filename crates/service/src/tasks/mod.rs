@@ -60,3 +60,33 @@ impl Tasks {
         self.0.shutdown().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Set in the child process, which runs this test again and aborts.
+    const IS_CHILD: &str = "ATOLL_TEST_PANICKING_TASK";
+
+    #[tokio::test]
+    async fn panic_of_a_task_aborts_the_process() {
+        if std::env::var_os(IS_CHILD).is_some() {
+            let mut tasks = Tasks(JoinSet::new());
+            tasks.spawn("the broken task", async { panic!("injected") });
+            tasks.0.join_next().await;
+            return;
+        }
+        // A core dump would go into this folder.
+        let folder = tempfile::tempdir().unwrap();
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.arg("panic_of_a_task_aborts_the_process").env(IS_CHILD, "1").current_dir(&folder);
+        let child = child.output().unwrap();
+        let abort = rustix::process::Signal::ABORT.as_raw();
+        assert_eq!(child.status.signal(), Some(abort), "{child:?}");
+        let stderr = String::from_utf8_lossy(&child.stderr);
+        assert!(stderr.contains("atoll: the broken task panicked"), "{stderr}");
+    }
+}

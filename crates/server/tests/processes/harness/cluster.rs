@@ -122,6 +122,11 @@ impl Cluster {
         self.addresses[node - 1].advertised_client = Some(port);
     }
 
+    /// Gives `node` other ports for its later starts.
+    pub(crate) fn change_ports(&mut self, node: usize) {
+        self.addresses[node - 1] = Addresses::reserve(&mut self.ports);
+    }
+
     /// Sets the environment for later starts of `node`.
     pub(crate) fn set_variables(&mut self, node: usize, variables: Vec<(String, String)>) {
         self.addresses[node - 1].variables = variables;
@@ -235,6 +240,13 @@ impl Cluster {
     /// `kill -9`.
     pub(crate) fn kill_node(&mut self, node: usize) {
         self.nodes[node - 1].take().expect("it runs").kill();
+    }
+
+    /// Sends SIGTERM, and waits until the node has ended without an error.
+    pub(crate) async fn stop_node(&mut self, node: usize) {
+        let mut process = self.nodes[node - 1].take().expect("it runs");
+        process.send(Signal::Terminate);
+        assert_eq!(process.exit_code(WAIT_TIMEOUT).await, 0, "{}", process.said());
     }
 
     /// The process of a node that runs.

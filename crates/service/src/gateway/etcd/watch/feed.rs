@@ -51,9 +51,6 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(10);
 /// The id of a watch that is not in the feed.
 const NOT_IN_FEED: u64 = 0;
-/// A change of this key makes the feed panic.
-#[cfg(test)]
-const PANIC_KEY: &str = "panic of the feed";
 
 /// An event and its encodings. The one with the previous value is built on first use.
 struct EncodedEvent {
@@ -293,8 +290,10 @@ impl Feed {
     /// Distributes events to the outboxes. Returns false when the feed is no longer needed.
     fn take(&self, changes: WatchResponse) -> bool {
         let WatchResponse { events, through, .. } = changes;
-        #[cfg(test)]
-        assert!(events.iter().all(|it| it.key != PANIC_KEY), "injected");
+        #[cfg(feature = "injected-bugs")]
+        if let Ok(key) = std::env::var("INJECTED_WATCH_FEED_PANIC") {
+            assert!(events.iter().all(|it| it.key != key), "injected");
+        }
         let encoded: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
         let mut state = lock(&self.state);
         let mut reached: Vec<(usize, WatchId, usize)> = Vec::new();
