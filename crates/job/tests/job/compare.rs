@@ -191,16 +191,10 @@ fn part_fields_keep_groups_together_and_key_fields_sort_them() {
     assert!(matches!(run(&Job { part_fields: Some(3), ..job }, false), Err(JobError::Refused(_))));
 }
 
+#[cfg(feature = "wasm")]
 fn wasm_job(folder: &Path, code: &str, reduce: Option<&str>) -> Job {
     let files = vec![("f.wat".to_owned(), code.to_owned().into())];
     Job { files, ..Job::programs("f.wat", reduce).folder(folder).input("*") }
-}
-
-#[cfg(not(feature = "wasm"))]
-#[test]
-fn wasm_without_the_feature_is_refused() {
-    let error = wasm_job(Path::new(""), "(module)", None).functions().err().unwrap().to_string();
-    assert_eq!(error, "job refused: f.wat needs a build of atoll with the feature `wasm`");
 }
 
 #[cfg(feature = "wasm")]

@@ -9,5 +9,6 @@ mod injected_bugs;
 mod paper;
 mod properties;
 mod quiesce;
+mod released_config;
 mod scripts;
 mod walk;

@@ -29,6 +29,8 @@ struct World {
     replica: Replica,
     /// A replica that applies the same entries and is never restarted.
     twin: Replica,
+    /// Off while a bug is injected, so that the invariant for that bug has to catch it.
+    compares_hashes: bool,
     rng: Rng,
     now: u64,
     /// Bodies and keys by stream and offset.
@@ -56,6 +58,7 @@ impl World {
         let mut world = Self {
             replica: Replica::new(MachineLimits::default()),
             twin: Replica::new(MachineLimits::default()),
+            compares_hashes: true,
             rng: Rng::new(seed),
             now: 1_000_000,
             published: BTreeMap::new(),
@@ -319,7 +322,7 @@ impl World {
         other.write(writer.finish().unwrap()).unwrap();
         self.replica.engine = other;
         self.replica.reopen();
-        if !cfg!(feature = "injected-bugs") {
+        if self.compares_hashes {
             assert_eq!(self.replica.hash(), hash);
         }
     }
@@ -345,7 +348,7 @@ impl World {
 
     /// Checks the invariants.
     fn check(&mut self) {
-        if !cfg!(feature = "injected-bugs") {
+        if self.compares_hashes {
             assert_eq!(
                 self.replica.hash(),
                 self.twin.state_machine.state_hash(&self.twin.engine).unwrap()
@@ -482,7 +485,6 @@ fn transaction_acknowledges_publishes_and_writes_at_once_or_not_at_all() {
     assert_eq!(world.replica.state_machine.stream_info(&WORK).unwrap().consumers[0].held, 0);
 }
 
-#[cfg(not(feature = "injected-bugs"))]
 #[test]
 fn random_commands_keep_the_invariants_of_streams() {
     let mut steps: BTreeMap<&'static str, u64> = BTreeMap::new();
@@ -514,7 +516,7 @@ fn injected_bugs_are_caught() {
         let caught = (1..=50).find_map(|seed| {
             let run = std::panic::catch_unwind(|| {
                 inject(Some(bug));
-                let mut world = World::new(seed);
+                let mut world = World { compares_hashes: false, ..World::new(seed) };
                 (0..250).for_each(|_| world.step());
             });
             inject(None);

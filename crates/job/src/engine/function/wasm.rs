@@ -2,6 +2,10 @@
 
 #[cfg_attr(not(feature = "wasm"), path = "wasm/disabled.rs")]
 mod runtime;
+// The gates test with all features, and would otherwise never run the test in this file.
+#[cfg(all(test, feature = "wasm"))]
+#[expect(dead_code, reason = "only its test uses it")]
+mod disabled;
 
 use bytes::Bytes;
 

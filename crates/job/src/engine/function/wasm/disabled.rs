@@ -21,3 +21,14 @@ impl Module {
         match *self {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wasm_without_the_feature_is_refused() {
+        let error = Module::new("f.wat", "map", b"(module)").err().unwrap().to_string();
+        assert_eq!(error, "job refused: f.wat needs a build of atoll with the feature `wasm`");
+    }
+}
