@@ -756,5 +756,7 @@ fn long_view_keeps_its_own_files_only_and_outlives_its_keyspace() {
     assert_eq!(view.get(Tree::Meta, b"never flushed").unwrap(), None);
     assert_eq!(all(&*engine.view(), tree), []);
     drop((view, later));
+    // The thread for compactions may hold the dropped tree until its round ends.
+    bench.engine.as_ref().unwrap().wait_for_compactions();
     assert!(bytes() < before, "from {before} to {} bytes", bytes());
 }
