@@ -26,7 +26,7 @@ const SEED: u64 = 20_261_226;
 /// Requests of one sequence.
 const REQUESTS: usize = 60;
 /// How long nats-server may take to update its counts after a response.
-const LAG: Duration = Duration::from_secs(2);
+const LAG: Duration = Duration::from_secs(20);
 
 /// Fields that may differ, by the end of their path.
 const LEFT_OUT: [&str; 19] = [
