@@ -45,8 +45,12 @@ fn leaderless_checker_catches_injected_bugs() {
         (Bug::EpochForgotten, &["epochs"]),
     ];
     let is_missed = |(bug, checkers): &(Bug, &[&str])| {
-        // Few seeds catch this bug, so the search begins near one that has.
-        let first = if *bug == Bug::IncarnationKept { 500 } else { 0 };
+        // Few seeds catch these bugs, so the search begins at one that has.
+        let first = match bug {
+            Bug::IncarnationKept => 620,
+            Bug::RetiredWithWrites => 102,
+            _ => 0,
+        };
         let mut failed = (first..1000)
             .chain(0..first)
             .filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
