@@ -1,3 +1,4 @@
+import atexit
 import os
 import shutil
 import socket
@@ -35,10 +36,17 @@ def keys(db, name):
 
 
 def free_addresses(count):
-    servers = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
-    for server in servers:
-        server.close()
+    """Returns addresses that stay reserved until this process ends.
+
+    The kernel gives a bound port to no other socket, but a server that also sets SO_REUSEADDR can listen on it.
+    """
+    addresses = []
+    for _ in range(count):
+        reserved = socket.socket()
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        atexit.register(reserved.close)
+        addresses.append(f"127.0.0.1:{reserved.getsockname()[1]}")
     return addresses
 
 
