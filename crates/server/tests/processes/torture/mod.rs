@@ -60,13 +60,14 @@ fn given(name: &str) -> Option<u64> {
 
 async fn torture(nodes: usize) {
     let seed = given("ATOLL_TORTURE_SEED").unwrap_or(1);
-    let seconds = given("ATOLL_TORTURE_SECONDS").unwrap_or_else(|| sized(6, 60));
+    let seconds = given("ATOLL_TORTURE_SECONDS").unwrap_or_else(|| sized(20, 60));
     println!("again: cargo x torture --seed {seed} --seconds {seconds} --nodes {nodes}");
     let begin = Instant::now();
     let mut rng = Rng::new(seed ^ (nodes as u64) << 32);
     let mut torture = Torture::begin(nodes, &mut rng).await;
     let length = Duration::from_secs(seconds);
-    for drain in [None, Some(Folder::Wiped), Some(Folder::Kept)].into_iter().cycle() {
+    let drains = [None, Some(Folder::Wiped), Some(Folder::Kept)];
+    for (round, drain) in (1..).zip(drains.into_iter().cycle()) {
         let left = length.saturating_sub(begin.elapsed()).max(Duration::from_secs(4));
         match drain {
             None => torture.round(&mut rng.fork(), left.min(ROUND)).await,
@@ -74,7 +75,8 @@ async fn torture(nodes: usize) {
                 torture.round_with_drain(folder, &mut rng.fork(), left.min(ROUND)).await
             }
         }
-        if begin.elapsed() >= length {
+        // On a slow machine too, each kind of round runs.
+        if round >= drains.len() && begin.elapsed() >= length {
             break;
         }
     }
