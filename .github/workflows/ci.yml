@@ -23,8 +23,8 @@ jobs:
     container:
       # The oldest Rust that Cargo.toml allows. A newer clippy would add lints without a change here.
       image: rust:1.95-bookworm
-      # The tests of full disks mount small file systems.
-      options: --privileged --init
+      # The tests of full disks mount small file systems. The nodes keep their data in /dev/shm.
+      options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     defaults:
       run:
         shell: bash

@@ -5,6 +5,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
+/// What all tests are built with. Naming packages or other features instead would build the
+/// dependencies again.
+pub(crate) const TEST_BUILD: &str = "--locked --workspace --all-features";
+
 /// The cargo that runs us, so that a toolchain override reaches the steps too.
 pub(crate) fn command(root: &Path, args: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

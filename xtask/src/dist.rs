@@ -34,7 +34,7 @@ pub(crate) fn test(root: &Path) -> Result<()> {
     if !python::is_possible() || !is_available("dpkg-deb") {
         return Ok(());
     }
-    let folder = target_folder()?.join("ci/packages");
+    let folder = target_folder()?.join("debug/packages");
     let (binary, wheel) = (long_tests::atoll()?, python::wheel_of("dev")?);
     pack_and_check(root, &[Path::new("--quick"), &binary, &wheel], &folder)?;
     Ok(std::fs::remove_dir_all(folder)?)

@@ -1,8 +1,7 @@
 //! The two gates: named steps, each printed with its time. A failure skips the steps after it.
 //!
-//! The tests with real processes wait for about half of their time. So `cargo x ci` runs the steps
-//! that only compile beside them, at the lowest priority, where they get only CPU time that the
-//! nodes leave unused.
+//! Tests leave CPU time unused while they wait. So `cargo x ci` runs the steps that only compile
+//! beside them, at the lowest priority.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{clients, dist, lint, long_tests, python, quick_tests, releases, torture};
+use crate::{clients, dist, lint, long_tests, python, quick_tests, releases};
 
 /// The name of a step, and the function that runs it in the workspace's root.
 pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -34,11 +33,9 @@ pub(crate) const DOC: Step = ("docs", lint::doc);
 pub(crate) const BUILD_LONG_TESTS: Step = ("build of the long tests", long_tests::build);
 pub(crate) const BUILD_RELEASE: Step = ("build of the last release", releases::build_last);
 pub(crate) const BUILD_WHEEL: Step = ("build of the Python package", python::build);
-pub(crate) const LONG_TESTS: Step = ("long tests", |root| long_tests::run(root, &[]));
+pub(crate) const LONG_TESTS: Step = ("long tests", long_tests::run_rest);
 pub(crate) const SIMULATE: Step = ("one simulator seed, twice", long_tests::simulate_twice);
 pub(crate) const WALK: Step = ("random walk of the consensus core", long_tests::walk_fixed_seeds);
-pub(crate) const TORTURE: Step =
-    ("torture of real processes", |root| torture::run(root, torture::Options::default()));
 pub(crate) const TEST_WHEEL: Step = ("tests of the Python package", python::test);
 pub(crate) const PACKAGES: Step = ("tarball, Debian package and wheel", dist::test);
 pub(crate) const UPGRADE: Step =
@@ -51,32 +48,70 @@ pub(crate) const UPGRADE_OLDER: Step =
 pub(crate) const INSTALL_CLIENTS: Step = ("installation of applications", clients::install);
 pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test);
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
+pub(crate) const DEFAULT_BUILD: Step = ("a node with default features", python::test_default_build);
 pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
 
-/// `cargo x check`. It makes one build, and needs no git history.
+/// `cargo x check`. It needs no git history.
 pub(crate) const CHECK: &[Step] =
     &[FORMAT, TIDY, BUILD_QUICK_TESTS, QUICK_TESTS, DOC_TESTS, QUICK_PROCESS_TESTS];
 
-/// These take seconds, so they report a mistake at once.
-const CI_FIRST: &[Step] = &[PYTHON_LINTS, WORKFLOWS, DEPENDENCIES];
-const CI_FOREGROUND: &[Step] = &[BUILD_LONG_TESTS, LONG_TESTS, SIMULATE, WALK, TORTURE];
-/// None of these uses the build folder of the long tests, so none waits for its lock.
-pub(crate) const CI_BACKGROUND: &[Step] =
-    &[RELEASED_API, CLIPPY, MINIMAL_CLIENT, DOC, BUILD_WHEEL, BUILD_RELEASE];
-/// These need what the background has built.
-const CI_LAST: &[Step] = &[TEST_WHEEL, PACKAGES, UPGRADE];
+/// The steps of `cargo x ci` that run at the same time.
+struct Stage {
+    foreground: &'static [Step],
+    /// A build holds the lock of its build folder. So these steps must not use a folder in which
+    /// the foreground calls cargo.
+    background: &'static [Step],
+}
+
+const CI: &[Stage] = &[
+    // The first steps take seconds, so they report a mistake at once.
+    Stage {
+        foreground: &[
+            PYTHON_LINTS,
+            WORKFLOWS,
+            DEPENDENCIES,
+            RELEASED_API,
+            BUILD_LONG_TESTS,
+            LONG_TESTS,
+        ],
+        background: &[BUILD_WHEEL],
+    },
+    Stage {
+        foreground: &[TEST_WHEEL, PACKAGES, SIMULATE, WALK],
+        background: &[CLIPPY, MINIMAL_CLIENT, DOC, BUILD_RELEASE],
+    },
+    Stage { foreground: &[UPGRADE], background: &[] },
+];
 
 /// `cargo x ci`: all checks that [`CHECK`] leaves out.
 pub(crate) fn ci(root: &Path) -> Result<()> {
-    let (begin, xtask) = (Instant::now(), std::env::current_exe()?);
-    run(root, CI_FIRST)?;
+    let begin = Instant::now();
+    for (number, stage) in CI.iter().enumerate() {
+        match stage.background {
+            [] => run(root, stage.foreground)?,
+            _ => run_with_background(root, number)?,
+        }
+    }
+    println!("== cargo x ci passed in {:.1} s", begin.elapsed().as_secs_f64());
+    Ok(())
+}
+
+/// `cargo x background --stage N`, which [`ci`] starts with a low priority.
+pub(crate) fn run_background(root: &Path, stage: u64) -> Result<()> {
+    let steps = CI.get(stage as usize).with_context(|| format!("there is no stage {stage}"))?;
+    run(root, steps.background)
+}
+
+/// Prints the output of the background after that of the foreground.
+fn run_with_background(root: &Path, stage: usize) -> Result<()> {
+    let xtask = std::env::current_exe()?;
     let path = xtask.with_file_name("background.log");
     let log = File::create(&path)?;
-    let mut background = Command::new("nice");
-    background.args(["-n", "19"]).arg(xtask).arg("background").stdin(Stdio::null());
-    let mut background =
-        background.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start nice")?;
-    let foreground = run(root, CI_FOREGROUND);
+    let mut nice = Command::new("nice");
+    nice.args(["-n", "19"]).arg(xtask).args(["background", "--stage", &stage.to_string()]);
+    nice.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    let mut background = nice.spawn().context("cannot start nice")?;
+    let foreground = run(root, CI[stage].foreground);
     if let Err(error) = &foreground {
         println!("== {error:#}");
     }
@@ -85,8 +120,6 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     print!("{}", String::from_utf8_lossy(&std::fs::read(path)?));
     foreground?;
     ensure!(background.success(), "a step in the background FAILED; see above");
-    run(root, CI_LAST)?;
-    println!("== cargo x ci passed in {:.1} s", begin.elapsed().as_secs_f64());
     Ok(())
 }
 

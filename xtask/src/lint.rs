@@ -65,12 +65,13 @@ fn run_if_available(root: &Path, program: &str, arguments: &str) -> Result<()> {
     require(Command::new(program).args(arguments.split_whitespace()).current_dir(root))
 }
 
-/// Clippy on every target, and again with all features on the crates that have code behind one.
+/// Clippy on every target, and again with all features on the tests that have code behind one.
+/// Both runs name the whole workspace, so that they share the dependencies.
 pub(crate) fn clippy(root: &Path) -> Result<()> {
-    const FEATURES: &str = "--all-features \
-        -p atoll-base -p atoll-raft -p atoll-state-machine -p atoll-job -p atoll-sim";
-    for packages in ["--workspace", FEATURES] {
-        let line = format!("clippy --quiet --locked --all-targets {packages} -- -D warnings");
+    const FEATURES: &str =
+        "--all-features --test raft --test state_machine --test job --test sim --example walk";
+    for targets in ["--all-targets", FEATURES] {
+        let line = format!("clippy --quiet --locked --workspace {targets} -- -D warnings");
         require(&mut cargo(root, &line))?;
     }
     Ok(())
@@ -94,7 +95,10 @@ pub(crate) fn minimal_client(root: &Path) -> Result<()> {
     }
 }
 
+/// With an example among the targets, the dependencies have the features that clippy has checked
+/// them with, so they are not compiled again.
 pub(crate) fn doc(root: &Path) -> Result<()> {
-    let mut doc = cargo(root, "doc --quiet --workspace --locked --no-deps");
+    let targets = "--lib --bins --example three_cores";
+    let mut doc = cargo(root, &format!("doc --quiet --workspace --locked --no-deps {targets}"));
     require(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }

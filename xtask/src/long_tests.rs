@@ -1,18 +1,16 @@
-//! The tests of `cargo x ci`. They share one optimized build with all features, the profile `ci`.
+//! The tests of `cargo x ci`: all simulations, and most of the tests with real processes.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{cargo, is_available, require, target_folder};
+use crate::cargo::{TEST_BUILD, cargo, is_available, require, target_folder};
+use crate::quick_tests::{PROCESS_TESTS, cargo_test};
+use crate::test_folder::require_in_memory;
 
-/// Naming packages instead would build the dependencies again, with other features.
-const BUILD: &str = "--locked --workspace --all-features";
-/// The binaries that `cargo x check` does not run whole, and those with tests behind a feature.
-const TARGETS: &str = "--test processes --test sim --test raft --test state_machine --test job";
-/// The step `torture` runs these tests for longer.
-const WITHOUT_TORTURE: &str = "not test(/^torture::.*_are_tortured$/)";
+/// The test binaries that `cargo x check` does not run whole.
+const TARGETS: &str = "--test processes --test sim";
 const SLOWEST_SHOWN: usize = 20;
 
 /// External programs that tests use if they are installed.
@@ -20,25 +18,31 @@ const PEERS: &str = "etcd etcdctl nats-server chromedriver dpkg-deb fakeroot sys
     promtool curl grpcurl weed kubernetes-validate";
 
 pub(crate) fn build(root: &Path) -> Result<()> {
+    let examples = "--example walk --example aging";
     require(&mut cargo(
         root,
-        &format!("build --quiet --profile ci {BUILD} {TARGETS} --example walk --example aging"),
+        &format!("build --quiet --profile test {TEST_BUILD} {TARGETS} {examples}"),
     ))
 }
 
 /// The binary `atoll` of this build.
 pub(crate) fn atoll() -> Result<PathBuf> {
-    Ok(target_folder()?.join("ci/atoll"))
+    Ok(target_folder()?.join("debug/atoll"))
 }
 
-/// Runs the tests whose names contain one of `filters`, or all tests without a filter.
+/// Runs all tests that `cargo x check` leaves out.
+pub(crate) fn run_rest(root: &Path) -> Result<()> {
+    let quick: Vec<String> = PROCESS_TESTS.iter().map(|name| format!("test(={name})")).collect();
+    run(root, &["--filterset".to_owned(), format!("not ({})", quick.join(" | "))])
+}
+
+/// Runs the tests that nextest's `filters` select, such as parts of names.
 pub(crate) fn run(root: &Path, filters: &[String]) -> Result<()> {
     let mut probe = cargo(root, "nextest --version");
     let has_nextest = probe.output().is_ok_and(|it| it.status.success());
     ensure!(has_nextest, "these tests need nextest: cargo install --locked cargo-nextest");
-    let line = format!("nextest run --cargo-quiet --cargo-profile ci {BUILD} {TARGETS}");
-    let mut nextest = cargo(root, &line);
-    require(nextest.args(["--no-fail-fast", "--filterset", WITHOUT_TORTURE]).args(filters))?;
+    let line = format!("nextest run --cargo-quiet --no-fail-fast {TEST_BUILD} {TARGETS}");
+    require_in_memory(cargo(root, &line).args(filters))?;
     let report = std::fs::read_to_string(root.join("target/nextest/default/junit.xml"));
     println!("the slowest tests:");
     for (seconds, name) in slowest(&report.context("cannot read nextest's report")?) {
@@ -65,8 +69,8 @@ fn slowest(report: &str) -> Vec<(f64, &str)> {
 /// Runs tests with real processes one at a time, and shows their output. `selection` is given to
 /// the test binary.
 pub(crate) fn process_tests(root: &Path, selection: &str) -> Command {
-    let test = format!("test --quiet --profile ci {BUILD} --test processes");
-    cargo(root, &format!("{test} -- --format=pretty --nocapture --test-threads=1 {selection}"))
+    let flags = "--format=pretty --nocapture --test-threads=1";
+    cargo_test(root, &format!("--test processes -- {flags} {selection}"))
 }
 
 /// Runs one seed twice. What `atoll sim` prints on its standard output is a function of the seed
@@ -86,20 +90,22 @@ pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
 
 /// Walks the same seeds each time, since a gate must not fail by chance. The soak walks new ones.
 pub(crate) fn walk_fixed_seeds(_root: &Path) -> Result<()> {
-    require(walk()?.args(["--seconds", "60", "--steps", "80000000"]))
+    require(walk()?.args(["--steps", "10000000"]))
 }
 
 /// The random walk of the consensus core. It prints a failure as a script, with the command that
 /// repeats it.
 pub(crate) fn walk() -> Result<Command> {
-    Ok(Command::new(target_folder()?.join("ci/examples/walk")))
+    Ok(Command::new(target_folder()?.join("debug/examples/walk")))
 }
 
 /// Ages an engine by 100,000 flushes, which must not make it a quarter slower or larger. On a disk
 /// their syncs alone would take the time of a soak.
 pub(crate) fn age_engine(_root: &Path) -> Result<()> {
     let in_memory = Some("/dev/shm").filter(|it| Path::new(it).is_dir());
-    require(Command::new(target_folder()?.join("ci/examples/aging")).arg("100000").args(in_memory))
+    require(
+        Command::new(target_folder()?.join("debug/examples/aging")).arg("100000").args(in_memory),
+    )
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{command, require, target_folder};
+use crate::cargo::{cargo, command, require, target_folder};
+use crate::test_folder::require_in_memory;
 use crate::{long_tests, releases};
 
 const INSTALL: &str = "-m pip install --quiet --no-compile --disable-pip-version-check";
@@ -35,9 +36,11 @@ pub(crate) fn build(root: &Path) -> Result<()> {
         require(python(root, &check)?.current_dir(root))?;
     }
     require(&mut command(&package, &["fmt", "--check"]))?;
-    let clippy = ["clippy", "--quiet", "--locked", "--all-targets", "--", "-D", "warnings"];
-    require(command(&package, &clippy).env("CARGO_TARGET_DIR", folder.join("target")))?;
-    let wheel = build_wheel(root, "dev")?;
+    // Clippy is the compiler of this build. Run alone, it would compile all dependencies again.
+    let mut maturin = maturin(root, "dev")?;
+    maturin.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+    require(maturin.args(["--", "-D", "warnings"]))?;
+    let wheel = wheel_of("dev")?;
     require(python(root, &format!("{INSTALL} --force-reinstall --no-index"))?.arg(wheel))?;
     require(&mut python(root, "generate.py --check")?)?;
     let mypy = "-m mypy --strict atoll pyspark_atoll benchmark.py generate.py ../examples";
@@ -48,7 +51,8 @@ pub(crate) fn build(root: &Path) -> Result<()> {
 /// Builds the wheel for a release, still without the binary `atoll`, and returns its path.
 pub(crate) fn build_optimized(root: &Path) -> Result<PathBuf> {
     install(root, "maturin --constraint tests/requirements.txt")?;
-    build_wheel(root, "release")
+    require(&mut maturin(root, "release")?)?;
+    wheel_of("release")
 }
 
 /// The wheel that was last built with one of cargo's profiles.
@@ -57,27 +61,35 @@ pub(crate) fn wheel_of(profile: &str) -> Result<PathBuf> {
     Ok(wheel.with_context(|| format!("no wheel was built with the profile {profile}"))??.path())
 }
 
+/// The tests mostly wait for their clusters, so four run at once even on two cores.
 pub(crate) fn test(root: &Path) -> Result<()> {
-    pytest(root, "--ignore=test_spark.py --ignore=test_examples.py")?;
-    // The pages mostly wait for their clusters.
-    pytest(root, "test_examples.py --numprocesses=2")
+    let selection = "--ignore=test_spark.py --numprocesses=4 --dist=worksteal --durations=10";
+    pytest(root, &long_tests::atoll()?, selection)
 }
 
 /// The wheel's data source in a Spark cluster; needs Java.
 pub(crate) fn test_spark(root: &Path) -> Result<()> {
     ensure!(is_possible(), "Spark was not tested");
-    pytest(root, "test_spark.py")
+    pytest(root, &long_tests::atoll()?, "test_spark.py")
 }
 
-/// Runs some of the package's tests against the binary `atoll` of the long tests.
-fn pytest(root: &Path, selection: &str) -> Result<()> {
+/// Builds the binary of README's first command, and runs README's example against it. All other
+/// tests run a binary with all features.
+pub(crate) fn test_default_build(root: &Path) -> Result<()> {
+    ensure!(is_possible(), "the default build was not tested");
+    require(&mut cargo(root, "build --quiet --locked --profile quick --bin atoll"))?;
+    pytest(root, &target_folder()?.join("quick/atoll"), "test_examples.py -k example_of_the_readme")
+}
+
+/// Runs some of the package's tests against the binary `atoll`.
+fn pytest(root: &Path, atoll: &Path, selection: &str) -> Result<()> {
     if !is_possible() {
         return Ok(());
     }
     let mut pytest = python(root, &format!("-m pytest -p no:cacheprovider {selection}"))?;
     // In the package's folder, Python would import the sources instead of the wheel.
     pytest.current_dir(root.join("python/tests"));
-    require(pytest.env("ATOLL_BIN", long_tests::atoll()?))
+    require_in_memory(pytest.env("ATOLL_BIN", atoll))
 }
 
 /// Creates the environment unless it exists, and installs packages into it.
@@ -86,15 +98,16 @@ fn install(root: &Path, packages: &str) -> Result<()> {
     require(&mut python(root, &format!("{INSTALL} {packages}"))?)
 }
 
-fn build_wheel(root: &Path, profile: &str) -> Result<PathBuf> {
+/// Removes the wheel of one of cargo's profiles, and returns the command that builds it again.
+fn maturin(root: &Path, profile: &str) -> Result<Command> {
     let wheels = wheels(profile)?;
     // An earlier wheel may have another version in its name.
     if wheels.exists() {
         std::fs::remove_dir_all(&wheels)?;
     }
     let mut maturin = python(root, &format!("-m maturin build --quiet --profile={profile} --out"))?;
-    require(maturin.arg(wheels).env("CARGO_TARGET_DIR", folder()?.join("target")))?;
-    wheel_of(profile)
+    maturin.arg(wheels).env("CARGO_TARGET_DIR", folder()?.join("target"));
+    Ok(maturin)
 }
 
 fn wheels(profile: &str) -> Result<PathBuf> {

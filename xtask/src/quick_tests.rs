@@ -1,14 +1,16 @@
-//! The tests of `cargo x check`. They share one build without optimization, and cargo runs them.
+//! The tests of `cargo x check`. Cargo runs them, and the long tests reuse their build.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo::{cargo, require};
+use crate::cargo::{TEST_BUILD, cargo, require};
+use crate::test_folder::require_in_memory;
 use crate::tree::Tree;
 
 /// Tests with real processes that together use each API and each replication protocol. None of
-/// them needs a program other than `tar`. `cargo x ci` runs all the tests with real processes.
+/// them needs a program other than `tar`. `cargo x ci` runs the other ones.
 pub(crate) const PROCESS_TESTS: &[&str] = &[
     "auth::library::user_is_held_to_its_permissions",
     "backup::restore_over_existing_data_needs_replace_and_intact_files",
@@ -37,26 +39,30 @@ pub(crate) const PROCESS_TESTS: &[&str] = &[
     "upgrade::format_4::data_opens_and_upgrades",
 ];
 
-/// Naming packages instead would build the dependencies again, with other features.
-pub(crate) const TEST: &str = "test --quiet --locked --workspace";
-
 pub(crate) fn build(root: &Path) -> Result<()> {
-    let line = format!("{TEST} --no-run --test processes {}", targets(&Tree::load(root)?));
-    require(&mut cargo(root, &line))
+    let targets = targets(&Tree::load(root)?);
+    require(&mut cargo_test(root, &format!("--no-run --test processes {targets}")))
 }
 
 pub(crate) fn run(root: &Path) -> Result<()> {
-    require(&mut cargo(root, &format!("{TEST} --no-fail-fast {}", targets(&Tree::load(root)?))))
+    let targets = targets(&Tree::load(root)?);
+    require(&mut cargo_test(root, &format!("--no-fail-fast {targets}")))
 }
 
 pub(crate) fn run_doc_tests(root: &Path) -> Result<()> {
-    require(&mut cargo(root, &format!("{TEST} --doc")))
+    require(&mut cargo_test(root, "--doc"))
 }
 
-/// Runs one test at a time, since nodes without optimization need the whole machine.
+/// These tests mostly wait, so four run at once even on two cores.
 pub(crate) fn run_process_tests(root: &Path) -> Result<()> {
-    let line = format!("{TEST} --test processes -- --format=pretty --test-threads=1 --exact");
-    require(cargo(root, &line).args(PROCESS_TESTS))
+    let mut tests =
+        cargo_test(root, "--test processes -- --format=pretty --test-threads=4 --exact");
+    require_in_memory(tests.args(PROCESS_TESTS))
+}
+
+/// `cargo test` on the build that all tests share.
+pub(crate) fn cargo_test(root: &Path, arguments: &str) -> Command {
+    cargo(root, &format!("test --quiet {TEST_BUILD} {arguments}"))
 }
 
 /// Cargo's flags for all test binaries except `processes` and `sim`, which take long.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::cargo::{cargo, require};
+use crate::cargo::require;
 use crate::gate::{self, Step};
 use crate::{flags, long_tests, quick_tests, torture};
 
@@ -26,6 +26,7 @@ const SUITES: &[(Step, &str)] = &[
     (gate::UPGRADE_OLDER, "upgrade-older"),
     (gate::CLIENTS, "clients"),
     (gate::SPARK, "spark"),
+    (gate::DEFAULT_BUILD, "default-build"),
     (gate::AGING, "aging"),
 ];
 
@@ -108,7 +109,7 @@ pub(crate) fn fuzz(root: &Path, seed: u64) -> Result<()> {
 }
 
 fn decoder_tests(root: &Path, arguments: &str) -> Command {
-    cargo(root, &format!("{} --lib {arguments}", quick_tests::TEST))
+    quick_tests::cargo_test(root, &format!("--lib {arguments}"))
 }
 
 fn walk(_root: &Path, seed: u64, length: Duration) -> Result<()> {

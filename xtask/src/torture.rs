@@ -23,7 +23,6 @@ pub(crate) struct Options {
 }
 
 impl Default for Options {
-    /// What the gate runs: the same schedule each time, since a gate must not fail by chance.
     fn default() -> Self {
         Self { seconds: 120, seed: 1, nodes: None }
     }

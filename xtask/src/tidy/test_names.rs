@@ -1,19 +1,14 @@
-//! Tests with real processes that are selected by name exist. A runner ignores an unknown name, so
-//! a renamed test would silently leave `cargo x check`, or stop running alone.
+//! The tests with real processes that `cargo x check` names exist. Cargo ignores an unknown name,
+//! so a renamed test would silently leave that gate.
 
 use super::Finding;
 use crate::quick_tests::PROCESS_TESTS;
 use crate::tree::Tree;
 
-const NEXTEST: &str = ".config/nextest.toml";
-
 pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
-    let filters = tree.get(NEXTEST).unwrap_or_default().split("test(=").skip(1);
-    let alone = filters.filter_map(|rest| Some((NEXTEST, rest.split_once(')')?.0)));
-    let quick = PROCESS_TESTS.iter().map(|name| ("xtask/src/quick_tests.rs", *name));
-    for (path, name) in alone.chain(quick).filter(|(_, name)| !exists(tree, name)) {
+    for name in PROCESS_TESTS.iter().filter(|name| !exists(tree, name)) {
         let text = format!("names `{name}`, which is not a test with real processes");
-        found.push(Finding::new("test names", path, 0, text));
+        found.push(Finding::new("test names", "xtask/src/quick_tests.rs", 0, text));
     }
 }
 
@@ -30,13 +25,9 @@ mod tests {
 
     #[test]
     fn renamed_test_is_found() {
-        let tree = Tree::of(&[
-            (NEXTEST, "test(=etcd::scale::kept) | test(=etcd::scale::renamed)"),
-            ("crates/server/tests/processes/etcd/scale.rs", "fn kept() {} fn renamed_it() {}"),
-        ]);
-        let mut found = Vec::new();
-        check(&tree, &mut found);
-        found.retain(|finding| finding.path == NEXTEST);
-        assert!(matches!(&found[..], [one] if one.text.contains("renamed")), "{found:?}");
+        let path = "crates/server/tests/processes/etcd/scale.rs";
+        let tree = Tree::of(&[(path, "fn kept() {} fn renamed_it() {}")]);
+        assert!(exists(&tree, "etcd::scale::kept"));
+        assert!(!exists(&tree, "etcd::scale::renamed"));
     }
 }

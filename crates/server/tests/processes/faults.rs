@@ -16,7 +16,9 @@ struct Scene {
 }
 
 async fn scene() -> Scene {
-    let cluster = Cluster::start(3, &[HISTORY]).await;
+    let mut cluster = Cluster::prepare_on_disk(3, &[HISTORY]);
+    cluster.start_all();
+    cluster.ready().await;
     let client = cluster.client(Duration::from_secs(20)).await;
     cluster.keyspace(&client, "probe", &["k2", "k4", "k6"]).await;
     let load = Load::start(&cluster, CLIENTS).await;

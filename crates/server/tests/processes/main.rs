@@ -4,7 +4,7 @@
 //! Each test uses its own processes, folders and free loopback ports, waits for conditions with
 //! deadlines, and stops its processes.
 //!
-//! `cargo x long` runs them, and `.config/nextest.toml` names those that run alone.
+//! `cargo x long` runs them, five at a time, so no test may depend on the speed of its nodes.
 //!
 //! The quick form of every test runs by default. To run the heavy ones at full size:
 //! `ATOLL_TEST_FULL=1 cargo test --release -p atoll-server --test processes`.

@@ -73,6 +73,15 @@ impl Cluster {
 
     /// Creates a cluster without starting its nodes.
     pub(crate) fn prepare(nodes: usize, settings: &[&str]) -> Self {
+        Self::prepare_in(&std::env::temp_dir(), nodes, settings)
+    }
+
+    /// The same for a test that needs a real disk. `cargo x` puts the temporary folder in memory.
+    pub(crate) fn prepare_on_disk(nodes: usize, settings: &[&str]) -> Self {
+        Self::prepare_in(Path::new(env!("CARGO_TARGET_TMPDIR")), nodes, settings)
+    }
+
+    fn prepare_in(parent: &Path, nodes: usize, settings: &[&str]) -> Self {
         let mut ports = Ports::new();
         let addresses = (0..nodes).map(|_| Addresses::reserve(&mut ports)).collect();
         let name = |flag: &str| flag.split('=').next().unwrap_or_default().to_owned();
@@ -83,7 +92,7 @@ impl Cluster {
             nodes: (0..nodes).map(|_| None).collect(),
             addresses,
             settings,
-            folder: tempfile::tempdir().expect("a temporary folder"),
+            folder: tempfile::tempdir_in(parent).expect("a temporary folder"),
             initial_members: nodes,
             ports,
         }

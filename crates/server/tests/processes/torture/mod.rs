@@ -124,7 +124,7 @@ struct Torture {
 impl Torture {
     /// Starts `nodes` nodes behind proxies, under load.
     async fn begin(nodes: usize, rng: &mut Rng) -> Self {
-        let mut cluster = Cluster::prepare(nodes, SETTINGS);
+        let mut cluster = Cluster::prepare_on_disk(nodes, SETTINGS);
         let mut links = Links::open(&[]).await.expect("no ports are needed");
         let preload = Preload::compile(cluster.folder());
         let preload = preload.map_err(|why| not_checked(&format!("power failures: {why}"))).ok();
