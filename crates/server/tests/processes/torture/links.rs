@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -109,30 +110,30 @@ impl Shared {
 
     /// The node whose process holds the other end of a connection.
     fn dialler(&self, dialler: SocketAddr, proxy: SocketAddr) -> Option<usize> {
-        let socket = format!("socket:[{}]", inode(dialler, proxy)?);
         let processes = self.processes.lock().expect("no code panics with it").clone();
-        let holds = |process: &u32| {
-            let files = std::fs::read_dir(format!("/proc/{process}/fd")).ok()?;
-            let mut links = files.flatten().filter_map(|f| std::fs::read_link(f.path()).ok());
-            links.any(|link| link.to_string_lossy() == socket).then_some(())
-        };
-        processes.into_iter().find(|(process, _)| holds(process).is_some()).map(|(_, node)| node)
+        let mut processes = processes.into_iter();
+        processes.find(|(id, _)| has_connection(*id, dialler, proxy)).map(|(_, node)| node)
     }
 }
 
-/// The number of the socket that is bound to `from` and connected to `to`.
-fn inode(from: SocketAddr, to: SocketAddr) -> Option<u64> {
-    let hex = |at: SocketAddr| match at.ip() {
-        std::net::IpAddr::V4(ip) => {
-            format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), at.port())
-        }
-        std::net::IpAddr::V6(_) => String::new(),
+/// Whether a process has a socket that is bound to `from` and connected to `to`.
+///
+/// This asks the process's own sockets. `/proc/net/tcp` also lists those of all other tests, and
+/// reading it for each connection would take longer than the nodes wait. It needs Linux 5.6, and the
+/// right to trace the process, which a parent usually has.
+fn has_connection(process: u32, from: SocketAddr, to: SocketAddr) -> bool {
+    let id = Pid::from_raw(process as i32).expect("a process id is not zero");
+    // Both fail once the process has ended.
+    let Ok(handle) = pidfd_open(id, PidfdFlags::empty()) else { return false };
+    let Ok(files) = std::fs::read_dir(format!("/proc/{process}/fd")) else { return false };
+    let ends = |file: std::fs::DirEntry| {
+        std::fs::read_link(file.path()).ok()?.to_str()?.strip_prefix("socket:")?;
+        let number = file.file_name().to_str()?.parse().ok()?;
+        let copy = pidfd_getfd(&handle, number, PidfdGetfdFlags::empty()).ok()?;
+        let copy = std::net::TcpStream::from(copy);
+        Some((copy.local_addr().ok()?, copy.peer_addr().ok()?))
     };
-    let (from, to) = (hex(from), hex(to));
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let mut lines = table.lines().map(|l| l.split_whitespace().collect::<Vec<_>>());
-    let line = lines.find(|l| l.len() > 9 && l[1] == from && l[2] == to)?;
-    line[9].parse().ok()
+    files.flatten().filter_map(ends).any(|ends| ends == (from, to))
 }
 
 async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: String) {
@@ -143,8 +144,10 @@ async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: St
         let shared = shared.clone();
         let target = target.clone();
         connections.spawn(async move {
+            let search = shared.clone();
+            let found = tokio::task::spawn_blocking(move || search.dialler(dialler, proxy)).await;
             // The dialling process has exited.
-            let Some(from) = shared.dialler(dialler, proxy) else { return };
+            let Ok(Some(from)) = found else { return };
             carry(shared.pair((from, to)).subscribe(), stream, &target).await;
         });
         while connections.try_join_next().is_some() {}
