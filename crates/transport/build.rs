@@ -96,6 +96,7 @@ fn declaration(method: &Method) -> String {
     )
 }
 
+/// A method's future is boxed, because it is large and would be copied into each one around it.
 fn registration(method: &Method) -> String {
     let Method { name, proto_name, .. } = method;
     let kind = match (method.client_streaming, method.server_streaming) {
@@ -106,7 +107,7 @@ fn registration(method: &Method) -> String {
     };
     format!(
         r#".{kind}("{proto_name}", &server, |server, request| async move {{
-            server.{name}(request).await
+            Box::pin(server.{name}(request)).await
         }})"#
     )
 }

@@ -15,7 +15,8 @@ impl Etcd {
         macro_rules! method {
             ($path:expr, $name:ident) => {
                 FastMethod::new($path, self.clone(), |etcd, request| async move {
-                    etcd.$name(request).await
+                    // The future is large, and would be copied into each one around it.
+                    Box::pin(etcd.$name(request)).await
                 })
             };
         }
