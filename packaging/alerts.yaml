@@ -65,6 +65,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
           description: Add space or delete data. A full node refuses writes.
+      - alert: AtollDiskHangs
+        expr: atoll_node_fault{fault="hanging_disk"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not complete writes"
+          description: Other nodes have taken its shards over. Repair the disk, or drain the node.
+      - alert: AtollNodeGivesWay
+        expr: atoll_node_fault{fault!="hanging_disk"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has the fault {{ $labels.fault }}"
+          description: The node's log and atoll events describe it. Check its disk, clock and clients.
       - alert: AtollFsyncSlow
         expr: histogram_quantile(0.99, rate(atoll_stage_fsync_seconds_bucket[5m])) > 0.05
         for: 10m

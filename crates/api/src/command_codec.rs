@@ -16,7 +16,7 @@ use crate::command::{
     PutOp, Relation, TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
-use crate::history_op::{HistoryOp, LIMIT, MOVE_CHANGES};
+use crate::history_op::{CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES};
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
@@ -56,7 +56,7 @@ const OP_EXPIRE_KEYS: u8 = 73;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
-// 83 to 85 are commands on history, 86 and 87 on fencing marks.
+// 83 to 85 and 89 are commands on history, 86 and 87 on fencing marks.
 // 96 to 127 are stream commands.
 const STEP_RANGE: u8 = 4;
 
@@ -219,7 +219,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
         PREPARE..=FORGET | DATED_COMMIT => Op::Intent(IntentOp::decode(number, r)?),
-        LIMIT..=MOVE_CHANGES => Op::History(HistoryOp::decode(number, r)?),
+        LIMIT..=MOVE_CHANGES | CORRECT_TIME => Op::History(HistoryOp::decode(number, r)?),
         RAISE..=SWEEP => Op::Marks(MarkOp::decode(number, r)?),
         CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
         CREATE..=DELETE_CONSUMER | UPDATE..=PULL | LATER_FIRST..=LATER_LAST => {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 pub(crate) const LIMIT: u8 = 83;
 const NOTE_HOLDS: u8 = 84;
 pub(crate) const MOVE_CHANGES: u8 = 85;
+pub(crate) const CORRECT_TIME: u8 = 89;
 
 /// How much history each shard of a keyspace keeps. The oldest history goes as soon as one of the
 /// limits is exceeded. Without any limit, history stays until it is compacted.
@@ -80,6 +81,9 @@ pub enum HistoryOp {
         /// The epoch that has ordered the split or merge.
         epoch: Epoch,
     },
+    /// Dates some more of the changes that lie after the entry's stamp back to it, and with the last
+    /// of them the shard's time. Proposed by the leader. Since format 5.
+    CorrectTime,
 }
 
 impl HistoryOp {
@@ -88,6 +92,7 @@ impl HistoryOp {
             Self::Limit(_) => LIMIT,
             Self::NoteHolds(_) => NOTE_HOLDS,
             Self::MoveChanges { .. } => MOVE_CHANGES,
+            Self::CorrectTime => CORRECT_TIME,
         }
     }
 
@@ -96,6 +101,7 @@ impl HistoryOp {
             Self::Limit(limits) => w.optional(*limits, |w, limits| limits.encode(w)),
             Self::NoteHolds(has_holds) => w.u8(u8::from(*has_holds)),
             Self::MoveChanges { key, epoch } => w.bytes(key).varint(epoch.0),
+            Self::CorrectTime => w,
         };
     }
 
@@ -103,6 +109,7 @@ impl HistoryOp {
         Ok(match number {
             LIMIT => Self::Limit(r.optional("limits", |r, _| HistoryLimits::decode(r))?),
             NOTE_HOLDS => Self::NoteHolds(r.bool("holds")?),
+            CORRECT_TIME => Self::CorrectTime,
             _ => Self::MoveChanges { key: r.bytes("key")?, epoch: Epoch(r.varint("epoch")?) },
         })
     }

@@ -205,6 +205,18 @@ bugs! {
     IdleHistoryKept,
     /// Fencing marks are swept, and nothing refuses their stale tokens any more.
     MarksSweptWithoutMinimum,
+    /// A new leader counts voters that never answered it as just heard.
+    UnheardVotersCounted,
+    /// An answer to a heartbeat counts as proof that a voter can write.
+    HeartbeatsCounted,
+    /// A witness gets its vote although its replica may not exist.
+    WitnessUnprepared,
+    /// A change of members that waits for a silent node stays in the descriptor.
+    BlockedChangeKept,
+    /// A leader whose disk hangs keeps leading.
+    HangingLeaderStays,
+    /// A node dates changes by its own clock, whatever the other clocks say.
+    OwnClockTrusted,
 }
 
 /// True when this bug is injected on this thread; constant `false` in shipped builds.

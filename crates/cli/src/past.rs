@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_client::{Keys, Keyspace, Snapshot};
+use atoll_client::{Keys, Keyspace, Retry, Snapshot};
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
@@ -15,6 +15,9 @@ use crate::expiry::show;
 use crate::output::{Format, LongTable, cell, kv_json, note, print_line};
 use crate::stream::rfc3339;
 use crate::text::TextArgs;
+
+/// The nodes tolerate the same difference between their clocks.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The value of `--as-of` or `--to`.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +50,23 @@ impl PastTime {
         }
     }
 
+    /// As [`Self::time`], but by the cluster's clocks if this machine's is far from them.
+    pub(crate) async fn time_in(
+        self,
+        keyspace: &Keyspace,
+        keys: &Keys,
+    ) -> Result<SystemTime, Problem> {
+        let (Self::Ago(age), asked) = (self, SystemTime::now()) else { return Ok(self.time()) };
+        let near = |answered: SystemTime| asked - CLOCK_TOLERANCE..answered + CLOCK_TOLERANCE;
+        let now = match keyspace.shard_time(keys).await {
+            Ok(now) if !near(SystemTime::now()).contains(&now) => now,
+            Err(failure) if failure.retry != Retry::Never => return Err(failure.into()),
+            // The read that follows explains a refusal better.
+            _ => asked,
+        };
+        Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH))
+    }
+
     /// A snapshot of only these keys.
     pub(crate) async fn snapshot(
         self,
@@ -54,7 +74,8 @@ impl PastTime {
         keys: &Keys,
     ) -> Result<Snapshot, Problem> {
         let names = [keyspace.name().to_owned()].into();
-        Ok(keyspace.client().keys_as_of(names, keys, self.time()).await?.0)
+        let time = self.time_in(keyspace, keys).await?;
+        Ok(keyspace.client().keys_as_of(names, keys, time).await?.0)
     }
 }
 

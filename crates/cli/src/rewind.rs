@@ -57,7 +57,10 @@ impl RewindArgs {
         let saved = self.saved_time(&keyspace, &keys).await?;
         let forget = || saved.iter().for_each(|path| drop(fs::remove_file(path)));
         let begun = saved.as_deref().and_then(read_times);
-        let time = begun.map_or_else(|| self.to.time(), |[to, ..]| to);
+        let time = match begun {
+            Some([to, ..]) => to,
+            None => self.to.time_in(&keyspace, &keys).await?,
+        };
         if let Some([.., saved_at]) = begun {
             if saved_at.elapsed().is_ok_and(|age| age > CONTINUED_WITHIN) {
                 return Err(Problem::usage(format!(

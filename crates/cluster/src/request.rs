@@ -494,6 +494,10 @@ pub struct NodeHealth {
     pub reached: Vec<NodeId>,
     /// Why clients should not be sent to it, as `/ready` reports.
     pub not_ready: Option<String>,
+    /// Describes its disk, if that is slow.
+    pub slow_disk: Option<String>,
+    /// The nodes that have told it that they accept no more clients.
+    pub out_of_connections: Vec<NodeId>,
 }
 
 /// One replica as its node sees it.

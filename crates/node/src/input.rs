@@ -6,6 +6,8 @@ use atoll_raft::InSyncRecord;
 use atoll_replica::PeerMessage;
 use atoll_storage::WrittenEntry;
 
+use crate::health::Health;
+
 /// One input of a lane's turn.
 #[derive(Debug)]
 pub enum Input {
@@ -60,6 +62,9 @@ pub enum Input {
         /// Whether it is reachable.
         alive: bool,
     },
+    /// The faults of nodes, or the trust in this node's time, have changed. Until this input
+    /// arrives, all nodes count as healthy.
+    Health(Health),
     /// Corruption was detected in a replica's data.
     Damaged {
         /// The replica's shard.

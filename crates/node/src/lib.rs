@@ -52,15 +52,18 @@
 //! | | Requests | `requests` (admission), `writes`, `reads`, `watches` |
 //! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
+//! | | Half-alive nodes | `faults`, `member_probe`, `time_correction` |
 //! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
 //! | `stream_views` | The views of streams that backups read | |
 //! | `records` | A replica's records in the engine | |
 //! | | Sending snapshots, for all protocols | `chunk_window`, `log_hold` |
+//! | `health` | Finding a hanging disk or a wrong clock | |
 
 mod activity;
 mod chunk_window;
 pub mod config;
 mod error_text;
+pub mod health;
 pub mod input;
 pub mod lane;
 mod leaderless;

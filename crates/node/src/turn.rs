@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure, KeyspaceId, NodeId, ShardId, Time, Timestamp};
-use atoll_cluster::{Descriptor, ResponseBody, ShardResponse};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId, Time, Timestamp};
+use atoll_cluster::balance::WAITING_FOR_DISK;
+use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
-use atoll_replica::Sink;
+use atoll_replica::{DiskState, Sink};
 use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;
 use crate::config::LaneConfig;
+use crate::health::{Health, TimeTrust};
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
 use crate::stream_views::StreamViews;
@@ -56,6 +58,7 @@ pub(crate) struct TurnContext {
     pub(crate) bytes_read: u64,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
+    pub(crate) health: Health,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
     pub(crate) format: ClusterFormat,
     /// See `Input::CatalogSummary`.
@@ -103,11 +106,31 @@ impl TurnContext {
             replicas: 0,
             bytes_read: 0,
             peers: BTreeMap::new(),
+            health: Health::default(),
             format: ClusterFormat::V1,
             catalog_format: ClusterFormat::V1,
             jobs_keyspace: None,
             disk_full: None,
         }
+    }
+
+    /// The time up to which things have expired. Nothing has while the node has only its own clock.
+    pub(crate) fn expiry_time(&self) -> Timestamp {
+        match self.health.time {
+            TimeTrust::Pending | TimeTrust::Unconfirmed => Timestamp(0),
+            TimeTrust::InDoubt | TimeTrust::OnlyClock | TimeTrust::Confirmed => self.wall,
+        }
+    }
+
+    /// Whether this node's disk hangs.
+    pub(crate) fn is_disk_hanging(&self) -> bool {
+        self.health.of(self.config.node).disk == DiskState::Hanging
+    }
+
+    /// The refusal of a request that needs this node's disk, while that hangs.
+    pub(crate) fn check_disk(&self) -> Result<(), Failure> {
+        let text = || format!("the disk of node {} hangs", self.config.node);
+        if self.is_disk_hanging() { Err(Failure::new(Code::NotLeader, text())) } else { Ok(()) }
     }
 
     /// Takes `Input::DiskFull`.
@@ -123,6 +146,13 @@ impl TurnContext {
         self.answers.push(caller.answer(Ok(body)));
     }
 
+    pub(crate) fn answer_status(&mut self, caller: PendingRequest, mut status: ReplicaStatus) {
+        if self.is_disk_hanging() {
+            WAITING_FOR_DISK.clone_into(&mut status.waits_for);
+        }
+        self.answer(caller, ResponseBody::Status(status));
+    }
+
     pub(crate) fn refuse(&mut self, caller: PendingRequest, failure: Failure) {
         self.answers.push(caller.answer(Err(failure)));
     }
@@ -135,5 +165,6 @@ pub(crate) const CLOCK_POLL: Duration = Duration::from_secs(5);
 
 /// When to compare the wall clock with `time` next; now if it has come.
 pub(crate) fn wake_for(time: Timestamp, turn: &TurnContext) -> Time {
-    turn.now.after(Duration::from_millis(time.0.saturating_sub(turn.wall.0)).min(CLOCK_POLL))
+    turn.now
+        .after(Duration::from_millis(time.0.saturating_sub(turn.expiry_time().0)).min(CLOCK_POLL))
 }

@@ -8,7 +8,9 @@
 //! Only one change runs at a time, and none before the leader has committed an entry of its own
 //! term (known failure R10). A leader that removes itself leads until the change is committed.
 
-use atoll_base::EntryKind;
+use std::collections::BTreeSet;
+
+use atoll_base::{EntryKind, NodeId, Time};
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
@@ -17,6 +19,16 @@ use crate::message::Body;
 use crate::output::ProposalOutcome;
 
 impl RaftCore {
+    /// Makes a leader send the log of a witness to these nodes, which count for no quorum, until the
+    /// next call or the end of its term. A witness can't be a learner: this lets it catch up before
+    /// it gets its vote. A node must not be given here while it is added in another role.
+    pub fn prepare_witnesses(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
+        if self.role == CoreRole::Leader && nodes != self.future_witnesses {
+            self.future_witnesses = nodes;
+            self.sync_progress(now);
+        }
+    }
+
     pub(crate) fn on_change(&mut self, t: &mut StepContext<'_>, target: Membership) {
         t.out.proposal = Some(self.change(t, target));
     }

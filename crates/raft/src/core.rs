@@ -23,6 +23,10 @@ use crate::state::{
 };
 use crate::writes::Writes;
 
+/// With this many pending writes, no further one is begun only to carry a message. A leader repeats
+/// its probes while a follower's disk hangs, and each answer would wait in memory.
+const WRITES_PENDING_MAX: usize = 256;
+
 /// A core's role (thesis 3.3).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CoreRole {
@@ -102,6 +106,10 @@ pub struct RaftCore {
     pub(crate) handover: Handover,
     /// Nodes that should lead only if no other can.
     pub(crate) avoided: BTreeSet<NodeId>,
+    /// Nodes whose disks hang, or are far slower than the others'.
+    pub(crate) slow_disks: BTreeSet<NodeId>,
+    /// Leader: nodes that get the log of a witness before they are members.
+    pub(crate) future_witnesses: BTreeSet<NodeId>,
     /// Consecutive idle heartbeat intervals.
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
@@ -186,6 +194,8 @@ impl RaftCore {
             transfer: None,
             handover: Handover::default(),
             avoided: BTreeSet::new(),
+            slow_disks: BTreeSet::new(),
+            future_witnesses: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,
             coalescing: Coalescing::default(),
@@ -401,11 +411,16 @@ impl RaftCore {
 
     /// Sends a message once this step's write and all earlier ones are durable (RAFT-8).
     pub(crate) fn send_after(&mut self, t: &mut StepContext<'_>, to: NodeId, body: Body) {
-        let message = self.message(to, body);
-        if self.recorded != self.hard_state() || t.out.write.is_some() || !self.writes.is_empty() {
-            self.open_write(t).after.push(message);
-        } else {
+        self.send_message_after(t, self.message(to, body));
+    }
+
+    /// As [`Self::send_after`].
+    pub(crate) fn send_message_after(&mut self, t: &mut StepContext<'_>, message: Message) {
+        let has_write = self.recorded != self.hard_state() || t.out.write.is_some();
+        if !has_write && self.writes.is_empty() {
             t.out.messages.push(message);
+        } else if has_write || self.writes.len() < WRITES_PENDING_MAX {
+            self.open_write(t).after.push(message);
         }
     }
 

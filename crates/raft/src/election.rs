@@ -85,6 +85,7 @@ impl RaftCore {
         self.fail_reads(t, leader);
         self.wake_all(t);
         self.progress.clear();
+        self.future_witnesses.clear();
         self.forget_backups();
         self.proposed.clear();
         self.proposed_bytes = 0;
@@ -117,6 +118,11 @@ impl RaftCore {
         }
         if self.config.primary_backup {
             return self.on_takeover_timer(t);
+        }
+        if self.vote_write.is_some() {
+            // Its last campaign still waits for the disk. Each further one would raise its term, and
+            // so depose the leader that the others elect meanwhile.
+            return self.restart_election_timer(t.now);
         }
         self.counters.pre_campaigns += 1;
         if injected_bug!(self.config, NoPreVote) {
@@ -214,16 +220,22 @@ impl RaftCore {
             atoll_base::cov_mark!("a pre-vote was refused to a log that is behind");
             self.on_candidate_behind();
         }
-        t.out.messages.push(message);
+        if granted && !self.config.primary_backup {
+            // A replica whose disk hangs could not vote. Its pre-vote would let a candidate that
+            // can't win raise the term again and again, and so keep the others from campaigning.
+            self.send_message_after(t, message);
+        } else {
+            t.out.messages.push(message);
+        }
         if granted && self.yields_to(from) {
             self.become_follower(t, self.term, None);
         }
     }
 
     /// Two pre-candidates whose requests cross would both campaign, and split the vote. Between
-    /// regions that is common, so the one with the lower priority or else the larger id gives up.
+    /// regions that is common, so the one with the lower rank or else the larger id gives up.
     fn yields_to(&self, other: NodeId) -> bool {
-        let rank = |node| (self.membership().priority(node), Reverse(node));
+        let rank = |node| (self.rank(node), Reverse(node));
         self.role == CoreRole::PreCandidate
             && !self.config.primary_backup
             && rank(other) > rank(self.config.id)
@@ -331,8 +343,16 @@ impl RaftCore {
     }
 
     pub(crate) fn restart_election_timer(&mut self, now: Time) {
-        self.timeout = self.election_timeout();
+        self.timeout = self.election_timeout() + self.campaign_delay();
         self.election_deadline = self.can_lead().then(|| now.after(self.timeout));
+    }
+
+    /// A replica with a slow disk lets the others campaign first.
+    pub(crate) fn campaign_delay(&self) -> Duration {
+        match self.has_slow_disk(self.config.id) && self.role == CoreRole::Follower {
+            true => self.config.election_timeout_min * 2,
+            false => Duration::ZERO,
+        }
     }
 
     /// Runs the election timer if and only if this replica may campaign.

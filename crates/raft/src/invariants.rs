@@ -92,7 +92,7 @@ impl RaftCore {
         assert_eq!(self.log.term(last), Some(self.term), "a leader's last entry is its own");
         assert_eq!(self.heartbeat_deadline.is_none(), self.quiesced, "the heartbeat timer");
         let followers: Vec<_> = self.progress.iter().map(|(n, _)| *n).collect();
-        let mut members = self.membership().nodes();
+        let mut members = self.receivers();
         members.retain(|n| *n != self.config.id);
         assert_eq!(followers, members, "progress follows the configuration (RAFT-9)");
         for (node, p) in &self.progress {

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId, Role};
+use atoll_base::{LogIndex, NodeId};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::message::Body;
@@ -59,13 +59,9 @@ impl RaftCore {
             && !self.is_set_changing()
     }
 
-    /// Whether a live voter has a higher priority. The transfer to it needs the heartbeat timer.
+    /// Whether a live voter has a higher rank. The transfer to it needs the heartbeat timer.
     fn awaits_takeover(&self) -> bool {
-        let membership = self.membership();
-        let mine = self.rank(self.config.id);
-        self.progress.iter().any(|(node, p)| {
-            p.alive && membership.members.get(node) == Some(&Role::Voter) && self.rank(*node) > mine
-        })
+        self.progress.iter().any(|(node, p)| p.alive && self.is_better_leader(*node))
     }
 
     /// Whether this is a quiesced follower whose leader's node is up.
@@ -199,7 +195,8 @@ impl RaftCore {
             }
         };
         self.quiesced = false;
-        let soon = t.now.after(Duration::from_nanos(self.rng.below(span.as_nanos() as u64)));
+        let jitter = Duration::from_nanos(self.rng.below(span.as_nanos() as u64));
+        let soon = t.now.after(jitter + self.campaign_delay());
         self.election_deadline = Some(self.election_deadline.map_or(soon, |at| at.min(soon)));
     }
 }

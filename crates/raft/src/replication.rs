@@ -449,18 +449,27 @@ impl RaftCore {
         })
     }
 
+    /// The members and the future witnesses, sorted.
+    pub(crate) fn receivers(&self) -> Vec<NodeId> {
+        let mut nodes = self.membership().nodes();
+        nodes.extend(&self.future_witnesses);
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+
     /// Updates `progress` to match the current configuration.
     pub(crate) fn sync_progress(&mut self, now: Time) {
         let (id, last) = (self.config.id, self.log.last());
         let mut old = std::mem::take(&mut self.progress);
-        for node in self.membership().nodes() {
+        for node in self.receivers() {
             if node == id {
                 continue;
             }
             let known = old.iter().position(|(n, _)| *n == node);
             let mut progress =
                 known.map_or_else(|| Progress::new(last, now), |at| old.swap_remove(at).1);
-            progress.is_witness = self.membership().role(node) == Some(Role::Witness);
+            progress.is_witness = self.membership().role(node).is_none_or(|it| it == Role::Witness);
             progress.alive = !self.down.contains(&node);
             self.progress.push((node, progress));
         }

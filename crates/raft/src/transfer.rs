@@ -38,9 +38,34 @@ impl RaftCore {
         &self.avoided
     }
 
+    /// Names the nodes whose disks hang or are far slower than the others', until the next call. They
+    /// rank below those of [`Self::avoid_as_leaders`], campaign late, and leave an in-sync set that
+    /// can do without them. The same rules apply as for that method.
+    pub fn set_slow_disks(&mut self, nodes: BTreeSet<NodeId>) {
+        self.slow_disks = nodes;
+    }
+
+    /// The nodes given to [`Self::set_slow_disks`].
+    #[must_use]
+    pub fn slow_disks(&self) -> &BTreeSet<NodeId> {
+        &self.slow_disks
+    }
+
+    pub(crate) fn has_slow_disk(&self, node: NodeId) -> bool {
+        self.slow_disks.contains(&node)
+    }
+
     /// Leadership moves to the voter for which this is highest.
     pub(crate) fn rank(&self, node: NodeId) -> impl Ord + use<> {
-        (!self.avoided.contains(&node), self.membership().priority(node))
+        let priority = self.membership().priority(node);
+        (!self.has_slow_disk(node), !self.avoided.contains(&node), priority)
+    }
+
+    /// Whether this leader should hand over to `node` once that has caught up.
+    pub(crate) fn is_better_leader(&self, node: NodeId) -> bool {
+        self.membership().members.get(&node) == Some(&Role::Voter)
+            && !self.has_slow_disk(node)
+            && self.rank(node) > self.rank(self.config.id)
     }
 
     pub(crate) fn on_transfer(&mut self, t: &mut StepContext<'_>, target: NodeId) {
@@ -95,25 +120,25 @@ impl RaftCore {
         }
     }
 
-    /// Transfers leadership to the caught-up voter with the highest priority above the leader's.
+    /// Transfers leadership to the caught-up voter with the highest rank above the leader's.
     pub(crate) fn transfer_by_priority(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
-        if membership.priorities.is_empty() && self.avoided.is_empty()
+        // A leader whose disk hangs may never commit again.
+        let is_urgent = self.has_slow_disk(self.config.id);
+        let is_settled = !membership.is_joint() && self.commit >= self.term_start;
+        if membership.priorities.is_empty() && self.avoided.is_empty() && !is_urgent
             || self.transfer.is_some()
             || t.now < self.handover.after
-            || membership.is_joint()
-            || self.commit < self.term_start
+            || !is_settled && !is_urgent
         {
             return;
         }
-        let (mine, recent_commit) = (self.rank(self.config.id), self.recent_commit(t.now));
+        let recent_commit = self.recent_commit(t.now);
         let has_failed =
             |node| t.now < self.handover.strict_until && self.handover.failed.contains(node);
-        let membership = self.membership();
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
-            membership.members.get(node) == Some(&Role::Voter)
-                && self.rank(*node) > mine
+            self.is_better_leader(*node)
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
@@ -123,7 +148,8 @@ impl RaftCore {
         let best = ready.max_by_key(|(node, _)| self.rank(*node)).map(|(node, _)| *node);
         if let Some(target) = best {
             atoll_base::cov_mark!("leadership went to the preferred leader");
-            self.handover.after = t.now.after(self.config.election_timeout_min * 4);
+            let pause = self.config.election_timeout_min * if is_urgent { 2 } else { 4 };
+            self.handover.after = t.now.after(pause);
             self.on_transfer(t, target);
         }
     }

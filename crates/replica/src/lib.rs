@@ -12,9 +12,11 @@ pub mod leaderless;
 pub mod peer;
 pub mod raft_group;
 pub mod sink;
+pub mod vitals;
 
 pub use exchange::{ExchangeBody, ExchangeMessage, SnapshotChunk, SyncState};
 pub use leaderless::LeaderlessGroup;
 pub use peer::{ChunkEnd, PeerBody, PeerMessage};
 pub use raft_group::RaftGroup;
 pub use sink::{CoreWrite, Sink};
+pub use vitals::{DiskState, NodeFaults, Vitals};

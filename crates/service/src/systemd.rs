@@ -29,11 +29,11 @@ impl Notifier {
     /// Reports that the node has started, then each change of what `/ready` returns.
     pub(crate) async fn report_status(&self, ctx: &NodeContext) -> Infallible {
         let mut readiness = ctx.catalog.readiness();
-        let mut reported = "";
+        let mut reported = String::new();
         loop {
-            let status = ctx.why_not_ready().unwrap_or("serving");
-            if std::mem::replace(&mut reported, status) != status {
-                self.send(&format!("READY=1\nSTATUS={status}"));
+            let status = ctx.why_not_ready().unwrap_or_else(|| "serving".to_owned());
+            if std::mem::replace(&mut reported, status) != reported {
+                self.send(&format!("READY=1\nSTATUS={reported}"));
             }
             if readiness.changed().await.is_err() {
                 return std::future::pending().await;

@@ -2,7 +2,7 @@
 
 use std::mem::take;
 
-use atoll_api::{BatchReader, Command, CommandId, Event, IntentOp, Op, Proposer, Reply};
+use atoll_api::{BatchReader, Command, CommandId, Event, HistoryOp, IntentOp, Op, Proposer, Reply};
 use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, Term, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
 
@@ -289,6 +289,9 @@ impl ApplyBatch<'_> {
             Op::Merge(op) => self.merge(op),
             Op::History(op) => {
                 self.require_format_4_rules();
+                if op == HistoryOp::CorrectTime {
+                    self.sessions.correct_time(self.kv.stamp);
+                }
                 self.kv.history(op)
             }
             Op::Marks(op) => {

@@ -7,6 +7,8 @@ use bytes::Bytes;
 const VERSION: u8 = 1;
 /// With the open span of history, by the rules of format 4.
 const VERSION_WITH_SPAN: u8 = 2;
+/// After a correction of the shard's time. Since format 5.
+const VERSION_WITH_DOUBT: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
@@ -30,6 +32,8 @@ pub(crate) struct State {
     pub(crate) commit_clock: Timestamp,
     /// The shard can't be read as of an earlier time.
     pub(crate) earliest: Timestamp,
+    /// Nor can it be read as of a time between these two (`kv::time_correction`).
+    pub(crate) doubt: Option<(Timestamp, Timestamp)>,
 }
 
 impl Default for State {
@@ -46,6 +50,7 @@ impl Default for State {
             changed_at: Timestamp(0),
             commit_clock: Timestamp(0),
             earliest: Timestamp(0),
+            doubt: None,
         }
     }
 }
@@ -61,14 +66,22 @@ impl State {
         self.clock.max(self.commit_clock)
     }
 
+    /// Adds a period to the one whose state is unknown.
+    pub(crate) fn add_doubt(&mut self, (from, until): (Timestamp, Timestamp)) {
+        let earlier = self.doubt.filter(|(_, until)| *until > self.earliest);
+        self.doubt = Some(earlier.map_or((from, until), |it| (it.0.min(from), it.1.max(until))));
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(32);
-        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0);
+        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || self.doubt.is_some();
         let has_span = has_times || (self.open_bytes, self.changed_at.0) != (0, 0);
-        w.u8(if has_span { VERSION_WITH_SPAN } else { VERSION })
-            .varint(self.applied.0)
-            .varint(self.term.0)
-            .varint(self.revision.0);
+        let version = match self.doubt {
+            Some(_) => VERSION_WITH_DOUBT,
+            None if has_span => VERSION_WITH_SPAN,
+            None => VERSION,
+        };
+        w.u8(version).varint(self.applied.0).varint(self.term.0).varint(self.revision.0);
         w.varint(self.compacted.0).varint(self.collected.0.0);
         w.varint(u64::from(self.collected.1)).varint(self.clock.0).varint(self.forgotten_next);
         if has_span {
@@ -77,14 +90,18 @@ impl State {
         if has_times {
             w.varint(self.commit_clock.0).varint(self.earliest.0);
         }
+        if let Some((from, until)) = self.doubt {
+            w.varint(from.0).varint(until.0);
+        }
         w.finish()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let has_span = match r.u8("state version")? {
+        let version = r.u8("state version")?;
+        let has_span = match version {
             VERSION => false,
-            VERSION_WITH_SPAN => true,
+            VERSION_WITH_SPAN | VERSION_WITH_DOUBT => true,
             other => return Err(unknown("state version", other)),
         };
         let mut state = Self {
@@ -103,6 +120,10 @@ impl State {
             state.commit_clock = Timestamp(r.varint("commit clock")?);
             state.earliest = Timestamp(r.varint("earliest time")?);
         }
+        if version == VERSION_WITH_DOUBT {
+            let from = Timestamp(r.varint("start of the doubt")?);
+            state.doubt = Some((from, Timestamp(r.varint("end of the doubt")?)));
+        }
         r.finish("state")?;
         Ok(state)
     }
@@ -111,6 +132,13 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn corrected_state_has_golden_bytes() {
+        let state = State { doubt: Some((Timestamp(5), Timestamp(6))), ..State::default() };
+        assert_eq!(state.encode(), [3, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 5, 6]);
+        assert_eq!(State::decode(state.encode().into()), Ok(state));
+    }
 
     #[test]
     fn fuzz_state() {

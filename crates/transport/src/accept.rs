@@ -12,7 +12,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -46,6 +47,9 @@ const HTTP1_UNREAD_MAX: Duration = Duration::from_secs(60);
 /// Delay before peeking at an incomplete preface again.
 const PEEK_AGAIN: Duration = Duration::from_millis(20);
 
+/// The pause after the operating system has refused a connection.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 /// Writes of this size bypass the buffer.
 const LARGE: usize = 4 << 10;
 /// Capacity of the write buffer, in bytes.
@@ -60,6 +64,23 @@ pub struct AcceptLimits {
     pub greeting_timeout: Duration,
     /// The accepted protocols.
     pub spoken: AcceptedProtocols,
+}
+
+/// Shows whether a listener can take another connection.
+#[derive(Default, Debug)]
+pub struct Capacity {
+    places: OnceLock<Arc<Semaphore>>,
+    /// The operating system has refused the last connection, usually for lack of file descriptors.
+    is_failing: AtomicBool,
+}
+
+impl Capacity {
+    /// Whether the next client would be refused.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.is_failing.load(Relaxed)
+            || self.places.get().is_some_and(|places| places.available_permits() == 0)
+    }
 }
 
 /// The protocols that a listener accepts.
@@ -143,9 +164,11 @@ pub fn accept(
     listener: TcpListener,
     limits: AcceptLimits,
     tls: Option<(Tls, Callers)>,
+    capacity: Arc<Capacity>,
 ) -> impl Stream<Item = io::Result<Accepted>> + Send + 'static {
     let (tx, rx) = mpsc::channel(64);
-    tokio::spawn(crate::fatal::supervised("a listener", accept_all(listener, limits, tls, tx)));
+    let accepts = accept_all(listener, limits, tls, capacity, tx);
+    tokio::spawn(crate::fatal::supervised("a listener", accepts));
     ReceiverStream::new(rx)
 }
 
@@ -153,21 +176,30 @@ async fn accept_all(
     listener: TcpListener,
     limits: AcceptLimits,
     tls: Option<(Tls, Callers)>,
+    capacity: Arc<Capacity>,
     tx: mpsc::Sender<io::Result<Accepted>>,
 ) {
-    let places = Arc::new(Semaphore::new(limits.connections_max));
+    let places = capacity.places.get_or_init(|| Arc::new(Semaphore::new(limits.connections_max)));
     let mut is_full = false;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = tx.closed() => return,
+            // No client is waiting any more.
+            () = tokio::time::sleep(RETRY_PAUSE), if capacity.is_failing.load(Relaxed) => {
+                capacity.is_failing.store(false, Relaxed);
+                continue;
+            }
         };
+        let was_failing = capacity.is_failing.swap(accepted.is_err(), Relaxed);
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
                 // Out of file descriptors, or the client disconnected: keep accepting.
-                tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                if !was_failing {
+                    tracing::warn!(%error, "a connection could not be accepted");
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
         };
@@ -382,7 +414,7 @@ mod tests {
         let greeting_timeout = Duration::from_millis(200);
         let spoken = AcceptedProtocols::Http2AndGet;
         let limits = AcceptLimits { greeting_timeout, spoken, ..AcceptLimits::default() };
-        let mut incoming = std::pin::pin!(accept(listener, limits, None));
+        let mut incoming = std::pin::pin!(accept(listener, limits, None, Arc::default()));
         let mut strangers = Vec::new();
         for sent_bytes in [&b""[..], &PREFACE[..10], b"GE", b"EHLO localhost\r\n"] {
             let mut stream = TcpStream::connect(address).await.unwrap();

@@ -29,7 +29,9 @@ pub mod status;
 pub mod tls;
 pub mod wrong_port;
 
-pub use accept::{AcceptLimits, Accepted, AcceptedProtocols, ConnectInfo, Protocol, accept};
+pub use accept::{
+    AcceptLimits, Accepted, AcceptedProtocols, Capacity, ConnectInfo, Protocol, accept,
+};
 pub use connect::connect;
 pub use shared_stream::SharedStream;
 pub use tls::{Callers, Tls, TlsError, TlsIdentity};

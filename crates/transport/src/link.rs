@@ -42,7 +42,7 @@ mod subjects;
 use std::time::Duration;
 
 use atoll_base::NodeId;
-use atoll_replica::PeerMessage;
+use atoll_replica::{PeerMessage, Vitals};
 
 pub use crate::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
@@ -113,6 +113,12 @@ pub trait PeerSink: Send + Sync + 'static {
     fn deliver(&self, from: NodeId, messages: Vec<PeerMessage>);
     /// Reports that a peer became reachable or unreachable.
     fn liveness(&self, node: NodeId, alive: bool);
+    /// What this node tells its peers about itself at this moment.
+    fn own_vitals(&self) -> Option<Vitals> {
+        None
+    }
+    /// Delivers a peer's vitals. The first ones precede the report that it is reachable.
+    fn on_vitals(&self, _from: NodeId, _vitals: Vitals) {}
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const CYCLE_FILES_MAX: usize = 3;
 /// one imports nothing else of its crate.
 const ORDER: &[(&str, &str)] = &[
     ("atoll_client", "rpc kv locks stream txn subjects admin job backup"),
-    ("atoll_node", "config records strict leaderless lane offline"),
+    ("atoll_node", "config health records strict leaderless lane offline"),
     ("atoll_service", "fnv config diagnostics driver job tasks rpc gateway instance serve dev"),
 ];
 

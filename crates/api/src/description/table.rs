@@ -94,6 +94,11 @@ impl Op {
             Self::History(HistoryOp::MoveChanges { .. }) => {
                 Description::by_leader("splits", ClusterFormat::V4, LEADER_RESHAPES)
             }
+            Self::History(HistoryOp::CorrectTime) => Description::by_leader(
+                "corrections of time",
+                ClusterFormat::V5,
+                Proposer::Leader("corrects its time"),
+            ),
             Self::Marks(_) => Description {
                 feature: since(ClusterFormat::V4, "sweeps of fencing marks"),
                 space: Space::Frees,

@@ -141,8 +141,12 @@ impl ExportArgs {
         }
         let snapshot = match self.as_of {
             Some(past) => {
+                let time = match names.first() {
+                    Some(name) => past.time_in(&client.keyspace(name), keys).await?,
+                    None => past.time(),
+                };
                 let names = names.iter().map(|name| (*name).to_owned()).collect();
-                Some(client.keys_as_of(names, keys, past.time()).await?.0)
+                Some(client.keys_as_of(names, keys, time).await?.0)
             }
             None if strict.is_empty() => None,
             None => Some(client.snapshot(&strict).await?),

@@ -156,6 +156,19 @@ impl Client {
 }
 
 impl Keyspace {
+    /// The time of the shard with the first of these keys.
+    #[doc(hidden)]
+    pub async fn shard_time(&self, keys: &Keys) -> Result<SystemTime, Failure> {
+        let key = keys.start().clone();
+        let dest = Where::Key { keyspace: self.target(), key: &key };
+        let range = KeyRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) };
+        let body = RequestBody::AsOf { range, time: Timestamp(0) };
+        match self.inner().read(dest, body, self.deadline()).await?.1 {
+            ResponseBody::AsOf(found) => Ok(from_millis(found.now.0)),
+            other => Err(unexpected("a request for the time", &other)),
+        }
+    }
+
     /// Lists one page of a key's versions, the newest first. For the next page, pass the last
     /// revision as `before`; the page after the last one is empty. Needs cluster format 4.
     ///

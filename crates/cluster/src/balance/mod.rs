@@ -16,7 +16,10 @@
 //!   continues every move, and two planners at once cannot overwrite each other.
 //! - BALANCE-3 A node receives at most [`COPIES_PER_NODE_MAX`] new replicas at once.
 //! - BALANCE-4 Without changes of nodes, data and load, planning comes to an end.
+//! - BALANCE-5 A change of members that waits for a silent node is undone once nobody wants it any
+//!   more, or it keeps a repair from starting.
 
+mod blocked;
 mod gauge;
 mod homes;
 mod hot;
@@ -40,7 +43,7 @@ pub use progress::{MoveStatus, progress, transfers_since};
 pub use regions::waiting_drains;
 pub use report::{
     LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT,
-    WAITING_FOR_RESIZE,
+    WAITING_FOR_DISK, WAITING_FOR_RESIZE, has_silent_nodes, with_silent_nodes,
 };
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};

@@ -71,7 +71,12 @@ impl Round<'_> {
                 members::replace(catalog, id, from, to)
             }
             (_, Some((to, Some(Role::Learner)))) => members::promote(catalog, id, to),
-            (Some(from), _) => members::remove(catalog, id, from),
+            (Some(from), _) if self.view.keeps_quorum(shard, from) => {
+                members::remove(catalog, id, from)
+            }
+            // The shard keeps the vote that the move has added, and the repair takes its turn.
+            (Some(from), Some(_)) if !self.needs_repair_beside(shard, from) => return,
+            (Some(_), _) => Ok(None),
             _ if open.from.is_some_and(|from| self.awaits_deletion(shard, from)) => return,
             _ => Ok(None),
         };
@@ -115,25 +120,17 @@ impl Round<'_> {
         if !self.view.is_available(shard) {
             return;
         }
-        let mut undo = Move { from: Some(failed), to: None, reason: MoveReason::Rollback };
         let has_vote = shard.role_of(failed) != Some(Role::Learner);
-        let step = match open.from.filter(|from| has_vote && shard.role_of(*from).is_none()) {
-            None => members::remove(catalog, id, failed),
-            // The votes are swapped: the target is now replaced like any other member.
-            Some(_) if self.view.is_settled(shard) || shard.protocol != Protocol::Raft => {
-                return self.advance(shard, open);
+        if has_vote && open.from.is_some_and(|from| shard.role_of(from).is_none()) {
+            // The votes are swapped: the target is now replaced like any other member. While the
+            // group is waiting to swap them, the change is undone instead (BALANCE-5).
+            if self.view.is_settled(shard) || shard.protocol != Protocol::Raft {
+                self.advance(shard, open);
             }
-            // The group is waiting to swap the votes, and needs a node that responds.
-            Some(from) => {
-                let other = || self.view.targets(shard, Some(failed)).next();
-                let is_able =
-                    |from: &NodeId| self.view.is_up(*from) && self.is_allowed(shard, *from);
-                undo.to = Some(from).filter(is_able).or_else(other);
-                let Some(to) = undo.to else { return };
-                members::replace(catalog, id, failed, to)
-            }
-        };
-        let Ok(Some(txn)) = step else { return };
+            return;
+        }
+        let Ok(Some(txn)) = members::remove(catalog, id, failed) else { return };
+        let undo = Move { from: Some(failed), to: None, reason: MoveReason::Rollback };
         let txn = with_move(catalog, id, undo, txn);
         if has_vote && shard.protocol == Protocol::Leaderless {
             // Without a log that orders them, changes of voters must not overlap.
@@ -164,11 +161,7 @@ impl Round<'_> {
     /// Moves replicas off lost and draining nodes.
     pub(super) fn evacuate(&mut self) {
         for shard in self.view.shards() {
-            let leaving = shard.members.iter().filter(|m| {
-                self.view.is_leaving(shard, m)
-                    && (self.settings.enabled || self.view.is_draining(m.node))
-            });
-            let mut leaving: Vec<_> = leaving.collect();
+            let mut leaving: Vec<_> = self.leaving(shard).collect();
             for member in &leaving {
                 self.stop_waiting_for(shard, member.node);
             }
@@ -185,6 +178,22 @@ impl Round<'_> {
         }
     }
 
+    /// The members that must move off lost and draining nodes.
+    fn leaving<'d>(&self, shard: &'d Descriptor) -> impl Iterator<Item = &'d ReplicaMember> {
+        shard.members.iter().filter(|m| {
+            self.view.is_leaving(shard, m)
+                && (self.settings.enabled || self.view.is_draining(m.node))
+        })
+    }
+
+    pub(super) fn needs_repair(&self, shard: &Descriptor) -> bool {
+        self.leaving(shard).next().is_some()
+    }
+
+    fn needs_repair_beside(&self, shard: &Descriptor, node: NodeId) -> bool {
+        self.leaving(shard).any(|member| member.node != node)
+    }
+
     /// The move that takes a member off its lost or draining node, if one is possible now.
     fn move_off(&self, shard: &Descriptor, member: &ReplicaMember) -> Option<Move> {
         let (from, is_drain) = (Some(member.node), self.view.is_draining(member.node));
@@ -193,11 +202,13 @@ impl Round<'_> {
             |to: &NodeId| (member.role.votes() || is_reader) && (is_drain || self.is_steady(*to));
         let to = self.view.targets(shard, from).find(is_able);
         let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
-        (to.is_some() || (is_drain || is_reader) && self.view.is_spare(shard, member.node))
-            .then_some(Move { from, to, reason })
+        let can_go =
+            || self.view.is_spare(shard, member.node) && self.view.keeps_quorum(shard, member.node);
+        (to.is_some() || (is_drain || is_reader) && can_go()).then_some(Move { from, to, reason })
     }
 
-    /// Unblocks a change that needs a leaving node which is down. No move can start before its end.
+    /// Unblocks a split or merge that needs a leaving node which is down. No move can start before
+    /// its end.
     fn stop_waiting_for(&mut self, shard: &Descriptor, node: NodeId) {
         let (catalog, id) = (self.view.catalog, shard.shard);
         let Some(leader) = self.view.leader(shard) else { return };
@@ -207,11 +218,6 @@ impl Round<'_> {
         // The descriptor does not show that a shard has yet to reopen after a cancelled merge.
         if self.view.is_resizing(shard) || leader.waiting_for == WAITING_FOR_RESIZE {
             self.actions.extend(in_sync::evict(catalog, id, node).map(Action::Commit));
-        } else if self.is_free(shard)
-            && !self.view.is_settled(shard)
-            && let Ok(Some(txn)) = members::remove(catalog, id, node)
-        {
-            self.actions.push(Action::CancelAdd { shard: id, node, txn });
         }
     }
 
@@ -270,7 +276,7 @@ impl Round<'_> {
             let peers = view.zone_peers(shard, *node, Some(*node));
             // The best choice may still have defects: four votes can't survive each of three regions.
             let defects = view.rules(shard).map(|it| it.after(shard, Some(*node), None));
-            (std::cmp::Reverse(defects), peers, !leads, held, *node)
+            (std::cmp::Reverse(defects), !view.has_space(*node), peers, !leads, held, *node)
         })
     }
 }

@@ -82,6 +82,7 @@ impl Planner {
                 .collect(),
         };
         track_nodes(&mut round);
+        round.undo_blocked_changes();
         round.continue_moves();
         round.retire_leftovers();
         round.evacuate();

@@ -83,6 +83,7 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
     let reason = step.and_then(|it| it.reason()).or(is_regional.then(|| REGION.to_owned()));
     let mut status = MoveStatus { is_started: true, ..describe(shard, open, reason) };
     let is_member = |node: Option<NodeId>| node.and_then(|node| shard.role_of(node)).is_some();
+    let has_vote = open.to.and_then(|to| shard.role_of(to)).is_none_or(Role::votes);
     status.state = match open.to {
         _ if !view.is_available(shard) => unavailable(view, shard),
         Some(to) if !view.is_up(to) => format!("waits for node {to}"),
@@ -97,6 +98,9 @@ fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
         }
         _ if view.catalog.balance().moves_learner(shard.shard) => {
             or_waiting(view, shard, "finishing")
+        }
+        _ if open.from.is_some_and(|from| !view.keeps_quorum(shard, from)) && has_vote => {
+            unavailable(view, shard)
         }
         _ if is_member(open.from) || open.from.is_none() => or_waiting(view, shard, "promoting"),
         _ => or_waiting(view, shard, "removing the old replica"),
@@ -129,8 +133,11 @@ fn pending(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
     let from = shard.members.iter().find(|m| view.is_leaving(shard, m))?.node;
     let is_drain = view.is_draining(from);
     let is_spare = (is_drain || view.is_reader(shard, from)) && view.is_spare(shard, from);
+    let missing = unavailable(view, shard);
     let state = if !is_drain && !view.catalog.balance().settings().enabled {
         "waits for `cluster balance on`"
+    } else if is_spare && !view.keeps_quorum(shard, from) {
+        &missing
     } else if !is_spare && view.targets(shard, Some(from)).next().is_none() {
         match view.catalog.region_policy(shard.keyspace) {
             Some(_) => WAITS_FOR_REGION,
@@ -187,7 +194,7 @@ fn or_waiting(view: &View<'_>, shard: &Descriptor, state: &str) -> String {
 }
 
 fn unavailable(view: &View<'_>, shard: &Descriptor) -> String {
-    let down = shard.members.iter().filter(|m| m.role.votes() && !view.is_up(m.node));
+    let down = shard.members.iter().filter(|m| m.role.votes() && !view.is_ready(shard, m.node));
     match down.map(|m| m.node.to_string()).collect::<Vec<_>>().as_slice() {
         [] => "waits for a leader".to_owned(),
         nodes => format!("waits for node {}", nodes.join(", ")),

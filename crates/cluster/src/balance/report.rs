@@ -12,6 +12,26 @@ pub const WAITING_FOR_RESIZE: &str = "a split or merge to be applied";
 /// [`ReplicaReport::waiting_for`] of a replica that had to cut its log while it sent a snapshot.
 pub const WAITING_FOR_ANOTHER_SNAPSHOT: &str = "another snapshot: the log outgrew its budget";
 
+/// What every replica of a node waits for, according to its status, while the node's disk hangs.
+pub const WAITING_FOR_DISK: &str = "a disk that hangs";
+
+/// The planner looks for it in the reports of other builds, so the text must not change.
+const SILENT_NODES: &str = ", silent: node ";
+
+/// Adds to [`ReplicaReport::waiting_for`] the nodes, if any, that a change of members needs and that
+/// do not answer or write.
+#[must_use]
+pub fn with_silent_nodes(text: String, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    let nodes: Vec<String> = nodes.into_iter().map(|node| node.to_string()).collect();
+    if nodes.is_empty() { text } else { format!("{text}{SILENT_NODES}{}", nodes.join(", ")) }
+}
+
+/// Whether [`with_silent_nodes`] has named a node.
+#[must_use]
+pub fn has_silent_nodes(waiting_for: &str) -> bool {
+    waiting_for.contains(SILENT_NODES)
+}
+
 /// The reports of the nodes that responded.
 pub type Reports = BTreeMap<NodeId, NodeReport>;
 

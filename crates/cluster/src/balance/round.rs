@@ -35,14 +35,15 @@ pub enum Action {
         /// The change.
         txn: TxnOp,
     },
-    /// The same, after the group's leader has confirmed that `node` has no vote yet.
-    CancelAdd {
-        /// The shard that waits for the node.
+    /// Give the descriptor the members that the group has, if its leader confirms that the change to
+    /// those of this epoch waits for silent nodes.
+    Undo {
+        /// The shard.
         shard: ShardId,
-        /// A member that is down.
-        node: NodeId,
-        /// Its removal.
-        txn: TxnOp,
+        /// The epoch of the change.
+        epoch: Epoch,
+        /// The node that leads the shard.
+        leader: NodeId,
     },
     /// Order a node to delete its replica, after the group has confirmed the members of this epoch.
     Retire {
@@ -118,7 +119,8 @@ impl Round<'_> {
         self.actions.push(Action::Change { shard: shard.shard, epoch: shard.epoch, txn });
     }
 
-    /// Starts a move and returns true, unless its target is busy or the protocol refuses it.
+    /// Starts a move and returns true, unless its target is busy, or the shard needs the replica that
+    /// it removes, or the protocol refuses it.
     pub(super) fn start_move(&mut self, shard: &Descriptor, it: Move) -> bool {
         self.start_move_as(shard, it, shard.role_after(it.from))
     }
@@ -126,7 +128,11 @@ impl Round<'_> {
     /// As [`Self::start_move`], for a target that gets `role`.
     pub(super) fn start_move_as(&mut self, shard: &Descriptor, it: Move, role: Role) -> bool {
         self.taken.insert(shard.shard);
-        if it.to.is_some_and(|to| !self.can_receive(to)) {
+        let is_possible = match it.to {
+            Some(to) => self.can_receive(to),
+            None => it.from.is_none_or(|from| self.view.keeps_quorum(shard, from)),
+        };
+        if !is_possible {
             return false;
         }
         let Ok(Some(txn)) = plan::balance::start_move_as(self.view.catalog, shard, it, role) else {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::TxnOp;
+use atoll_base::member::Member;
 use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, Role, ShardId, Time};
 use bytes::Bytes;
 
@@ -33,6 +34,8 @@ struct Model {
     disk_low: BTreeSet<u64>,
     /// The replicas that exist, and whether they have their data.
     replicas: BTreeMap<(NodeId, ShardId), bool>,
+    /// The members that each group had when its leader last waited for nothing.
+    groups: BTreeMap<ShardId, Vec<Member>>,
     /// What every leader is waiting for.
     waiting_for: String,
     /// Leaderless replicas refuse their deletion.
@@ -122,9 +125,13 @@ impl Model {
         }
         for (&(node, shard), &is_ready) in &self.replicas {
             let Some(d) = self.catalog.live_shard(shard) else { continue };
-            let up: Vec<_> = voters(d).filter(|it| !self.down.contains(&it.0)).collect();
+            // A group that waits for silent nodes still has its old voters.
+            let old = self.groups.get(&shard).filter(|_| has_silent_nodes(&self.waiting_for));
+            let old = old.map(|it| it.iter().filter(|m| m.role.votes()).map(|m| m.node).collect());
+            let all: Vec<_> = old.unwrap_or_else(|| voters(d).collect());
+            let up: Vec<_> = all.iter().copied().filter(|it| !self.down.contains(&it.0)).collect();
             let keys = self.keys.iter().filter(|key| d.contains(key)).count() as u64;
-            let can_elect = d.protocol != Protocol::Raft || up.len() * 2 > voters(d).count();
+            let can_elect = d.protocol != Protocol::Raft || up.len() * 2 > all.len();
             let is_leader = can_elect && up.first() == Some(&node);
             let replica = ReplicaReport {
                 shard,
@@ -168,6 +175,10 @@ impl Model {
 
     fn follow_catalog(&mut self) {
         for d in self.shards() {
+            if self.waiting_for.is_empty() {
+                let members = d.members.iter().map(|m| Member { node: m.node, role: m.role });
+                self.groups.insert(d.shard, members.collect());
+            }
             for m in d.members.iter().filter(|m| !self.down.contains(&m.node.0)) {
                 self.replicas.entry((m.node, d.shard)).and_modify(|it| *it = true).or_default();
             }
@@ -185,10 +196,9 @@ impl Model {
             Action::Commit(txn) | Action::Change { txn, .. } => {
                 carry_out(&mut self.catalog, txn, &mut self.present);
             }
-            Action::CancelAdd { shard, node, txn } => {
-                if !self.has_data(*node, *shard) {
-                    carry_out(&mut self.catalog, txn, &mut self.present);
-                }
+            Action::Undo { shard, .. } => {
+                let group = self.groups[shard].clone();
+                self.apply(|c| members::restore(c, *shard, &group));
             }
             Action::Retire { .. } if self.is_handing_over => {}
             Action::Retire { shard, node, .. } => drop(self.replicas.remove(&(*node, *shard))),
@@ -335,7 +345,8 @@ fn lost_node_is_replaced_then_cleaned() {
 
 #[test]
 fn move_with_failed_target_is_rolled_back() {
-    for (stage, waiting_for) in [(Role::Learner, ""), (Role::Voter, "node 4 to catch up")] {
+    let blocked = with_silent_nodes("node 4 to catch up".to_owned(), [NodeId(4)]);
+    for (stage, waiting_for) in [(Role::Learner, String::new()), (Role::Voter, blocked)] {
         let mut model = Model::new(3);
         model.join(4);
         while model.catalog.live_shard(DEFAULT).unwrap().role_of(NodeId(4)) != Some(stage) {
@@ -343,7 +354,7 @@ fn move_with_failed_target_is_rolled_back() {
             model.rounds(1);
         }
         model.down.insert(4);
-        model.waiting_for = waiting_for.to_owned();
+        model.waiting_for = waiting_for;
         model.rounds(14);
         model.waiting_for.clear();
         model.settle();

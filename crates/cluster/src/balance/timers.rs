@@ -17,6 +17,8 @@ pub(super) enum Condition {
     Up(NodeId),
     Down(NodeId),
     Leftover(ShardId),
+    /// A change of members waits for silent nodes.
+    Blocked(ShardId),
     Hot(ShardId),
     Uneven(ShardId),
     Cold(ShardId, ShardId),

@@ -14,10 +14,10 @@ use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
 use crate::copysets::{self, CORE, Copysets, Zone};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
 use crate::placement::{Defects, Rules};
+use crate::plan::members;
 use crate::routing::first_voter;
 use crate::usage::{ClusterUsage, NodeUsage};
 
-/// The keyspaces that a cluster begins with, and their votes once it has enough nodes.
 /// A disk gets a smaller share of the bytes if it has less than this multiple of their mean.
 const AMPLE_DISK_FACTOR: u64 = 4;
 
@@ -373,6 +373,16 @@ impl<'a> View<'a> {
             return self.leader(shard).is_some();
         }
         voters(shard).filter(|node| self.is_ready(shard, *node)).count() * 2 > voters(shard).count()
+    }
+
+    /// Whether the members that work are enough to serve without `node` (MEMBER-3).
+    pub(super) fn keeps_quorum(&self, shard: &Descriptor, node: NodeId) -> bool {
+        let voters = shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
+        let remaining: Vec<NodeId> = voters.filter(|it| *it != node).collect();
+        let working = remaining.iter().filter(|it| self.is_ready(shard, **it)).count();
+        !self.is_ready(shard, node)
+            || !shard.role_of(node).is_some_and(Role::votes)
+            || working >= members::quorum(self.catalog, shard, remaining.len())
     }
 
     /// Whether the group reports no unfinished change.

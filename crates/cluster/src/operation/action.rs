@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId};
+use atoll_base::{Code, Epoch, Failure, LogIndex, ShardId};
 use bytes::Bytes;
 
 use super::pass::{Query, Request, Response};
 use super::planner::OperationPlanner;
-use crate::balance::{Action, SplitAt};
+use crate::balance::{Action, SplitAt, has_silent_nodes};
 use crate::catalog::Catalog;
 use crate::catalog::operation::{Goal, Operation};
 use crate::descriptor::Descriptor;
+use crate::plan::members;
 use crate::request::ResponseBody;
 
 /// How an [`Action`] is carried out.
@@ -30,16 +31,12 @@ pub enum ActionStep {
 impl Action {
     /// The requests whose responses [`Self::step`] needs.
     #[must_use]
-    pub fn queries(&self, catalog: &Catalog) -> Vec<Request> {
+    pub fn queries(&self) -> Vec<Request> {
         match *self {
             Self::Change { shard, .. } | Self::Retire { shard, .. } => {
                 vec![(shard, None, Query::Members)]
             }
-            Self::CancelAdd { shard, node, .. } => {
-                let members = catalog.live_shard(shard).into_iter().flat_map(|it| &it.members);
-                let others = members.filter(|it| it.node != node);
-                others.map(|it| (shard, Some(it.node), Query::Status)).collect()
-            }
+            Self::Undo { shard, leader, .. } => vec![(shard, Some(leader), Query::Status)],
             Self::Commit(_) | Self::Split { .. } | Self::Merge { .. } => Vec::new(),
         }
     }
@@ -63,10 +60,10 @@ impl Action {
                 confirmed_index(*shard, *epoch, responses)?;
                 ActionStep::Commit(txn.clone())
             }
-            Self::CancelAdd { node, txn, .. } if lacks_vote(*node, responses) => {
-                ActionStep::Commit(txn.clone())
+            &Self::Undo { shard, epoch, .. } => {
+                let txn = undo(catalog, (shard, epoch), responses)?;
+                txn.map_or(ActionStep::Skip, ActionStep::Commit)
             }
-            Self::CancelAdd { .. } => ActionStep::Skip,
             &Self::Retire { shard, epoch, node } => {
                 let index = confirmed_index(shard, epoch, responses)?;
                 ActionStep::Send((shard, Some(node), Query::Retire(epoch, index)))
@@ -102,14 +99,19 @@ fn confirmed_index(id: ShardId, epoch: Epoch, responses: &[Response]) -> Result<
     }
 }
 
-/// Whether the shard has a leader in whose configuration `node` does not vote.
-fn lacks_vote(node: NodeId, responses: &[Response]) -> bool {
-    let leaders = responses.iter().filter_map(|response| match response {
-        Ok(ResponseBody::Status(it)) if it.state == "leader" => Some(it),
-        _ => None,
-    });
-    let leader = leaders.max_by_key(|it| it.term);
-    leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))
+/// Plans to undo the change of this epoch, if the leader still waits for silent nodes.
+fn undo(
+    catalog: &Catalog,
+    (shard, epoch): (ShardId, Epoch),
+    responses: &[Response],
+) -> Result<Option<TxnOp>, Failure> {
+    let [Ok(ResponseBody::Status(leader))] = responses else { return Ok(None) };
+    let is_current = catalog.live_shard(shard).is_some_and(|it| it.epoch == epoch);
+    if !is_current || leader.epoch != epoch || !has_silent_nodes(&leader.waits_for) {
+        return Ok(None);
+    }
+    atoll_base::cov_mark!("a change that waited for silent members was undone");
+    members::restore(catalog, shard, &leader.members)
 }
 
 fn keyspace_of(catalog: &Catalog, shard: &Descriptor) -> Result<String, Failure> {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Code, Epoch, Failure, LogIndex, NodeId, Role, ShardId};
 
-use super::pass::{CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait};
+use super::pass::{
+    CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait,
+};
 use crate::balance::{Reports, replacement};
 use crate::call::is_unreachable;
 use crate::catalog::balance::{Move, MoveReason, NodeMode, Pin};
@@ -14,9 +16,6 @@ use crate::catalog::operation::{Goal, MemberGoal, Stage};
 use crate::descriptor::{Descriptor, Protocol};
 use crate::plan::{balance, members, operation};
 use crate::request::ResponseBody;
-
-/// How long a removal waits for a node that does not respond, or does not delete its replica.
-const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Pass<'_> {
     pub(super) fn change_members(
@@ -108,6 +107,9 @@ impl Pass<'_> {
             && let Some(back) = self.undo_auto_fill(shard, node)?
         {
             self.await_members(shard)?;
+            if back.to.is_none() {
+                self.check_removal(shard, node)?;
+            }
             let txn = self.unless_busy(balance::start_move(catalog, shard, back))?;
             self.operation.stage = Stage::Changed;
             return Ok(txn);
@@ -145,6 +147,14 @@ impl Pass<'_> {
         if must_confirm {
             self.await_members(shard)?;
         }
+        match (goal, role) {
+            (MemberGoal::Remove, Some(role)) if role.votes() => self.check_removal(shard, node)?,
+            (MemberGoal::Add(Role::Witness), _) => self.check_new_witness(id, node)?,
+            (MemberGoal::Add(Role::Voter) | MemberGoal::Promote, Some(Role::Learner)) => {
+                self.await_learner(id, node)?;
+            }
+            _ => {}
+        }
         self.operation.stage = self.operation.stage.max(stage);
         Ok(Some(txn))
     }
@@ -158,7 +168,7 @@ impl Pass<'_> {
         if goal == MemberGoal::Remove {
             return self.retire(shard, node, index);
         }
-        // A witness counts as a member before it is able to vote.
+        // A leader of an older build gives a witness its vote before the witness can use it.
         if goal == MemberGoal::Add(Role::Witness) {
             let state = match self.ask((id, Some(node), Query::Status))? {
                 Ok(ResponseBody::Status(it)) if it.state != "witness" => {

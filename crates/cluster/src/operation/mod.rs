@@ -18,6 +18,7 @@ mod action;
 mod members;
 mod pass;
 mod planner;
+mod quorum;
 mod resize;
 
 pub use action::ActionStep;

@@ -15,6 +15,8 @@ use crate::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
 
 /// How long a member may be unreachable: the connection to a restarted node opens with a delay.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a change waits for a node that does not respond, or does not delete its replica.
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASES_PER_PAGE: usize = 1000;
 
 /// A request to one node's replica of a shard, or else to the shard's leader.
@@ -130,7 +132,8 @@ impl Pass<'_> {
             }
             Err(failure) => {
                 let statuses = self.statuses(&replicas(shard))?;
-                let waiting = statuses.iter().find(|it| !it.waits_for.is_empty());
+                let waiting = statuses.iter().filter(|it| !it.waits_for.is_empty());
+                let waiting = waiting.min_by_key(|it| it.leader != Some(it.node));
                 Ok(Err(match waiting {
                     Some(status) => format!("waits for {}", status.waits_for),
                     None => format!("waits for its leader: {}", failure.message),

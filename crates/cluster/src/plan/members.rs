@@ -6,7 +6,7 @@
 //! repeated command resumes.
 
 use atoll_api::{Compare, TxnOp};
-use atoll_base::member::VOTERS_MAX;
+use atoll_base::member::{Member, VOTERS_MAX};
 use atoll_base::{Code, Failure, Incarnation, NodeId, Role, ShardId, injected_bug};
 
 use super::txn::change;
@@ -134,6 +134,48 @@ pub(crate) fn replace(
     txn.compares.push(unchanged(&RecordKey::Node(to), Some(node.revision)));
     txn.compares.extend(policy);
     Ok(Some(txn))
+}
+
+/// Plans to give the descriptor the members that its group has, which undoes a change that the group
+/// has not made. Members that return come last, so none is the preferred leader.
+pub(crate) fn restore(
+    catalog: &Catalog,
+    shard: ShardId,
+    group: &[Member],
+) -> Result<Option<TxnOp>, Failure> {
+    let at = shard_of(catalog, shard)?;
+    let old = &at.record.descriptor;
+    let role_of = |node| group.iter().find(|it| it.node == node).map(|it| it.role);
+    let kept =
+        old.members.iter().filter_map(|m| Some(ReplicaMember { role: role_of(m.node)?, ..*m }));
+    let mut descriptor = Descriptor { members: kept.collect(), ..old.clone() };
+    let mut compares = Vec::new();
+    for &Member { node, role } in group.iter().filter(|it| old.role_of(it.node).is_none()) {
+        let Ok(known) = node_of(catalog, node) else { continue };
+        descriptor.members.push(ReplicaMember {
+            node,
+            incarnation: known.record.incarnation,
+            role,
+        });
+        // Conflicts with a concurrent removal of the node.
+        compares.push(unchanged(&RecordKey::Node(node), Some(known.revision)));
+    }
+    if descriptor == *old {
+        return Ok(None);
+    }
+    let mut txn = change(at, descriptor);
+    txn.compares.extend(compares);
+    Ok(Some(txn))
+}
+
+/// How many of this number of voters must work for the shard to serve.
+pub(crate) fn quorum(catalog: &Catalog, shard: &Descriptor, voters: usize) -> usize {
+    match shard.protocol {
+        Protocol::PrimaryBackup => {
+            catalog.in_sync(shard.shard).map_or(1, |record| record.min_in_sync.max(1) as usize)
+        }
+        _ => voters / 2 + 1,
+    }
 }
 
 /// Plans to prefer `node` as the leader: it becomes the first member.

@@ -80,7 +80,7 @@ pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submissi
 }
 
 /// Plans to cancel an operation; `None` if it has failed or is cancelled already. Shards that are
-/// done stay as they are.
+/// done stay as they are. The balancer undoes a change that waits for a silent node.
 ///
 /// # Errors
 /// `NotFound`; `PreconditionFailed` if it is done, or the keys of its shards are reassigned.
@@ -187,6 +187,13 @@ pub(crate) fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> 
     used.chain(right.filter_map(|d| Some(catalog.shard_before(d.keyspace, &d.start)?.shard)))
 }
 
+/// The operation that has changed the members in the shard's descriptor, and waits for the group.
+pub(crate) fn changing_members(catalog: &Catalog, shard: ShardId) -> Option<&Operation> {
+    catalog.balance().running().find(|it| {
+        matches!(it.goal, Goal::Members(..)) && it.shard == shard && it.stage > Stage::Unchanged
+    })
+}
+
 /// Plans the last step of an operation. A failed one takes back what it has begun in its current
 /// shard. A node that has become a learner or witness stays manual.
 pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) -> TxnOp {
@@ -235,7 +242,8 @@ pub(crate) fn with_record(catalog: &Catalog, operation: &Operation, mut txn: Txn
     txn
 }
 
-fn fail(catalog: &Catalog, mut operation: Operation, text: String) -> TxnOp {
+/// Plans to end an operation with this reason.
+pub(crate) fn fail(catalog: &Catalog, mut operation: Operation, text: String) -> TxnOp {
     let txn = end(catalog, &mut operation, Err(Failure::new(Code::PreconditionFailed, text)));
     with_record(catalog, &operation, txn)
 }

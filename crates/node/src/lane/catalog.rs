@@ -331,6 +331,7 @@ impl Lane {
         self.replicas.insert(shard, replica);
         self.guarded(shard, |replica, turn| {
             replica.report_down_peers(turn);
+            replica.follow_faults(turn);
             replica.step(input, turn);
             match staged {
                 Some(staged_snapshot) => replica.resume_incoming(staged_snapshot, turn),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
-use atoll_raft::{Input, Role};
+use atoll_raft::Role;
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Description, Op, Space, Target};
 
@@ -41,28 +41,17 @@ impl Lane {
                     let epoch = replica.descriptor.epoch;
                     turn.sink.send(*node, PeerMessage { shard, epoch, body: PeerBody::DiskFull });
                 }
-                replica.set_full_members(&members & &full, turn);
+                replica.full_members = &members & &full;
+                replica.follow_faults(turn);
             });
         }
     }
 }
 
 impl Replica {
-    fn full_members(&self) -> &BTreeSet<NodeId> {
-        self.group.core().avoided_as_leaders()
-    }
-
-    fn set_full_members(&mut self, full: BTreeSet<NodeId>, turn: &mut TurnContext) {
-        let must_wake = self.leads() && *self.full_members() != full;
-        self.group.avoid_as_leaders(full);
-        if must_wake {
-            self.step(Input::Wake, turn);
-        }
-    }
-
     /// Why the members with space can't commit new data, if they can't.
     fn lack_of_space(&self, turn: &TurnContext) -> Option<Failure> {
-        let (core, full) = (self.group.core(), self.full_members());
+        let (core, full) = (self.group.core(), &self.full_members);
         let is_full = |node: &NodeId| match *node == turn.config.node {
             true => turn.disk_full.is_some(),
             false => full.contains(node),
@@ -99,7 +88,7 @@ impl Replica {
     }
 
     fn has_full_member(&self, turn: &TurnContext) -> bool {
-        turn.disk_full.is_some() || !self.full_members().is_empty()
+        turn.disk_full.is_some() || !self.full_members.is_empty()
     }
 
     /// Notes a command that is about to be proposed.

@@ -2,7 +2,7 @@
 
 use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
-use atoll_raft::Counters;
+use atoll_raft::{Counters, RaftCore};
 use atoll_state_machine::{KeyRange, StateMachine, StreamInfo, StreamStatus};
 use bytes::Bytes;
 
@@ -120,6 +120,12 @@ impl Lane {
     #[must_use]
     pub fn state_machine(&self, shard: ShardId) -> Option<&StateMachine> {
         self.replicas.get(&shard)?.state_machine()
+    }
+
+    /// The replication core of a strict replica.
+    #[must_use]
+    pub fn core(&self, shard: ShardId) -> Option<&RaftCore> {
+        Some(self.replicas.get(&shard)?.group.core())
     }
 
     /// Whether the replica here leads its group.

@@ -34,6 +34,7 @@ use state::{
 
 use crate::config::LaneConfig;
 use crate::error_text::panic_text;
+use crate::health::Health;
 use crate::input::Input;
 use crate::leaderless::LeaderlessReplicas;
 use crate::output::{LogWrite, Output};
@@ -143,7 +144,8 @@ impl Lane {
 
     /// The first phase of a turn: handles inputs and timers, and proposes queued commands.
     ///
-    /// Drains `inputs`. `wall` timestamps log entries; timeouts use `now`.
+    /// Drains `inputs`. `wall` timestamps log entries, and should come from
+    /// [`TrustedTime::read`](crate::health::TrustedTime::read); timeouts use `now`.
     ///
     /// # Panics
     /// When a log write completes that was never issued.
@@ -267,7 +269,7 @@ impl Lane {
     /// catalog reports none, so that its node reads the catalog remotely.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.replicas.get(&shard)?.reported_leader(self.turn.config.node)
+        self.replicas.get(&shard)?.reported_leader(&self.turn)
     }
 
     /// The applied index of the local replica of `shard`.
@@ -303,6 +305,7 @@ impl Lane {
             Input::Persisted { request } => self.on_persisted(request),
             Input::LogPinned(shards) => self.on_log_pinned(&shards),
             Input::PeerLiveness { node, alive } => self.on_liveness(node, alive),
+            Input::Health(health) => self.on_health(health),
             Input::Damaged { shard, reason } => {
                 self.guarded(shard, |replica, turn| replica.damaged(reason, turn));
             }
@@ -403,6 +406,14 @@ impl Lane {
         }
         if alive {
             self.leaderless.reached(node, &mut self.turn);
+        }
+    }
+
+    fn on_health(&mut self, health: Health) {
+        self.turn.health = health;
+        self.leaderless.wake_all();
+        for shard in self.replicas.keys().copied().collect::<Vec<_>>() {
+            self.guarded(shard, Replica::follow_faults);
         }
     }
 
@@ -536,7 +547,7 @@ impl Lane {
         if let Some(partners) = replica.changed_partners() {
             self.partners.update(shard, partners);
         }
-        let leader = replica.reported_leader(self.turn.config.node);
+        let leader = replica.reported_leader(&self.turn);
         if self.leaders.insert(shard, leader) != Some(leader) {
             self.maintenance.leaders_changed.push((shard, leader));
         }

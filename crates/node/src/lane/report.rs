@@ -15,6 +15,10 @@ use crate::strict::usage::SizeCount;
 
 impl Lane {
     pub(crate) fn report(&mut self, request: PendingRequest) {
+        // The balancer treats a node that can't write like one that is down.
+        if let Err(failure) = self.turn.check_disk() {
+            return self.turn.refuse(request, failure);
+        }
         let mut replicas: Vec<_> = self.replicas.values().map(Replica::report).collect();
         let uncounted = replicas.iter().filter(|it| it.is_leader && it.size.is_none());
         self.reporting.uncounted = uncounted.map(|it| it.shard).collect();

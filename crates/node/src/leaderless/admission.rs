@@ -27,6 +27,10 @@ pub(super) fn admit(
             LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY }
         }
     };
+    // A replica applies only durable updates, so its reads would fall behind too.
+    if let Some(next) = next_replica(descriptor, turn) {
+        turn.check_disk().map_err(|failure| failure.with_leader(Some(next)))?;
+    }
     if let LeaderlessOp::ExpiringWrite(writes, _) = request.op.plain() {
         turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
         if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
@@ -97,10 +101,14 @@ fn check_write(descriptor: &Descriptor, write: &Write, turn: &TurnContext) -> Re
     as_key("key", write.key())?;
     check_key(descriptor, write.key(), turn)?;
     let Some(full) = &turn.disk_full else { return Ok(()) };
-    // Any replica takes writes, so the client tries the next one.
+    Err(full.clone().with_leader(next_replica(descriptor, turn)))
+}
+
+/// Any replica takes requests, so a client that this one refuses tries the next.
+fn next_replica(descriptor: &Descriptor, turn: &TurnContext) -> Option<NodeId> {
     let nodes = || descriptor.members.iter().map(|member| member.node);
     let mut next = nodes().skip_while(|node| *node != turn.config.node).chain(nodes());
-    Err(full.clone().with_leader(next.find(|node| *node != turn.config.node)))
+    next.find(|node| *node != turn.config.node)
 }
 
 fn check_key(descriptor: &Descriptor, key: &Bytes, turn: &TurnContext) -> Result<(), Failure> {

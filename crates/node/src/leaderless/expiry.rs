@@ -17,7 +17,8 @@ impl Running {
         self.expiry.wake_at = None;
         let id = self.group.id();
         let is_pending = |(number, _)| !self.store.state().has.has(id, number);
-        if !self.is_serving() || self.expiry.last.is_some_and(is_pending) {
+        let knows_time = turn.health.time.is_trusted();
+        if !self.is_serving() || !knows_time || self.expiry.last.is_some_and(is_pending) {
             return Ok(());
         }
         let rank = self.group.members().voters.iter().filter(|node| **node < id.node).count();

@@ -131,6 +131,11 @@ impl LeaderlessReplicas {
         self.guarded(write.shard, turn, |replica, _| replica.written(write));
     }
 
+    /// Makes every replica look at its timers in this turn.
+    pub(crate) fn wake_all(&mut self) {
+        self.touched.extend(self.replicas.keys());
+    }
+
     /// A peer's node can be reached again.
     pub(crate) fn reached(&mut self, node: NodeId, turn: &mut TurnContext) {
         self.each(turn, |replica, turn| {

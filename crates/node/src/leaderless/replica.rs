@@ -9,7 +9,7 @@
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time};
 use atoll_cluster::balance::WAITING_FOR_ANOTHER_SNAPSHOT;
-use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody, ShardRequest};
+use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ShardRequest};
 use atoll_raft::Member;
 use atoll_replica::CoreWrite;
 use atoll_replica::leaderless::{Members, TERM};
@@ -77,7 +77,7 @@ impl Replica {
         let accepted = match request.body {
             RequestBody::Status => {
                 let status = self.status(turn);
-                return turn.answer(pending, ResponseBody::Status(status));
+                return turn.answer_status(pending, status);
             }
             RequestBody::Retire { epoch, .. } => self.retire(pending, epoch, turn),
             RequestBody::Members(_) => {

@@ -22,8 +22,9 @@ impl Replica {
         let Some(state_machine) = self.state_machine() else { return };
         let mut all = self.leases.due(state_machine, turn.now);
         if all.contains(&Due::Clean)
-            && turn.wall >= state_machine.stream_clock()
-            && let Some(at) = state_machine.next_stream_cleaning().filter(|at| *at > turn.wall)
+            && (turn.wall >= state_machine.stream_clock() || turn.expiry_time() < turn.wall)
+            && let Some(at) =
+                state_machine.next_stream_cleaning().filter(|at| *at > turn.expiry_time())
         {
             // The timer was only for reading the wall clock, which may have been set.
             all.retain(|due| *due != Due::Clean);

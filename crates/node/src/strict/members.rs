@@ -8,8 +8,9 @@
 //! * **MEMBER-1** One change at a time, each committed before the next starts.
 //! * **MEMBER-2** A learner is promoted only when it has nearly caught up, so commits never wait
 //!   for a new member.
-//! * **MEMBER-3** A change starts only if a majority of the new voters responds: a removal during a
-//!   partition must not stop the group (known failure T16). Rebuilding replicas don't count.
+//! * **MEMBER-3** The voters change only when a majority of the new ones has just made an entry of
+//!   this leader durable (`member_probe`): a removal beside a node that is dead, cut off or can't
+//!   write must not stop the group (known failure T16).
 //! * **MEMBER-4** The leader appends the initial configuration to the log before it reports the
 //!   members as settled, so a restarted replica never infers it from a newer descriptor.
 //! * **MEMBER-5** A configuration carries the epoch of its descriptor. A leader with an older
@@ -18,29 +19,24 @@
 //! A primary-backup group takes the same steps, without joint configurations. Its core takes a
 //! member out of the in-sync set before it accepts the member's removal.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId};
+use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId};
+use atoll_cluster::balance::with_silent_nodes;
 use atoll_cluster::{Descriptor, ResponseBody};
-use atoll_raft::{Input, Member, Membership, Progress, ProposalOutcome, RaftCore, Role, SendState};
+use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
+use atoll_state_machine::BatchWriter;
 
+use super::member_probe::{Evidence, Verdict, WAITING_FOR_IN_SYNC, silent_after};
 use super::replica::{Replica, not_leader};
+use super::state::Probe;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
 /// A follower that is at most this many entries behind has caught up.
 const CATCH_UP_ENTRIES: u64 = 1000;
 
-/// A member counts as unresponsive after this many minimum election timeouts of silence.
-const SILENT_TIMEOUTS: u32 = 2;
-
-/// The node of a new witness has this many minimum election timeouts to create its replica.
-const WITNESS_TIMEOUTS: u32 = 4;
-
-/// How long a member may be silent before it counts as unresponsive.
-fn silent_after(turn: &TurnContext) -> Duration {
-    turn.config.raft.election_timeout_min * SILENT_TIMEOUTS
-}
+const WAITING_FOR_PROBE: &str = "the new members to acknowledge an entry";
 
 /// What a leader does next.
 #[derive(PartialEq, Eq, Debug)]
@@ -49,6 +45,8 @@ enum Step {
     Settled,
     /// Wait for the described condition.
     Wait(String),
+    /// Propose an entry that shows which members can write.
+    Probe,
     /// Propose these members.
     Change(Membership),
     /// Transfer leadership to this node.
@@ -90,16 +88,13 @@ impl Replica {
         if self.follow_range(turn) {
             return;
         }
-        let silent_after = silent_after(turn);
-        let is_recent = |at: atoll_base::Time| turn.now.since(at) <= silent_after;
-        let step = next_step(self.group.core(), &self.descriptor, self.is_recorded(), is_recent);
-        match step {
+        let witnesses = new_witnesses(self.group.core(), &self.descriptor);
+        self.group.prepare_witnesses(turn.now, witnesses);
+        let evidence = self.evidence(turn);
+        match next_step(&evidence, &self.descriptor, self.is_recorded()) {
             Step::Settled => self.settle_members(turn),
             Step::Wait(reason) => self.members.waits_for = reason,
-            Step::Change(target) if self.is_early_for_witness(&target, turn) => {
-                self.members.waits_for =
-                    "the node of the new witness to create its replica".to_owned();
-            }
+            Step::Probe => self.propose_probe(turn),
             Step::Change(target) => self.propose_members(target, turn),
             Step::Transfer(to) => {
                 self.members.waits_for = format!("a leadership transfer to node {to}");
@@ -108,18 +103,19 @@ impl Replica {
         }
     }
 
-    /// A witness can't be a learner, so it counts before its snapshot lets it vote. If it enlarges the
-    /// majority, the loss of a voter in between stops the group. Once its replica exists, that
-    /// takes only one round trip.
-    fn is_early_for_witness(&self, target: &Membership, turn: &TurnContext) -> bool {
-        let current = self.group.core().membership();
-        let majority = |it: &Membership| {
-            atoll_raft::quorum::majority(it.members.values().filter(|role| role.votes()).count())
-        };
-        let wait = turn.config.raft.election_timeout_min * WITNESS_TIMEOUTS;
-        target.members.iter().any(|(node, role)| *role == Role::Witness && !current.contains(*node))
-            && majority(target) > majority(current)
-            && turn.now.since(self.members.described_at) < wait
+    fn evidence(&self, turn: &TurnContext) -> Evidence<'_> {
+        let (core, timeout) = (self.group.core(), turn.config.raft.election_timeout_min);
+        let probe = self.members.probe.filter(|it| it.term == core.term());
+        Evidence { core, probe, now: turn.now, timeout }
+    }
+
+    fn propose_probe(&mut self, turn: &mut TurnContext) {
+        self.members.waits_for = WAITING_FOR_PROBE.to_owned();
+        let repeats = self.evidence(turn).probe.map_or(0, |it| it.repeats + 1);
+        // A rejected proposal is repeated with the next heartbeat.
+        if let Ok((term, index)) = self.propose(vec![BatchWriter::new(turn.wall).finish()], turn) {
+            self.members.probe = Some(Probe { term, index, at: turn.now, repeats });
+        }
     }
 
     fn propose_members(&mut self, mut target: Membership, turn: &mut TurnContext) {
@@ -135,7 +131,9 @@ impl Replica {
                 "the group to agree on its members".to_owned()
             }
             _ if self.group.core().in_sync().is_some() => {
-                "enough other replicas to be in sync".to_owned()
+                let (evidence, nodes) = (self.evidence(turn), target.members.keys().copied());
+                let silent = nodes.filter(|node| evidence.is_silent(*node));
+                with_silent_nodes(WAITING_FOR_IN_SYNC.to_owned(), silent)
             }
             _ => "its leader to be able to change members".to_owned(),
         };
@@ -179,8 +177,8 @@ impl Replica {
             let text = format!("shard {shard} is transferring leadership to node {other}");
             return Some(Failure::new(Code::Overloaded, text));
         }
-        if core.avoided_as_leaders().contains(&to) {
-            let text = format!("node {to} has a full disk and can't take shard {shard} over");
+        if let Some(fault) = self.fault_of(to, turn) {
+            let text = format!("node {to} has {fault} and can't take shard {shard} over");
             return Some(Failure::new(Code::PreconditionFailed, text));
         }
         if core.is_out_of_sync(to) {
@@ -191,7 +189,7 @@ impl Replica {
         let silent = turn.now.since(follower.last_contact);
         // Silence is normal in a quiesced group.
         let is_expected = !core.is_quiesced() || !follower.alive;
-        if is_expected && silent > silent_after(turn) {
+        if is_expected && silent > silent_after(turn.config.raft.election_timeout_min) {
             let text = format!(
                 "node {to} was not heard from for {:.1} s and can't take shard {shard} over",
                 silent.as_secs_f64()
@@ -247,13 +245,9 @@ pub(crate) fn desired_members(descriptor: &Descriptor) -> Membership {
     membership
 }
 
-/// Plans the leader's next step. `is_recent` returns whether a time of last contact is recent.
-fn next_step(
-    core: &RaftCore,
-    descriptor: &Descriptor,
-    is_recorded: bool,
-    is_recent: impl Fn(atoll_base::Time) -> bool,
-) -> Step {
+/// Plans the leader's next step.
+fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool) -> Step {
+    let core = evidence.core;
     let current = core.membership();
     if current.epoch > descriptor.epoch {
         atoll_base::cov_mark!("a leader's descriptor was older than its configuration");
@@ -283,18 +277,24 @@ fn next_step(
         target.members.extend(new_learners);
         return Step::Change(target);
     }
-    if let Some(reason) = lagging(core, &desired) {
+    if let Some(reason) = lagging(evidence, &desired) {
         return Step::Wait(reason);
     }
-    let target = match plan_transfer(core, &desired) {
-        Transfer::NotNeeded => desired,
-        Transfer::Step(step) => return step,
-        Transfer::Later(target) => target,
+    let stays = |node: &NodeId| desired.can_lead(*node) && current.can_lead(*node);
+    let target = match current.members.keys().any(stays) {
+        true => desired,
+        false => {
+            atoll_base::cov_mark!("a group moved as a whole");
+            // The leader stays a voter until one of the new voters can take over.
+            desired.with(core.id(), Role::Voter)
+        }
     };
-    // A primary-backup group needs no majority.
-    match silent(core, &target, is_recent).filter(|_| core.in_sync().is_none()) {
-        Some(reason) => Step::Wait(reason),
-        None => Step::Change(target),
+    match evidence.verdict(&target) {
+        Verdict::Safe if target.can_lead(core.id()) => Step::Change(target),
+        Verdict::Safe => plan_transfer(evidence, &target),
+        Verdict::NeedsProbe => Step::Probe,
+        Verdict::Pending => Step::Wait(WAITING_FOR_PROBE.to_owned()),
+        Verdict::Blocked(reason) => Step::Wait(reason),
     }
 }
 
@@ -309,8 +309,18 @@ fn reachable(current: &Membership, descriptor: &Descriptor) -> Descriptor {
     reachable
 }
 
-/// The new voters, which start as learners (MEMBER-2). A witness has no data to catch up on and is
-/// added with the voter change.
+/// The witnesses that are no members yet. They get the log before their vote, as learners do.
+fn new_witnesses(core: &RaftCore, descriptor: &Descriptor) -> BTreeSet<NodeId> {
+    let current = core.membership();
+    // A snapshot from before a member's removal would tell it that it holds data.
+    let is_due = current.epoch <= descriptor.epoch
+        && core.membership_index() <= core.applied()
+        && !atoll_base::injected_bug!(WitnessUnprepared);
+    let witnesses = descriptor.members.iter().filter(|m| is_due && m.role == Role::Witness);
+    witnesses.map(|m| m.node).filter(|node| !current.contains(*node)).collect()
+}
+
+/// The new voters, which start as learners (MEMBER-2).
 fn new_learners(current: &Membership, desired: &Membership) -> Vec<(NodeId, Role)> {
     let is_new = |node: &NodeId| !current.members.contains_key(node);
     let new = desired.members.iter().filter(|(node, role)| is_new(node) && **role == Role::Voter);
@@ -318,7 +328,8 @@ fn new_learners(current: &Membership, desired: &Membership) -> Vec<(NodeId, Role
 }
 
 /// Describes a learner that is too far behind for its promotion, if any.
-fn lagging(core: &RaftCore, desired: &Membership) -> Option<String> {
+fn lagging(evidence: &Evidence<'_>, desired: &Membership) -> Option<String> {
+    let core = evidence.core;
     let current = core.membership();
     let becomes_voter = |node: &NodeId| {
         desired.members.get(node) == Some(&Role::Voter)
@@ -337,92 +348,54 @@ fn lagging(core: &RaftCore, desired: &Membership) -> Option<String> {
         };
         (!is_near || !is_whole).then(|| {
             atoll_base::cov_mark!("a change waited for a learner to catch up");
-            format!("node {node} to catch up: it {state} {} of {last} entries", p.matched)
+            let text =
+                format!("node {node} to catch up: it {state} {} of {last} entries", p.matched);
+            with_silent_nodes(text, Some(*node).filter(|node| evidence.is_silent(*node)))
         })
     })
 }
 
-enum Transfer {
-    NotNeeded,
-    /// Take this step first.
-    Step(Step),
-    /// First change to this configuration, which keeps the leader as a voter.
-    Later(Membership),
-}
-
 /// Plans the transfer by a leader that is removed or demoted. Its successor makes the change.
-fn plan_transfer(core: &RaftCore, desired: &Membership) -> Transfer {
+fn plan_transfer(evidence: &Evidence<'_>, desired: &Membership) -> Step {
+    let core = evidence.core;
     let (me, current) = (core.id(), core.membership());
-    if desired.members.get(&me) == Some(&Role::Voter) {
-        return Transfer::NotNeeded;
-    }
-    let stays = |node: &NodeId| {
-        desired.members.get(node) == Some(&Role::Voter)
-            && current.members.get(node) == Some(&Role::Voter)
+    let probe = evidence.probe.map_or(LogIndex::ZERO, |it| it.index);
+    let staying = || {
+        let stays = |node| desired.can_lead(node) && current.can_lead(node);
+        core.progress().iter().filter(move |(node, _)| stays(*node))
     };
-    if !current.members.keys().any(stays) {
-        atoll_base::cov_mark!("a group moved as a whole");
-        return Transfer::Later(desired.clone().with(me, Role::Voter));
-    }
-    let able = core
-        .progress()
-        .iter()
-        .filter(|(node, p)| stays(node) && p.alive && p.state == SendState::Replicate)
+    let able = staying()
+        .filter(|(_, p)| p.alive && p.state == SendState::Replicate && p.matched >= probe)
         .filter(|(node, _)| !core.is_out_of_sync(*node));
-    let has_space = |node| !core.avoided_as_leaders().contains(node);
+    let is_fast = |node| !core.slow_disks().contains(node);
+    let is_fit = |node| !core.avoided_as_leaders().contains(node);
     let best = able
-        .max_by_key(|(node, p)| (has_space(node), desired.priority(*node), p.matched))
+        .max_by_key(|(node, p)| (is_fast(node), is_fit(node), desired.priority(*node), p.matched))
         .map(|(node, _)| *node);
     let Some(to) = best else {
-        let text = "a remaining voter that can take over the leadership";
-        return Transfer::Step(Step::Wait(text.to_owned()));
+        let text = "a remaining voter that can take over the leadership".to_owned();
+        let silent = staying().map(|(node, _)| *node).filter(|node| evidence.is_silent(*node));
+        return Step::Wait(with_silent_nodes(text, silent));
     };
     if current.priority(to) <= current.priority(me) && current.priority(me) > 0 {
         atoll_base::cov_mark!("a leader gave up being preferred before it left");
         // Otherwise the successor would transfer leadership back.
         let mut target = current.clone();
         target.priorities = [(to, 1)].into();
-        return Transfer::Step(Step::Change(target));
+        return Step::Change(target);
     }
     if core.is_transferring() {
-        return Transfer::Step(Step::Wait(format!("a leadership transfer to node {to}")));
+        return Step::Wait(format!("a leadership transfer to node {to}"));
     }
     atoll_base::cov_mark!("a leader transferred leadership before its removal");
-    Transfer::Step(Step::Transfer(to))
-}
-
-/// Describes the unresponsive voters of `target`, if it has no majority without them (MEMBER-3).
-fn silent(
-    core: &RaftCore,
-    target: &Membership,
-    is_recent: impl Fn(atoll_base::Time) -> bool,
-) -> Option<String> {
-    let answers = |node: NodeId| {
-        let known = core.progress().iter().find(|(n, _)| *n == node);
-        // A rebuilding replica responds, but can't acknowledge entries.
-        let is_whole = |p: &Progress| p.state != SendState::Snapshot && p.recovery_target.is_none();
-        let counts = |p: &Progress| p.alive && is_recent(p.last_contact) && is_whole(p);
-        node == core.id() || known.is_some_and(|(_, p)| counts(p))
-    };
-    let voters: Vec<NodeId> =
-        target.members.iter().filter(|(_, r)| r.votes()).map(|(n, _)| *n).collect();
-    let missing: Vec<String> =
-        voters.iter().filter(|n| !answers(**n)).map(ToString::to_string).collect();
-    let needed = atoll_raft::quorum::majority(voters.len());
-    if voters.len() - missing.len() >= needed {
-        return None;
-    }
-    atoll_base::cov_mark!("a change waited for silent members");
-    Some(format!(
-        "a majority of the new members: {needed} of {} must answer, silent: node {}",
-        voters.len(),
-        missing.join(", ")
-    ))
+    Step::Transfer(to)
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::{Entry, LogIndex, Term, Time};
+    use std::time::Duration;
+
+    use atoll_base::{Entry, Term, Time};
     use atoll_raft::{Body, Config, HardState, LogReader, Message, Output, ReadError};
     use bytes::Bytes;
 
@@ -488,8 +461,14 @@ mod tests {
         let last = core.last_index();
         let desired = Membership::of_voters([LEADER, LEARNER]);
         let acknowledges = |log_generation| Body::AppendReply { matched: last, log_generation };
+        let probe = Some(Probe { term: core.term(), index: last, at: now, repeats: 0 });
+        let judge = |core: &RaftCore| {
+            let evidence = Evidence { core, probe, now, timeout: Duration::from_secs(1) };
+            (lagging(&evidence, &desired), evidence.verdict(&desired))
+        };
+        assert_eq!(judge(&core).1, Verdict::Pending);
         receive(&mut core, now, acknowledges(0));
-        assert_eq!(lagging(&core, &desired), None);
+        assert_eq!(judge(&core), (None, Verdict::Safe));
         // The learner loses its log and recovers all but the last entry.
         receive(
             &mut core,
@@ -501,12 +480,10 @@ mod tests {
         receive(&mut core, now, Body::AppendReply { matched: last.prev(), log_generation: 1 });
         let follower = &core.progress().iter().find(|(node, _)| *node == LEARNER).unwrap().1;
         assert_eq!((follower.state, follower.recovery_target), (SendState::Replicate, Some(last)));
-        let reason = lagging(&core, &desired).unwrap();
-        assert!(reason.contains("node 2 to catch up: it is being rebuilt"), "{reason}");
-        let reason = silent(&core, &desired, |_| true).unwrap();
-        assert!(reason.contains("2 of 2 must answer, silent: node 2"), "{reason}");
+        let (reason, verdict) = judge(&core);
+        assert!(reason.unwrap().contains("node 2 to catch up: it is being rebuilt"));
+        assert_eq!(verdict, Verdict::Pending);
         receive(&mut core, now, acknowledges(1));
-        assert_eq!(lagging(&core, &desired), None);
-        assert_eq!(silent(&core, &desired, |_| true), None);
+        assert_eq!(judge(&core), (None, Verdict::Safe));
     }
 }

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use super::history_limits::shard_history;
 use super::leases::Leases;
 use super::paged_reads::PagedReads;
+use crate::health::{CLOCK_TOLERANCE, TimeTrust};
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
@@ -419,6 +420,14 @@ impl Reads {
             ReadOp::Check(compares) => {
                 let (holds, visited) = state_machine.metered_compares(engine, &compares);
                 (holds.map(ResponseBody::Checked), visited)
+            }
+            ReadOp::Revision { as_of: Some(_), .. } if turn.health.time == TimeTrust::InDoubt => {
+                let text = format!(
+                    "the past can't be read by time: node {} finds no majority of clocks that agree \
+                     within {CLOCK_TOLERANCE:?}; correct the clocks (atoll doctor)",
+                    turn.config.node
+                );
+                (Err(Failure::new(Code::PreconditionFailed, text)), 0)
             }
             ReadOp::Revision { range, as_of: Some(time), .. } => {
                 let found = state_machine.revisions_as_of(engine, &range, (time, turn.wall));

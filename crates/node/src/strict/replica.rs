@@ -1,6 +1,6 @@
 //! One replica: its replication group, its state machine and its pending requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{
@@ -26,6 +26,7 @@ use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
 use crate::config::Limits;
+use crate::health::TimeTrust;
 use crate::log_hold::LogHold;
 use crate::pending_request::PendingRequest;
 use crate::records::{self, Held};
@@ -93,6 +94,8 @@ pub(crate) struct Replica {
     led: Option<Term>,
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
     pub(crate) members: Members,
+    /// The members whose disks are full.
+    pub(crate) full_members: BTreeSet<NodeId>,
     /// The index before the first entry, if no applied configuration was stored at startup.
     unrecorded: Option<LogIndex>,
     /// It joined an existing group and awaits its first snapshot.
@@ -155,6 +158,7 @@ impl Replica {
             led: None,
             transfer: None,
             members: Members::default(),
+            full_members: BTreeSet::new(),
             unrecorded: None,
             is_uninitialized: false,
             sweep_at: None,
@@ -310,6 +314,11 @@ impl Replica {
             tracing::error!(shard = shard.0, %error, "an undecodable entry was not proposed");
             let text = format!("shard {shard} rejects an entry that it could not read: {error}");
             return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
+        }
+        if turn.health.time == TimeTrust::Pending {
+            let text =
+                format!("shard {shard} rejects writes until its node has compared its clock");
+            return Err(Failure::new(Code::Overloaded, text));
         }
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
@@ -558,7 +567,8 @@ impl Replica {
         self.persist_for_merge(turn);
         self.release_keys_as_witness(turn);
         self.members.unsettle();
-        self.members.described_at = turn.now;
+        self.members.probe = None;
+        self.follow_faults(turn);
         let (shard, epoch) = (self.descriptor.shard, self.descriptor.epoch);
         let text = format!("shard {shard} went to epoch {epoch} meanwhile");
         self.members.refuse_all(&Failure::new(Code::StaleEpoch, text), turn);

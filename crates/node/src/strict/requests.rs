@@ -34,6 +34,7 @@ impl Replica {
             return;
         }
         self.discard_if_superseded(&message, turn);
+        self.prepare_as_witness(&message, turn);
         self.step(Input::Message(message), turn);
     }
 
@@ -47,8 +48,7 @@ impl Replica {
             command.op.replace_owner(|| None);
         }
         if let RequestBody::Status = request.body {
-            turn.answer(caller, ResponseBody::Status(self.status(turn.config.node)));
-            return;
+            return turn.answer_status(caller, self.status(turn.config.node));
         }
         if let RequestBody::Leaderless(_) = request.body {
             return turn.refuse(caller, only_leaderless(format!("shard {}", self.shard())));

@@ -27,9 +27,11 @@ impl Replica {
         if self.leads() && is_open {
             let holds_end = self.follow_holds(turn);
             let history_expiry = self.trim_history(turn);
-            self.retention.wake_at =
-                Time::earliest([holds_end, history_expiry, self.report_marks(turn)]);
+            let (marks, correction) = (self.report_marks(turn), self.correct_time(turn));
+            self.retention.wake_at = Time::earliest([holds_end, history_expiry, marks, correction]);
             self.collect_history(turn);
+        } else {
+            self.retention.ahead_since = None;
         }
     }
 
@@ -83,7 +85,7 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &self.condition else { return None };
         let limits = history_limits(state_machine, self.descriptor.options, turn);
         let expiry = limits.age.and_then(|_| state_machine.next_history_expiry(limits));
-        if let Some(wanted) = state_machine.history_excess(limits, turn.wall)
+        if let Some(wanted) = state_machine.history_excess(limits, turn.expiry_time())
             && !self.is_pending(self.retention.trim_proposed)
             && let revision = self.leases.history.limit(wanted, turn.now)
             && revision > state_machine.compact_revision()

@@ -18,8 +18,18 @@ pub(crate) struct Members {
     /// What blocks the next step, as status text.
     pub(crate) waits_for: String,
     pub(crate) callers: Vec<PendingRequest>,
-    /// When the replica received its descriptor.
-    pub(crate) described_at: Time,
+    /// The last probe since the descriptor changed.
+    pub(crate) probe: Option<Probe>,
+}
+
+/// An entry without commands, which a leader proposes to learn which members can write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Probe {
+    pub(crate) term: Term,
+    pub(crate) index: LogIndex,
+    pub(crate) at: Time,
+    /// How many probes before it were acknowledged too late.
+    pub(crate) repeats: u32,
 }
 
 impl Members {
@@ -63,6 +73,9 @@ pub(crate) struct Retention {
     /// The note on holds that it proposed last, and what that says.
     pub(crate) holds_noted: Option<(Term, LogIndex)>,
     pub(crate) has_noted_holds: bool,
+    /// Since when the shard's time is far ahead, and the correction that it proposed last.
+    pub(crate) ahead_since: Option<Time>,
+    pub(crate) correction_proposed: Option<(Term, LogIndex)>,
     /// The smallest number of fencing marks since it last asked for a sweep.
     pub(crate) fewest_marks: u64,
     pub(crate) sweep_marks_at: Time,

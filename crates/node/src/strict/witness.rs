@@ -6,7 +6,8 @@
 //! applied position that it stores in the engine (`records`).
 //!
 //! Like any new member it does not vote until it receives a snapshot, which for a witness has no
-//! chunks. From then on it denies its vote to candidates that lack entries it acknowledged.
+//! chunks. The leader sends that before it gives the witness its vote (`members`). From then on the
+//! witness denies its vote to candidates that lack entries it acknowledged.
 //!
 //! * **WITNESS-1** A witness's entries are never applied to data. A replica that switches between
 //!   witness and data replica treats its log as lost and is rebuilt. The leader removes it before
@@ -15,9 +16,10 @@
 //!   descriptor only while it has none.
 
 use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, NodeId, ShardId, injected_bug};
-use atoll_raft::{Membership, Role};
+use atoll_raft::{Body, Membership, Message, Role};
 
 use super::replica::{Replica, ReplicaState, not_leader};
+use super::state::is_blank;
 use crate::records;
 use crate::turn::TurnContext;
 
@@ -29,9 +31,12 @@ impl Replica {
 
     /// The leader this replica reports. For the catalog's shard only while it serves data: a
     /// witness or a rebuilding replica can't supply the catalog and may not learn of its own
-    /// removal. Nor may a learner whose promotion is described and has not reached it.
-    pub(crate) fn reported_leader(&self, node: NodeId) -> Option<NodeId> {
-        let mut serves = matches!(self.condition, ReplicaState::Serving(_));
+    /// removal. Nor may a learner whose promotion is described and has not reached it, or a
+    /// replica whose disk hangs.
+    pub(crate) fn reported_leader(&self, turn: &TurnContext) -> Option<NodeId> {
+        let node = turn.config.node;
+        let mut serves =
+            matches!(self.condition, ReplicaState::Serving(_)) && !turn.is_disk_hanging();
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
         }
@@ -61,6 +66,19 @@ impl Replica {
         tracing::warn!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
         self.watches.end_all(turn);
         self.start_rebuild(reason, turn);
+    }
+
+    /// Rebuilds a data replica that is about to acknowledge entries as a new witness. It would
+    /// otherwise get its vote first, and lose it again for the rebuild.
+    pub(crate) fn prepare_as_witness(&mut self, message: &Message, turn: &mut TurnContext) {
+        if let Body::Append { entries, .. } = &message.body
+            && matches!(self.condition, ReplicaState::Serving(_))
+            && self.descriptor.role_of(turn.config.node) == Some(Role::Witness)
+            && message.term >= self.group.core().term()
+            && let Some(blank) = entries.iter().find(|entry| is_blank(entry))
+        {
+            self.give_up_data(blank.index, turn);
+        }
     }
 
     /// Describes a mismatch between the replica's state and its role, if any.

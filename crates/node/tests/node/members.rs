@@ -151,6 +151,24 @@ fn removal_without_majority_names_missing_nodes() {
     assert_eq!(cluster.get(DATA, "k").as_deref(), Some(&b"2"[..]));
 }
 
+#[test]
+fn new_leader_does_not_count_a_node_that_never_answered() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.put(DATA, "k", "1");
+    cluster.settle(DATA);
+    let (leader, others) = (cluster.leader(DATA), others(&mut cluster, DATA));
+    cluster.cut.insert(others[0]);
+    cluster.run(2 * SECOND);
+    cluster.change(|c| members::remove(c, DATA, others[1]));
+    for node in [leader, others[1], leader] {
+        cluster.crash(node);
+        cluster.start(node);
+        cluster.run(5 * SECOND);
+        cluster.put(DATA, "k", "2");
+    }
+    assert_eq!(voters(&mut cluster, DATA), [1, 2, 3]);
+}
+
 /// Known failure T15: a replica is deleted only after its removal is committed.
 #[test]
 fn retire_is_refused_for_a_possible_voter() {

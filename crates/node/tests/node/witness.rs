@@ -69,6 +69,22 @@ fn revision(cluster: &Cluster, node: NodeId) -> Option<u64> {
 }
 
 #[test]
+fn witness_that_is_down_gets_no_vote() {
+    let (mut cluster, witness) = (Cluster::new(3, Maintenance::default()), NodeId(4));
+    cluster.join(4);
+    cluster.settle(DATA);
+    cluster.cut.insert(witness);
+    cluster.change(|c| members::add(c, DATA, witness, Role::Witness));
+    cluster.run(Duration::from_secs(30));
+    assert!(cluster.stuck(DATA).contains("silent: node 4"));
+    let leader = cluster.leader(DATA);
+    assert_eq!(cluster.status(leader, DATA).members.len(), 3);
+    cluster.cut.clear();
+    cluster.settle(DATA);
+    assert_eq!(cluster.status(witness, DATA).state, "witness");
+}
+
+#[test]
 fn one_voter_and_witness_stay_available() {
     for maintenance in [Maintenance::default(), short_logs()] {
         let mut cluster = two_and_a_witness(maintenance);

@@ -35,11 +35,20 @@ impl RaftCore {
     /// On a primary: a voter outside the in-sync set that works, and so is going to join it.
     #[must_use]
     pub fn returning_backup(&self) -> Option<NodeId> {
-        self.progress.iter().map(|(node, _)| *node).find(|node| {
-            self.is_out_of_sync(*node)
-                && self.membership().is_voter(*node)
-                && self.health(*node) != Health::Failed
-        })
+        let mut nodes = self.progress.iter().map(|(node, _)| *node);
+        nodes.find(|node| self.is_awaited(*node) && self.health(*node) != Health::Failed)
+    }
+
+    /// Whether `node` is outside the in-sync set, and belongs in it.
+    fn is_awaited(&self, node: NodeId) -> bool {
+        self.is_out_of_sync(node)
+            && self.membership().is_voter(node)
+            && !self.is_slower_than_primary(node)
+    }
+
+    /// Whether commits would be quicker without `node`.
+    pub(super) fn is_slower_than_primary(&self, node: NodeId) -> bool {
+        self.has_slow_disk(node) && !self.has_slow_disk(self.config.id)
     }
 
     /// The replicas that must acknowledge every entry and every read round; some occur twice.
@@ -58,10 +67,9 @@ impl RaftCore {
 
     /// Whether the in-sync set is about to change, so that the group must not quiesce.
     pub(crate) fn is_set_changing(&self) -> bool {
-        let is_awaited = |node| self.is_out_of_sync(node) && self.membership().is_voter(node);
         self.primary_backup.pending.is_some()
             || self.in_sync_shortage().is_some()
-            || self.progress.iter().any(|(node, progress)| progress.alive && is_awaited(*node))
+            || self.progress.iter().any(|(node, progress)| progress.alive && self.is_awaited(*node))
     }
 
     /// Whether this primary reaches neither all required replicas nor the catalog. It has probably
@@ -160,10 +168,12 @@ impl RaftCore {
     fn start_joins(&mut self, now: Time) {
         // A shard that cannot serve takes any replica, also a learner, and at once.
         let is_short = self.in_sync_shortage().is_some();
+        let is_slow = self.has_slow_disk(self.config.id);
         let state = &mut self.primary_backup;
         for (node, backup) in &mut state.backups {
             let is_voter = self.history.current().role(*node) == Some(Role::Voter);
-            let is_wanted = is_short || is_voter && now >= backup.join_after;
+            let is_due = now >= backup.join_after && (is_slow || !self.slow_disks.contains(node));
+            let is_wanted = is_short || is_voter && is_due;
             let is_out = !backup.is_joining && !state.record.nodes.contains(node);
             if is_wanted && is_out && backup.health == Health::KeepsUp {
                 backup.is_joining = true;
@@ -188,6 +198,10 @@ impl RaftCore {
             }
         }
         let failed = nodes.iter().copied().filter(|node| self.health(*node) == Health::Failed);
+        let is_slow = |node: &NodeId| {
+            self.is_slower_than_primary(*node) && self.health(*node) != Health::Failed
+        };
+        let failed = failed.chain(nodes.iter().copied().filter(is_slow));
         let failed: Vec<NodeId> = failed.take(nodes.len().saturating_sub(min)).collect();
         let timeout = self.failure_timeout();
         for node in failed {

@@ -43,7 +43,7 @@ impl RaftCore {
     /// The connection to the primary broke. If the primary lives, it removes this backup first.
     pub(crate) fn on_primary_down(&mut self, now: Time) {
         self.quiesced = false;
-        let soon = now.after(self.config.heartbeat_interval * 2);
+        let soon = now.after(self.config.heartbeat_interval * 2 + self.campaign_delay());
         self.election_deadline = Some(self.election_deadline.map_or(soon, |at| at.min(soon)));
     }
 
@@ -113,7 +113,7 @@ impl RaftCore {
         let mut nodes = state.record.nodes.clone();
         if let Some(old) = state.record.primary.filter(|it| *it != self.config.id)
             && nodes.len() > state.record.min_in_sync as usize
-            && !self.is_transfer_target(t.now)
+            && (!self.is_transfer_target(t.now) || self.is_slower_than_primary(old))
         {
             cov_mark!("a backup requested to replace its primary");
             nodes.remove(&old);

@@ -18,7 +18,7 @@
 
 mod log;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use atoll_base::{Entry, Epoch, LogIndex, NodeId, ShardId, Term, Time};
 use atoll_raft::{
@@ -183,8 +183,18 @@ impl RaftGroup {
     }
 
     /// As [`RaftCore::avoid_as_leaders`].
-    pub fn avoid_as_leaders(&mut self, nodes: std::collections::BTreeSet<atoll_base::NodeId>) {
+    pub fn avoid_as_leaders(&mut self, nodes: BTreeSet<NodeId>) {
         self.core.avoid_as_leaders(nodes);
+    }
+
+    /// As [`RaftCore::set_slow_disks`].
+    pub fn set_slow_disks(&mut self, nodes: BTreeSet<NodeId>) {
+        self.core.set_slow_disks(nodes);
+    }
+
+    /// As [`RaftCore::prepare_witnesses`].
+    pub fn prepare_witnesses(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
+        self.core.prepare_witnesses(now, nodes);
     }
 
     /// As [`RaftCore::coalesce_heartbeats`].

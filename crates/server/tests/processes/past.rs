@@ -14,7 +14,7 @@ use crate::harness::{Cluster, eventually};
 const LONG: Duration = Duration::from_secs(60);
 
 /// The time of the key's newest version, once every later change gets a later one.
-async fn time_of(keyspace: &Keyspace, key: &'static str) -> SystemTime {
+pub(crate) async fn time_of(keyspace: &Keyspace, key: &'static str) -> SystemTime {
     let time = keyspace.key_history(key, None).await.expect("versions")[0].time.expect("a time");
     eventually("the millisecond is over", LONG, async || {
         (SystemTime::now() > time + Duration::from_millis(2)).then_some(()).ok_or_else(String::new)

@@ -1,5 +1,6 @@
 //! The nodes of `atoll dev`, which can be stopped, paused and isolated individually.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -69,6 +70,8 @@ pub(super) struct Supervisor {
     nodes: Vec<DevNode>,
     /// `None` without regions.
     network: Option<Arc<Network>>,
+    /// The nodes that are paused or isolated.
+    isolated: watch::Sender<BTreeSet<NodeId>>,
     is_ending: AtomicBool,
     /// The cluster's fatal error.
     failure: watch::Sender<Option<String>>,
@@ -96,6 +99,7 @@ impl Supervisor {
         let supervisor = Arc::new(Self {
             nodes: nodes.collect(),
             network,
+            isolated: watch::Sender::default(),
             is_ending: AtomicBool::new(false),
             failure: watch::Sender::new(None),
         });
@@ -115,10 +119,12 @@ impl Supervisor {
         }
     }
 
-    /// Stops only this node on a fatal error, such as its removal from the cluster.
+    /// Tells a new instance of isolations. Stops only this node on a fatal error, such as its removal
+    /// from the cluster.
     fn watch(self: &Arc<Self>, id: NodeId, running: &mut Running) {
         let Some(instance) = &running.instance else { return };
         let (supervisor, ctx) = (self.clone(), instance.ctx().clone());
+        ctx.isolation.follow(self.isolated.subscribe());
         let watcher = spawn(Scope::Shared("the watcher of a node"), async move {
             let why = ctx.wait_fatal_error().await;
             drop(ctx);
@@ -218,6 +224,10 @@ impl Supervisor {
                 running.hold(action)
             }
         };
+        self.isolated.send_if_modified(|isolated| match running.state {
+            NodeState::Paused | NodeState::Isolated => isolated.insert(id),
+            NodeState::Running | NodeState::Stopped => isolated.remove(&id),
+        });
         Ok(running.state)
     }
 

@@ -103,6 +103,11 @@ impl CatalogView {
         self.readiness.subscribe()
     }
 
+    /// Wakes those who wait for readiness, after a change of what else that depends on.
+    pub(super) fn notify_readiness(&self) {
+        self.readiness.send_modify(|_| {});
+    }
+
     /// Whether this node is a voter in shard 1, according to its own view.
     pub(crate) fn is_member(&self) -> bool {
         self.readiness.borrow().is_member

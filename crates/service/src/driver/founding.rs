@@ -64,11 +64,13 @@ impl NodeContext {
     /// Refuses a call from a node of another cluster (FOUND-1).
     pub(crate) fn check_member(&self, headers: &HeaderMap) -> Result<(), Failure> {
         let Some(member) = headers.get(MEMBER_METADATA) else { return Ok(()) };
-        let words = member.to_str().unwrap_or_default().split(' ');
-        let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());
-        let [cluster, theirs, node] = [(); 3].map(|()| numbers.next().flatten().unwrap_or(0));
-        let (own, theirs) = (self.founding(), Founding(theirs));
-        let is_admitted = theirs == own || self.catalog.with(|c| c.admits(NodeId(node), theirs));
+        let (cluster, theirs, node) = member_of(member.to_str().unwrap_or_default());
+        if self.isolation.separates([node, self.node]) {
+            let text = format!("call refused: node {node} is cut off from node {}", self.node);
+            return Err(Failure::new(Code::Unreachable, text));
+        }
+        let own = self.founding();
+        let is_admitted = theirs == own || self.catalog.with(|c| c.admits(node, theirs));
         if cluster == self.cluster && is_admitted {
             return Ok(());
         }
@@ -79,6 +81,13 @@ impl NodeContext {
         );
         Err(Failure::new(Code::Unreachable, text))
     }
+}
+
+/// The cluster, the founding id and the node that a node names in the header of its calls.
+pub(crate) fn member_of(header: &str) -> (u64, Founding, NodeId) {
+    let mut numbers = header.split(' ').map(|word| u64::from_str_radix(word, 16).ok());
+    let [cluster, founding, node] = [(); 3].map(|()| numbers.next().flatten().unwrap_or(0));
+    (cluster, Founding(founding), NodeId(node))
 }
 
 /// Draws an id. The hasher's keys come from the operating system.

@@ -1,6 +1,7 @@
 //! The input queues of a node's lanes.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use atoll_base::{Code, Failure, LaneId, NodeId, ShardId};
@@ -13,18 +14,40 @@ use super::mailbox::{Mailbox, Refused, Urgency};
 use super::scheduler::Scheduler;
 use crate::mutex::lock;
 
+/// What a lane does: nothing, a turn, or a turn that the health monitor has already seen.
+const IDLE: u8 = 0;
+const IN_TURN: u8 = 1;
+const SEEN_IN_TURN: u8 = 2;
+
 /// The input queues of all lanes of a node.
 pub(crate) struct Lanes {
     boxes: Vec<Arc<Scheduler>>,
     /// The nodes that share a shard with each lane.
     partners: Mutex<Vec<BTreeSet<NodeId>>>,
+    activities: Vec<AtomicU8>,
 }
 
 impl Lanes {
     /// Creates `count` queues, each for `queue_max` requests or messages.
     pub(crate) fn new(count: u16, queue_max: usize) -> Self {
         let boxes: Vec<_> = (0..count.max(1)).map(|_| Scheduler::new(queue_max)).collect();
-        Self { partners: Mutex::new(vec![BTreeSet::new(); boxes.len()]), boxes }
+        let activities = boxes.iter().map(|_| AtomicU8::new(IDLE)).collect();
+        Self { partners: Mutex::new(vec![BTreeSet::new(); boxes.len()]), activities, boxes }
+    }
+
+    /// Runs a turn of a lane, so that [`Self::has_blocked_lane`] sees it.
+    pub(super) fn during_turn<T>(&self, lane: LaneId, turn: impl FnOnce() -> T) -> T {
+        let activity = &self.activities[usize::from(lane.0)];
+        activity.store(IN_TURN, Relaxed);
+        let result = turn();
+        activity.store(IDLE, Relaxed);
+        result
+    }
+
+    /// Whether a lane is still in the turn in which it was at the last call.
+    pub(super) fn has_blocked_lane(&self) -> bool {
+        let see = |it: &AtomicU8| it.compare_exchange(IN_TURN, SEEN_IN_TURN, Relaxed, Relaxed);
+        self.activities.iter().filter(|it| see(it) == Err(SEEN_IN_TURN)).count() > 0
     }
 
     /// Records the partners of one lane, and gives those of all lanes to the links.

@@ -9,7 +9,9 @@ use atoll_base::{ClusterFormat, LaneId, NodeId, ShardId};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
-use atoll_node::{Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, RaftSettings};
+use atoll_node::{
+    Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, RaftSettings,
+};
 use atoll_storage::{
     Engine, EngineError, LogError, LogOptions, LogWriter, LsmOptions, RealDisk, Recovered,
 };
@@ -27,6 +29,7 @@ use super::counts::RaftCounts;
 use super::disk_full::{DiskFullState, Observer};
 use super::disk_reserve::DiskReserve;
 use super::guarded::{GuardedEngine, Peers};
+use super::health::HealthState;
 use super::identity::{DataFolder, FolderError, Identity, Origin};
 use super::join::{JoinError, cluster_to_join};
 use super::lanes::Lanes;
@@ -98,6 +101,7 @@ pub(crate) struct Node {
     peer_server: tokio::task::JoinHandle<()>,
     founding: tokio::task::JoinHandle<()>,
     format: tokio::task::JoinHandle<()>,
+    health: tokio::task::JoinHandle<()>,
 }
 
 /// The storage of an opened data folder.
@@ -152,6 +156,7 @@ impl Node {
         ctx.bootstrap_check_pending.send_replace(!is_verified);
         let first = if is_verified { &initial_members[..] } else { &[] };
         let lanes = open_lanes(config, &ctx, &opened.writer, opened.recovered, first)?;
+        let health = monitor_health(config, &ctx);
         let log = threads::log::start(opened.writer, ctx.clone()).map_err(StartError::Thread)?;
         let maintenance = threads::maintenance::start(ctx.clone()).map_err(StartError::Thread)?;
         // Before the lanes load the catalog: a link keeps the first address that it is given.
@@ -169,7 +174,8 @@ impl Node {
         let founding = spawn(Scope::Shared("the bootstrap task"), founding);
         let format = format::follow(ctx.clone(), folder.clone());
         let format = spawn(Scope::Shared("the format upgrade task"), format);
-        let node = Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format };
+        let node =
+            Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format, health };
         Ok((node, registry))
     }
 
@@ -201,7 +207,10 @@ impl Node {
 
     /// Steps 4 to 8 of stopping.
     pub(crate) async fn stop(self) {
-        let Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format } = self;
+        let Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format, health } =
+            self;
+        health.abort();
+        let _ = health.await;
         let _ = founding.await;
         format.abort();
         let _ = format.await;
@@ -227,6 +236,18 @@ impl Node {
         }
         drop(folder);
     }
+}
+
+/// Starts the health monitor. The lanes get its first result before their first turn.
+fn monitor_health(config: &NodeConfig, ctx: &Arc<NodeContext>) -> tokio::task::JoinHandle<()> {
+    let shards = atoll_node::records::descriptors(ctx.engine.as_ref()).unwrap_or_default();
+    let has_peers = config.bootstrap.members.len() > 1
+        || config.is_joining()
+        || shards.iter().flat_map(|it| &it.members).any(|it| it.node != ctx.node);
+    let first = ctx.health.current().borrow().clone();
+    ctx.lanes.broadcast(|| Input::Health(first.clone()));
+    ctx.observe_health(has_peers);
+    spawn(Scope::Shared("the health monitor"), ctx.clone().monitor_health(has_peers))
 }
 
 /// Accepts the links and calls of other nodes.
@@ -369,7 +390,10 @@ pub(super) fn ctx(
     };
     let subjects = Arc::<Subjects>::default();
     let diagnostics = Arc::new(Diagnostics::new(config));
+    let clock = Clock::new();
+    let health = Arc::new(HealthState::new(config, clock));
     let inbox = PeerInbox {
+        health: health.clone(),
         lanes: lanes.clone(),
         metrics: metrics.clone(),
         subjects: subjects.clone(),
@@ -383,7 +407,8 @@ pub(super) fn ctx(
         cluster,
         reserve,
         node_token: atoll_client::password::random_secret(),
-        clock: Clock::new(),
+        clock,
+        health,
         lanes,
         links: Arc::new(links),
         // Each lane bounds its own writes in flight.
@@ -409,6 +434,7 @@ pub(super) fn ctx(
         replica_stats: Default::default(),
         subjects,
         pause: Pause::default(),
+        isolation: Default::default(),
         quotas: Default::default(),
         stream_stats: StreamStats::default(),
         snapshots: Default::default(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
-use atoll_replica::PeerMessage;
+use atoll_replica::{PeerMessage, Vitals};
 use atoll_state_machine::Event;
 use atoll_storage::Engine;
 use atoll_transport::link::{Links, PeerSink};
@@ -18,7 +18,9 @@ use super::clock::Clock;
 use super::counts::RaftCounts;
 use super::disk_full::{DiskFullState, Observer};
 use super::disk_reserve::{Change, DiskReserve};
+use super::health::HealthState;
 use super::in_sync::InSyncRequests;
+use super::isolation::Isolation;
 use super::lanes::Lanes;
 use super::mailbox::Mailbox;
 use super::metrics::Metrics;
@@ -42,6 +44,7 @@ pub(crate) struct NodeContext {
     pub(crate) node_token: atoll_client::Secret,
     pub(crate) reserve: DiskReserve,
     pub(crate) clock: Clock,
+    pub(crate) health: Arc<HealthState>,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) links: Arc<Links>,
     pub(super) log: Mailbox<LogJob>,
@@ -63,6 +66,7 @@ pub(crate) struct NodeContext {
     pub(crate) replica_stats: ReplicaStats,
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) pause: Pause,
+    pub(crate) isolation: Isolation,
     pub(super) quotas: QuotaState,
     pub(crate) stream_stats: StreamStats,
     pub(crate) snapshots: SnapshotPacer,
@@ -230,6 +234,7 @@ pub(super) struct PeerInbox {
     pub(super) metrics: Metrics,
     pub(super) subjects: Arc<Subjects>,
     pub(super) diagnostics: Arc<Diagnostics>,
+    pub(super) health: Arc<HealthState>,
 }
 
 impl PeerSink for PeerInbox {
@@ -246,6 +251,15 @@ impl PeerSink for PeerInbox {
         self.diagnostics.events.on_peer(node, alive);
         self.lanes.broadcast(|| Input::PeerLiveness { node, alive });
         self.subjects.peer_alive(node, alive);
+        self.health.on_liveness(node, alive);
+    }
+
+    fn own_vitals(&self) -> Option<Vitals> {
+        Some(self.health.own_vitals())
+    }
+
+    fn on_vitals(&self, from: NodeId, vitals: Vitals) {
+        self.health.on_vitals(from, vitals);
     }
 }
 

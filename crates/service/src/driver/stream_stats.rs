@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use atoll_base::LaneId;
+use atoll_base::{LaneId, Timestamp};
 use atoll_node::StreamReport;
 use atoll_state_machine::ConsumerInfo;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -12,7 +12,6 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::catalog::CatalogView;
-use super::clock::Clock;
 use crate::mutex::lock;
 
 /// Limit on reported streams, since each adds lines to every scrape.
@@ -37,12 +36,12 @@ impl StreamStats {
         &self,
         encoder: &mut DescriptorEncoder<'_>,
         catalog: &CatalogView,
+        Timestamp(now): Timestamp,
     ) -> Result<(), std::fmt::Error> {
         let all = Vec::from_iter(lock(&self.lanes).values().flatten().take(STREAMS_MAX).cloned());
         if all.is_empty() {
             return Ok(());
         }
-        let now = Clock::wall().0;
         let labels = |stream: &StreamReport| -> Labels {
             let keyspace = catalog.with(|c| c.keyspace_name(stream.keyspace).map(str::to_owned));
             vec![("keyspace", keyspace.unwrap_or_default()), ("stream", text(&stream.name))]

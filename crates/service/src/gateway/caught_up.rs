@@ -44,7 +44,7 @@ async fn caught_up(State(probe): State<Arc<Mutex<Probe>>>) -> (StatusCode, Json<
 impl Probe {
     async fn check_node(&mut self) -> Result<(), String> {
         if let Some(reason) = self.ctx.why_not_ready() {
-            return Err(reason.to_owned());
+            return Err(reason);
         }
         self.unreachable.clear();
         // The local catalog may lack shards that were created while the node was down.

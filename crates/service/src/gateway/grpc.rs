@@ -78,6 +78,7 @@ pub(super) fn serve(
     tasks.spawn("the task for old clients", old_clients.run());
     let etcd = Etcd::new(&config, ctx.clone(), client, stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
+    let clients = ctx.health.clients.clone();
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let mut routes = Routes::new(health).add_service(reflection);
     add_atoll_services(&atoll, config.message_bytes_max, &mut routes);
@@ -89,7 +90,7 @@ pub(super) fn serve(
     let service = Arc::new(service);
     peer_port.open(&service);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
-    let incoming = accept(listener, accept_limits(&config), tls);
+    let incoming = accept(listener, accept_limits(&config), tls, clients);
     crate::rpc::serving::serve(limits, incoming, service, stop)
 }
 
@@ -152,7 +153,7 @@ async fn report_health(
     let mut readiness = ctx.catalog.readiness();
     loop {
         let ready = *readiness.borrow_and_update();
-        let serves = ready.is_ready() && !*stop.borrow();
+        let serves = ready.is_ready() && ctx.disabling_fault().is_none() && !*stop.borrow();
         let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
         for service in SERVICES {
             reporter.set_service_status(service, status).await;

@@ -13,7 +13,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
-use crate::driver::NodeContext;
+use crate::driver::{Fault, NodeContext};
 use crate::mutex::lock;
 use crate::tasks::Tasks;
 
@@ -68,6 +68,12 @@ impl Collector for HealthCollector {
         let help = "1 while /ready succeeds";
         let mut ready = encoder.encode_descriptor("ready", help, None, MetricType::Gauge)?;
         ready.encode_gauge(&i64::from(ctx.why_not_ready().is_none()))?;
+        let help = "1 while this node has the fault, such as a hanging disk or a wrong clock";
+        let mut faults = encoder.encode_descriptor("node_fault", help, None, MetricType::Gauge)?;
+        for (fault, label) in Fault::ALL {
+            let has = i64::from(ctx.health.has(fault));
+            faults.encode_family(&[("fault", label)])?.encode_gauge(&has)?;
+        }
         let help = "1 while the link to the peer is up in both directions";
         let mut links = encoder.encode_descriptor("peer_up", help, None, MetricType::Gauge)?;
         for (peer, is_up) in ctx.peers() {

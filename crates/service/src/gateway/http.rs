@@ -130,7 +130,7 @@ async fn health(State(site): State<Arc<Site>>) -> Json<serde_json::Value> {
     Json(serde_json::json!({ "status": "ok", "node": node, "stopping": site.ctx.is_stopping() }))
 }
 
-/// Readiness: the node has the catalog and shard 1 has a leader.
+/// Readiness: the node has the catalog, shard 1 has a leader, and no fault disables the node.
 async fn ready(State(site): State<Arc<Site>>) -> Response {
     let missing = site.ctx.why_not_ready();
     let status = if missing.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };

@@ -100,7 +100,7 @@ impl Collector for NodeCollector {
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         crate::tasks::backups::encode_gauges(&mut encoder, &ctx)?;
-        ctx.stream_stats.encode(&mut encoder, &ctx.catalog)
+        ctx.stream_stats.encode(&mut encoder, &ctx.catalog, ctx.health.time())
     }
 }
 

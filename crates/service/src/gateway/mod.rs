@@ -6,6 +6,7 @@ pub(crate) mod atoll;
 mod caught_up;
 mod certificates;
 pub(crate) mod console;
+mod cut_off;
 mod etcd;
 mod grpc;
 mod health_metrics;

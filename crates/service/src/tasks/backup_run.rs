@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use atoll_base::Revision;
+use atoll_base::{Revision, Timestamp};
 use atoll_client::Client;
 use atoll_client::backup::Interrupted;
 use atoll_client::backup::series::{Owner, Series, State};
@@ -23,7 +23,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::block_in_place;
 
 use crate::config::NodeConfig;
-use crate::driver::{Clock, NodeContext};
+use crate::driver::NodeContext;
 use crate::spawn::{Scope, spawn};
 
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -106,7 +106,7 @@ impl Runner {
 
     async fn claim(&self, name: &str, seen: Revision) -> Option<Run> {
         // The record was written at `seen`, and only one change of it can follow.
-        let (node, started_at) = (self.ctx.node, Clock::wall());
+        let (node, started_at) = (self.ctx.node, self.ctx.health.time());
         let run = Run { node, number: seen, started_at, has_ended: false };
         let claim = |it: &Schedule, revision: Revision| {
             let error = match it.run.filter(|last| !last.has_ended) {
@@ -205,10 +205,10 @@ impl Runner {
             let series = Series::read(location)?;
             // A full location needs room first. A removal that fails must not stop the backup;
             // it is repeated and reported below.
-            let _ = remove_old(&series, &owner, run);
+            let _ = self.remove_old(&series, &owner, run);
             Ok(series)
         })?;
-        let name = owner.name(&time_text(), run.number);
+        let name = owner.name(&time_text(run.started_at), run.number);
         let progress = progress.clone();
         let mut backup = client
             .backup(location.join(&name))
@@ -240,7 +240,7 @@ impl Runner {
         ensure!(self.update(&schedule.name, run, record).await?, CLAIM_LOST);
         let mut recorded = schedule.clone();
         record(&mut recorded);
-        block_in_place(|| remove_old(&series, &Owner { schedule: &recorded, ..owner }, run))
+        block_in_place(|| self.remove_old(&series, &Owner { schedule: &recorded, ..owner }, run))
             .map_err(|error| anyhow!("backup {name} is good, but old ones remain: {error}"))?;
         warning.map_or(Ok(()), |it| Err(anyhow!("backup {name} is incomplete: {it}")))?;
         Ok(name)
@@ -294,16 +294,24 @@ impl Runner {
         std::fs::create_dir_all(path)
             .map_err(|error| anyhow!("creation of {location} failed: {error}"))
     }
+
+    /// Prunes only by a time that can be trusted. A later run catches up.
+    fn remove_old(&self, series: &Series, owner: &Owner<'_>, run: Run) -> Result<()> {
+        let unfinished = series.remove_unfinished(owner, run.number);
+        if self.ctx.health.is_time_trusted() {
+            series.prune(owner, system_time(self.ctx.health.time()))?;
+        }
+        Ok(unfinished?)
+    }
 }
 
-fn remove_old(series: &Series, owner: &Owner<'_>, run: Run) -> Result<()> {
-    let unfinished = series.remove_unfinished(owner, run.number);
-    Ok(series.prune(owner, SystemTime::now()).and(unfinished)?)
+fn system_time(time: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(time.0)
 }
 
-/// The present time in the basic format of ISO 8601, which has no colons.
-fn time_text() -> String {
-    let now = UtcDateTime::from(SystemTime::now());
+/// A time in the basic format of ISO 8601, which has no colons.
+fn time_text(time: Timestamp) -> String {
+    let now = UtcDateTime::from(system_time(time));
     let ((year, month, day), (hour, minute, second)) = (now.to_calendar_date(), now.as_hms());
     format!("{year}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", u8::from(month))
 }

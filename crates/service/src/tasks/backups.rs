@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use atoll_base::{NodeId, Revision, Time};
+use atoll_base::{NodeId, Revision, Time, Timestamp};
 use atoll_client::Client;
 use atoll_cluster::catalog::schedule::Schedule;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::backup_run::{Runner, heartbeat_interval};
 use crate::config::NodeConfig;
-use crate::driver::{Clock, NodeContext, family};
+use crate::driver::{Fault, NodeContext, family};
 use crate::spawn::{Scope, spawn_in};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -66,8 +66,10 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
         for (schedule, revision) in all {
             let last = Seen::after(seen_before.get(&schedule.name).copied(), &schedule, ctx.now());
             seen.insert(schedule.name.clone(), last);
-            let is_due = schedule.is_due(Clock::wall(), last.age(ctx.now()));
-            if !is_due || running.contains_key(&schedule.name) {
+            let is_due = schedule.is_due(ctx.health.time(), last.age(ctx.now()));
+            // A backup is dated by the clock of its node, and pruned by that date.
+            if !is_due || ctx.health.has(Fault::WrongClock) || running.contains_key(&schedule.name)
+            {
                 continue;
             }
             let key = (schedule.name.clone(), revision);
@@ -112,17 +114,22 @@ pub(crate) fn encode_gauges(
     if all.is_empty() {
         return Ok(());
     }
-    let values = |time: fn(&Schedule) -> Duration| {
-        all.iter().map(move |(it, _)| (vec![("schedule", it.name.clone())], time(it).as_secs()))
+    let now = ctx.health.time();
+    let values = |time: fn(&Schedule, Timestamp) -> Duration| {
+        all.iter()
+            .map(move |(it, _)| (vec![("schedule", it.name.clone())], time(it, now).as_secs()))
     };
     let age = ("backup_age_seconds", "Age of the last good backup, or of a schedule without one");
-    family(encoder, age, values(|it| it.age(Clock::wall())))?;
-    family(encoder, ("backup_interval_seconds", "Time between two backups"), values(|it| it.every))
+    family(encoder, age, values(Schedule::age))?;
+    family(
+        encoder,
+        ("backup_interval_seconds", "Time between two backups"),
+        values(|it, _| it.every),
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::Timestamp;
     use atoll_cluster::catalog::schedule::Run;
 
     use super::*;

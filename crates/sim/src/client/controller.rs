@@ -317,7 +317,7 @@ impl Controller {
         for action in actions {
             ctx.fabric.trace_line(format_args!("balancer: {action:?}"));
             let id = self.spawn(Work::Prepare(action.clone(), Vec::new()), ctx);
-            action.queries(catalog).into_iter().for_each(|request| self.ask(id, request, ctx));
+            action.queries().into_iter().for_each(|request| self.ask(id, request, ctx));
             if let Action::Split { shard, at: SplitAt::Rank(rank) } = action {
                 let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
                 query.limit = Some(rank + 1);

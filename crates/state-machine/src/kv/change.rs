@@ -220,6 +220,25 @@ impl<'a> ChangeLog<'a> {
         Ok(before.map(|record| self.scope.changes_of(&record)).transpose()?.and_then(last))
     }
 
+    /// The first change that was applied after `time`, of those from `from` to the revision `last`.
+    /// A binary search, since times ascend within a log.
+    pub(crate) fn first_after(
+        self,
+        reads: &'a dyn Reads,
+        (from, last): (Position, Revision),
+        time: Timestamp,
+    ) -> Result<Option<Change>, MachineError> {
+        let (mut low, mut high, mut found) = (from.0.0, last.0 + 1, None);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.changes(reads, (Revision(middle), 0).max(from)).next().transpose()? {
+                Some(change) if change.times.applied <= time => low = change.revision.0 + 1,
+                later => (high, found) = (middle, later),
+            }
+        }
+        Ok(found)
+    }
+
     /// The changes from a position on.
     pub(crate) fn changes(
         self,

@@ -27,6 +27,7 @@ impl KvBatch<'_> {
             }
             HistoryOp::NoteHolds(has_holds) => self.retention.has_holds = has_holds,
             HistoryOp::MoveChanges { key, epoch } => return self.prepare_reshape(key, epoch),
+            HistoryOp::CorrectTime => self.correct_time()?,
         }
         self.retention.store(&self.scope, &mut self.overlay);
         Ok(Reply::Done)

@@ -33,7 +33,7 @@ use atoll_base::{Code, Failure, Revision, Timestamp, injected_bug};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
-use super::change::{ChangeLog, ChangeTimes, Position, Segment, TxnTimes};
+use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch, Stop, refuse};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
@@ -41,7 +41,9 @@ use crate::overlay::Reads;
 use crate::state_machine::{StateMachine, damaged};
 
 /// A time that is further ahead of a leader's clock is in the future.
-const FUTURE_MS: u64 = 60_000;
+pub(super) const FUTURE_MS: u64 = 60_000;
+/// A shard's time that is further ahead of its leader's comes from a wrong clock.
+pub const TIME_AHEAD_MAX_MS: u64 = 10_000;
 /// Limits of the search for transactions that were resolved late: the bytes of the changes that
 /// it visits, and of the bounds that it returns.
 const VISITED_BYTES_MAX: usize = 16 << 20;
@@ -98,6 +100,7 @@ impl KvBatch<'_> {
         if self.time().is_some() {
             self.observe_commit(right.state.time());
             self.state.earliest = self.state.earliest.max(right.earliest_time());
+            right.state.doubt.into_iter().for_each(|period| self.state.add_doubt(period));
         }
         self.forget_compacted_times()
     }
@@ -130,6 +133,16 @@ impl StateMachine {
             let text = format!("the time is in the future: {ahead} s after that of shard {shard}");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
+        if let Some((from, until)) = self.state.doubt.filter(|it| it.0 < time && time < it.1) {
+            let (before, after) =
+                ((time.0 - from.0).div_ceil(1000), (until.0 - time.0).div_ceil(1000));
+            let text = format!(
+                "shard {} can't tell which changes came after the time: a wrong clock has dated \
+                 them; choose a time that is {before} s earlier or {after} s later",
+                self.scope.shard
+            );
+            return Err(Failure::new(Code::PreconditionFailed, text));
+        }
         let parts = match time < earliest || range.is_empty() {
             true => Ok(Vec::new()),
             false => self.parts_as_of(&&*engine.view(), range, (time, wall)),
@@ -138,6 +151,12 @@ impl StateMachine {
             Stop::Refused(failure) => failure,
             Stop::Broken(error) => damaged(&error),
         })
+    }
+
+    /// The time that a change gets now.
+    #[must_use]
+    pub fn time(&self) -> Timestamp {
+        self.state.time()
     }
 
     fn earliest_time(&self) -> Timestamp {
@@ -156,10 +175,12 @@ impl StateMachine {
         let segments = self.segments.list.iter().filter(|it| it.keys.intersection(range).is_some());
         let mut logs = Vec::new();
         for segment in segments.map(Some).chain([None]) {
-            let next = self.first_change_after(reads, segment, time)?;
+            let collected = segment.map_or(self.state.collected, |it| it.collected);
+            let log = ChangeLog::new(&self.scope, segment);
+            let next = log.first_after(reads, (collected, self.state.revision), time)?;
             let ahead =
                 next.as_ref().map_or(0, |it| it.times.applied.0.saturating_sub(wall.max(time).0));
-            if ahead > FUTURE_MS {
+            if ahead > TIME_AHEAD_MAX_MS {
                 let (shard, ahead) = (self.scope.shard, ahead / 1000);
                 let text = format!(
                     "shard {shard} can't tell which changes came after the time: a wrong clock has \
@@ -186,26 +207,6 @@ impl StateMachine {
         let ends = starts.iter().skip(1).map(|(start, _)| Some(start.clone()));
         let parts = starts.iter().cloned().zip(ends.chain([range.end.clone()]));
         Ok(parts.map(|((start, revision), end)| (KeyRange { start, end }, revision)).collect())
-    }
-
-    /// A binary search, since times ascend within a log.
-    fn first_change_after(
-        &self,
-        reads: &dyn Reads,
-        segment: Option<&Segment>,
-        time: Timestamp,
-    ) -> Result<Option<Change>, MachineError> {
-        let log = ChangeLog::new(&self.scope, segment);
-        let collected: Position = segment.map_or(self.state.collected, |it| it.collected);
-        let (mut low, mut high, mut found) = (collected.0.0, self.state.revision.0 + 1, None);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match log.changes(reads, (Revision(middle), 0).max(collected)).next().transpose()? {
-                Some(change) if change.times.applied <= time => low = change.revision.0 + 1,
-                later => (high, found) = (middle, later),
-            }
-        }
-        Ok(found)
     }
 
     /// The last revision that was applied by the time, by the first key that it holds for. Shards

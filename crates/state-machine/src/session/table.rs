@@ -143,6 +143,17 @@ impl SessionTable {
         silent.len() as u64
     }
 
+    /// Dates the sessions back that were last used after `now`. They would otherwise never expire, and
+    /// displace those in use.
+    pub(crate) fn correct_time(&mut self, now: Timestamp) {
+        for (client, session) in self.clients.iter_mut().filter(|(_, it)| it.last_used > now) {
+            session.last_used = now;
+            if !std::mem::replace(&mut session.is_dirty, true) {
+                self.dirty.push(*client);
+            }
+        }
+    }
+
     fn forget_oldest(
         &mut self,
         count: u64,

@@ -157,7 +157,8 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         ("absorb", Op::Merge(MergeOp::Absorb(absorb))),
     ];
     let earlier = leases.chain(locks).chain(others).chain(intents());
-    earlier.chain([("commit once", commit_once())]).chain(history_and_marks())
+    let earlier = earlier.chain([("commit once", commit_once())]).chain(history_and_marks());
+    earlier.chain([("correct time", Op::History(HistoryOp::CorrectTime))])
 }
 
 /// The commands of format 4 on history and fencing marks.

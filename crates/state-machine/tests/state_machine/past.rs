@@ -278,3 +278,29 @@ fn times_that_wrong_clocks_hide_are_refused() {
     assert_eq!(ask(45), Err(Code::PreconditionFailed));
     assert_eq!(ask(20_000_000), Err(Code::InvalidArgument));
 }
+
+#[test]
+fn corrected_shard_refuses_only_the_times_in_doubt() {
+    const WRONG: u64 = 9_000_000_000;
+    // The larger number of changes takes several steps.
+    for changes in [1, 10_000] {
+        let (mut shard, key) = (Replica::of_format_4(MachineLimits::default()), key(0));
+        for stamp in [1_000, 2_000].into_iter().chain((0..changes).map(|_| WRONG)) {
+            shard.succeed(stamp, Op::Put(put(&key, stamp)));
+        }
+        let steps = (1..9).find(|_| {
+            shard.succeed(8_000, Op::History(HistoryOp::CorrectTime));
+            shard.state_machine.time() == Timestamp(8_000)
+        });
+        assert_eq!(steps.map(|steps| steps > 1), Some(changes > 1));
+        shard.succeed(10_000, Op::Put(put(&key, 0)));
+        let shard = shard.installed();
+        let ask = |time| {
+            let times = (Timestamp(time), Timestamp(11_000));
+            let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times);
+            found.map(|it| it.parts[0].1.0).map_err(|failure| failure.code)
+        };
+        let expected = [Ok(2), Err(Code::PreconditionFailed), Ok(3 + changes), Ok(4 + changes)];
+        assert_eq!([1_500, 5_000, 9_000, 10_500].map(ask), expected);
+    }
+}

@@ -94,6 +94,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::NodeHealth(health) => Body::NodeHealth(pb::NodeHealthResponse {
             reached: health.reached.iter().map(|node| node.0).collect(),
             not_ready: health.not_ready.unwrap_or_default(),
+            slow_disk: health.slow_disk.unwrap_or_default(),
+            out_of_connections: health.out_of_connections.iter().map(|node| node.0).collect(),
         }),
         ResponseBody::AsOf(found) => past::encode_revisions(*found),
         ResponseBody::KeyHistory(versions) => past::encode_versions(versions),
@@ -177,6 +179,12 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::NodeHealth(health) => ResponseBody::NodeHealth(atoll_cluster::request::NodeHealth {
             reached: health.reached.into_iter().map(atoll_base::NodeId).collect(),
             not_ready: Some(health.not_ready).filter(|why| !why.is_empty()),
+            slow_disk: Some(health.slow_disk).filter(|text| !text.is_empty()),
+            out_of_connections: health
+                .out_of_connections
+                .into_iter()
+                .map(atoll_base::NodeId)
+                .collect(),
         }),
         Body::AsOf(found) => past::decode_revisions(found),
         Body::KeyHistory(page) => past::decode_versions(page),

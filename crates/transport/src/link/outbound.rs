@@ -273,9 +273,10 @@ impl Links {
             frame_bytes: self.settings.frame_bytes,
             message_bytes_max: self.settings.wire.message_bytes_max,
         };
-        let queue = || Arc::new(Queue::new(bounds, self.stats.clone()));
+        let queue = || Queue::new(bounds, self.stats.clone());
+        let consensus = Arc::new(queue().with_vitals(self.alive.sink.clone()));
         let addresses = watch::Sender::new([peer.address.clone(), peer.address]);
-        let link = Link { addresses, consensus: queue(), bulk: queue() };
+        let link = Link { addresses, consensus, bulk: Arc::new(queue()) };
         let mut traffics =
             vec![Traffic::Consensus(link.consensus.clone()), Traffic::Bulk(link.bulk.clone())];
         if let Some(sink) = self.subjects.get() {
@@ -501,9 +502,9 @@ impl Owner {
 
     /// Encodes the preface and the hello frame.
     fn handshake(&mut self, format: ClusterFormat) -> Bytes {
-        let subjects = match &mut self.traffic {
-            Traffic::Subjects(link) => link.next_connection().0,
-            Traffic::Consensus(_) | Traffic::Bulk(_) => 0,
+        let (subjects, vitals) = match &mut self.traffic {
+            Traffic::Subjects(link) => (link.next_connection().0, None),
+            Traffic::Consensus(queue) | Traffic::Bulk(queue) => (0, queue.vitals()),
         };
         let foundings = self.foundings.borrow();
         let hello = Hello {
@@ -517,7 +518,8 @@ impl Owner {
             subjects,
         };
         let mut bytes = BytesMut::from(LINK);
-        bytes.extend_from_slice(&framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() }));
+        let frame = PeerFrame { hello: Some(hello), vitals, ..PeerFrame::default() };
+        bytes.extend_from_slice(&framed(&frame));
         bytes.freeze()
     }
 }

@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use atoll_replica::PeerMessage;
 use atoll_wire::peer::{self, encode};
-use atoll_wire::peer_v1::PeerFrame;
+use atoll_wire::peer_v1::{PeerFrame, Vitals};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 
+use super::PeerSink;
 use super::stats::{LinkStats, add};
 use crate::shared_stream::SharedStream;
 
@@ -31,6 +32,8 @@ use crate::shared_stream::SharedStream;
 const DOWN_MESSAGES_MAX: usize = 64;
 /// Maximum bytes that a sender writes inline; the owner task writes larger batches.
 const INLINE_BYTES_MAX: usize = 16 << 10;
+/// Frames with messages carry the node's vitals at most this often. Every keepalive does.
+const VITALS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Bounds of one queue.
 #[derive(Clone, Copy, Debug)]
@@ -42,10 +45,11 @@ pub(super) struct QueueBounds {
 }
 
 /// A bounded queue for one peer, and the connection that drains it.
-#[derive(Debug)]
 pub(super) struct Queue {
     bounds: QueueBounds,
     stats: Arc<LinkStats>,
+    /// The source of the vitals, if the frames carry any.
+    node: Option<Arc<dyn PeerSink>>,
     state: Mutex<State>,
 }
 
@@ -66,10 +70,13 @@ struct Connection {
     is_writing: bool,
     /// The unwritten remainder of the last frame.
     unsent: Bytes,
+    is_keepalive_due: bool,
     /// When messages were last written, or the connection was opened.
     used_at: Instant,
     /// When the last keepalive was due.
     keepalive_at: Instant,
+    /// When messages were last written together with vitals.
+    vitals_at: Instant,
 }
 
 /// The exclusive right to write, and the data to write.
@@ -80,12 +87,22 @@ struct PendingWrite {
 
 enum WriteData {
     Rest(Bytes),
-    Messages(Vec<PeerMessage>),
+    Messages { messages: Vec<PeerMessage>, has_vitals: bool },
+    Keepalive,
 }
 
 impl Queue {
     pub(super) fn new(bounds: QueueBounds, stats: Arc<LinkStats>) -> Self {
-        Self { bounds, stats, state: Mutex::default() }
+        Self { bounds, stats, node: None, state: Mutex::default() }
+    }
+
+    /// Adds the vitals of this node to the frames.
+    pub(super) fn with_vitals(self, node: Arc<dyn PeerSink>) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
+    pub(super) fn vitals(&self) -> Option<Vitals> {
+        self.node.as_ref()?.own_vitals().map(atoll_wire::vitals::encode)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -149,21 +166,31 @@ impl Queue {
     fn frame(&self, data: WriteData) -> Bytes {
         match data {
             WriteData::Rest(bytes) => bytes,
-            WriteData::Messages(messages) => {
+            WriteData::Keepalive => {
+                framed(&PeerFrame { vitals: self.vitals(), ..PeerFrame::default() })
+            }
+            WriteData::Messages { messages, has_vitals } => {
                 add(&self.stats.frames_sent, 1);
                 add(&self.stats.messages_sent, messages.len());
                 let messages = messages.into_iter().map(encode).collect();
-                framed(&PeerFrame { messages, ..PeerFrame::default() })
+                let vitals = if has_vitals { self.vitals() } else { None };
+                framed(&PeerFrame { messages, vitals, ..PeerFrame::default() })
             }
         }
     }
 
     /// Attaches a connection; `first` is written before any message.
     pub(super) fn connected(&self, stream: Arc<SharedStream>, first: Bytes) {
-        let (used_at, keepalive_at) = (Instant::now(), Instant::now());
-        let connection =
-            Connection { stream, is_writing: false, unsent: first, used_at, keepalive_at };
-        self.lock().connection = Some(connection);
+        let now = Instant::now();
+        self.lock().connection = Some(Connection {
+            stream,
+            is_writing: false,
+            unsent: first,
+            is_keepalive_due: false,
+            used_at: now,
+            keepalive_at: now,
+            vitals_at: now,
+        });
     }
 
     /// Detaches the connection and drops all but the newest few messages.
@@ -178,7 +205,7 @@ impl Queue {
         add(&self.stats.dropped_down, dropped);
     }
 
-    /// Sends an empty frame whenever the connection was idle for `interval`. Cancel safe: yes.
+    /// Sends a frame without messages whenever the connection was idle for `interval`. Cancel safe: yes.
     pub(super) async fn keep_alive(&self, interval: Duration) -> Infallible {
         loop {
             let (due, owner) = {
@@ -261,7 +288,8 @@ impl State {
     /// Starts the next write, if there is data and no write is in progress.
     fn next_write(&mut self, bounds: &QueueBounds) -> Option<PendingWrite> {
         let connection = self.connection.as_mut().filter(|c| !c.is_writing)?;
-        if connection.unsent.is_empty() && self.messages.is_empty() {
+        let is_keepalive_due = std::mem::take(&mut connection.is_keepalive_due);
+        if connection.unsent.is_empty() && self.messages.is_empty() && !is_keepalive_due {
             return None;
         }
         connection.is_writing = true;
@@ -270,9 +298,16 @@ impl State {
         if !rest.is_empty() {
             return Some(PendingWrite { stream, data: WriteData::Rest(rest) });
         }
+        if self.messages.is_empty() {
+            return Some(PendingWrite { stream, data: WriteData::Keepalive });
+        }
         connection.used_at = Instant::now();
-        let data = WriteData::Messages(self.take_frame(bounds.frame_bytes));
-        Some(PendingWrite { stream, data })
+        let has_vitals = connection.used_at >= connection.vitals_at + VITALS_INTERVAL;
+        if has_vitals {
+            connection.vitals_at = connection.used_at;
+        }
+        let messages = self.take_frame(bounds.frame_bytes);
+        Some(PendingWrite { stream, data: WriteData::Messages { messages, has_vitals } })
     }
 
     /// Ends a write to `stream` and stores its unwritten remainder.
@@ -283,7 +318,7 @@ impl State {
         }
     }
 
-    /// Queues an empty frame if the link was idle for `interval`. Returns when to call again.
+    /// Asks for a keepalive if the link was idle for `interval`. Returns when to call again.
     fn queue_keepalive(&mut self, interval: Duration) -> Instant {
         let now = Instant::now();
         let Some(connection) = &mut self.connection else { return now + interval };
@@ -292,10 +327,7 @@ impl State {
             return due;
         }
         connection.keepalive_at = now;
-        // Do not overwrite the remainder of another writer's frame.
-        if !connection.is_writing && connection.unsent.is_empty() {
-            connection.unsent = framed(&PeerFrame::default());
-        }
+        connection.is_keepalive_due = !connection.is_writing;
         now + interval
     }
 
@@ -303,7 +335,7 @@ impl State {
     fn owner_to_wake(&mut self) -> Option<Waker> {
         let has_work = match &self.connection {
             Some(c) if c.is_writing => false,
-            Some(c) => !c.unsent.is_empty() || !self.messages.is_empty(),
+            Some(c) => !c.unsent.is_empty() || c.is_keepalive_due || !self.messages.is_empty(),
             None => !self.messages.is_empty(),
         };
         if has_work { self.owner.take() } else { None }

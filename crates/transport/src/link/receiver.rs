@@ -85,7 +85,7 @@ impl Receiver {
         let limits =
             AcceptLimits { spoken: AcceptedProtocols::Http2AndLink, ..AcceptLimits::default() };
         let tls = self.links.tls.clone().map(|tls| (tls, Callers::Nodes));
-        let mut incoming = std::pin::pin!(accept(listener, limits, tls));
+        let mut incoming = std::pin::pin!(accept(listener, limits, tls, Arc::default()));
         let (calls, called) = mpsc::channel(1);
         let mut routes = self.routes.clone();
         peer_server::service(Arc::new(self.clone())).add_to(&mut routes);
@@ -268,11 +268,19 @@ impl Receiver {
         let no_hello = || Ended::Refused("the first frame of a peer has no hello".to_owned());
         let hello = first.hello.ok_or_else(no_hello)?;
         self.check(hello)?;
+        self.take_vitals(&first, NodeId(hello.from));
         frames.codec.set_max_frame_length(self.links.settings.wire.message_bytes_max);
         Ok((frames, hello))
     }
 
+    fn take_vitals(&self, frame: &PeerFrame, from: NodeId) {
+        if let Some(vitals) = frame.vitals {
+            self.links.alive.sink.on_vitals(from, atoll_wire::vitals::decode(vitals));
+        }
+    }
+
     fn take(&self, frame: PeerFrame, from: NodeId) -> Result<(), Ended> {
+        self.take_vitals(&frame, from);
         let stats = self.links.stats();
         add(&stats.frames_received, 1);
         add(&stats.messages_received, frame.messages.len());

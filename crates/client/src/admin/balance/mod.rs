@@ -132,7 +132,7 @@ impl Client {
     /// Carries out an action of the balancer, if its preconditions hold.
     async fn execute_action(&self, action: &Action) -> Result<(), Failure> {
         let (inner, deadline) = (self.inner(), self.default_deadline());
-        let (queries, mut responses) = (action.queries(&inner.map.load().catalog), Vec::new());
+        let (queries, mut responses) = (action.queries(), Vec::new());
         for request in queries {
             responses.push(self.send_query(request).await);
         }

@@ -1,6 +1,6 @@
 //! Checks of the links between nodes, and of what each node says of its own readiness.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::NodeId;
 use atoll_cluster::Catalog;
@@ -51,10 +51,29 @@ impl Links {
             let text = format!("the {} running nodes reach each other", running.len());
             findings.push(Finding::ok("links", text));
         }
-        findings.extend(self.0.iter().filter_map(|(node, report)| {
-            let why = report.not_ready.as_ref()?;
-            Some(Finding::bad("ready", format!("node {node} is not ready: {why}")))
-        }));
+        findings
+    }
+
+    /// Names the nodes that run, but are not ready or have a slow disk.
+    pub(super) fn check_faults(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (node, report) in &self.0 {
+            if let Some(why) = &report.not_ready {
+                findings.push(Finding::bad("ready", format!("node {node} is not ready: {why}")));
+            }
+            if let Some(disk) = &report.slow_disk {
+                findings.push(Finding::warn("syncs", format!("node {node} gives way: {disk}")));
+            }
+        }
+        // Such a node can't say so to a new client.
+        let full = self.0.values().flat_map(|report| &report.out_of_connections);
+        for node in full.filter(|node| !self.0.contains_key(node)).collect::<BTreeSet<_>>() {
+            let text = format!(
+                "node {node} runs, but accepts no more clients: see connections_max and the limit \
+                 of open files"
+            );
+            findings.push(Finding::bad("ready", text));
+        }
         findings
     }
 }

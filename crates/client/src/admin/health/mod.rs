@@ -37,6 +37,7 @@ impl Client {
         let status = status?;
         let mut findings = nodes::check(&status);
         findings.extend(links.check(&catalog));
+        findings.extend(links.check_faults());
         findings.extend(shards::check(&status, &catalog, &links));
         findings.extend(nodes::check_hosts(&status));
         findings.extend(regions::check(&status, &catalog));

@@ -241,15 +241,55 @@ fn removal_waits_for_a_split_and_for_the_last_writes_of_the_node() {
 
 #[test]
 fn addition_of_a_lost_node_is_taken_back() {
-    for role in [Role::Voter, Role::Witness] {
-        let goal = members(5, None, MemberGoal::Add(role));
-        let mut model = scene(&goal);
+    let goal = members(5, None, MemberGoal::Add(Role::Voter));
+    let mut model = scene(&goal);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.down.insert(5);
+    let id = model.submit(&goal);
+    assert!(model.operate(id, 12).unwrap().unwrap_err().message.contains("was lost"));
+    assert!(model.shards().iter().all(|d| d.role_of(NodeId(5)).is_none()));
+    model.check_nothing_is_left(&goal, false);
+}
+
+#[test]
+fn change_that_needs_a_dead_node_is_refused_before_the_descriptor_changes() {
+    for (dead, goal, reason) in [
+        (3, members(2, None, MemberGoal::Remove), "but node 3 does not answer"),
+        (4, members(4, None, MemberGoal::Add(Role::Witness)), "can't get node 4 as a witness"),
+    ] {
+        let mut model = Model::new(3);
         model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
-        model.down.insert(5);
-        let id = model.submit(&goal);
-        assert!(model.operate(id, 12).unwrap().unwrap_err().message.contains("was lost"));
-        assert!(model.shards().iter().all(|d| d.role_of(NodeId(5)).is_none()));
-        model.check_nothing_is_left(&goal, false);
+        model.join(4);
+        model.down.insert(dead);
+        let (before, id) = (model.shards(), model.submit(&goal));
+        let refusal = model.operate(id, 3).unwrap().unwrap_err();
+        assert!(refusal.message.contains(reason), "{refusal}");
+        assert_eq!((refusal.code, model.shards()), (Code::PreconditionFailed, before));
+    }
+}
+
+#[test]
+fn removal_that_waits_for_a_dead_node_is_undone_by_a_cancel_and_by_a_repair() {
+    let cancel: fn(&mut Model, u64) = |model, id| model.apply(|c| operation::cancel(c, id));
+    let repair: fn(&mut Model, u64) = |model, _| model.drain(3);
+    for (end, expected) in [(cancel, [1, 2, 3]), (repair, [1, 2, 4])] {
+        let mut model = Model::new(3);
+        model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+        model.join(4);
+        let id = model.submit(&members(2, Some(DEFAULT), MemberGoal::Remove));
+        let record = model.catalog.balance().operation(id).unwrap().clone();
+        model.step(&mut OperationPlanner::new(record), |_| ());
+        // The node dies before the group follows the descriptor.
+        model.down.insert(3);
+        model.waiting_for = with_silent_nodes("a majority".to_owned(), [NodeId(3)]);
+        model.rounds(9);
+        assert_eq!(model.members(DEFAULT), [1, 3].into());
+        end(&mut model, id);
+        assert!(model.operate(id, 4).unwrap().is_err());
+        model.rounds(2);
+        model.waiting_for.clear();
+        model.settle();
+        assert_eq!(model.members(DEFAULT), expected.into());
     }
 }
 

@@ -172,15 +172,15 @@ impl Replica {
         self.outgoing.retain(|to, out| {
             // Every follower matches index 0, also before it has installed an empty snapshot.
             let end = out.index.max(LogIndex(1));
-            let arrived = core
-                .progress()
-                .iter()
-                .any(|(node, p)| node == to && p.matched >= end && !p.is_stateless);
+            let follower = core.progress().iter().find(|(node, _)| node == to).map(|(_, it)| it);
+            let arrived = follower.is_some_and(|it| it.matched >= end && !it.is_stateless);
             // The follower may never be able to take keys that the shard has lost since.
             let idle_max =
                 if out.range == self.held.range { out.silence_max() } else { ANNOUNCE_AGAIN };
             let is_stuck = out.used_at.since(out.window.progress_at) > CHUNK_TIME_MAX;
-            if arrived || is_stuck || turn.now.since(out.used_at) > idle_max {
+            // Further offers would keep a removed replica from noticing that it has no leader.
+            let is_removed = follower.is_none();
+            if arrived || is_stuck || is_removed || turn.now.since(out.used_at) > idle_max {
                 over.push((*to, out.index, arrived));
                 return false;
             }

@@ -1,35 +1,20 @@
 //! `atoll cluster slow`, its log lines, and the metric of latencies.
 
-use std::path::PathBuf;
+use std::time::Duration;
 
 use atoll_client::ShardId;
 
 use super::*;
 use crate::auth::enable;
 use crate::auth::nats::{connect as connect_nats, exchange, login_line};
-use crate::harness::{Ports, http_get};
+use crate::harness::{HostFaults, Ports, http_get};
 
-/// Starts a cluster. A node's disk is slow while [`switch`] exists.
-async fn start(nodes: usize, settings: &[&str]) -> Cluster {
+const SLOW_SYNC: Duration = Duration::from_millis(400);
+
+async fn start(nodes: usize, settings: &[&str]) -> (Cluster, HostFaults) {
     let mut cluster = Cluster::prepare(nodes, &[&["--election-timeout=2s"], settings].concat());
-    let (source, library) = (cluster.folder().join("slow.c"), cluster.folder().join("slow.so"));
-    std::fs::write(&source, include_str!("slow_sync.c")).expect("a file");
-    let mut cc = std::process::Command::new("cc");
-    let built = cc.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
-    assert!(built.expect("Rust's linker is a C compiler").success());
-    for node in cluster.all() {
-        let variables =
-            [("LD_PRELOAD", library.clone()), ("SLOW_SYNC_WHILE", switch(&cluster, node))];
-        let variables = variables.map(|(name, path)| (name.to_owned(), path.display().to_string()));
-        cluster.set_variables(node, variables.into());
-    }
-    cluster.start_all();
-    cluster.ready().await;
-    cluster
-}
-
-fn switch(cluster: &Cluster, node: usize) -> PathBuf {
-    cluster.folder().join(format!("slow-{node}"))
+    let faults = HostFaults::start(&mut cluster).await;
+    (cluster, faults)
 }
 
 fn ms(request: &Value, stage: &str) -> f64 {
@@ -40,7 +25,7 @@ fn ms(request: &Value, stage: &str) -> f64 {
 async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
     let mut ports = Ports::new();
     let nats_address = format!("127.0.0.1:{}", ports.reserve());
-    let mut cluster = start(1, &[&format!("--nats-listen={nats_address}")]).await;
+    let (mut cluster, faults) = start(1, &[&format!("--nats-listen={nats_address}")]).await;
     let root = enable(&cluster).await;
     root.stream("app/mail").create_with_subjects(Default::default(), &["mail"]).await.unwrap();
     let library = connect(&cluster, "app", "billing").await.keyspace("default");
@@ -49,13 +34,13 @@ async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
     let (mut nats, _) = connect_nats(&nats_address);
     assert_eq!(exchange(&mut nats, &format!("{}SUB r 1\r\nPING\r\n", login_line("app"))), "PONG");
 
-    std::fs::write(switch(&cluster, 1), "").unwrap();
+    faults.delay_syncs(1, SLOW_SYNC);
     library.put("app/a\nfake line\x1b[0m", "secret value").await.unwrap();
     caller.put("app/grpc").await.unwrap();
     etcd_put(&caller, "app/etcd").await.unwrap();
     assert!(exchange(&mut nats, "PUB mail r 2\r\nhi\r\n").starts_with("MSG r"));
     root.keyspace("default").put("private", "").await.unwrap();
-    std::fs::remove_file(switch(&cluster, 1)).unwrap();
+    faults.delay_syncs(1, Duration::ZERO);
 
     for (api, call, keys) in [
         ("library", "Put", r"app/a\nfake line"),
@@ -83,18 +68,18 @@ async fn slow_disk_is_named_for_every_api_and_shown_only_to_readers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_request_is_listed_once_with_the_stages_of_the_leader() {
-    let cluster = start(3, &[]).await;
+    let (cluster, faults) = start(3, &[]).await;
     let client = cluster.client(LONG).await;
     cluster.lead(&client, 1, ShardId(2)).await;
     let follower = Caller::anonymous(&cluster.client_address(2));
     follower.put("first").await.unwrap();
     let is_put = |key| move |it: &Value| it["keys"] == key;
 
-    [2, 3].into_iter().for_each(|node| std::fs::write(switch(&cluster, node), "").unwrap());
+    [2, 3].into_iter().for_each(|node| faults.delay_syncs(node, SLOW_SYNC));
     follower.put("slow-followers").await.unwrap();
-    std::fs::write(switch(&cluster, 1), "").unwrap();
+    faults.delay_syncs(1, SLOW_SYNC);
     follower.put("all-slow").await.unwrap();
-    cluster.all().for_each(|node| std::fs::remove_file(switch(&cluster, node)).unwrap());
+    cluster.all().for_each(|node| faults.delay_syncs(node, Duration::ZERO));
 
     let it = find(&cluster, "", "cluster slow", is_put("slow-followers")).await;
     assert!(ms(&it, "consensus") > ms(&it, "disk"), "{it}");
@@ -106,10 +91,10 @@ async fn forwarded_request_is_listed_once_with_the_stages_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gets_of_one_client_run_inline_while_all_disks_are_slow() {
-    let cluster = start(3, &[]).await;
+    let (cluster, faults) = start(3, &[]).await;
     let data = cluster.client(LONG).await.keyspace("default");
     data.put("read", "").await.unwrap();
-    cluster.all().for_each(|node| std::fs::write(switch(&cluster, node), "").unwrap());
+    cluster.all().for_each(|node| faults.delay_syncs(node, SLOW_SYNC));
     let inline_turns = || crate::quiet::sum(&cluster, &[1, 2, 3], "atoll_inline_turns_total");
     crate::harness::eventually("gets overtake a put, inline", LONG, async || {
         let (before, mut gets) = (inline_turns()?, 0);

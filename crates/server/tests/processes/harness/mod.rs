@@ -2,6 +2,7 @@
 
 mod cluster;
 mod dev_cluster;
+mod host_faults;
 mod http;
 mod load;
 mod ports;
@@ -12,6 +13,7 @@ mod wait;
 
 pub(crate) use cluster::{Cluster, done, leader, replicas};
 pub(crate) use dev_cluster::DevCluster;
+pub(crate) use host_faults::HostFaults;
 pub(crate) use http::http_json;
 pub(crate) use load::Load;
 pub(crate) use ports::Ports;

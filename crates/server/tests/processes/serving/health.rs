@@ -6,7 +6,7 @@ use crate::doctor::expect;
 use crate::harness::{Cluster, done, eventually, http_get};
 
 /// Waits until a route of a node returns this status and all these texts.
-async fn expect_route(
+pub(super) async fn expect_route(
     cluster: &Cluster,
     (node, route): (usize, &str),
     status: u16,

@@ -5,6 +5,7 @@
 mod contention;
 mod costly_requests;
 mod generated_requests;
+mod half_alive;
 mod handles;
 mod health;
 mod reachability;
@@ -21,8 +22,24 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// Starts the nodes of a prepared cluster, with a proxy in front of each peer port.
 pub(crate) async fn start_behind_proxies(cluster: &mut Cluster) -> Links {
-    let targets: Vec<_> = cluster.all().map(|node| (node, cluster.peer_address(node))).collect();
-    let links = Links::open(&targets).await.unwrap();
+    start_behind(Links::open(&[]).await.unwrap(), cluster).await
+}
+
+/// The same with a proxy in front of each client port too. A cut then stops all traffic between two
+/// nodes, and clients still reach both.
+async fn start_behind_all_proxies(cluster: &mut Cluster) -> Links {
+    let mut links = Links::open(&[]).await.unwrap();
+    for node in cluster.all() {
+        let port = links.add_client_port(node, cluster.client_address(node)).await.unwrap();
+        cluster.tell_client_port(node, port);
+    }
+    start_behind(links, cluster).await
+}
+
+async fn start_behind(mut links: Links, cluster: &mut Cluster) -> Links {
+    for node in cluster.all() {
+        links.add(node, cluster.peer_address(node)).await.unwrap();
+    }
     cluster.all().for_each(|node| cluster.tell_peer_port(node, links.port(node)));
     for node in cluster.all() {
         cluster.start_node(node);

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 
 use super::schedule::Pairs;
 
+/// Stands for all clients in a pair. Nodes are numbered from 1.
+const CLIENT: usize = 0;
 /// Chunks of a connection that may wait.
 const CHUNKS_MAX: usize = 256;
 const CHUNK_BYTES_MAX: usize = 16 << 10;
@@ -63,8 +65,17 @@ impl Links {
     pub(crate) async fn add(&mut self, node: usize, target: String) -> io::Result<()> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         self.ports.insert(node, listener.local_addr()?.port());
-        self.tasks.spawn(serve(self.shared.clone(), listener, node, target));
+        self.tasks.spawn(serve(self.shared.clone(), listener, (node, None), target));
         Ok(())
+    }
+
+    /// Opens a proxy for a node's client port, which other nodes use when its peer port fails. Returns
+    /// the proxy's port. Callers that are no nodes always get through.
+    pub(crate) async fn add_client_port(&mut self, node: usize, target: String) -> io::Result<u16> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+        let port = listener.local_addr()?.port();
+        self.tasks.spawn(serve(self.shared.clone(), listener, (node, Some(CLIENT)), target));
+        Ok(port)
     }
 
     /// Where the others reach a node.
@@ -136,7 +147,13 @@ fn has_connection(process: u32, from: SocketAddr, to: SocketAddr) -> bool {
     files.flatten().filter_map(ends).any(|ends| ends == (from, to))
 }
 
-async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: String) {
+/// A connection whose dialler is no running node counts as one of `stranger`, or else is closed.
+async fn serve(
+    shared: Arc<Shared>,
+    listener: TcpListener,
+    (to, stranger): (usize, Option<usize>),
+    target: String,
+) {
     let mut connections = JoinSet::new();
     loop {
         let Ok((stream, dialler)) = listener.accept().await else { continue };
@@ -146,8 +163,7 @@ async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: St
         connections.spawn(async move {
             let search = shared.clone();
             let found = tokio::task::spawn_blocking(move || search.dialler(dialler, proxy)).await;
-            // The dialling process has exited.
-            let Ok(Some(from)) = found else { return };
+            let Some(from) = found.ok().flatten().or(stranger) else { return };
             carry(shared.pair((from, to)).subscribe(), stream, &target).await;
         });
         while connections.try_join_next().is_some() {}

@@ -1,7 +1,8 @@
 //! Real processes under load with repeated, overlapping faults.
 //!
-//! Unlike the simulator, this runs the real binary. Nodes are killed, paused and lose power; a
-//! proxy cuts, delays and drops their links. A seed determines the schedule, though not the timing.
+//! Unlike the simulator, this runs the real binary. Nodes are killed, paused and lose power; their
+//! disks hang and their clocks go wrong; a proxy cuts, delays and drops their links. A seed determines
+//! the schedule, though not the timing.
 //! Shards split and merge, and in two of three rounds a node is drained, with or without its folder.
 //! After each round of faults the cluster must recover within a generous bound. At the end the
 //! simulator's checkers verify the clients' history.
@@ -23,7 +24,7 @@ use atoll_client::{Client, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::harness::{Cluster, Load, Signal, eventually, http_get, not_checked, sized};
+use crate::harness::{Cluster, HostFaults, Load, Signal, eventually, http_get, not_checked, sized};
 use links::Links;
 use schedule::{Fault, Step};
 use unsynced::{Lost, Preload, Writes};
@@ -90,13 +91,13 @@ async fn intercept(
     cluster: &mut Cluster,
     links: &mut Links,
     preload: Option<&Preload>,
+    host: &HostFaults,
 ) {
     links.add(node, cluster.peer_address(node)).await.expect("a free port");
     cluster.tell_peer_port(node, links.port(node));
     let writes = given("ATOLL_TORTURE_LIES").map_or(Writes::Buffered, |_| Writes::Lying);
-    if let Some(preload) = preload {
-        cluster.set_variables(node, preload.variables(&cluster.data(node), writes));
-    }
+    let variables = preload.map(|it| it.variables(&cluster.data(node), writes));
+    cluster.set_variables(node, host.variables(node, variables.unwrap_or_default()));
 }
 
 /// What happens to the folder of a node before it is drained.
@@ -112,6 +113,7 @@ struct Torture {
     members: Vec<usize>,
     links: Links,
     preload: Option<Preload>,
+    host: HostFaults,
     client: Client,
     load: Load,
     workloads: Workloads,
@@ -128,9 +130,10 @@ impl Torture {
         let mut links = Links::open(&[]).await.expect("no ports are needed");
         let preload = Preload::compile(cluster.folder());
         let preload = preload.map_err(|why| not_checked(&format!("power failures: {why}"))).ok();
+        let host = HostFaults::compile(cluster.folder());
         let members: Vec<usize> = cluster.all().collect();
         for &node in &members {
-            intercept(node, &mut cluster, &mut links, preload.as_ref()).await;
+            intercept(node, &mut cluster, &mut links, preload.as_ref(), &host).await;
         }
         for &node in &members {
             cluster.start_node(node);
@@ -141,7 +144,19 @@ impl Torture {
         let workloads = Workloads::start(&cluster, rng).await;
         let load = Load::start(&cluster, CLIENTS).await;
         let (asides, tally, lost) = (JoinSet::new(), BTreeMap::new(), Lost::default());
-        Self { cluster, members, links, preload, client, load, workloads, asides, tally, lost }
+        Self {
+            cluster,
+            members,
+            links,
+            preload,
+            host,
+            client,
+            load,
+            workloads,
+            asides,
+            tally,
+            lost,
+        }
     }
 
     /// A round during which the replicas of a node move to a new one.
@@ -149,7 +164,7 @@ impl Torture {
         let old = *rng.pick(&self.members).expect("members");
         let new = self.cluster.prepare_node();
         println!("node {new} replaces node {old}, folder {folder:?}");
-        intercept(new, &mut self.cluster, &mut self.links, self.preload.as_ref()).await;
+        intercept(new, &mut self.cluster, &mut self.links, self.preload.as_ref(), &self.host).await;
         self.carry_out(&Step { at: Duration::ZERO, fault: Fault::Start(new) }, rng).await;
         self.cluster.node_ready(new).await;
         self.members.push(new);
@@ -230,6 +245,9 @@ impl Torture {
             }
             Fault::Pause(node) => self.cluster.send(*node, Signal::Stop),
             Fault::Resume(node) => self.cluster.send(*node, Signal::Continue),
+            Fault::HangDisk(node) => self.host.delay_syncs(*node, Duration::MAX),
+            Fault::RepairDisk(node) => self.host.delay_syncs(*node, Duration::ZERO),
+            Fault::SetClock(node, seconds) => self.host.set_clock_error(*node, *seconds),
             Fault::Cut(pairs) => self.links.cut(pairs),
             Fault::Mend(pairs) => self.links.mend(pairs),
             Fault::Delay(pairs, by) => self.links.delay(pairs, *by),

@@ -19,6 +19,12 @@ pub(super) enum Fault {
     Pause(usize),
     /// SIGCONT.
     Resume(usize),
+    /// No sync returns.
+    HangDisk(usize),
+    /// Syncs return again.
+    RepairDisk(usize),
+    /// Sets the wall clock this many seconds ahead of the true time; 0 corrects it.
+    SetClock(usize, i64),
     /// Blocks traffic.
     Cut(Pairs),
     /// Ends a cut; buffered data arrives late.
@@ -89,7 +95,7 @@ impl Plan<'_> {
             return;
         }
         let end = (now + self.rng.range(50, 4_000)).min(self.length);
-        match self.rng.below(8) {
+        match self.rng.below(12) {
             0..2 => {
                 self.push(now, Fault::Kill(node));
                 self.push(end, Fault::Start(node));
@@ -105,6 +111,17 @@ impl Plan<'_> {
                     self.push(end, Fault::Start(node));
                     free_from.insert(node, end + 1);
                 }
+            }
+            5..7 => {
+                self.push(now, Fault::HangDisk(node));
+                self.push(end, Fault::RepairDisk(node));
+            }
+            7..9 => {
+                // From minutes to years, in either direction.
+                let seconds = (self.rng.range(100, 200) << self.rng.below(20)).cast_signed();
+                let sign = if self.rng.chance(1, 2) { 1 } else { -1 };
+                self.push(now, Fault::SetClock(node, sign * seconds));
+                self.push(end, Fault::SetClock(node, 0));
             }
             _ => {
                 self.push(now, Fault::Pause(node));
@@ -161,6 +178,9 @@ impl Fault {
             Self::Kill(_) => Some("kill"),
             Self::PowerFails(_) => Some("power failure"),
             Self::Pause(_) => Some("pause"),
+            Self::HangDisk(_) => Some("hanging disk"),
+            Self::RepairDisk(_) | Self::SetClock(_, 0) => None,
+            Self::SetClock(..) => Some("wrong clock"),
             Self::Cut(_) => Some("cut"),
             Self::Delay(..) => Some("delay"),
             Self::Drop(_) => Some("dropped connections"),
@@ -183,6 +203,11 @@ impl fmt::Display for Step {
             Fault::Start(node) => write!(f, "start {node}"),
             Fault::Pause(node) => write!(f, "pause {node}"),
             Fault::Resume(node) => write!(f, "resume {node}"),
+            Fault::HangDisk(node) => write!(f, "the disk of {node} hangs"),
+            Fault::RepairDisk(node) => write!(f, "the disk of {node} works"),
+            Fault::SetClock(node, seconds) => {
+                write!(f, "the clock of {node} is off by {seconds} s")
+            }
             Fault::Cut(pairs) => write!(f, "cut {}", links(pairs)),
             Fault::Mend(pairs) => write!(f, "mend {}", links(pairs)),
             Fault::Delay(pairs, by) => write!(f, "delay {} by {} ms", links(pairs), by.as_millis()),
@@ -210,7 +235,7 @@ mod tests {
             assert!(steps.len() >= 8, "{}", steps.len());
             names.extend(steps.iter().filter_map(|step| step.fault.name()));
         }
-        assert_eq!(names.len(), 7, "{names:?}");
+        assert_eq!(names.len(), 9, "{names:?}");
     }
 
     #[test]
@@ -235,6 +260,8 @@ mod tests {
                         paused.insert(node);
                     }
                     Fault::Resume(node) => assert!(paused.remove(&node)),
+                    Fault::RepairDisk(_) | Fault::SetClock(_, 0) => open -= 1,
+                    Fault::HangDisk(_) | Fault::SetClock(..) => open += 1,
                     Fault::Cut(_) | Fault::Delay(..) => open += 1,
                     Fault::Mend(_) | Fault::Hasten(_) => open -= 1,
                     Fault::Drop(_) | Fault::Lead(_) => {}

@@ -13,7 +13,6 @@ use atoll_wire::v1::StageTimes;
 use super::running::Running;
 use super::stages::StageTimer;
 use super::traffic::TrafficLog;
-use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
@@ -70,13 +69,16 @@ impl Turns for LaneDriver {
         let waited = if let Taken::Items(waited) = taken { waited } else { Duration::ZERO };
         traffic.on_inputs(inputs, began.checked_sub(waited).unwrap_or(began));
         timer.on_inputs(inputs, waited, || *lock(&ctx.lanes.scheduler(id).written_at));
-        let wall = Clock::wall();
-        lane.step(ctx.clock.at(began), wall, inputs, output);
-        let stepped = Instant::now();
-        if lane.apply() {
-            observe(&ctx.metrics.apply, stepped.elapsed());
-        }
-        lane.serve(output);
+        let now = ctx.clock.at(began);
+        let wall = ctx.health.time_at(now);
+        ctx.lanes.during_turn(id, || {
+            lane.step(now, wall, inputs, output);
+            let stepped = Instant::now();
+            if lane.apply() {
+                observe(&ctx.metrics.apply, stepped.elapsed());
+            }
+            lane.serve(output);
+        });
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
@@ -109,7 +111,7 @@ fn complete_usage(responses: &mut [ShardResponse], traffic: &TrafficLog, ctx: &N
     for response in responses {
         if let Ok(ResponseBody::Scrub(ScrubResponse::Usage(usage))) = &mut response.body {
             usage.capacity_bytes = ctx.disk_capacity.load(Relaxed);
-            usage.traffic = usage.traffic.take().map(|_| traffic.recent(Clock::wall()));
+            usage.traffic = usage.traffic.take().map(|_| traffic.recent(ctx.health.time()));
         }
     }
 }

@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 
 use super::Services;
 use super::kv::{invalid, keyspace_of, mismatch, refused};
+use crate::gateway::cut_off::{Awaited, cut_off};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
@@ -411,6 +412,8 @@ impl admin_server::Admin for Services {
             return Ok(Response::new(receiver.into()));
         }
         let (mut feed, stop) = (self.client.follow_moves(), self.stop.clone());
+        let cut_off =
+            cut_off(self.ctx.clone(), self.client.clone(), Awaited::Shard(ShardId::SYSTEM));
         spawn(Scope::Isolated, async move {
             let send =
                 async { while sender.send(Ok(encode_moves(feed.next().await))).await.is_ok() {} };
@@ -418,6 +421,7 @@ impl admin_server::Admin for Services {
                 () = send => {}
                 () = sender.closed() => {}
                 () = crate::rpc::deadline::stopped(stop) => {}
+                failure = cut_off => drop(sender.send(Err(refused(failure))).await),
             }
         });
         Ok(Response::new(receiver.into()))

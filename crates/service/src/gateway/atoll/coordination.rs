@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
 use atoll_cluster::KeepAliveResponse;
-use atoll_state_machine::{Op, Reply};
+use atoll_state_machine::{KeyEnd, Op, Reply};
 use atoll_transport::call::{
     command_id, decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant,
     decode_lease_revoke, decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive,
@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
 use super::kv::{TIMEOUT_MAX, execute, invalid, keyspace_of, mismatch, refused, time_to_serve};
+use crate::gateway::cut_off::Awaited;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, in_order};
 use crate::rpc::response::RpcResult;
@@ -28,6 +29,10 @@ use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 fn stopping() -> Failure {
     let text = "this node is stopping, retry on another one; a waiting request keeps its place";
     Failure::new(Code::ShuttingDown, text).with_happened(Happened::Maybe)
+}
+
+fn lock_of(keyspace: &Keyspace, name: &Bytes) -> Awaited {
+    Awaited::Keys(keyspace.name().to_owned(), name.clone(), KeyEnd::Single)
 }
 
 /// The routing key of a lease. An empty key selects the first shard.
@@ -156,6 +161,7 @@ impl coordination_server::Coordination for Services {
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
         let op = decode_acquire(wire).map_err(refused)?;
+        let end = self.call_end(lock_of(&keyspace, &op.claim.lock), refused(stopping()));
         let asked = async {
             if id.is_some() {
                 let (key, op) = (op.claim.lock.clone(), Op::Lock(LockOp::Acquire(op)));
@@ -166,7 +172,7 @@ impl coordination_server::Coordination for Services {
         };
         let reply = tokio::select! {
             reply = asked => reply?,
-            () = crate::rpc::deadline::stopped(self.stop.clone()) => return Err(refused(stopping())),
+            status = end => return Err(status),
         };
         match reply {
             Body::Acquire(acquired) => Ok(Response::new(acquired)),
@@ -222,8 +228,9 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::ObserveRequest>,
     ) -> RpcResult<Self::ObserveStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let end = self.call_end(lock_of(&keyspace, &request.get_ref().lock), refused(stopping()));
         let mut observation = keyspace.election(request.into_inner().lock).observe();
-        Ok(streaming::spawn(on_stop(self.stop.clone(), refused(stopping())), |out| async move {
+        Ok(streaming::spawn(end, |out| async move {
             loop {
                 out.send(encode_observed(observation.next().await.map_err(refused)?)).await?;
             }

@@ -27,10 +27,11 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use super::expiry::{self, expires_at_ms};
 use super::old_clients::has_several_keys;
+use crate::gateway::cut_off::Awaited;
 use crate::rpc::access::Login;
 use crate::rpc::deadline::request_timeout;
 use crate::rpc::response::RpcResult;
-use crate::rpc::streaming::{self, Answers, Responder, on_stop};
+use crate::rpc::streaming::{self, Answers, Responder};
 
 /// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -424,6 +425,8 @@ impl kv_server::Kv for Services {
         if from != 0 && !request.get_ref().resume_after.is_empty() {
             return Err(invalid("watch refused: it has both from_revision and resume_after"));
         }
+        let pb::WatchRequest { start, end, .. } = request.get_ref().clone();
+        let awaited = Awaited::Keys(keyspace.name().into(), start.clone(), range_end(&start, end));
         let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
         // Only revision 1 means the same in every shard.
         if let (2.., shards @ 2..) = (from, watch.from().len()) {
@@ -433,8 +436,8 @@ impl kv_server::Kv for Services {
             )));
         }
         let text = "watch ended: this node is stopping, resume it at another one";
-        let stopped = on_stop(self.stop.clone(), refused(Failure::new(Code::ShuttingDown, text)));
-        Ok(streaming::spawn(stopped, |out| forward_watch(watch, out)))
+        let end = self.call_end(awaited, refused(Failure::new(Code::ShuttingDown, text)));
+        Ok(streaming::spawn(end, |out| forward_watch(watch, out)))
     }
 }
 

@@ -18,8 +18,10 @@ use std::sync::Arc;
 
 use atoll_client::Client;
 use tokio::sync::watch;
+use tonic::Status;
 
 use self::old_clients::OldClients;
+use super::cut_off::{Awaited, cut_off};
 use crate::config::buckets::Buckets;
 use crate::driver::NodeContext;
 use crate::rpc::in_flight::InFlight;
@@ -40,4 +42,19 @@ pub(super) struct Services {
     pub(super) site: Arc<super::http::Site>,
     pub(super) flight: InFlight,
     pub(super) stop: watch::Receiver<bool>,
+}
+
+impl Services {
+    /// Returns the status that ends a long-lived call: `stopping` when the node stops, or another
+    /// when it is cut off from what the call waits for.
+    fn call_end(&self, awaited: Awaited, stopping: Status) -> impl Future<Output = Status> + use<> {
+        let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
+        let stopped = crate::rpc::deadline::stopped(self.stop.clone());
+        async move {
+            tokio::select! {
+                failure = cut_off => kv::refused(failure),
+                () = stopped => stopping,
+            }
+        }
+    }
 }

@@ -49,7 +49,9 @@ use self::records::Records;
 use super::Services;
 use super::old_clients::OldClients;
 use crate::diagnostics::{Requester, Role, WatchGuard};
-use crate::driver::{Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, observe};
+use crate::driver::{
+    Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, member_of, observe,
+};
 use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
@@ -144,11 +146,18 @@ impl session_server::Session for Services {
             is_member: relayed_user.is_none() && request.metadata().contains_key(MEMBER_METADATA),
             records: Records::default(),
         });
-        let frames = request.into_inner();
-        spawn(
-            Scope::Isolated,
-            read_requests(session.clone(), login, frames, attached.sender, self.stop.clone()),
-        );
+        let member = request.metadata().get(MEMBER_METADATA).and_then(|it| it.to_str().ok());
+        let nodes = [member.map_or(self.ctx.node, |it| member_of(it).2), self.ctx.node];
+        let (frames, ctx, origin) = (request.into_inner(), self.ctx.clone(), attached.origin);
+        let reads =
+            read_requests(session.clone(), login, frames, attached.sender, self.stop.clone());
+        spawn(Scope::Isolated, async move {
+            tokio::select! {
+                biased;
+                () = ctx.isolation.separated(nodes) => ctx.detach(origin),
+                () = reads => {}
+            }
+        });
         let mut opened = Response::new(Box::pin(ServerFrames {
             session,
             _flight_guard: self.flight.begin(),

@@ -25,9 +25,10 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deliveries::Deliveries;
 use super::Services;
 use super::kv::{invalid, keyspace_of, refused};
+use crate::gateway::cut_off::{Awaited, cut_off};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
-use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE, on_stop};
+use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE};
 use crate::spawn::{Scope, spawn};
 
 /// Acknowledgements of one call that are in progress at a time.
@@ -125,6 +126,7 @@ impl streams_server::Streams for Services {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let position = position(&request.get_ref().position).map_err(refused)?;
         let query = decode_read(request.into_inner());
+        let awaited = Awaited::Stream(keyspace.name().to_owned(), query.stream.clone());
         let read = keyspace.stream(query.stream).read().resume(position);
         let read = match query.from {
             ReadFrom::Offset(offset) => read.from(offset),
@@ -136,8 +138,8 @@ impl streams_server::Streams for Services {
         };
         let read = if query.waits { read.follow() } else { read };
         let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
-        let stopped = on_stop(self.stop.clone(), stopping());
-        Ok(streaming::spawn(stopped, |out| send_messages(read.start(), query.limit, out)))
+        let end = self.call_end(awaited, stopping());
+        Ok(streaming::spawn(end, |out| send_messages(read.start(), query.limit, out)))
     }
 
     async fn info(
@@ -191,12 +193,19 @@ impl streams_server::Streams for Services {
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace).owned_by(owner);
         let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
         let confirms = join.confirm;
+        let awaited = Awaited::Stream(keyspace.name().to_owned(), join.stream.clone());
+        let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
         let consumer = start(&keyspace, join).await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let task = spawn(
-            Scope::Isolated,
-            consume(consumer, held, requests, (sender, confirms), self.stop.clone()),
-        );
+        let responses = (sender.clone(), confirms);
+        let serves = consume(consumer, held, requests, responses, self.stop.clone());
+        let task = spawn(Scope::Isolated, async move {
+            tokio::select! {
+                () = serves => {}
+                // Nothing can be handed back: the messages go to others when the worker's lease ends.
+                failure = cut_off => drop(sender.send(Err(refused(failure))).await),
+            }
+        });
         Ok(streaming::responses_of(task, answers))
     }
 }

@@ -76,7 +76,7 @@ impl election_server::Election for Etcd {
             // The candidate was already queued, with another value.
             call.as_leader(&leader, set(leader.key.clone(), value, Some(lease))).await?;
         }
-        let revision = self.or_stopped(place.wait(&name)).await?;
+        let revision = self.or_stopped(&call, place.wait(&name)).await?;
         place.keep();
         let header = call.header(revision);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
@@ -105,7 +105,7 @@ impl election_server::Election for Etcd {
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
         let call = self.open(&request).await?;
         let name = request.into_inner().name;
-        Ok(streaming::spawn(std::future::pending(), |out| observe(call, name, out)))
+        Ok(streaming::spawn(self.cut_off(&call), |out| observe(call, name, out)))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {

@@ -40,8 +40,10 @@ async fn health(State(ctx): State<Arc<NodeContext>>, uri: Uri) -> Response {
     let has = |option| uri.query().is_some_and(|query| query.split('&').any(|one| one == option));
     let is_ready = has("serializable=true") || ctx.catalog.readiness().borrow().is_ready();
     let is_full = ctx.disk_full.is_full() && !has("exclude=NOSPACE");
+    let fault = ctx.disabling_fault();
     let reason = match (ctx.is_stopping(), is_ready, is_full) {
         (true, ..) => "STOPPING",
+        _ if fault.is_some() => fault.as_deref().unwrap_or_default(),
         (_, false, _) => "RAFT NO LEADER",
         (_, _, true) => "ALARM NOSPACE",
         _ => "",
@@ -54,8 +56,9 @@ async fn health(State(ctx): State<Arc<NodeContext>>, uri: Uri) -> Response {
 }
 
 async fn readyz(State(ctx): State<Arc<NodeContext>>) -> Response {
-    match ctx.why_not_ready().is_none() {
-        true => "ok".into_response(),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "no leader").into_response(),
+    if ctx.why_not_ready().is_none() {
+        return "ok".into_response();
     }
+    let why = ctx.disabling_fault().unwrap_or_else(|| "no leader".to_owned());
+    (StatusCode::SERVICE_UNAVAILABLE, why).into_response()
 }

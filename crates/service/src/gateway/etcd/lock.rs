@@ -20,7 +20,7 @@ impl lock_server::Lock for Etcd {
         let pb::LockRequest { name, lease } = request.into_inner();
         let Some(lease) = translate::lease(lease) else { return Err(refusal::lease_not_found()) };
         let (place, _) = QueueEntry::take(call.clone(), &name, lease, Bytes::new()).await?;
-        let revision = self.or_stopped(place.wait(&name)).await?;
+        let revision = self.or_stopped(&call, place.wait(&name)).await?;
         let (key, _) = place.keep();
         Ok(Response::new(pb::LockResponse { header: call.header(revision), key }))
     }

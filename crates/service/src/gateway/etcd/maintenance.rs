@@ -219,9 +219,9 @@ impl maintenance_server::Maintenance for Etcd {
     ) -> RpcResult<Self::SnapshotStream> {
         let call = self.open(&request).await?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let folder = self.data.clone();
+        let (folder, now) = (self.data.clone(), self.ctx.health.time());
         let task = spawn(Scope::Isolated, async move {
-            if let Err(status) = call.send_snapshot(folder, sender.clone()).await {
+            if let Err(status) = call.send_snapshot((folder, now), sender.clone()).await {
                 let _ = sender.send(Err(status)).await;
             }
         });

@@ -58,6 +58,7 @@ use self::lock_queues::LockQueues;
 use self::watch::Feed;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::gateway::cut_off::{Awaited, cut_off};
 use crate::gateway::etcd::etcd_store::LOCAL_READ_TIMEOUT;
 use crate::mutex::lock;
 use crate::rpc::deadline::request_timeout;
@@ -148,13 +149,23 @@ impl Etcd {
         2 * (self.limits.request_bytes_max + OVERHEAD_BYTES)
     }
 
-    /// Awaits an unbounded wait, but fails when the node stops.
+    /// Returns the status that ends a call once this node is cut off from the call's store. It is not
+    /// etcd's `no leader`, after which a client would give a watch up instead of resuming it.
+    fn cut_off(&self, call: &Call) -> impl Future<Output = Status> + use<> {
+        let awaited = Awaited::Shard(call.store.shard);
+        let failure = cut_off(self.ctx.clone(), self.client.clone(), awaited);
+        async move { Status::unavailable(format!("etcdserver: {}", failure.await.message)) }
+    }
+
+    /// Awaits an unbounded wait, but fails when the node stops or is cut off.
     async fn or_stopped<T>(
         &self,
+        call: &Call,
         waited_for: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         tokio::select! {
             done = waited_for => done,
+            status = self.cut_off(call) => Err(status),
             () = crate::rpc::deadline::stopped(self.stop.clone()) => Err(refusal::stopped()),
         }
     }

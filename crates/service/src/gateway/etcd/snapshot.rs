@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use atoll_base::{Code, LeaseId, Revision, Rng};
+use atoll_base::{Code, LeaseId, Revision, Rng, Timestamp};
 use atoll_cluster::Include;
 use atoll_state_machine::{Expiries, KeyValue};
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -50,7 +50,7 @@ impl Call {
     /// Sends the store as of one revision of this node's replica, using files in `folder`.
     pub(super) async fn send_snapshot(
         &self,
-        folder: PathBuf,
+        (folder, now): (PathBuf, Timestamp),
         sender: Sender,
     ) -> Result<(), Status> {
         self.check_region()?;
@@ -63,7 +63,7 @@ impl Call {
         while let Some((mut page, times)) = self.next_page(&mut rest).await? {
             revision = page.revision;
             lease_ids.extend(page.kvs.iter().filter_map(|kv| kv.lease));
-            attach_expiring(&mut page.kvs, times, &mut for_ttls);
+            attach_expiring(&mut page.kvs, (times, now), &mut for_ttls);
             spool = blocking(move || spool.append(page.kvs)).await?;
         }
         let mut leases = Vec::new();
@@ -108,12 +108,16 @@ impl Call {
 
 /// etcd has no expiry times, so the keys that expire in one second get a lease that lasts until
 /// then. Its id is pseudo-random, like those of granted leases.
-fn attach_expiring(kvs: &mut [KeyValue], times: Expiries, leases: &mut BTreeMap<u64, StoredLease>) {
-    let (now, mut times) = (SystemTime::now(), times.into_iter().peekable());
+fn attach_expiring(
+    kvs: &mut [KeyValue],
+    (times, now): (Expiries, Timestamp),
+    leases: &mut BTreeMap<u64, StoredLease>,
+) {
+    let mut times = times.into_iter().peekable();
     for kv in kvs {
         let Some((_, time)) = times.next_if(|(key, _)| *key == kv.key) else { continue };
         let second = time.0.div_ceil(1000);
-        let left = (UNIX_EPOCH + Duration::from_secs(second)).duration_since(now);
+        let left = Duration::from_secs(second).checked_sub(Duration::from_millis(now.0));
         let ttl_seconds = left.unwrap_or_default().as_secs().clamp(1, TTL_MAX as u64);
         let id = (Rng::new(second).next_u64() >> 1).max(1);
         leases.insert(id, StoredLease { id, ttl_seconds });

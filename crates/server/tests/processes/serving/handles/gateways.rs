@@ -4,7 +4,8 @@ use atoll_transport::stub::v1::coordination_client::CoordinationClient;
 use atoll_transport::stub::v1::kv_client::KvClient;
 use atoll_transport::stub::v1::streams_client::StreamsClient;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;
-use atoll_wire::etcd::{etcdserverpb as etcd, mvccpb};
+use atoll_transport::stub::v3electionpb::election_client::ElectionClient;
+use atoll_wire::etcd::{etcdserverpb as etcd, mvccpb, v3electionpb};
 use atoll_wire::v1 as pb;
 use prost::Message as _;
 use serde_json::json;
@@ -24,6 +25,7 @@ pub(super) const ALL: &[(&str, Run)] = &[
     ("grpc-reader", |place| Box::pin(grpc_reader(place))),
     ("grpc-subscription", |place| Box::pin(grpc_subscription(place))),
     ("etcd-watch", |place| Box::pin(etcd_watch(place))),
+    ("etcd-election", |place| Box::pin(etcd_election(place))),
     ("etcd-lease", |place| Box::pin(etcd_lease(place))),
     ("nats-subscription", |place| Box::pin(nats_subscription(place))),
     ("nats-pull", |place| Box::pin(nats_pull(place))),
@@ -131,6 +133,15 @@ async fn etcd_watch(place: Place) -> Result<(), Told> {
         for event in response.events {
             mvccpb::Event::decode(event)?.kv.into_iter().for_each(|kv| place.saw(kv.value));
         }
+    }
+    Ok(())
+}
+
+async fn etcd_election(place: Place) -> Result<(), Told> {
+    let request = v3electionpb::LeaderRequest { name: ELECTION.into() };
+    let mut responses = ElectionClient::new(channel(&place)).observe(request).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        response.kv.into_iter().for_each(|kv| place.saw(kv.value));
     }
     Ok(())
 }

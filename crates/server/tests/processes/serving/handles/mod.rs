@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{LONG, lead_all, links_of, start_behind_proxies};
+use super::{LONG, lead_all, links_of, start_behind_all_proxies};
 use crate::etcd::store::Store;
 use crate::harness::{Cluster, Signal, done, eventually, within};
 use crate::jetstream::Nodes;
@@ -88,6 +88,8 @@ impl Writer {
         for keyspace in ["default", "etcd"] {
             client.keyspace(keyspace).put(KEY, round.clone()).await?;
         }
+        // The leader of an election of etcd's is the oldest key below its name.
+        client.keyspace("etcd").put(format!("{ELECTION}/1"), round.clone()).await?;
         let message = NewMessage { body: round.clone().into(), ..NewMessage::default() };
         client.stream(STREAM).publish(message).await?;
         client.publish(SUBJECT, round.clone()).await?;
@@ -173,7 +175,7 @@ async fn wait_at_the_gate(cluster: &Cluster, client: &Client) -> impl Future<Out
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_handles_go_on_or_are_told() {
     let mut nodes = Nodes::prepare(Cluster::prepare(3, &["--lanes=1"]));
-    let links = start_behind_proxies(&mut nodes.cluster).await;
+    let links = start_behind_all_proxies(&mut nodes.cluster).await;
     let client = nodes.cluster.client(Options::default().timeout).await;
     done(&nodes.cluster, &["keyspace", "create", "etcd"]).await;
     client.stream(STREAM).create(StreamOptions::default()).await.unwrap();

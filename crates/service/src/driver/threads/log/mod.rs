@@ -8,11 +8,15 @@
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
 use atoll_node::Input;
+use atoll_node::health::LogProgress;
 use atoll_replica::PeerMessage;
 use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, WrittenEntry};
 use atoll_transport::fatal::{AbortOnPanic, abort};
@@ -23,6 +27,10 @@ use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::work::LogJob;
+use crate::mutex::lock;
+
+/// The file in the data folder that exists while an idle disk is measured.
+const TRIAL_FILE: &str = "SYNC.tmp";
 
 /// Idle time before log maintenance runs.
 const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
@@ -90,6 +98,7 @@ impl Worker {
                     observe(&ctx.metrics.log_wait, waited);
                     self.commit(Group::of(&mut jobs));
                 }
+                Taken::Nudged if ctx.health.wants_sync.swap(false, Relaxed) => self.try_disk(),
                 Taken::TimedOut | Taken::Nudged if self.wrote => self.maintain(),
                 Taken::TimedOut | Taken::Nudged => {}
                 Taken::Closed => return,
@@ -101,6 +110,7 @@ impl Worker {
     /// other error aborts the process, since the disk's contents are then unknown.
     fn commit(&mut self, group: Group) {
         loop {
+            lock(&self.ctx.health.log).is_busy = true;
             let is_recent = |(at, bytes): (Instant, u64)| {
                 at.elapsed() < CHECK_AFTER && bytes < CHECK_AFTER_BYTES
             };
@@ -109,7 +119,9 @@ impl Worker {
                 self.unchecked = Some((Instant::now(), 0));
             }
             let began = Instant::now();
-            match self.writer.write(&group.batches) {
+            let result = self.writer.write(&group.batches);
+            self.note_progress(result.as_ref().ok().map(|written| written.sync_time));
+            match result {
                 Ok(written) => return self.done(group, written, began.elapsed()),
                 Err(error @ LogError::DiskFull { .. }) => self.full(Some(&error)),
                 Err(error) => abort(&format!(
@@ -120,6 +132,25 @@ impl Worker {
             self.ctx.check_disk_space();
             std::thread::sleep(FULL_RETRY);
         }
+    }
+
+    /// Tells the health monitor that the disk has answered, with the time of the sync if it had one.
+    fn note_progress(&self, sync: Option<Duration>) {
+        let mut log = lock(&self.ctx.health.log);
+        let last_sync = sync.unwrap_or(log.last_sync);
+        *log = LogProgress { is_busy: false, writes: log.writes + 1, last_sync, ..*log };
+    }
+
+    /// Syncs a small file beside the log, to measure the disk.
+    fn try_disk(&self) {
+        lock(&self.ctx.health.log).is_busy = true;
+        let (path, began) = (self.ctx.health.folder.join(TRIAL_FILE), Instant::now());
+        let synced = File::create(&path).and_then(|mut file| {
+            file.write_all(b"trial")?;
+            file.sync_data()
+        });
+        self.note_progress(synced.ok().map(|()| began.elapsed()));
+        let _ = std::fs::remove_file(path);
     }
 
     fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {

@@ -169,6 +169,7 @@ impl Watches {
         let mut user_changes = self.login.changes();
         let mut is_half_closed = false;
         let outbox = self.outbox.clone();
+        let mut cut_off = Box::pin(self.etcd.cut_off(&self.call));
         loop {
             let done = tokio::select! {
                 request = requests.message(), if !is_half_closed => match request {
@@ -192,6 +193,11 @@ impl Watches {
                     Ok(())
                 }
                 () = outbox.closed() => return,
+                // A stream that requires a leader gets etcd's error for that instead.
+                status = &mut cut_off => {
+                    let status = if wants_leader { refusal::no_leader() } else { status };
+                    return drop(self.outbox.send(Err(status)).await);
+                }
                 _ = check.tick(), if wants_leader => {
                     leaderless = if self.call.store.has_leader() { 0 } else { leaderless + 1 };
                     if leaderless >= NO_LEADER_CHECKS_MAX {

@@ -89,7 +89,8 @@ pub(super) async fn create(
                 return Err(ApiError::new(JsCode::ConsumerDoesNotExist, "consumer does not exist"));
             }
             None => {
-                check_start(&config, retention, described.next).map(|()| (Clock::wall().0, None))?
+                check_start(&config, retention, described.next)?;
+                (call.node.ctx.health.time().0, None)
             }
             Some(old) => {
                 check_update(call, &consumer, &config, action, &old.config)?;

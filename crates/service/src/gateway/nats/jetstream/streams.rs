@@ -14,7 +14,6 @@ use super::consumer::scan;
 use super::error::{ApiError, ApiResult};
 use super::json::{Stored, Unknown, format_time};
 use super::stream_config::StreamConfig;
-use crate::driver::Clock;
 use crate::jetstream_code::JsCode;
 
 /// Entries of a page of names, and of a page of descriptions.
@@ -84,7 +83,7 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
     let mut is_new = false;
     if find(&stream).await?.is_none() {
         check_claim(call, &stream, &patterns, &catalog).map_err(not_claimed)?;
-        match stream.pull_command(config.create(Clock::wall().0)).await {
+        match stream.pull_command(config.create(call.node.ctx.health.time().0)).await {
             Err(failure) if failure.code == Code::AlreadyExists => {}
             created => is_new = created.map(|_| true).map_err(not_configured)?,
         }

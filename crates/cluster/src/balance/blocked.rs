@@ -1,0 +1,65 @@
+//! Undoes changes of members that wait for silent nodes (BALANCE-5).
+//!
+//! A node may fail after a descriptor has changed, and before the group has followed it. The leader
+//! then rightly waits (MEMBER-3), but no other change of the shard can begin.
+
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, injected_bug};
+
+use super::report::has_silent_nodes;
+use super::round::{Action, Round};
+use super::timers::Condition;
+use crate::descriptor::Descriptor;
+use crate::plan::operation;
+
+/// A change that is still wanted waits this long for a node that restarts.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Round<'_> {
+    pub(super) fn undo_blocked_changes(&mut self) {
+        let reports = self.view.reports.iter();
+        let replicas =
+            reports.flat_map(|(node, it)| it.replicas.values().map(move |it| (node, it)));
+        for (&leader, report) in replicas {
+            if report.is_leader
+                && has_silent_nodes(&report.waiting_for)
+                && let Some(shard) = self.view.catalog.live_shard(report.shard)
+                && report.epoch == shard.epoch
+                && !injected_bug!(BlockedChangeKept)
+                && self.give_up_change(shard)
+            {
+                let (shard, epoch) = (shard.shard, shard.epoch);
+                self.actions.push(Action::Undo { shard, epoch, leader });
+            }
+        }
+    }
+
+    /// Returns whether to undo the change now. An operation that is in the way of a repair ends first.
+    fn give_up_change(&mut self, shard: &Descriptor) -> bool {
+        let (catalog, id) = (self.view.catalog, shard.shard);
+        let has_waited = self.timers.observe(Condition::Blocked(id)) >= BLOCKED_TIMEOUT;
+        if self.is_full() {
+            return false;
+        }
+        // The move continues from the members that the group has.
+        if catalog.balance().move_of(id).is_some() {
+            return has_waited;
+        }
+        let is_in_the_way = has_waited && self.needs_repair(shard);
+        match operation::changing_members(catalog, id) {
+            Some(owner) if is_in_the_way => {
+                let text = format!(
+                    "operation {} was ended: it waited for a silent node, and kept shard {id} from \
+                     moving off a lost or draining node",
+                    owner.id
+                );
+                self.actions.push(Action::Commit(operation::fail(catalog, owner.clone(), text)));
+                false
+            }
+            Some(_) => false,
+            // Before format 3 an operation has no record.
+            None => is_in_the_way || catalog.format() >= ClusterFormat::V3,
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Keeps a change of voters out of the descriptor while it needs a node that does not work.
+//!
+//! The leader of a group makes no such change either (MEMBER-3). But a descriptor that it can't
+//! follow keeps every other change of the shard waiting, and a leaderless shard has no leader.
+
+use atoll_base::{Code, Failure, NodeId, ShardId};
+
+use super::pass::{CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Response, Stop, wait};
+use crate::balance::WAITING_FOR_DISK;
+use crate::call::is_unreachable;
+use crate::descriptor::Descriptor;
+use crate::plan::members::quorum;
+use crate::request::ResponseBody;
+
+impl Pass<'_> {
+    /// Stops the removal of a voter without which the shard would not serve any more.
+    pub(super) fn check_removal(&mut self, shard: &Descriptor, node: NodeId) -> Planned<()> {
+        let id = shard.shard;
+        let voters = shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
+        let remaining: Vec<NodeId> = voters.filter(|it| *it != node).collect();
+        let responses = self.ask_all(remaining.iter().map(|it| (id, Some(*it), Query::Status)))?;
+        let faults = remaining.iter().zip(responses).filter_map(|(node, it)| fault(*node, it));
+        let faults: Vec<String> = faults.collect();
+        let (count, working) = (remaining.len(), remaining.len() - faults.len());
+        let needed = quorum(self.catalog, shard, count);
+        // A shard loses nothing with a replica that does not work.
+        if working >= needed || fault(node, self.ask((id, Some(node), Query::Status))?).is_some() {
+            return Ok(());
+        }
+        let text = format!(
+            "would stop without node {node}: {needed} of its {count} other voters must work, but {}",
+            faults.join(", and ")
+        );
+        Err(self.refuse(id, text))
+    }
+
+    /// Stops the addition of a witness whose node does not work.
+    pub(super) fn check_new_witness(&mut self, shard: ShardId, node: NodeId) -> Planned<()> {
+        // Requests for shard 1 may be forwarded.
+        match self.ask((shard.max(ShardId(2)), Some(node), Query::Report))? {
+            Ok(_) => Ok(()),
+            Err(failure) => {
+                let text = format!("can't get node {node} as a witness: {}", failure.message);
+                Err(self.refuse(shard, text))
+            }
+        }
+    }
+
+    /// Waits until a learner works, so that it can be promoted.
+    pub(super) fn await_learner(&self, shard: ShardId, node: NodeId) -> Planned<()> {
+        match fault(node, self.ask((shard, Some(node), Query::Status))?) {
+            Some(fault) => Err(wait(shard, format!("waits for node {node} to catch up: {fault}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails an operation that has changed nothing, after a wait for a node that restarts. One that is
+    /// half done waits until it is cancelled.
+    fn refuse(&mut self, shard: ShardId, text: String) -> Stop {
+        if self.operation.reports > 0 {
+            return wait(shard, text);
+        }
+        if self.waited("quorum") < self.operation.wait.clamp(CONNECT_TIMEOUT, NODE_TIMEOUT) {
+            return Stop::Retry(shard, text);
+        }
+        atoll_base::cov_mark!("a change that needs a missing node was refused");
+        let text = format!("shard {shard} {text}; nothing was changed");
+        Stop::Fail(Failure::new(Code::PreconditionFailed, text))
+    }
+}
+
+/// Why the replica with this status can't acknowledge entries, if it can't.
+fn fault(node: NodeId, status: &Response) -> Option<String> {
+    match status {
+        Ok(ResponseBody::Status(it)) if it.waits_for == WAITING_FOR_DISK => {
+            Some(format!("the disk of node {node} hangs"))
+        }
+        Ok(ResponseBody::Status(it)) => {
+            let is_unusable =
+                matches!(it.state, "quarantined" | "joining" | "rebuilding" | "installing");
+            is_unusable.then(|| format!("the replica on node {node} is {}", it.state))
+        }
+        Err(failure) if is_unreachable(failure) => Some(format!("node {node} does not answer")),
+        Err(failure) => Some(format!("node {node} answers: {}", failure.message)),
+        Ok(_) => None,
+    }
+}

@@ -1,0 +1,140 @@
+//! Judges a node's disk by the progress of its log, and by comparison with its peers (HEALTH-2).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use atoll_base::{Time, injected_bug};
+use atoll_replica::DiskState;
+
+use super::steady::Steady;
+
+/// A disk is far slower than those of the peers if it takes this many times as long.
+const PEER_FACTOR: u32 = 4;
+/// Syncs that usually take less are never slow.
+const SLOW_MIN: Duration = Duration::from_millis(100);
+/// A write hangs after this many election timeouts, if the peers are far quicker.
+const HANG_TIMEOUTS: u32 = 2;
+const HANG_MIN: Duration = Duration::from_secs(1);
+/// After this multiple of that time it hangs in any case.
+const HANG_FACTOR_MAX: u32 = 5;
+/// The usual time of a sync is the median of this many.
+const SAMPLES: usize = 5;
+/// A disk counts as slow until it has been quick for this long. That doubles with each relapse.
+const RECOVERY_MIN: Duration = Duration::from_secs(10);
+const RECOVERY_MAX: Duration = Duration::from_secs(320);
+/// How often a slow disk is tried while the log is idle.
+const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state of the writer of a node's log.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct LogProgress {
+    /// Whether a write is waiting or in progress.
+    pub is_busy: bool,
+    /// How many writes the disk has completed or refused.
+    pub writes: u64,
+    /// How long the last sync took.
+    pub last_sync: Duration,
+    /// Whether a lane is still in the turn of the last observation. It then waits for the engine's
+    /// files, and gives the log nothing to write.
+    pub is_lane_blocked: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Disk {
+    election_timeout: Duration,
+    last: LogProgress,
+    observed_at: Time,
+    busy_at: Time,
+    /// For how long no write has ended although one is waiting.
+    stalled: Duration,
+    syncs: VecDeque<Duration>,
+    is_slow: Steady<bool>,
+    state: DiskState,
+    /// When the disk was last found slow or hanging.
+    failed_at: Option<Time>,
+    recovery: Duration,
+}
+
+impl Disk {
+    pub(super) fn new(election_timeout: Duration, now: Time) -> Self {
+        Self {
+            election_timeout,
+            last: LogProgress::default(),
+            observed_at: now,
+            busy_at: now,
+            stalled: Duration::ZERO,
+            syncs: VecDeque::new(),
+            is_slow: Steady::new(false),
+            state: DiskState::Healthy,
+            failed_at: None,
+            recovery: RECOVERY_MIN,
+        }
+    }
+
+    /// Takes the state of the log, and the [`Self::sync_time`] of each reachable peer.
+    pub(super) fn observe(&mut self, now: Time, log: LogProgress, mut peers: Vec<Duration>) {
+        self.measure(now, log);
+        peers.sort_unstable();
+        let typical = peers.get(peers.len().saturating_sub(1) / 2);
+        let is_far_slower = |own| typical.is_some_and(|it| own >= it.saturating_mul(PEER_FACTOR));
+        let (limit, usual) =
+            (HANG_MIN.max(self.election_timeout * HANG_TIMEOUTS), self.usual_sync());
+        let is_overdue =
+            |time| time >= limit && is_far_slower(time) || time >= limit * HANG_FACTOR_MAX;
+        // A disk that hangs does so until a write ends in time.
+        let is_recovering = self.stalled.is_zero() && !is_overdue(log.last_sync);
+        let hangs = is_overdue(self.stalled) || self.state == DiskState::Hanging && !is_recovering;
+        let is_slow = self.is_slow.follow(now, usual >= SLOW_MIN && is_far_slower(usual));
+        if hangs || is_slow {
+            if self.state == DiskState::Healthy {
+                let is_relapse = self.failed_at.is_some_and(|at| now.since(at) < 2 * RECOVERY_MAX);
+                self.recovery =
+                    if is_relapse { RECOVERY_MAX.min(2 * self.recovery) } else { RECOVERY_MIN };
+            }
+            self.failed_at = Some(now);
+        }
+        self.state = match self.failed_at {
+            _ if injected_bug!(HangingLeaderStays) => DiskState::Healthy,
+            _ if hangs => DiskState::Hanging,
+            Some(at) if now.since(at) < self.recovery => DiskState::Slow,
+            _ => DiskState::Healthy,
+        };
+    }
+
+    fn measure(&mut self, now: Time, log: LogProgress) {
+        // A process that was stopped has not waited for its disk all that time.
+        let passed = now.since(self.observed_at).min(self.election_timeout);
+        let has_written = log.writes != self.last.writes;
+        let has_waited = log.is_busy && self.last.is_busy && !has_written || log.is_lane_blocked;
+        self.stalled = if has_waited { self.stalled + passed } else { Duration::ZERO };
+        if has_written {
+            self.syncs.truncate(SAMPLES - 1);
+            self.syncs.push_front(log.last_sync);
+        }
+        if has_written || log.is_busy {
+            self.busy_at = now;
+        }
+        (self.last, self.observed_at) = (log, now);
+    }
+
+    fn usual_sync(&self) -> Duration {
+        let mut syncs = [Duration::ZERO; SAMPLES];
+        syncs.iter_mut().zip(&self.syncs).for_each(|(place, sync)| *place = *sync);
+        syncs.sort_unstable();
+        syncs[SAMPLES / 2]
+    }
+
+    /// What peers compare their disks with. It rises sooner than this disk's own measure, so that
+    /// disks that become slow together don't look slow to themselves.
+    pub(super) fn sync_time(&self) -> Duration {
+        self.stalled.max(self.last.last_sync).max(self.usual_sync())
+    }
+
+    pub(super) fn state(&self) -> DiskState {
+        self.state
+    }
+
+    pub(super) fn is_idle(&self, now: Time) -> bool {
+        now.since(self.busy_at) >= TRIAL_INTERVAL
+    }
+}

@@ -1,0 +1,38 @@
+//! The nodes that `atoll dev` has isolated. Besides their links, their calls to each other's client
+//! ports must fail, or an isolated node would still forward its clients' requests.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
+use atoll_base::NodeId;
+use tokio::sync::watch;
+
+/// Empty outside of `atoll dev`.
+#[derive(Default, Debug)]
+pub(crate) struct Isolation(OnceLock<watch::Receiver<BTreeSet<NodeId>>>);
+
+impl Isolation {
+    /// Follows the set of isolated nodes from now on.
+    pub(crate) fn follow(&self, isolated: watch::Receiver<BTreeSet<NodeId>>) {
+        self.0.get_or_init(|| isolated);
+    }
+
+    /// Whether these two nodes must not reach each other.
+    pub(crate) fn separates(&self, nodes: [NodeId; 2]) -> bool {
+        self.0.get().is_some_and(|isolated| separates(&isolated.borrow(), nodes))
+    }
+
+    /// Waits until they must not. Cancel safe: yes.
+    pub(crate) async fn separated(&self, nodes: [NodeId; 2]) {
+        if let Some(mut isolated) = self.0.get().cloned()
+            && isolated.wait_for(|isolated| separates(isolated, nodes)).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
+    }
+}
+
+fn separates(isolated: &BTreeSet<NodeId>, [one, other]: [NodeId; 2]) -> bool {
+    one != other && (isolated.contains(&one) || isolated.contains(&other))
+}
