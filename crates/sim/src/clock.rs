@@ -1,10 +1,12 @@
-//! A node's clocks: the monotonic one has a random origin and drifts, the wall clock has an offset
-//! and jumps.
+//! A node's clocks: the monotonic one has a random origin and drifts, the wall clock has a small
+//! offset, and faults add an error.
 
 use atoll_base::{Rng, Time, Timestamp};
 
 /// The wall clock of a node without skew at the simulation's start.
 const EPOCH_MS: i64 = 1_700_000_000_000;
+/// The largest offset. Two clocks without a fault agree within the tolerance of the nodes.
+const OFFSET_MAX_MS: u64 = 700;
 
 /// One node's clocks as a function of virtual time.
 #[derive(Clone, Debug)]
@@ -17,13 +19,15 @@ pub struct NodeClock {
     drift_ppm: i64,
     /// What the wall clock is off by.
     wall_offset_ms: i64,
+    /// What faults add to that.
+    wall_error_ms: i64,
 }
 
 impl NodeClock {
     /// Exact clocks.
     #[must_use]
     pub fn exact() -> Self {
-        Self { booted: Time::ZERO, start: 0, drift_ppm: 0, wall_offset_ms: 0 }
+        Self { booted: Time::ZERO, start: 0, drift_ppm: 0, wall_offset_ms: 0, wall_error_ms: 0 }
     }
 
     /// Clocks with a random start and error: drift up to `drift_ppm_max` each way.
@@ -31,8 +35,8 @@ impl NodeClock {
     pub fn random(rng: &mut Rng, drift_ppm_max: u64) -> Self {
         let mut signed = |most: u64| rng.below(2 * most + 1) as i64 - most as i64;
         let drift_ppm = signed(drift_ppm_max);
-        let wall_offset_ms = signed(60_000);
-        Self { booted: Time::ZERO, start: rng.below(1 << 50), drift_ppm, wall_offset_ms }
+        let wall_offset_ms = signed(OFFSET_MAX_MS);
+        Self { start: rng.below(1 << 50), drift_ppm, wall_offset_ms, ..Self::exact() }
     }
 
     /// The monotonic clock starts again, as after a reboot.
@@ -43,7 +47,12 @@ impl NodeClock {
 
     /// The wall clock is set forward or back.
     pub fn jump(&mut self, by_ms: i64) {
-        self.wall_offset_ms += by_ms;
+        self.wall_error_ms += by_ms;
+    }
+
+    /// The wall clock is wrong by this much from now on, whatever its jumps were.
+    pub fn set_error(&mut self, error_ms: i64) {
+        self.wall_error_ms = error_ms;
     }
 
     /// The node's monotonic clock at virtual time `now`.
@@ -77,7 +86,7 @@ impl NodeClock {
     /// The node's wall clock at virtual time `now`.
     #[must_use]
     pub fn wall(&self, now: Time) -> Timestamp {
-        let ms = EPOCH_MS + self.wall_offset_ms + (now.0 / 1_000_000) as i64;
+        let ms = EPOCH_MS + self.wall_offset_ms + self.wall_error_ms + (now.0 / 1_000_000) as i64;
         Timestamp(ms.max(0) as u64)
     }
 }

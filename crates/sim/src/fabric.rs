@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{LaneId, NodeId, Revision, Rng, Time};
 use atoll_cluster::{CallerId, Catalog, ShardRequest, ShardResponse};
-use atoll_replica::PeerMessage;
+use atoll_replica::{PeerMessage, Vitals};
 
 use crate::network::{Connection, Network, Place};
 use crate::queue::EventQueue;
@@ -64,7 +64,7 @@ pub(crate) enum Packet {
     /// Between nodes.
     Peer(Vec<PeerMessage>),
     /// A keepalive between nodes, with the sender's boot count and whether it needs fast ones.
-    Alive { life: u64, wants_fast: bool },
+    Alive { life: u64, wants_fast: bool, vitals: Vitals },
     /// From a client; its deadline is relative.
     Request { request: Box<ShardRequest>, within: Duration },
     /// To a client.

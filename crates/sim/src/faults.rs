@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{Rng, Time};
 
-use crate::moment::Trigger;
+use crate::moment::{Moment, Trigger};
 
 /// A kind of fault, for choosing and counting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -46,11 +46,17 @@ pub enum FaultKind {
     LostStretch,
     /// A leadership transfer.
     Transfer,
+    /// A sync that does not return.
+    DiskHang,
+    /// A clock that is wrong by minutes to years.
+    WrongClock,
+    /// A node that stays dead, cut off, hanging or with a wrong clock after all other faults.
+    Lasting,
 }
 
 impl FaultKind {
     /// Every kind.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::Partition,
         Self::Isolate,
         Self::OneWay,
@@ -67,6 +73,9 @@ impl FaultKind {
         Self::BitFlip,
         Self::LostStretch,
         Self::Transfer,
+        Self::DiskHang,
+        Self::WrongClock,
+        Self::Lasting,
     ];
 
     /// The kind's name on the command line and in summaries.
@@ -89,11 +98,19 @@ impl FaultKind {
             Self::BitFlip => "bit-flip",
             Self::LostStretch => "lost-stretch",
             Self::Transfer => "transfer",
+            Self::DiskHang => "disk-hang",
+            Self::WrongClock => "wrong-clock",
+            Self::Lasting => "lasting",
         }
     }
 
     pub(crate) fn damages_logs(self) -> bool {
         matches!(self, Self::BitFlip | Self::LostStretch)
+    }
+
+    /// Whether only runs with half failures have it.
+    pub(crate) fn is_half_failure(self) -> bool {
+        matches!(self, Self::DiskHang | Self::WrongClock | Self::Lasting)
     }
 
     /// The kind with this name, if there is one.
@@ -185,6 +202,18 @@ pub enum Fault {
         /// The added time per sync.
         extra: Duration,
     },
+    /// The node's disk completes no write.
+    DiskHang {
+        /// The affected node.
+        target: Target,
+    },
+    /// A wall clock is wrong, and all others are right.
+    WrongClock {
+        /// The affected node. Without one all clocks are wrong alike.
+        target: Option<Target>,
+        /// The error.
+        by_ms: i64,
+    },
     /// The node's disk has no space.
     DiskFull {
         /// The affected node.
@@ -274,7 +303,8 @@ impl Schedule {
     /// Draws faults of `kinds`, each for a random part of the run, at a random rate.
     #[must_use]
     pub fn random(rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Self {
-        let chosen: Vec<FaultKind> = kinds.iter().copied().filter(|_| rng.chance(2, 5)).collect();
+        let kinds = kinds.iter().copied().filter(|kind| *kind != FaultKind::Lasting);
+        let chosen: Vec<FaultKind> = kinds.filter(|_| rng.chance(2, 5)).collect();
         let gap = u64::try_from(scale.duration.as_nanos()).unwrap_or(u64::MAX) / rng.range(3, 25);
         let end = Time::ZERO.after(scale.duration);
         let mut faults = Vec::new();
@@ -292,6 +322,26 @@ impl Schedule {
             at.0 += 1 + rng.below(2 * gap);
         }
         Self { faults }
+    }
+
+    /// Adds a fault, in the order of their starts.
+    pub(crate) fn insert(&mut self, fault: Planned) {
+        let at = self.faults.partition_point(|planned| planned.from <= fault.from);
+        self.faults.insert(at, fault);
+    }
+
+    /// Adds the one lasting fault of a run. Most wait for a step of a change of voters.
+    pub(crate) fn add_lasting(&mut self, rng: &mut Rng, scale: Scale) {
+        let end = Time::ZERO.after(scale.duration);
+        let moment =
+            [Moment::Describe, Moment::Describe, Moment::Change].get(rng.below(4) as usize);
+        let (lag, timeout) =
+            (Duration::from_millis(rng.below(2) * rng.below(20)), scale.duration / 3);
+        let trigger = moment.map(|&moment| Trigger { moment, lag, timeout });
+        let target = if trigger.is_some() { Target::Actor } else { random_target(rng, scale) };
+        let (kind, from) = (FaultKind::Lasting, Time(rng.below(end.0 / 2)));
+        let fault = random_fault(rng, kind, target, scale);
+        self.insert(Planned { from, until: end, kind, fault, trigger });
     }
 
     /// How many faults there are of each kind.
@@ -314,6 +364,7 @@ pub(crate) fn length(rng: &mut Rng, kind: FaultKind) -> Duration {
         FaultKind::Blackout => rng.range(1, 500),
         // Longer than any timeout.
         FaultKind::Isolate | FaultKind::OneWay if rng.chance(1, 10) => rng.range(5_000, 14_000),
+        FaultKind::DiskHang | FaultKind::WrongClock => rng.range(500, 6_000),
         _ => rng.range(20, 3_000),
     };
     Duration::from_millis(ms)
@@ -361,11 +412,28 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
         }
         FaultKind::DiskFull => Fault::DiskFull { target, short_writes: rng.below(3) },
         FaultKind::SyncFails => Fault::SyncFails { target },
+        FaultKind::DiskHang => Fault::DiskHang { target },
+        FaultKind::WrongClock if rng.chance(1, 4) => {
+            Fault::WrongClock { target: None, by_ms: rng.range(20_000, 3_000_000) as i64 }
+        }
+        FaultKind::WrongClock => wrong_clock(rng, target),
+        FaultKind::Lasting => match rng.below(7) {
+            0..2 => random_fault(rng, FaultKind::Crash, target, scale),
+            2..4 => random_fault(rng, FaultKind::Isolate, target, scale),
+            4..6 => Fault::DiskHang { target },
+            _ => wrong_clock(rng, target),
+        },
         FaultKind::Transfer => Fault::Transfer {
             shard: rng.below(scale.shards as u64) as usize,
             to: rng.below(scale.nodes as u64) as usize,
         },
     }
+}
+
+/// An error of one minute to 16 years, mostly ahead.
+fn wrong_clock(rng: &mut Rng, target: Target) -> Fault {
+    let size = (rng.range(60_000, 120_000) << rng.below(23)) as i64;
+    Fault::WrongClock { target: Some(target), by_ms: if rng.chance(2, 3) { size } else { -size } }
 }
 
 fn random_target(rng: &mut Rng, scale: Scale) -> Target {
@@ -394,7 +462,8 @@ mod tests {
         let mut seen: BTreeMap<FaultKind, u64> = BTreeMap::new();
         let (mut calm, mut waiting) = (0, 0);
         for seed in 0..300 {
-            let schedule = Schedule::random(&mut Rng::new(seed), SCALE, &FaultKind::ALL);
+            let mut schedule = Schedule::random(&mut Rng::new(seed), SCALE, &FaultKind::ALL);
+            schedule.add_lasting(&mut Rng::new(seed), SCALE);
             assert!(schedule.faults.is_sorted_by_key(|f| f.from));
             let end = Time::ZERO.after(SCALE.duration);
             assert!(schedule.faults.iter().all(|f| f.from < end && f.until <= end));

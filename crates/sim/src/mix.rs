@@ -11,6 +11,7 @@ use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
+const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
 
 /// What a run concentrates on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -42,6 +43,9 @@ pub(crate) struct Mix {
     pub(crate) retires_late: bool,
     /// Whether the stream has a partition in each shard.
     pub(crate) has_partitions: bool,
+    /// Whether disks hang, clocks are wrong and a fault lasts, while the operator gives any command.
+    /// A shard may then be left with one replica, so no log is damaged.
+    pub(crate) has_half_failures: bool,
     /// The longest pause of the operator.
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
@@ -80,8 +84,9 @@ impl Mix {
     fn draw(&mut self, options: &Options, shape: &mut Shape, rng: &mut Rng) {
         let seed = options.seed;
         shape.primary_backup = PrimaryBackupShape::random(seed, shape.nodes);
-        // Their records are in the catalog, which the operator bootstraps.
-        shape.changes |= shape.primary_backup.is_some();
+        self.has_half_failures = shape.nodes >= 3 && wants_half_failures(options);
+        // The records of in-sync sets are in the catalog, which the operator bootstraps.
+        shape.changes |= shape.primary_backup.is_some() || self.has_half_failures;
         self.balances = shape.changes && rng.chance(1, 2);
         self.leaderless = (shape.changes && rng.chance(1, 2)).then_some(shape.replicas);
         self.retires_late = rng.chance(1, 8);
@@ -99,7 +104,9 @@ impl Mix {
         self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
-        if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
+        if self.has_half_failures {
+            (self.reactions, self.operator_pause) = (Vec::new(), Duration::from_millis(200));
+        } else if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
             // A policy takes spare votes from the built-in keyspaces, which faults would rely on.
             shape.replicas = 3;
             self.leaderless = self.leaderless.map(|_| shape.replicas);
@@ -131,11 +138,17 @@ impl Mix {
 
     /// The faults of a run without a script.
     pub(crate) fn schedule(&self, rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Schedule {
+        let is_possible = |kind: &FaultKind| match self.has_half_failures {
+            true => !kind.damages_logs() && *kind != FaultKind::WallJump,
+            false => !kind.is_half_failure(),
+        };
+        let kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
         if self.focus == Focus::Any {
-            let mut schedule = Schedule::random(rng, scale, kinds);
-            for cut in self.regions.cuts.iter().filter(|cut| kinds.contains(&cut.kind)) {
-                let at = schedule.faults.partition_point(|planned| planned.from <= cut.from);
-                schedule.faults.insert(at, cut.clone());
+            let mut schedule = Schedule::random(rng, scale, &kinds);
+            let cuts = self.regions.cuts.iter().filter(|cut| kinds.contains(&cut.kind));
+            cuts.for_each(|cut| schedule.insert(cut.clone()));
+            if kinds.contains(&FaultKind::Lasting) {
+                schedule.add_lasting(rng, scale);
             }
             return schedule;
         }
@@ -147,6 +160,16 @@ impl Mix {
         let mut faults = schedules.concat();
         faults.sort_by_key(|planned| planned.from);
         Schedule { faults }
+    }
+}
+
+/// In every run whose chosen faults include one, and otherwise in a third of the runs. A run that
+/// must catch an injected bug has them only if they are chosen.
+fn wants_half_failures(options: &Options) -> bool {
+    let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
+    match options.faults == FaultKind::ALL {
+        true => is_plain && Rng::new(options.seed ^ HALF_FAILURES_SEED).chance(1, 3),
+        false => options.faults.iter().any(|kind| kind.is_half_failure()),
     }
 }
 

@@ -27,11 +27,13 @@ pub enum Moment {
     Removal,
     /// A node has started again.
     Boot,
+    /// A descriptor gets other voters. The node is one that the change needs.
+    Describe,
 }
 
 impl Moment {
     /// Every moment.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Vote,
         Self::Lead,
         Self::Announce,
@@ -39,6 +41,7 @@ impl Moment {
         Self::Change,
         Self::Removal,
         Self::Boot,
+        Self::Describe,
     ];
 }
 

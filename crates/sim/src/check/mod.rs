@@ -11,6 +11,7 @@ use std::fmt;
 
 use crate::history::Stamp;
 
+pub(crate) mod availability;
 pub mod bank;
 pub mod bounds;
 pub mod cache;

@@ -8,7 +8,7 @@ use atoll_base::{InSyncRecord, NodeId, ShardId};
 use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports, progress};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
-use atoll_cluster::{Catalog, Protocol};
+use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_raft::Role;
 
 use super::Violation;
@@ -48,12 +48,27 @@ impl Placement {
         [before, catalog]: [&Catalog; 2],
         step: Option<&Operation>,
     ) -> Result<(), String> {
+        for new in catalog.keyspaces().filter(|it| !before.keyspaces().any(|old| old == *it)) {
+            for d in before.shards_in(new.id, b"", None) {
+                let set = new.replicas as usize;
+                self.votes_min.entry(d.shard).and_modify(|min| *min = set.min(*min));
+            }
+        }
         for d in catalog.changed_descriptors(before).filter(|d| !d.dropped) {
             let is_removal = step.is_some_and(|it| match it.goal {
                 Goal::Members(_, only, MemberGoal::Remove) => only.is_none_or(|id| id == d.shard),
+                // The node first loses the replicas that the balancer has given it.
+                Goal::Members(node, _, MemberGoal::Add(Role::Learner | Role::Witness)) => {
+                    d.role_of(node).is_none()
+                }
                 _ => false,
             });
-            let votes = d.members.iter().filter(|m| m.role.votes()).count();
+            let votes = votes_of(d);
+            // A merge gives a shard the members of its neighbour, however few.
+            let is_merged =
+                catalog.balance().move_of(d.shard).is_some_and(|it| it.reason == MoveReason::Merge);
+            let neighbour = catalog.shard_before(d.keyspace, &d.start).filter(|_| is_merged);
+            let is_removal = is_removal || neighbour.is_some_and(|it| votes_of(it) <= votes);
             let inherited = d.parent.and_then(|parent| self.votes_min.get(&parent)).copied();
             let min = self.votes_min.entry(d.shard).or_insert(inherited.unwrap_or(votes.min(3)));
             if votes < *min && !is_removal {
@@ -134,6 +149,10 @@ impl Placement {
         }
         Ok(())
     }
+}
+
+fn votes_of(shard: &Descriptor) -> usize {
+    shard.members.iter().filter(|m| m.role.votes()).count()
 }
 
 /// Whether the catalog has the goal, or no longer has what it is about.

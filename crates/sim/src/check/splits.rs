@@ -33,7 +33,8 @@ pub(crate) fn check_in<'a>(
     engine_of: impl Fn(NodeId) -> &'a MemEngine,
 ) -> Result<(), Violation> {
     let is_persisted = |node: &NodeId| {
-        // The set has a learner while the shard needs it to reach its minimum.
+        // The set has a learner while the shard needs it to reach its minimum. That learner must
+        // have the child on disk like a voter, and then the child survives with any member of the set.
         let role = child.role_of(*node);
         role.is_some_and(|role| role == Role::Witness || is_on_disk(child, engine_of(*node)))
     };

@@ -1,7 +1,7 @@
 //! Chooses the operator's random operations.
 //!
-//! No group shrinks below its initial size, which the fault schedule relies on. The exception is
-//! the leaderless shard of a run that concentrates on it.
+//! No group shrinks below its initial size, which damage to logs relies on. The exceptions are runs
+//! with half failures, and the leaderless shard of a run that concentrates on it.
 
 use atoll_base::{NodeId, Rng, ShardId};
 use atoll_cluster::operation::{Goal, MemberGoal};
@@ -40,6 +40,9 @@ impl Goals<'_, '_> {
                 self.of_shard(shard)?
             }
         };
+        if shell.mix.has_half_failures {
+            return Some(goal);
+        }
         // Whether a removal leaves enough voters depends on the operations that run beside it.
         let removes = |it: &Goal| matches!(it, Goal::Members(.., MemberGoal::Remove));
         let conflicts =
@@ -65,7 +68,8 @@ impl Goals<'_, '_> {
     fn of_node(&mut self, shards: &[&Descriptor]) -> Option<Goal> {
         let nodes: Vec<NodeId> = self.catalog.nodes().map(|it| it.id).collect();
         let node = *self.rng.pick(&nodes)?;
-        let is_spare = nodes.len() > self.ctx.shell.shape.nodes
+        let shell = self.ctx.shell;
+        let is_spare = (nodes.len() > shell.shape.nodes || shell.mix.has_half_failures)
             && shards.iter().all(|it| self.may_remove(it, node));
         let goal = match self.rng.below(4) {
             0..2 if is_spare => MemberGoal::Remove,
@@ -115,6 +119,7 @@ impl Goals<'_, '_> {
                 usize::MAX
             }
             (_, Focus::Leaderless) => 1,
+            _ if shell.mix.has_half_failures => return true,
             (Some(founding), _) => founding.members.len(),
             (None, _) => keyspace.map_or(usize::MAX, |it| it.record.replicas as usize),
         };

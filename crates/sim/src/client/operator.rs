@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, ShardId, Time};
-use atoll_cluster::balance::NodeMode;
+use atoll_cluster::balance::{NodeMode, NodePolicy};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::operation::{self, Goal, MemberGoal, Submission};
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
@@ -127,6 +127,7 @@ impl Operator {
             0..2 if !shell.shape.reshapes => return self.create_or_drop(&catalog, ctx),
             2 => register_node(&catalog, &shell.shape),
             3 if shell.mix.balances => balance::unpin(&catalog),
+            4 if shell.mix.has_half_failures => self.change_policy(&catalog),
             // Commands leave the balancer some time.
             6.. if resizes => None,
             _ => self.operate(&catalog, ctx),
@@ -153,7 +154,14 @@ impl Operator {
         let due = self.drains.iter().filter(|(at, _)| *at <= ctx.fabric.now());
         let drains = due
             .map(|(_, id)| balance::update_node(catalog, *id, |it| it.mode = NodeMode::Draining));
-        if let Some(txn) = [fixed, settings].into_iter().chain(drains).flatten().flatten().next() {
+        // A drain may have no node to move to.
+        let draining = catalog.nodes().map(|it| it.id).filter(|id| {
+            let is_due = ctx.record.is_closing && mix.has_half_failures;
+            is_due && catalog.balance().node(*id).mode == NodeMode::Draining
+        });
+        let ended = draining.map(|id| balance::update_node(catalog, id, toggle_drain));
+        let changes = [fixed, settings].into_iter().chain(drains).chain(ended);
+        if let Some(txn) = changes.flatten().flatten().next() {
             return Some(txn);
         }
         let regions = mix.regions.next_change(catalog, ctx.fabric.now());
@@ -199,6 +207,16 @@ impl Operator {
             target => target,
         };
         balance::update_keyspace(catalog, SCRATCH, |it| it.target_shards = target).ok()?
+    }
+
+    /// Begins or cancels a drain, or sets the replicas of a keyspace.
+    fn change_policy(&mut self, catalog: &Catalog) -> Option<TxnOp> {
+        if self.rng.chance(1, 2) {
+            let nodes: Vec<NodeId> = catalog.nodes().map(|it| it.id).collect();
+            return balance::update_node(catalog, *self.rng.pick(&nodes)?, toggle_drain).ok()?;
+        }
+        let (name, replicas) = (self.rng.pick(&["default", SCRATCH])?, self.rng.range(1, 6));
+        plan::region::set_replicas(catalog, name, replicas as u32).ok()?
     }
 
     /// Submits a random operation, or cancels one.
@@ -321,6 +339,14 @@ impl Caller for Operator {
             self.start(ctx);
         }
     }
+}
+
+fn toggle_drain(node: &mut NodePolicy) {
+    node.mode = match node.mode {
+        NodeMode::Automatic => NodeMode::Draining,
+        NodeMode::Draining => NodeMode::Automatic,
+        other => other,
+    };
 }
 
 fn submit(

@@ -32,7 +32,7 @@
 //!   two shards.
 //! * `operator late`: replicas are retired only at the end of the run.
 //! * `at T [on MOMENT [after T] [within T]] FAULT for T`: a fault and how long it lasts. A moment
-//!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
+//!   is `vote`, `lead`, `announce`, `install`, `change`, `removal`, `boot` or `describe`.
 //! * `region NAME nodes N,N`, `round-trip NAME NAME T`, `clients in NAME`: where nodes and clients
 //!   are. Without the last, the clients take turns. `network jitter T` adds up to T to each message.
 //! * `policy [at T] [home NAME] [only NAME,NAME] [survive] [read-in NAME,NAME]`: the region policy
@@ -43,11 +43,10 @@
 //!   write, lock, message and event arrives within T.
 //! * `reach MARK`: at least one of the runs takes this branch.
 //!
-//! Faults: `crash WHO [losing bit\|stretch\|engine]`,
-//! `rot WHO`, `blackout`, `pause WHO`, `isolate WHO`,
-//! `mute WHO`, `deafen WHO`, `stall WHO by T`, `slow WHO by T`, `fill WHO`, `fail-sync WHO`,
-//! `transfer shard S to node N`, `part N,N`, `storm`. WHO is `node N`, `leader of shard S`, or
-//! `actor`: the node that triggered the fault. Shard 1 is the catalog's.
+//! Faults: `crash WHO [losing bit\|stretch\|engine]`, `rot WHO`, `blackout`, `pause WHO`,
+//! `isolate WHO`, `mute WHO`, `deafen WHO`, `stall WHO by T`, `hang WHO`, `slow WHO by T`,
+//! `fill WHO`, `fail-sync WHO`, `transfer shard S to node N`, `part N,N`, `storm`. WHO is `node N`,
+//! `leader of shard S`, or `actor`: the node that triggered the fault. Shard 1 is the catalog's.
 
 mod reader;
 mod regions;

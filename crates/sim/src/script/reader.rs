@@ -17,7 +17,7 @@ use crate::network::NetworkProfile;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of the trigger events.
-const MOMENTS: [(&str, Moment); 7] = [
+const MOMENTS: [(&str, Moment); 8] = [
     ("vote", Moment::Vote),
     ("lead", Moment::Lead),
     ("announce", Moment::Announce),
@@ -25,6 +25,7 @@ const MOMENTS: [(&str, Moment); 7] = [
     ("change", Moment::Change),
     ("removal", Moment::Removal),
     ("boot", Moment::Boot),
+    ("describe", Moment::Describe),
 ];
 
 pub(super) type Read<T> = Result<T, String>;
@@ -227,6 +228,7 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
             let (target, extra) = words.slowed()?;
             (FaultKind::DiskStall, Fault::DiskStall { target, extra })
         }
+        "hang" => (FaultKind::DiskHang, Fault::DiskHang { target: words.target()? }),
         "slow" => {
             let (target, extra) = words.slowed()?;
             (FaultKind::SlowLink, Fault::SlowLink { target, extra })
@@ -253,7 +255,7 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
         other => {
             return Err(format!(
                 "`{other}` is not a fault; known: crash, rot, blackout, pause, isolate, mute, \
-                 deafen, stall, slow, fill, fail-sync, transfer, part, storm, cut, lose"
+                 deafen, stall, hang, slow, fill, fail-sync, transfer, part, storm, cut, lose"
             ));
         }
     })

@@ -7,6 +7,7 @@ use atoll_cluster::RequestBody;
 use atoll_node::records::RecordsCopy;
 use atoll_storage::{Disk, Engine, Location};
 
+use super::half_failures::Lasting;
 use super::log::log_dir;
 use super::{SimNode, World, index};
 use crate::fabric::Event;
@@ -89,7 +90,24 @@ impl World {
         let now = self.fabric.now();
         self.fabric.trace.line(now, format_args!("fault until {until:?}: {:?}", planned.fault));
         let extra = until.since(now);
+        let is_clock_taken =
+            matches!(self.lasting, Some(Lasting { fault: Fault::WrongClock { .. }, .. }));
         match planned.fault {
+            Fault::Crash { target, .. }
+            | Fault::Isolate { target, .. }
+            | Fault::DiskHang { target }
+            | Fault::WrongClock { target: Some(target), .. }
+                if planned.kind == FaultKind::Lasting =>
+            {
+                let node = self.resolve(target);
+                self.begin_lasting_fault(node, planned.fault.clone());
+            }
+            Fault::WrongClock { .. } if is_clock_taken => return,
+            Fault::WrongClock { target, by_ms } => {
+                let node = target.map(|target| self.resolve(target));
+                self.set_clocks(node, by_ms);
+            }
+            Fault::DiskHang { target } => self.node(target).is_disk_hanging = true,
             Fault::Partition { side } => {
                 let (left, right): (Vec<_>, Vec<_>) =
                     self.places().into_iter().partition(|place| match place {
@@ -185,8 +203,13 @@ impl World {
                 }
             }
             Fault::SyncFails { .. } => self.nodes.iter().for_each(|node| node.disk.fail_syncs(0)),
+            Fault::DiskHang { .. } => {
+                self.nodes.iter_mut().for_each(|it| it.is_disk_hanging = false)
+            }
+            Fault::WrongClock { .. } => self.set_clocks(None, 0),
             _ => {}
         }
+        self.keep_lasting_fault();
     }
 
     pub(super) fn is_healed(&self) -> bool {
@@ -224,7 +247,7 @@ impl World {
         &mut self.nodes[index(node)]
     }
 
-    fn isolate(&mut self, target: Target, clients: Reach) {
+    pub(super) fn isolate(&mut self, target: Target, clients: Reach) {
         let node = Place::Node(self.resolve(target));
         let mut others = self.places();
         if clients == Reach::Closed {

@@ -162,7 +162,7 @@ impl World {
         checker.converged(&has)?;
         let voters = shard.members.iter().filter(|m| m.role == Role::Voter);
         let first = voters.map(|m| m.node).min().expect("a shard has voters");
-        let wall = self.nodes[index(first)].clock.wall(self.fabric.now());
+        let wall = self.nodes[index(first)].time(self.fabric.now());
         checker.expired(&has, Timestamp(wall.0.saturating_sub(EXPIRY_MS)))?;
         Ok(has)
     }

@@ -7,9 +7,11 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_base::{LaneId, LogIndex, Rng, ShardId};
 use atoll_node::LogWrite;
+use atoll_node::health::LogProgress;
 use atoll_storage::{
     Disk, Location, LogBatch, LogError, LogOptions, LogReaderHandle, LogRecord, LogWriter, MemDisk,
     Recovered, WrittenEntry,
@@ -38,6 +40,7 @@ pub(crate) struct SimLog {
     /// An entry from before the last write, so damage to it is not taken for a torn tail.
     older: Option<Location>,
     newest: Option<Location>,
+    progress: LogProgress,
 }
 
 impl SimLog {
@@ -48,8 +51,8 @@ impl SimLog {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let (writer, recovered) = LogWriter::open(disk, &log_dir(), options.clone())?;
         let reader = writer.reader();
-        let (queued, writing) = Default::default();
-        let this = Self { writer, queued, writing, older: None, newest: None };
+        let (queued, writing, progress) = Default::default();
+        let this = Self { writer, queued, writing, older: None, newest: None, progress };
         Ok((this, recovered, reader))
     }
 
@@ -65,6 +68,16 @@ impl SimLog {
     /// Writes not yet durable.
     pub(crate) fn backlog(&self) -> usize {
         self.queued.len() + self.writing.len()
+    }
+
+    pub(crate) fn progress(&self) -> LogProgress {
+        LogProgress { is_busy: self.backlog() > 0, ..self.progress }
+    }
+
+    /// Counts a write that the disk has completed or refused after this time.
+    pub(crate) fn count_write(&mut self, took: Duration) {
+        self.progress.writes += 1;
+        self.progress.last_sync = took;
     }
 
     /// Starts the next write if none is in progress; true when it did.

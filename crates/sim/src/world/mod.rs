@@ -7,16 +7,19 @@
 //!              └── schedule of faults
 //! ```
 //!
-//! A run has three phases. *Safety*: clients work under faults. *Liveness*: faults end, and every
-//! shard must serve within a bound. *Closing*: clients finish, every shard is scanned, replicas and
-//! watchers catch up, and the histories are checked.
+//! A run has up to four phases. *Safety*: clients work under faults. *Degraded*: one fault stays, and
+//! every shard that can must serve beside it. *Liveness*: all faults end, and every shard must serve
+//! within a bound. *Closing*: clients finish, every shard is scanned, replicas and watchers catch
+//! up, and the histories are checked.
 
 mod agents;
 mod catalog;
 mod emptying;
 mod final_check;
+mod half_failures;
 mod in_sync;
 mod inject;
+mod keepalives;
 pub(crate) mod large;
 mod leaderless;
 mod leaderless_observer;
@@ -53,6 +56,7 @@ use crate::shape::{Shape, lane_settings};
 use crate::shell::Shell;
 use crate::trace::Trace;
 use agents::Agents;
+use half_failures::Lasting;
 use inject::Wait;
 use node::SimNode;
 use observer::Observer;
@@ -82,6 +86,8 @@ enum CheckLevel {
 enum Phase {
     /// Faults are injected.
     Safety,
+    /// Only the lasting fault is left.
+    Degraded,
     /// Every shard must serve.
     Liveness(Liveness),
     /// Clients finish what they began.
@@ -107,6 +113,9 @@ pub(crate) struct World {
     waits: BTreeMap<usize, Wait>,
     /// The node that triggered the fault being injected.
     actor: Option<NodeId>,
+    lasting: Option<Lasting>,
+    /// Whether a node has had no way to know that its clock was ahead.
+    is_time_unknown: bool,
     /// The last liveness probe of each shard.
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
     phase: Phase,
@@ -175,6 +184,8 @@ impl World {
             agents,
             waits: BTreeMap::new(),
             actor: None,
+            lasting: None,
+            is_time_unknown: false,
             probes: BTreeMap::new(),
             phase: Phase::Safety,
             phase_ends: healed,
@@ -227,7 +238,8 @@ impl World {
             Due::Event(event) => self.dispatch(event),
         }
         while let Some((child, catalog)) = self.record.finished_splits.pop() {
-            // The keyspace was dropped after the planner read the catalog, so its commit will fail.
+            // SHARD-3 protects the child's data. The keyspace was dropped after the planner read the
+            // catalog, so the nodes may have deleted that data, and the planner's commit will fail.
             if self.observer.catalog.live_shard(child.shard).is_none() {
                 continue;
             }
@@ -327,7 +339,7 @@ impl World {
                 it.on_peer(from, packet, &mut self.fabric, &mut self.shell);
             }
             (Place::Client(client), Place::Node(to), Packet::Request { request, within }) => {
-                let wall = self.nodes[index(to)].clock.wall(self.fabric.now());
+                let wall = self.nodes[index(to)].time(self.fabric.now());
                 self.observer.leaderless.on_request(to, wall, &request);
                 let ctx = (&mut self.fabric, &mut self.shell);
                 self.nodes[index(to)].on_request(client, *request, within, ctx);
@@ -352,6 +364,9 @@ impl World {
     }
 
     pub(crate) fn boot(&mut self, i: usize) {
+        if self.is_dead(self.nodes[i].id) {
+            return;
+        }
         let booted = self.nodes[i].boot(&mut self.fabric, &mut self.observer, &self.shell);
         self.record.note(booted);
         self.observer.triggers.came(Moment::Boot, self.nodes[i].id);

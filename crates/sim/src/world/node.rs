@@ -13,11 +13,12 @@ use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
+use atoll_node::health::Monitor;
 use atoll_node::{Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
-use super::links::{ALIVE_INTERVAL, Links};
+use super::links::Links;
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
@@ -47,6 +48,7 @@ pub(crate) struct SimNode {
     pub(crate) running: Option<Running>,
     pub(crate) paused_until: Time,
     pub(crate) disk_stall: Duration,
+    pub(super) is_disk_hanging: bool,
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_damaged: bool,
@@ -64,7 +66,10 @@ pub(crate) struct SimNode {
 pub(crate) struct Running {
     lanes: Vec<SimLane>,
     pub(crate) log: SimLog,
-    links: Links,
+    /// When the write in progress was last tried.
+    write_began: Time,
+    pub(super) links: Links,
+    pub(super) monitor: Monitor,
     clients: BTreeMap<CallerId, u32>,
     disk_full: bool,
     /// Reused between turns.
@@ -96,6 +101,7 @@ impl SimNode {
             running: None,
             paused_until: Time::ZERO,
             disk_stall: Duration::ZERO,
+            is_disk_hanging: false,
             old_entry: None,
             is_damaged: false,
             lost_engine: None,
@@ -114,6 +120,9 @@ impl SimNode {
         shell: &Shell,
     ) -> Result<(), Violation> {
         assert!(self.running.is_none(), "node {} boots twice", self.id);
+        if self.waits_for_disk(Event::Boot { node: self.id, life: self.life }, fabric) {
+            return Ok(());
+        }
         self.life.0 += 1;
         // Short writes are injected only into running nodes.
         self.disk.cut_writes_short(0);
@@ -165,10 +174,15 @@ impl SimNode {
                 idle_turns: 0,
             });
         }
+        let timeout = shell.settings.0.election_timeout_min;
+        let monitor = Monitor::new(self.id, timeout, now, self.clock.wall(fabric.now()));
+        let health = monitor.health().clone();
         self.running = Some(Running {
             lanes,
             log,
+            write_began: fabric.now(),
             links: Links::new(self.id, shell.shape.all_nodes()),
+            monitor,
             clients: BTreeMap::new(),
             disk_full: false,
             output: None,
@@ -177,9 +191,7 @@ impl SimNode {
             beats: 0,
         });
         fabric.trace_line(format_args!("n{} boots, life {}", self.id, self.life.0));
-        for number in 0..shell.shape.lanes {
-            self.schedule(LaneId(number), fabric);
-        }
+        self.give_all(|| Input::Health(health.clone()), fabric);
         fabric.queue.after(Duration::ZERO, Event::Heartbeat { node: self.id, life: self.life });
         // Without an operator the catalog is empty and names no format; the others need it at once.
         let shape = &shell.shape;
@@ -218,7 +230,7 @@ impl SimNode {
     }
 
     /// When something that takes `delay` from now is done, pauses included.
-    fn done_at(&self, now: Time, delay: Duration) -> Time {
+    pub(super) fn done_at(&self, now: Time, delay: Duration) -> Time {
         now.max(self.paused_until).after(delay)
     }
 
@@ -237,7 +249,16 @@ impl SimNode {
 
     /// Gives a lane a request whose response is ignored.
     pub(super) fn request(&mut self, shard: ShardId, body: RequestBody, fabric: &mut Fabric) {
-        let (origin, id) = (CallerId(u64::MAX), fabric.now().0);
+        self.request_as((CallerId(u64::MAX), fabric.now().0, body), shard, fabric);
+    }
+
+    /// Gives a lane a request whose response only the observer sees.
+    pub(super) fn request_as(
+        &mut self,
+        (origin, id, body): (CallerId, u64, RequestBody),
+        shard: ShardId,
+        fabric: &mut Fabric,
+    ) {
         let request =
             ShardRequest { origin, id, shard, epoch: Epoch::ZERO, deadline: Time::MAX, body };
         self.give(self.lane_of(shard), Input::Requests(vec![request]), fabric);
@@ -277,7 +298,7 @@ impl SimNode {
         shell: &mut Shell,
     ) -> Result<(), Violation> {
         let now = fabric.now();
-        let (mono, wall) = (self.clock.monotonic(now), self.clock.wall(now));
+        let (mono, wall) = (self.clock.monotonic(now), self.time(now));
         let Some(running) = &mut self.running else { return Ok(()) };
         let it = &mut running.lanes[usize::from(lane.0)];
         it.turn_at = None;
@@ -386,6 +407,7 @@ impl SimNode {
         if !running.log.start() {
             return;
         }
+        running.write_began = fabric.now();
         fabric.traffic.syncs += 1;
         let (least, spread) = shell.shape.sync;
         let time = least + Duration::from_nanos(self.rng.below(spread.as_nanos() as u64));
@@ -400,12 +422,16 @@ impl SimNode {
         observer: &mut Observer,
         shell: &Shell,
     ) -> Result<Option<String>, Violation> {
-        let again = Event::LogDone { node: self.id, life: self.life };
-        if fabric.now() < self.paused_until {
-            fabric.queue.at(self.paused_until, again);
+        let (node, life, now) = (self.id, self.life, fabric.now());
+        let again = || Event::LogDone { node, life };
+        if now < self.paused_until {
+            fabric.queue.at(self.paused_until, again());
+            return Ok(None);
+        } else if self.waits_for_disk(again(), fabric) {
             return Ok(None);
         }
         let Some(running) = &mut self.running else { return Ok(None) };
+        running.log.count_write(now.since(std::mem::replace(&mut running.write_began, now)));
         match running.log.finish() {
             WriteEnd::Done(done) => {
                 let was_full = std::mem::take(&mut running.disk_full);
@@ -435,7 +461,7 @@ impl SimNode {
                     let failure = Failure::new(Code::DiskFull, text);
                     self.give_all(|| Input::DiskFull(Some(failure.clone())), fabric);
                 }
-                fabric.queue.after(FULL_RETRY, again);
+                fabric.queue.after(FULL_RETRY, again());
                 Ok(None)
             }
             WriteEnd::Failed(reason) => Ok(Some(reason)),
@@ -450,34 +476,14 @@ impl SimNode {
         fabric: &mut Fabric,
         shell: &Shell,
     ) {
+        let again = Event::Persisted { node: self.id, life: self.life, lane, request, batch };
+        if self.waits_for_disk(again, fabric) {
+            return;
+        }
         if !shell.injects(ShellBug::PersistLie) {
             self.engine.persist_to(batch);
         }
         self.give(lane, Input::Persisted { request }, fabric);
-    }
-
-    /// Sends keepalives, and reports silent peers to the lanes.
-    pub(crate) fn heartbeat(&mut self, fabric: &mut Fabric, shell: &Shell) {
-        let now = fabric.now();
-        let at = self.done_at(now, ALIVE_INTERVAL);
-        fabric.queue.at(at, Event::Heartbeat { node: self.id, life: self.life });
-        let Some(running) = self.running.as_mut().filter(|_| now >= self.paused_until) else {
-            return;
-        };
-        let (lost, due) = running.links.beat(now);
-        for node in lost {
-            self.give_all(|| Input::PeerLiveness { node, alive: false }, fabric);
-        }
-        self.send_keepalives(due, fabric);
-        self.ask_catalog(fabric, shell);
-    }
-
-    fn send_keepalives(&self, peers: Vec<NodeId>, fabric: &mut Fabric) {
-        let Some(running) = &self.running else { return };
-        for peer in peers {
-            let (life, wants_fast) = (self.life.0.into(), running.links.is_partner(peer));
-            fabric.send(self.id, peer, Packet::Alive { life, wants_fast });
-        }
     }
 
     /// SCALE-3: this node would soon notice the failure of any member of a quiesced group.
@@ -505,14 +511,10 @@ impl SimNode {
         fabric: &mut Fabric,
         shell: &mut Shell,
     ) {
-        let Some(running) = &mut self.running else { return };
-        let keepalive = match packet {
-            Packet::Alive { life, wants_fast } => Some((life, wants_fast)),
-            _ => None,
-        };
-        for &alive in running.links.on_packet(from, keepalive, fabric.now()) {
-            self.give_all(|| Input::PeerLiveness { node: from, alive }, fabric);
+        if self.running.is_none() {
+            return;
         }
+        self.on_contact((from, &packet), fabric, shell);
         let mut messages = match packet {
             Packet::Peer(messages) => messages,
             other => return self.on_catalog_packet(from, other, fabric, shell),

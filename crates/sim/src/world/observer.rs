@@ -2,7 +2,7 @@
 
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp};
 use atoll_cluster::catalog::Record;
-use atoll_cluster::{Catalog, Protocol};
+use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_node::{LogWrite, Output};
 use atoll_raft::{Body, InSyncRecord, Message};
 use atoll_replica::{PeerBody, PeerMessage};
@@ -10,6 +10,7 @@ use atoll_state_machine::{Event, EventKind};
 use atoll_storage::{LogRecord, Recovered, StartReason, StoredLogLoss};
 
 use super::leaderless_observer::LeaderlessObserver;
+use crate::check::availability::Availability;
 use crate::check::bounds::Bounds;
 use crate::check::cut::Cuts;
 use crate::check::election::Elections;
@@ -28,6 +29,7 @@ pub(crate) struct Observer {
     pub(crate) logs: Logs,
     in_sync: InSyncSets,
     placement: Placement,
+    pub(super) availability: Availability,
     pub(super) expectations: Expectations,
     pub(crate) machines: Machines,
     pub(crate) bounds: Bounds,
@@ -54,6 +56,7 @@ impl Observer {
         changes.filter(|it| it[0].revision > known).try_for_each(|it| self.follow_catalog(it))?;
         output.write.iter().try_for_each(|write| self.records(Stage::Issued, node, write))?;
         output.messages.values().flatten().try_for_each(|message| self.message(node, message))?;
+        output.answers.iter().for_each(|answer| self.availability.on_answer(answer));
         self.leaderless.on_turn(node, wall, &output.answers)
     }
 
@@ -118,6 +121,12 @@ impl Observer {
             let members = before.live_shard(shard.shard).into_iter().flat_map(|it| &it.members);
             let mut nodes = members.map(|member| member.node);
             self.leaderless_removal = nodes.find(|node| shard.role_of(*node).is_none());
+        }
+        for new in changed.iter().flatten() {
+            if let Some(node) = before.live_shard(new.shard).and_then(|old| needed_voter(old, new))
+            {
+                self.triggers.came(Moment::Describe, node);
+            }
         }
         self.placement.observe(&before, &self.catalog)
     }
@@ -200,6 +209,7 @@ impl Observer {
         require(*from == node, "forged sender", forged)?;
         match body {
             Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => {
+                self.availability.on_append(shard, (term, message.epoch));
                 self.leads(shard, term, node)?;
                 self.logs.committed(node, shard, term, *commit)?;
                 self.in_sync.check(shard, &self.logs)
@@ -240,6 +250,16 @@ impl Observer {
         self.machines.crashed(node);
         self.leaderless.crashed(node);
     }
+}
+
+/// A voter on which a change of voters depends: the new one, or else the last one that stays.
+fn needed_voter(old: &Descriptor, new: &Descriptor) -> Option<NodeId> {
+    let voters = |it: &Descriptor| -> Vec<NodeId> {
+        it.members.iter().filter(|m| m.role.votes()).map(|m| m.node).collect()
+    };
+    let (old, new) = (voters(old), voters(new));
+    let added = new.iter().find(|node| !old.contains(node));
+    added.or(new.last().filter(|_| new.len() < old.len())).copied()
 }
 
 /// The trigger event for a write of this record, if any.

@@ -17,9 +17,10 @@ use crate::history::{Call, KeyNumber};
 use crate::regions::Expected;
 
 impl World {
-    /// Ends all faults.
+    /// Ends all faults. A lasting one ends with the second call.
     pub(super) fn heal(&mut self) {
         self.fabric.trace_line(format_args!("faults stop"));
+        self.set_clocks(None, 0);
         self.fabric.network.heal();
         self.fabric.network.use_profile(crate::network::NetworkProfile::CALM);
         self.shell.heal();
@@ -28,12 +29,17 @@ impl World {
             let it = &mut self.nodes[i];
             it.paused_until = now;
             it.disk_stall = std::time::Duration::ZERO;
+            it.is_disk_hanging = false;
             it.disk.limit_capacity(u64::MAX);
             it.disk.cut_writes_short(0);
             it.disk.fail_syncs(0);
             if it.running.is_none() {
                 self.boot(i);
             }
+        }
+        if self.lasting.is_some() {
+            (self.phase, self.phase_ends) = (Phase::Degraded, self.serve_deadline());
+            return self.keep_lasting_fault();
         }
         let shards = self.shell.user_shards();
         self.phase = Phase::Liveness(Liveness::new(now, LIVENESS_BOUND, shards.iter().copied()));
@@ -90,8 +96,17 @@ impl World {
         })?;
         let now = self.fabric.now();
         self.check_expectations()?;
+        self.check_times()?;
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
+            Phase::Degraded => match self.unavailable_shard() {
+                None => {
+                    atoll_base::cov_mark!("all shards served beside a lasting fault");
+                    self.lasting = None;
+                    self.heal();
+                }
+                Some(what) => require(now < self.phase_ends, "availability", || what)?,
+            },
             Phase::Over => {}
             Phase::Liveness(mut liveness) => {
                 for shard in self.shell.user_shards() {
@@ -171,7 +186,7 @@ impl World {
         let changing =
             self.agents.pending_work().or(placement::in_progress(&self.observer.catalog));
         let lagging = changing.or_else(|| self.leaderless_laggard()).or_else(|| self.laggard());
-        lagging.or_else(|| self.unsettled_transaction())
+        lagging.or_else(|| self.unsettled_transaction()).or_else(|| self.uncorrected_shard())
     }
 
     /// Describes a replica that has an intent or a decision of an abandoned transaction.

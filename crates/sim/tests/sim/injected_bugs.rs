@@ -87,6 +87,39 @@ fn snapshots_and_chunks_that_are_sent_again_are_caught() {
     }
 }
 
+/// The faults of a run with half failures in which leaders often change.
+const HALF_FAILURES: [FaultKind; 3] = [FaultKind::Lasting, FaultKind::Crash, FaultKind::Blackout];
+
+#[test]
+fn counting_voters_that_never_answered_is_caught() {
+    is_caught_among(&HALF_FAILURES, InjectedBug::UnheardVotersCounted, &["availability"]);
+}
+
+#[test]
+fn counting_a_voter_whose_disk_hangs_is_caught() {
+    is_caught_among(&HALF_FAILURES, InjectedBug::HeartbeatsCounted, &["availability"]);
+}
+
+#[test]
+fn vote_for_a_witness_without_a_replica_is_caught() {
+    is_caught_among(&HALF_FAILURES, InjectedBug::WitnessUnprepared, &["availability"]);
+}
+
+#[test]
+fn keeping_a_cancelled_change_is_caught() {
+    is_caught_among(&HALF_FAILURES, InjectedBug::BlockedChangeKept, &["availability"]);
+}
+
+#[test]
+fn leading_with_a_hanging_disk_is_caught() {
+    is_caught_among(&HALF_FAILURES, InjectedBug::HangingLeaderStays, &["availability"]);
+}
+
+#[test]
+fn trusting_a_wrong_clock_is_caught() {
+    is_caught_among(&[FaultKind::WrongClock], InjectedBug::OwnClockTrusted, &["time"]);
+}
+
 #[test]
 fn acknowledging_before_the_sync_is_caught() {
     let checkers = ["quorum durability", "election safety", "durability"];

@@ -76,6 +76,7 @@ scripts! {
     primary_backup_members,
     primary_backup_splits,
     progress_of_primary_backup,
+    progress_while_a_disk_hangs,
     progress_while_a_node_is_cut_off,
     regions_home_cut_off,
     regions_home_leads_again,

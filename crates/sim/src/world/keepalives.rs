@@ -1,0 +1,105 @@
+//! A simulated node's keepalives, and the real health monitor that reads their vitals.
+
+use std::time::Duration;
+
+use atoll_base::{NodeId, Time, Timestamp};
+use atoll_node::Input;
+use atoll_node::health::{Observation, TimeTrust};
+use atoll_replica::Vitals;
+
+use super::links::ALIVE_INTERVAL;
+use super::node::SimNode;
+use crate::fabric::{Event, Fabric, Packet};
+use crate::shell::Shell;
+
+impl SimNode {
+    /// Sends keepalives, and reports silent peers to the lanes.
+    pub(crate) fn heartbeat(&mut self, fabric: &mut Fabric, shell: &Shell) {
+        let now = fabric.now();
+        let at = self.done_at(now, ALIVE_INTERVAL);
+        fabric.queue.at(at, Event::Heartbeat { node: self.id, life: self.life });
+        let Some(running) = self.running.as_mut().filter(|_| now >= self.paused_until) else {
+            return;
+        };
+        if running.monitor.wants_sync(self.clock.monotonic(now)) && !self.is_disk_hanging {
+            running.log.count_write(shell.shape.sync.0 + self.disk_stall);
+        }
+        let (lost, due) = running.links.beat(now);
+        lost.into_iter().for_each(|node| self.on_liveness(node, &[false], fabric));
+        self.observe_health(fabric, shell);
+        self.send_keepalives(due, fabric);
+        self.ask_catalog(fabric, shell);
+    }
+
+    pub(super) fn send_keepalives(&self, peers: Vec<NodeId>, fabric: &mut Fabric) {
+        let (Some(running), now) = (&self.running, fabric.now()) else { return };
+        let vitals = running.monitor.vitals(self.clock.monotonic(now), self.clock.wall(now));
+        for peer in peers {
+            let (life, wants_fast) = (self.life.0.into(), running.links.is_partner(peer));
+            fabric.send(self.id, peer, Packet::Alive { life, wants_fast, vitals });
+        }
+    }
+
+    /// Notes that a packet of a peer has arrived.
+    pub(super) fn on_contact(
+        &mut self,
+        (from, packet): (NodeId, &Packet),
+        fabric: &mut Fabric,
+        shell: &Shell,
+    ) {
+        let (Some(running), now) = (&mut self.running, fabric.now()) else { return };
+        let (keepalive, vitals): (_, Option<Vitals>) = match *packet {
+            Packet::Alive { life, wants_fast, vitals } => (Some((life, wants_fast)), Some(vitals)),
+            _ => (None, None),
+        };
+        let local = self.clock.monotonic(now);
+        let is_news = vitals.is_some_and(|it| running.monitor.on_vitals(local, from, it));
+        let changes = running.links.on_packet(from, keepalive, now);
+        self.on_liveness(from, changes, fabric);
+        if is_news || !changes.is_empty() {
+            self.observe_health(fabric, shell);
+        }
+    }
+
+    fn on_liveness(&mut self, node: NodeId, changes: &[bool], fabric: &mut Fabric) {
+        for &alive in changes {
+            self.running.iter_mut().for_each(|it| it.monitor.on_liveness(node, alive));
+            self.give_all(|| Input::PeerLiveness { node, alive }, fabric);
+        }
+    }
+
+    fn observe_health(&mut self, fabric: &mut Fabric, shell: &Shell) {
+        let (Some(running), now) = (&mut self.running, fabric.now()) else { return };
+        let seen = Observation {
+            wall: self.clock.wall(now),
+            log: running.log.progress(),
+            is_out_of_connections: false,
+            has_peers: shell.shape.all_nodes() > 1,
+        };
+        if running.monitor.observe(self.clock.monotonic(now), seen) {
+            let health = running.monitor.health().clone();
+            fabric.trace_line(format_args!("n{} {health:?}", self.id));
+            self.give_all(|| Input::Health(health.clone()), fabric);
+        }
+    }
+
+    /// The time by which the node dates changes.
+    pub(super) fn time(&self, now: Time) -> Timestamp {
+        let (local, wall) = (self.clock.monotonic(now), self.clock.wall(now));
+        self.running.as_ref().map_or(wall, |running| running.monitor.time().read(local, wall))
+    }
+
+    /// Whether the node runs, and has had no other clock to compare its own with.
+    pub(super) fn trusts_own_clock(&self) -> bool {
+        let trust = self.running.as_ref().map(|running| running.monitor.health().time);
+        matches!(trust, Some(TimeTrust::Unconfirmed | TimeTrust::OnlyClock))
+    }
+
+    /// Postpones an event that needs the disk while that hangs. Returns whether it did.
+    pub(super) fn waits_for_disk(&self, event: Event, fabric: &mut Fabric) -> bool {
+        if self.is_disk_hanging {
+            fabric.queue.after(Duration::from_millis(50), event);
+        }
+        self.is_disk_hanging
+    }
+}
