@@ -2,19 +2,19 @@
 //! ports must fail, or an isolated node would still forward its clients' requests.
 
 use std::collections::BTreeSet;
-use std::sync::OnceLock;
 
 use atoll_base::NodeId;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 /// Empty outside of `atoll dev`.
 #[derive(Default, Debug)]
-pub(crate) struct Isolation(OnceLock<watch::Receiver<BTreeSet<NodeId>>>);
+pub(crate) struct Isolation(SetOnce<watch::Receiver<BTreeSet<NodeId>>>);
 
 impl Isolation {
     /// Follows the set of isolated nodes from now on.
     pub(crate) fn follow(&self, isolated: watch::Receiver<BTreeSet<NodeId>>) {
-        self.0.get_or_init(|| isolated);
+        // An instance is told only once.
+        let _ = self.0.set(isolated);
     }
 
     /// Whether these two nodes must not reach each other.
@@ -24,12 +24,11 @@ impl Isolation {
 
     /// Waits until they must not. Cancel safe: yes.
     pub(crate) async fn separated(&self, nodes: [NodeId; 2]) {
-        if let Some(mut isolated) = self.0.get().cloned()
-            && isolated.wait_for(|isolated| separates(isolated, nodes)).await.is_ok()
-        {
-            return;
+        // The first sessions open while the node starts, before it follows the set.
+        let mut isolated = self.0.wait().await.clone();
+        if isolated.wait_for(|isolated| separates(isolated, nodes)).await.is_err() {
+            std::future::pending().await
         }
-        std::future::pending().await
     }
 }
 
