@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Epoch, InSyncRecord, NodeId, ShardId, Term};
 use atoll_cluster::balance::has_silent_nodes;
-use atoll_cluster::operation::{Goal, Operation};
 use atoll_cluster::{CallerId, Catalog, ReplicaStatus, ShardResponse};
 use atoll_raft::quorum::majority;
 use atoll_raft::{Membership, RaftCore, Role};
@@ -84,10 +83,7 @@ impl Group<'_> {
     }
 }
 
-/// Whether a leader waits for silent nodes to make a change that nobody wants any more.
+/// Whether a leader waits for silent nodes to make a change that no move asks for.
 pub(crate) fn is_blocked(status: &ReplicaStatus, catalog: &Catalog) -> bool {
-    let wants = |it: &Operation| matches!(it.goal, Goal::Members(_, only, _) if only.is_none_or(|id| id == status.shard));
-    has_silent_nodes(&status.waits_for)
-        && catalog.balance().move_of(status.shard).is_none()
-        && !catalog.balance().running().any(wants)
+    has_silent_nodes(&status.waits_for) && catalog.balance().move_of(status.shard).is_none()
 }

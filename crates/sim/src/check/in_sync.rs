@@ -36,8 +36,19 @@ impl InSyncSets {
         }
         let is_takeover = record.term > old.term;
         let stays = |node: &NodeId| old.nodes.contains(node) && record.nodes.contains(node);
+        // The balancer takes a lost node out of a set that has its minimum. The shard then has no
+        // primary, and refuses requests until a replacement is in sync.
+        let is_eviction = record.primary.is_none() && record.nodes.len() + 1 == old.nodes.len();
+        if is_takeover
+            && is_eviction
+            && record.nodes.iter().all(stays)
+            && old.primary.as_ref().is_some_and(stays)
+        {
+            *old = record;
+            return Ok(());
+        }
         let is_valid = (is_takeover || (record.term, record.primary) == (old.term, old.primary))
-            && record.nodes.len() >= record.min_in_sync as usize;
+            && record.nodes.len() >= old.nodes.len().min(record.min_in_sync as usize);
         let Some(primary) = record.primary.filter(|node| is_valid && stays(node)) else {
             return Err(violation(format!("shard {shard}: {record:?} follows {old:?}")));
         };

@@ -57,9 +57,11 @@ impl Placement {
         for d in catalog.changed_descriptors(before).filter(|d| !d.dropped) {
             let is_removal = step.is_some_and(|it| match it.goal {
                 Goal::Members(_, only, MemberGoal::Remove) => only.is_none_or(|id| id == d.shard),
-                // The node first loses the replicas that the balancer has given it.
-                Goal::Members(node, _, MemberGoal::Add(Role::Learner | Role::Witness)) => {
-                    d.role_of(node).is_none()
+                // A future witness or learner first loses the replicas that the balancer has given it.
+                // A cancelled addition takes its voter back, also after the removal of another.
+                Goal::Members(node, _, MemberGoal::Add(_)) => {
+                    let was_member = before.live_shard(d.shard).and_then(|it| it.role_of(node));
+                    was_member.is_some() && d.role_of(node).is_none()
                 }
                 _ => false,
             });
@@ -77,8 +79,9 @@ impl Placement {
             *min = votes.min(*min);
         }
         let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
-        // A merge that a command asks for does not wait for other copies.
-        let moves = catalog.balance().moves().filter(|(_, it)| it.reason != MoveReason::Merge);
+        // A command does not wait for other copies, to merge shards or to empty a future witness.
+        let is_commanded = |reason| matches!(reason, MoveReason::Merge | MoveReason::Rollback);
+        let moves = catalog.balance().moves().filter(|(_, it)| !is_commanded(it.reason));
         for (shard, node) in moves.filter_map(|(shard, it)| Some((shard, it.to?))) {
             let role = catalog.live_shard(shard).and_then(|d| d.role_of(node));
             let copies = copies.entry(node).or_default();

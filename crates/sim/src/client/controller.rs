@@ -76,6 +76,8 @@ pub(crate) struct Controller {
     planner: Planner,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
+    /// The calls of replaced planners that are still in flight.
+    abandoned_calls: usize,
     /// Calls that wait for a slot.
     queued: VecDeque<(Job, RetryingCall)>,
     retires: VecDeque<Request>,
@@ -94,6 +96,7 @@ impl Controller {
             planner: Planner::default(),
             tasks: BTreeMap::new(),
             last_task: 0,
+            abandoned_calls: 0,
             queued: VecDeque::new(),
             retires: VecDeque::new(),
             next_read: Time::ZERO,
@@ -181,7 +184,8 @@ impl Controller {
             }
         }
         // The next round sees a catalog that was read after the last action.
-        if self.tasks.values().all(|task| matches!(task.work, Work::Operate(..))) {
+        let is_idle = self.tasks.values().all(|task| matches!(task.work, Work::Operate(..)));
+        if is_idle && self.abandoned_calls == 0 {
             self.next_round.get_or_insert(now);
         }
     }
@@ -239,7 +243,10 @@ impl Controller {
         response: Response,
         ctx: &mut ClientContext<'_>,
     ) {
-        let Some(task) = self.tasks.get_mut(&id) else { return };
+        let Some(task) = self.tasks.get_mut(&id) else {
+            self.abandoned_calls -= 1;
+            return;
+        };
         task.open_calls -= 1;
         match (&mut task.work, request, response) {
             (Work::Round(_, lanes), _, Ok(ResponseBody::Scrub(ScrubResponse::Usage(lane)))) => {
@@ -368,7 +375,11 @@ impl Controller {
         if is_replaced {
             cov_mark!("the planners were replaced");
             ctx.fabric.trace_line(format_args!("the planners are replaced"));
-            (self.planner, self.tasks, self.queued) = Default::default();
+            // As after an election, what the old planners have sent precedes the next round.
+            let unsent = self.queued.iter().filter(|(job, _)| matches!(job, Job::Task(..))).count();
+            self.abandoned_calls +=
+                self.tasks.values().map(|it| it.open_calls).sum::<usize>() - unsent;
+            (self.planner, self.tasks, self.queued, self.next_round) = Default::default();
         }
     }
 }

@@ -117,6 +117,10 @@ impl Operator {
         self.is_done = !ctx.record.is_closing || ctx.record.is_balanced;
         let txn = match self.rng.below(if shell.shape.reshapes { 60 } else { 12 }) {
             _ if ctx.record.is_closing => None,
+            _ if ctx.record.is_degraded => catalog
+                .balance()
+                .running()
+                .find_map(|it| operation::cancel(&catalog, it.id).ok()?),
             30.. if resizes => self.change_target(&catalog),
             _ if self.listed.is_some() && (resizes || !shell.shape.reshapes) => {
                 self.next_listed(&catalog, ctx)

@@ -211,7 +211,9 @@ impl<J> RequestSlots<J> {
                 let is_read =
                     matches!(retrying.body, RequestBody::Get { .. } | RequestBody::Range { .. });
                 let place = Place::Client(self.number);
-                if !is_read || ctx.fabric.network.distances().region(place).is_none() {
+                let is_near_read =
+                    is_read && ctx.fabric.network.distances().region(place).is_some();
+                if !is_near_read && retrying.node.is_none() {
                     self.leaders.insert(retrying.shard, node);
                 }
                 return match answer.body {

@@ -76,7 +76,9 @@ impl World {
         let has_catalog = checker.must_serve(&group(ShardId::SYSTEM));
         let strict = catalog.descriptors().filter(|d| !d.dropped);
         let strict = strict.filter(|d| d.protocol != Protocol::Leaderless);
-        let due = strict.filter(|d| has_catalog || d.protocol == Protocol::Raft);
+        // Only the catalog replaces a primary, or opens a shard that a merge has closed.
+        let due =
+            strict.filter(|d| has_catalog || d.protocol == Protocol::Raft && d.merge.is_none());
         let due: Vec<_> =
             due.map(|d| d.shard).filter(|it| checker.must_serve(&group(*it))).collect();
         let statuses = healthy().flat_map(SimNode::lanes).flat_map(|lane| lane.statuses());

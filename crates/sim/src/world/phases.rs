@@ -37,6 +37,7 @@ impl World {
                 self.boot(i);
             }
         }
+        self.record.is_degraded = self.lasting.is_some();
         if self.lasting.is_some() {
             (self.phase, self.phase_ends) = (Phase::Degraded, self.serve_deadline());
             return self.keep_lasting_fault();

@@ -36,7 +36,8 @@ impl Model {
 
     fn respond(&mut self, (shard, node, query): Request) -> Response {
         let d = self.catalog.live_shard(shard).unwrap();
-        let is_settled = voters(d).all(|node| self.has_data(node, shard));
+        let is_settled =
+            self.waiting_for.is_empty() && voters(d).all(|node| self.has_data(node, shard));
         let node = node.unwrap_or_default();
         Ok(match query {
             _ if self.down.contains(&node.0) => {
