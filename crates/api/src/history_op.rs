@@ -10,6 +10,9 @@ pub(crate) const LIMIT: u8 = 83;
 const NOTE_HOLDS: u8 = 84;
 pub(crate) const MOVE_CHANGES: u8 = 85;
 pub(crate) const CORRECT_TIME: u8 = 89;
+const USE_FORMAT_5_RULES: u8 = 90;
+const SET_UNDO_WINDOW: u8 = 91;
+pub(crate) const COMPACT_FOR_ETCD: u8 = 92;
 
 /// How much history each shard of a keyspace keeps. The oldest history goes as soon as one of the
 /// limits is exceeded. Without any limit, history stays until it is compacted.
@@ -28,8 +31,7 @@ impl HistoryLimits {
     /// Appends the limits' bytes.
     #[doc(hidden)]
     pub fn encode(self, w: &mut Writer) -> &mut Writer {
-        let age_ms = self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        [self.revisions, self.bytes, age_ms]
+        [self.revisions, self.bytes, self.age.map(millis)]
             .into_iter()
             .fold(w, |w, it| w.optional(it, Writer::varint))
     }
@@ -64,6 +66,15 @@ pub struct ShardHistory {
     pub bytes: u64,
     /// Whether versions below the oldest revision are yet to be deleted.
     pub is_collecting: bool,
+    /// For how long the shard keeps history beyond the limits, so that a large mistake can be undone.
+    pub undo_window: Duration,
+    /// Whether no undo window was set for the shard.
+    pub is_undo_window_default: bool,
+    /// The earliest time that can be read or rewound to, in milliseconds since 1970; `None` if it is
+    /// the shard's beginning.
+    pub earliest_ms: Option<u64>,
+    /// Whether writes have pushed out history within the undo window, or the age of the limits.
+    pub is_shortened: bool,
 }
 
 /// A command on the history of a shard.
@@ -84,6 +95,14 @@ pub enum HistoryOp {
     /// Dates some more of the changes that lie after the entry's stamp back to it, and with the last
     /// of them the shard's time. Proposed by the leader. Since format 5.
     CorrectTime,
+    /// From here on, spans of history note how the shard's size changes. Proposed by the leader.
+    /// Since format 5.
+    UseFormat5Rules,
+    /// Sets the undo window; `None` returns to the default. Since format 5.
+    SetUndoWindow(Option<Duration>),
+    /// Compacts as [`Op::Compact`](crate::Op::Compact) does. If an age or an undo window was set for
+    /// the shard, it only hides that history from etcd's clients. Since format 5.
+    CompactForEtcd(Revision),
 }
 
 impl HistoryOp {
@@ -93,6 +112,9 @@ impl HistoryOp {
             Self::NoteHolds(_) => NOTE_HOLDS,
             Self::MoveChanges { .. } => MOVE_CHANGES,
             Self::CorrectTime => CORRECT_TIME,
+            Self::UseFormat5Rules => USE_FORMAT_5_RULES,
+            Self::SetUndoWindow(_) => SET_UNDO_WINDOW,
+            Self::CompactForEtcd(_) => COMPACT_FOR_ETCD,
         }
     }
 
@@ -101,7 +123,9 @@ impl HistoryOp {
             Self::Limit(limits) => w.optional(*limits, |w, limits| limits.encode(w)),
             Self::NoteHolds(has_holds) => w.u8(u8::from(*has_holds)),
             Self::MoveChanges { key, epoch } => w.bytes(key).varint(epoch.0),
-            Self::CorrectTime => w,
+            Self::CorrectTime | Self::UseFormat5Rules => w,
+            Self::SetUndoWindow(window) => w.optional(window.map(millis), Writer::varint),
+            Self::CompactForEtcd(revision) => w.varint(revision.0),
         };
     }
 
@@ -110,7 +134,16 @@ impl HistoryOp {
             LIMIT => Self::Limit(r.optional("limits", |r, _| HistoryLimits::decode(r))?),
             NOTE_HOLDS => Self::NoteHolds(r.bool("holds")?),
             CORRECT_TIME => Self::CorrectTime,
+            USE_FORMAT_5_RULES => Self::UseFormat5Rules,
+            SET_UNDO_WINDOW => Self::SetUndoWindow(
+                r.optional("window", Reader::varint)?.map(Duration::from_millis),
+            ),
+            COMPACT_FOR_ETCD => Self::CompactForEtcd(Revision(r.varint("compact revision")?)),
             _ => Self::MoveChanges { key: r.bytes("key")?, epoch: Epoch(r.varint("epoch")?) },
         })
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

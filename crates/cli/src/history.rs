@@ -1,6 +1,6 @@
 //! `atoll keyspace history` and `atoll compact`.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_client::{HistoryLimits, ShardHistory, ShardId};
 use atoll_text::quantity;
@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::cluster_status::size;
 use crate::connect::{ConnectArgs, DataArgs};
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, print_line, print_lines, table};
+use crate::expiry::show;
+use crate::output::{Format, note, print_line, print_lines, table};
 
 #[derive(Args)]
 pub(crate) struct HistoryArgs {
@@ -27,10 +28,13 @@ pub(crate) struct HistoryArgs {
     /// Keep this many revisions per shard
     #[arg(long, value_name = "N", conflicts_with_all = OTHERS)]
     revisions: Option<u64>,
+    /// Keep more than the limits for this long, so that a large mistake can be undone; 0s for never
+    #[arg(long, value_name = "TIME", value_parser = quantity::duration, conflicts_with = "default")]
+    undo_window: Option<Duration>,
     /// Keep all history until it is compacted, as etcd does
     #[arg(long, group = "limits")]
     unlimited: bool,
-    /// Return to the limits that the keyspace had at first
+    /// Return to the limits and the undo window that the keyspace had at first
     #[arg(long, group = "limits")]
     default: bool,
 }
@@ -51,8 +55,15 @@ pub struct CompactArgs {
 impl HistoryArgs {
     pub(crate) async fn run(&self) -> Result<(), Problem> {
         let keyspace = self.connect.client().await?.keyspace(&self.name);
+        let has_own_window = |(_, it): &(ShardId, ShardHistory)| !it.is_undo_window_default;
         let mut limits = HistoryLimits::default();
         (limits.age, limits.bytes, limits.revisions) = (self.keep, self.max_bytes, self.revisions);
+        // A new window comes first, so that new limits delete nothing that it keeps.
+        if self.undo_window.is_some()
+            || self.default && keyspace.history().await?.iter().any(has_own_window)
+        {
+            keyspace.set_undo_window(self.undo_window).await?;
+        }
         if self.default || self.unlimited || limits != HistoryLimits::default() {
             keyspace.limit_history((!self.default).then_some(limits)).await?;
         }
@@ -60,7 +71,15 @@ impl HistoryArgs {
         if self.connect.output == Format::Json {
             return print_lines(shards.iter().map(history_json));
         }
-        let mut rows = table(["shard", "oldest revision", "revision", "size", "limits"]);
+        let mut rows = table([
+            "shard",
+            "oldest revision",
+            "revision",
+            "size",
+            "limits",
+            "undo window",
+            "earliest time",
+        ]);
         for (shard, history) in &shards {
             rows.add_row([
                 shard.to_string(),
@@ -68,9 +87,28 @@ impl HistoryArgs {
                 history.revision.to_string(),
                 size(history.bytes),
                 limits_text(history),
+                if history.undo_window.is_zero() {
+                    "none".to_owned()
+                } else {
+                    age_text(history.undo_window)
+                },
+                history.earliest_ms.map_or_else(|| "the beginning".to_owned(), time_text),
             ]);
         }
-        print_line(rows)
+        print_line(rows)?;
+        if let Some(earliest) = shards.iter().filter_map(|(_, it)| it.earliest_ms).max() {
+            let is_shortened = shards.iter().any(|(_, it)| it.is_shortened);
+            let why = if is_shortened {
+                ", because steady writes have pushed earlier history out"
+            } else {
+                ""
+            };
+            note!(
+                "the earliest time to which all keys can be rewound is {}{why}",
+                time_text(earliest)
+            );
+        }
+        Ok(())
     }
 }
 
@@ -85,6 +123,10 @@ impl CompactArgs {
     }
 }
 
+fn time_text(millis: u64) -> String {
+    show(UNIX_EPOCH + Duration::from_millis(millis))
+}
+
 fn history_json((shard, history): &(ShardId, ShardHistory)) -> Value {
     json!({
         "shard": shard.0,
@@ -95,6 +137,9 @@ fn history_json((shard, history): &(ShardId, ShardHistory)) -> Value {
         "max_bytes": history.limits.bytes,
         "max_revisions": history.limits.revisions,
         "is_default": history.is_default,
+        "undo_window_seconds": history.undo_window.as_secs_f64(),
+        "earliest_time": history.earliest_ms.map(time_text),
+        "is_shortened": history.is_shortened,
     })
 }
 

@@ -530,7 +530,7 @@ pub struct ReplicaStatus {
     pub shape_epoch: Epoch,
     /// The shard's revision.
     pub revision: Revision,
-    /// The oldest revision that can be read.
+    /// The oldest revision that all clients can read. The shard may keep more for an undo.
     pub compacted: Revision,
     /// The current membership.
     pub members: Vec<Member>,

@@ -86,6 +86,8 @@ pub struct Maintenance {
     pub history_revisions: u64,
     /// Bytes of history kept per shard, unless its keyspace has a limit of its own.
     pub history_bytes: Option<u64>,
+    /// For how long shards with these limits keep more, so that a large mistake can be undone.
+    pub undo_window: Duration,
     /// How long one request of a snapshot reader protects history from compaction.
     pub history_hold: Duration,
 }
@@ -122,6 +124,9 @@ impl Default for Limits {
     }
 }
 
+/// The default of [`Maintenance::history_bytes`].
+pub(crate) const HISTORY_BYTES: u64 = 64 << 20;
+
 impl Default for Maintenance {
     fn default() -> Self {
         Self {
@@ -129,7 +134,8 @@ impl Default for Maintenance {
             persist_interval: Duration::from_secs(10),
             log_keep_entries: 10_000,
             history_revisions: 100_000,
-            history_bytes: Some(64 << 20),
+            history_bytes: Some(HISTORY_BYTES),
+            undo_window: Duration::from_hours(1),
             history_hold: HISTORY_KEPT_FOR,
         }
     }

@@ -1,6 +1,6 @@
 //! State shared by a lane's replicas during one turn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +59,8 @@ pub(crate) struct TurnContext {
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     pub(crate) health: Health,
+    /// The shards whose leaders need the size of their keys.
+    pub(crate) sizes_wanted: BTreeSet<ShardId>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
     pub(crate) format: ClusterFormat,
     /// See `Input::CatalogSummary`.
@@ -107,6 +109,7 @@ impl TurnContext {
             bytes_read: 0,
             peers: BTreeMap::new(),
             health: Health::default(),
+            sizes_wanted: BTreeSet::new(),
             format: ClusterFormat::V1,
             catalog_format: ClusterFormat::V1,
             jobs_keyspace: None,

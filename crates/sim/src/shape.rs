@@ -294,6 +294,7 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         log_keep_entries: *rng.pick(&[0, 5, 50, 1_000]).expect("not empty"),
         history_bytes: Some(1 << 20),
         history_revisions: *rng.pick(&[50, 500, 100_000]).expect("not empty"),
+        undo_window: Duration::from_secs(seed % 3),
         history_hold: Duration::from_millis(500),
     };
     (raft, limits, maintenance)

@@ -9,6 +9,7 @@ const VERSION: u8 = 1;
 const VERSION_FORMAT_3: u8 = 2;
 /// Likewise with [`FormatRules::Format4`].
 const VERSION_FORMAT_4: u8 = 3;
+const VERSION_FORMAT_5: u8 = 4;
 
 /// The cluster format by whose rules a shard applies commands and stores its changes. Only a
 /// log entry changes it, so replicas of different builds agree.
@@ -19,6 +20,8 @@ pub(crate) enum FormatRules {
     Format3,
     /// Adds the budgets of commands and entries (`kv::budget`).
     Format4,
+    /// Adds the changes of size to the spans of history (`kv::undo_window`).
+    Format5,
 }
 
 /// Monotonic counters, and the number of stored fencing tokens.
@@ -45,6 +48,7 @@ impl Counters {
             FormatRules::Format2 => VERSION,
             FormatRules::Format3 => VERSION_FORMAT_3,
             FormatRules::Format4 => VERSION_FORMAT_4,
+            FormatRules::Format5 => VERSION_FORMAT_5,
         });
         w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
@@ -56,6 +60,7 @@ impl Counters {
             VERSION => FormatRules::Format2,
             VERSION_FORMAT_3 => FormatRules::Format3,
             VERSION_FORMAT_4 => FormatRules::Format4,
+            VERSION_FORMAT_5 => FormatRules::Format5,
             other => return Err(unknown("counters version", other)),
         };
         let counters = Self {

@@ -27,7 +27,7 @@ impl<'a> ApplyBatch<'a> {
         let kv = &mut self.kv;
         let clock = match kv.counters.rules {
             FormatRules::Format2 => kv.state.clock,
-            FormatRules::Format3 | FormatRules::Format4 => kv.stamp,
+            FormatRules::Format3 | FormatRules::Format4 | FormatRules::Format5 => kv.stamp,
         };
         let step = Step {
             scope: &kv.scope,
@@ -378,7 +378,10 @@ impl StateMachine {
     #[must_use]
     pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {
         let (rules, op) = match format {
-            _ if format >= ClusterFormat::V4 => (FormatRules::Format4, Op::UseFormat4Rules),
+            _ if format >= ClusterFormat::V5 => {
+                (FormatRules::Format5, Op::History(atoll_api::HistoryOp::UseFormat5Rules))
+            }
+            ClusterFormat::V4 => (FormatRules::Format4, Op::UseFormat4Rules),
             // The catalog has no streams, leases or locks, which the rules of format 3 concern.
             ClusterFormat::V3 if self.shard() != ShardId::SYSTEM => {
                 (FormatRules::Format3, Op::UpgradeRules)

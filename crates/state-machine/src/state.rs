@@ -4,11 +4,13 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
+use crate::kv::SizeChange;
+
 const VERSION: u8 = 1;
 /// With the open span of history, by the rules of format 4.
 const VERSION_WITH_SPAN: u8 = 2;
-/// After a correction of the shard's time. Since format 5.
-const VERSION_WITH_DOUBT: u8 = 3;
+/// With the span's change of size, or after a correction of the shard's time. Since format 5.
+const VERSION_FORMAT_5: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
@@ -28,6 +30,7 @@ pub(crate) struct State {
     /// The bytes of the newest span of history (`kv::retention`), and the stamp of its last change.
     pub(crate) open_bytes: u64,
     pub(crate) changed_at: Timestamp,
+    pub(crate) open_size: SizeChange,
     /// The latest commit time that was ahead of `clock` (`kv::past`).
     pub(crate) commit_clock: Timestamp,
     /// The shard can't be read as of an earlier time.
@@ -51,6 +54,7 @@ impl Default for State {
             commit_clock: Timestamp(0),
             earliest: Timestamp(0),
             doubt: None,
+            open_size: SizeChange::default(),
         }
     }
 }
@@ -74,12 +78,13 @@ impl State {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(32);
-        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || self.doubt.is_some();
+        let is_format_5 = self.doubt.is_some() || self.open_size != SizeChange::default();
+        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || is_format_5;
         let has_span = has_times || (self.open_bytes, self.changed_at.0) != (0, 0);
-        let version = match self.doubt {
-            Some(_) => VERSION_WITH_DOUBT,
-            None if has_span => VERSION_WITH_SPAN,
-            None => VERSION,
+        let version = match has_span {
+            _ if is_format_5 => VERSION_FORMAT_5,
+            true => VERSION_WITH_SPAN,
+            false => VERSION,
         };
         w.u8(version).varint(self.applied.0).varint(self.term.0).varint(self.revision.0);
         w.varint(self.compacted.0).varint(self.collected.0.0);
@@ -90,8 +95,9 @@ impl State {
         if has_times {
             w.varint(self.commit_clock.0).varint(self.earliest.0);
         }
-        if let Some((from, until)) = self.doubt {
-            w.varint(from.0).varint(until.0);
+        if is_format_5 {
+            self.open_size.encode(&mut w);
+            w.optional(self.doubt, |w, (from, until)| w.varint(from.0).varint(until.0));
         }
         w.finish()
     }
@@ -101,7 +107,7 @@ impl State {
         let version = r.u8("state version")?;
         let has_span = match version {
             VERSION => false,
-            VERSION_WITH_SPAN | VERSION_WITH_DOUBT => true,
+            VERSION_WITH_SPAN | VERSION_FORMAT_5 => true,
             other => return Err(unknown("state version", other)),
         };
         let mut state = Self {
@@ -120,9 +126,11 @@ impl State {
             state.commit_clock = Timestamp(r.varint("commit clock")?);
             state.earliest = Timestamp(r.varint("earliest time")?);
         }
-        if version == VERSION_WITH_DOUBT {
-            let from = Timestamp(r.varint("start of the doubt")?);
-            state.doubt = Some((from, Timestamp(r.varint("end of the doubt")?)));
+        if version == VERSION_FORMAT_5 {
+            state.open_size = SizeChange::decode(&mut r)?;
+            let period =
+                |r: &mut Reader, what| Ok((Timestamp(r.varint(what)?), Timestamp(r.varint(what)?)));
+            state.doubt = r.optional("period in doubt", period)?;
         }
         r.finish("state")?;
         Ok(state)
@@ -136,7 +144,7 @@ mod tests {
     #[test]
     fn corrected_state_has_golden_bytes() {
         let state = State { doubt: Some((Timestamp(5), Timestamp(6))), ..State::default() };
-        assert_eq!(state.encode(), [3, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 5, 6]);
+        assert_eq!(state.encode(), [3, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 5, 6]);
         assert_eq!(State::decode(state.encode().into()), Ok(state));
     }
 

@@ -81,24 +81,7 @@ impl Op {
             Self::UseFormat4Rules => {
                 Description::by_leader("upgrades by a leader", ClusterFormat::V4, LEADER_EXPIRES)
             }
-            Self::History(HistoryOp::Limit(_)) => Description {
-                feature: since(ClusterFormat::V4, "limits of history"),
-                space: Space::Frees,
-                ..Description::new("history", Target::Shard)
-            },
-            Self::History(HistoryOp::NoteHolds(_)) => Description::by_leader(
-                "history",
-                ClusterFormat::V4,
-                Proposer::Leader("notes holds"),
-            ),
-            Self::History(HistoryOp::MoveChanges { .. }) => {
-                Description::by_leader("splits", ClusterFormat::V4, LEADER_RESHAPES)
-            }
-            Self::History(HistoryOp::CorrectTime) => Description::by_leader(
-                "corrections of time",
-                ClusterFormat::V5,
-                Proposer::Leader("corrects its time"),
-            ),
+            Self::History(op) => op.describe(),
             Self::Marks(_) => Description {
                 feature: since(ClusterFormat::V4, "sweeps of fencing marks"),
                 space: Space::Frees,
@@ -431,6 +414,40 @@ fn only_deletes(txn: &TxnOp) -> bool {
 fn ack_count(txn: &TxnOp) -> usize {
     let is_ack = |step: &TxnStep| matches!(step, TxnStep::Stream(StreamStep::Ack(_)));
     if txn.otherwise.is_empty() && txn.then.iter().all(is_ack) { txn.then.len() } else { 0 }
+}
+
+impl HistoryOp {
+    fn describe(&self) -> Description<'_> {
+        let frees = |format, feature| Description {
+            feature: since(format, feature),
+            space: Space::Frees,
+            ..Description::new("history", Target::Shard)
+        };
+        match self {
+            Self::Limit(_) => frees(ClusterFormat::V4, "limits of history"),
+            Self::SetUndoWindow(_) => frees(ClusterFormat::V5, "undo windows"),
+            Self::CompactForEtcd(_) => Description {
+                right: Right::Write,
+                ..frees(ClusterFormat::V5, "compactions that keep history")
+            },
+            Self::NoteHolds(_) => Description::by_leader(
+                "history",
+                ClusterFormat::V4,
+                Proposer::Leader("notes holds"),
+            ),
+            Self::MoveChanges { .. } => {
+                Description::by_leader("splits", ClusterFormat::V4, LEADER_RESHAPES)
+            }
+            Self::CorrectTime => Description::by_leader(
+                "corrections of time",
+                ClusterFormat::V5,
+                Proposer::Leader("corrects its time"),
+            ),
+            Self::UseFormat5Rules => {
+                Description::by_leader("upgrades by a leader", ClusterFormat::V5, LEADER_EXPIRES)
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -42,11 +42,25 @@ impl Keyspace {
     /// leaderless keyspace.
     pub async fn limit_history(&self, limits: Option<HistoryLimits>) -> Result<(), Failure> {
         limits.map_or(Ok(()), check_limits)?;
-        let set = async |shard| {
-            let op = Op::History(HistoryOp::Limit(limits));
+        self.apply_to_each_shard(HistoryOp::Limit(limits)).await
+    }
+
+    /// Sets for how long each shard keeps history beyond its limits, so that one mistake of any size
+    /// can be undone. `None` returns to the default: an hour, or no window if limits were set. Needs
+    /// cluster format 5 and, with access control, role `root`.
+    ///
+    /// # Errors
+    /// As [`Keyspace::limit_history`].
+    pub async fn set_undo_window(&self, window: Option<Duration>) -> Result<(), Failure> {
+        self.apply_to_each_shard(HistoryOp::SetUndoWindow(window)).await
+    }
+
+    async fn apply_to_each_shard(&self, op: HistoryOp) -> Result<(), Failure> {
+        let apply = async |shard| {
+            let op = Op::History(op.clone());
             self.inner().command(Where::Shard(shard), op, self.deadline()).await.map(drop)
         };
-        self.on_each_shard(set).await.map(drop)
+        self.on_each_shard(apply).await.map(drop)
     }
 
     /// Refuses `feature` in a leaderless keyspace, and before cluster format 4.

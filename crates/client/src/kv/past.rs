@@ -9,15 +9,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{DatedVersion, KeyRange, KeyValue};
-use atoll_base::{Code, Failure, KeyspaceId, Revision, Timestamp};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
+use atoll_cluster::catalog::{Record, RecordKey};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
 use time::UtcDateTime;
 use tokio::time::Instant;
 
 use super::cut::send;
 use super::fan_out::fan_out;
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, is_internal};
 use super::snapshot::{Snapshot, SnapshotPart};
 use crate::client::Client;
 use crate::rpc::backoff::Backoff;
@@ -51,7 +52,8 @@ impl Client {
     ///
     /// # Errors
     /// `Compacted` for a time before the retained history; the message names the earliest one that
-    /// works. `InvalidArgument` for a time in the future, `Unsupported` for a leaderless keyspace;
+    /// works. `PreconditionFailed` for a time before a keyspace existed, `InvalidArgument` for a time in the
+    /// future, `Unsupported` for a leaderless keyspace;
     /// as [`Client::snapshot`].
     ///
     /// # Examples
@@ -94,6 +96,9 @@ impl Client {
             let failure =
                 match self.ask_as_of(&names, keys, Timestamp(millis(time)), deadline).await {
                     Ok(Round { parts, now }) if before.as_ref() == Some(&parts) => {
+                        for name in &names {
+                            self.check_existed(name, &parts, time).await?;
+                        }
                         return Ok((self.hold(parts), from_millis(now.0.saturating_sub(1))));
                     }
                     Ok(round) => match before.replace(round.parts) {
@@ -109,6 +114,47 @@ impl Client {
                 };
             backoff.pause(self.inner(), failure, deadline).await?;
         }
+    }
+
+    /// Refuses a time before the keyspace was created, at which its shards look empty. An earlier
+    /// keyspace of its name may have had data then.
+    async fn check_existed(
+        &self,
+        name: &str,
+        parts: &[(KeyspaceId, SnapshotPart)],
+        time: SystemTime,
+    ) -> Result<(), Failure> {
+        let mut own = parts.iter().filter(|(_, part)| part.keyspace == name);
+        let Some(&(id, _)) = own.clone().next() else { return Ok(()) };
+        if is_internal(name) || own.any(|(_, part)| part.revision > Revision(1)) {
+            return Ok(());
+        }
+        let (key, deadline) =
+            (RecordKey::Keyspace(name.to_owned()).to_bytes(), self.default_deadline());
+        let (catalog, keys) = (["system".to_owned()].into(), Keys::one(key.clone()));
+        let why = match self.ask_as_of(&catalog, &keys, Timestamp(millis(time)), deadline).await {
+            Ok(round) => {
+                let (at, consistency) =
+                    (round.parts.first().map(|(_, part)| part.revision), Consistency::Linearizable);
+                let body = RequestBody::Get { key, at, consistency };
+                let (_, found) =
+                    self.inner().read(Where::Shard(ShardId::SYSTEM), body, deadline).await?;
+                if let ResponseBody::Get { kv: Some(kv), .. } = found
+                    && let Ok(Some(Record::Keyspace(record))) = Record::decode(&kv.key, &kv.value)
+                    && record.id == id
+                {
+                    return Ok(());
+                }
+                "did not exist"
+            }
+            Err(failure) if failure.code == Code::Compacted => "may not have existed",
+            Err(failure) => return Err(failure),
+        };
+        let text = format!(
+            "keyspace {name} {why} at {}; a dropped keyspace comes back only from a backup",
+            rfc3339(time)
+        );
+        Err(Failure::new(Code::PreconditionFailed, text))
     }
 
     async fn ask_as_of(

@@ -30,6 +30,8 @@ pub struct ReplicaUsage {
     pub stream_bytes: u64,
     /// The number of keys, if `bytes` is set. A leaderless replica does not count them.
     pub keys: u64,
+    /// It leads, and writes leave it less history than an operator has asked for.
+    pub has_short_history: bool,
 }
 
 impl ReplicaUsage {

@@ -87,7 +87,7 @@ impl Replica {
         turn.disk_full.clone().or_else(|| self.lack_of_space(turn)).map_or(Ok(()), Err)
     }
 
-    fn has_full_member(&self, turn: &TurnContext) -> bool {
+    pub(crate) fn has_full_member(&self, turn: &TurnContext) -> bool {
         turn.disk_full.is_some() || !self.full_members.is_empty()
     }
 

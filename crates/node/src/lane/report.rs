@@ -2,7 +2,7 @@
 
 use atoll_cluster::ResponseBody;
 use atoll_cluster::balance::{
-    LaneReport, ReplicaReport, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT, WAITING_FOR_RESIZE,
+    LaneReport, ReplicaReport, WAITING_FOR_ANOTHER_SNAPSHOT, WAITING_FOR_RESIZE,
 };
 use atoll_cluster::usage::LaneUsage;
 use atoll_state_machine::StateMachine;
@@ -10,6 +10,7 @@ use atoll_state_machine::StateMachine;
 use crate::lane::Lane;
 use crate::meter::{COUNT_BYTES, COUNT_PAUSE};
 use crate::pending_request::PendingRequest;
+use crate::strict::history_limits::HistoryPolicy;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::usage::SizeCount;
 
@@ -55,6 +56,11 @@ impl Lane {
                 (usage.bytes, usage.keys) = (Some(size.total_bytes()), size.keys);
                 (usage.history_bytes, usage.stream_bytes) = (size.history_bytes, size.stream_bytes);
             }
+            usage.has_short_history =
+                replica.state_machine().filter(|_| usage.is_leader).is_some_and(|it| {
+                    HistoryPolicy::of(it, replica.descriptor.options, &self.turn)
+                        .is_shorter_than_asked(self.turn.wall)
+                });
             unmeasured.extend((usage.is_leader && usage.bytes.is_none()).then_some(shard));
             lane.replicas.push(usage);
         }
@@ -64,6 +70,9 @@ impl Lane {
     /// Continues to count the keys of leaders, then history and leaderless rows. Called
     /// after the turn's engine write.
     pub(crate) fn count_sizes(&mut self) {
+        let mut wanted = std::mem::take(&mut self.turn.sizes_wanted);
+        wanted.retain(|shard| !self.reporting.uncounted.contains(shard));
+        self.reporting.uncounted.extend(wanted);
         if self.reporting.next_deadline().is_none_or(|at| at > self.turn.now) {
             return;
         }
@@ -114,10 +123,6 @@ impl Replica {
                 .max()
                 .unwrap_or(0),
         }
-    }
-
-    fn size(&self) -> Option<ShardSize> {
-        self.size.as_ref().filter(|it| it.is_current(&self.held.range, self.revision()))?.size()
     }
 
     /// The count of its keys, if that is complete and current, and the state that it describes.

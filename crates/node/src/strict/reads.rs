@@ -19,7 +19,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::history_limits::shard_history;
+use super::history_limits::HistoryPolicy;
 use super::leases::Leases;
 use super::paged_reads::PagedReads;
 use crate::health::{CLOCK_TOLERANCE, TimeTrust};
@@ -414,7 +414,9 @@ impl Reads {
                 (body, size)
             }
             ReadOp::History(options) => (
-                Ok(ResponseBody::History(Box::new(shard_history(state_machine, options, turn)))),
+                Ok(ResponseBody::History(Box::new(
+                    HistoryPolicy::of(state_machine, options, turn).describe(turn.wall),
+                ))),
                 0,
             ),
             ReadOp::Check(compares) => {

@@ -325,6 +325,12 @@ impl Replica {
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.leases.history.check(self.shard(), *revision, turn.now)
             }
+            Op::History(atoll_state_machine::HistoryOp::CompactForEtcd(revision))
+                if turn.disk_full.is_none()
+                    && self.state_machine().is_some_and(|it| !it.outlasts_etcd_compactions()) =>
+            {
+                self.leases.history.check(self.shard(), *revision, turn.now)
+            }
             _ => Ok(()),
         }
     }
@@ -474,7 +480,10 @@ impl Replica {
             persisted_index: self.persisted,
             shape_epoch: self.persisted_shape(),
             revision: self.revision(),
-            compacted: self.state_machine().map(|it| it.compact_revision()).unwrap_or_default(),
+            compacted: self
+                .state_machine()
+                .map(|it| it.etcd_compact_revision())
+                .unwrap_or_default(),
             members: members.map(|(node, role)| Member { node: *node, role: *role }).collect(),
             waits_for: self.members.waits_for.clone(),
             progress: progress.collect(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{ClusterFormat, Failure, LogIndex, Time, injected_bug};
 use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
 
-use super::history_limits::history_limits;
+use super::history_limits::HistoryPolicy;
 use super::replica::{Replica, ReplicaState};
 use crate::turn::{TurnContext, wake_for};
 
@@ -83,9 +83,19 @@ impl Replica {
     /// Compacts the history that exceeds its limits. Returns when more may be too old.
     fn trim_history(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let ReplicaState::Serving(state_machine) = &self.condition else { return None };
-        let limits = history_limits(state_machine, self.descriptor.options, turn);
-        let expiry = limits.age.and_then(|_| state_machine.next_history_expiry(limits));
-        if let Some(wanted) = state_machine.history_excess(limits, turn.expiry_time())
+        let policy = HistoryPolicy::of(state_machine, self.descriptor.options, turn);
+        let trim = match self.has_full_member(turn) {
+            true => policy.trim_for_space(turn.expiry_time()),
+            false => policy.trim(turn.expiry_time(), || self.replacement_bytes()),
+        };
+        if trim.needs_size {
+            turn.sizes_wanted.insert(self.shard());
+        }
+        let expiry =
+            policy.limits.age.and_then(|_| state_machine.next_history_expiry(policy.limits));
+        // History that is too old, but within the undo window, waits for that.
+        let expiry = trim.next.or(expiry);
+        if let Some(wanted) = trim.revision.filter(|it| *it > state_machine.compact_revision())
             && !self.is_pending(self.retention.trim_proposed)
             && let revision = self.leases.history.limit(wanted, turn.now)
             && revision > state_machine.compact_revision()

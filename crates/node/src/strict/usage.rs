@@ -18,6 +18,7 @@ use atoll_state_machine::{
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 
+use super::replica::Replica;
 use crate::meter::{COUNT_BYTES, KEY_COST, Meter, PAGE_COST, SpanCount};
 
 /// Requests between two samples, at most. The gap is random, so periodic clients are sampled fairly.
@@ -33,14 +34,28 @@ pub(crate) struct SizeCount {
     /// The first key that is not counted yet; `None` when all are.
     next: Option<Bytes>,
     size: ShardSize,
+    /// The part of its bytes that is keys.
+    key_bytes: u64,
     /// The bytes of old versions, and the compact revision that they are for.
     history: Option<(SpanCount, Revision)>,
+}
+
+impl Replica {
+    pub(crate) fn size(&self) -> Option<ShardSize> {
+        self.size.as_ref().filter(|it| it.is_current(&self.held.range, self.revision()))?.size()
+    }
+
+    /// The history that replacing all keys would make, if they are counted.
+    pub(super) fn replacement_bytes(&self) -> Option<u64> {
+        let (size, count) = self.size().zip(self.size.as_ref())?;
+        Some(atoll_state_machine::replacement_bytes(size.keys, count.key_bytes, size.bytes))
+    }
 }
 
 impl SizeCount {
     pub(crate) fn new(range: KeyRange, revision: Revision) -> Self {
         let (next, size) = (Some(range.start.clone()), ShardSize::default());
-        Self { next, range, revision, size, history: None }
+        Self { next, range, revision, size, key_bytes: 0, history: None }
     }
 
     /// Whether the count has seen every change up to this state.
@@ -100,6 +115,7 @@ impl SizeCount {
                 if let Some((history, _)) = self.history.as_mut().filter(|(it, _)| it.is_done()) {
                     history.bytes += bytes;
                 }
+                self.key_bytes = self.key_bytes.saturating_sub(event.key.len() as u64);
                 self.size.keys = self.size.keys.saturating_sub(1);
                 self.size.bytes = self.size.bytes.saturating_sub(bytes);
             }
@@ -126,6 +142,7 @@ impl SizeCount {
 
     fn add(&mut self, key: &[u8], value: &[u8]) {
         self.size.keys += 1;
+        self.key_bytes += key.len() as u64;
         self.size.bytes += (key.len() + value.len()) as u64;
     }
 }

@@ -4,7 +4,8 @@ use atoll_base::{Code, Direction, Failure, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::Maintenance;
 use atoll_state_machine::{
-    Command, HistoryLimits, HistoryOp, KeyEnd, KeyRange, Op, RangePage, RangeQuery, ShardHistory,
+    Command, DeleteOp, HistoryLimits, HistoryOp, KeyEnd, KeyRange, Op, RangePage, RangeQuery,
+    ShardHistory,
 };
 
 use crate::lanes::{Cluster, DATA, SECOND};
@@ -34,13 +35,61 @@ fn page(cluster: &mut Cluster, query: &RangeQuery) -> Result<RangePage, Failure>
 #[test]
 fn history_of_one_large_value_is_bounded_by_bytes_from_the_first_second() {
     let history_bytes = Some(3 << 20);
-    let mut cluster = Cluster::new(3, Maintenance { history_bytes, ..Maintenance::default() });
+    let maintenance =
+        Maintenance { history_bytes, undo_window: Default::default(), ..Maintenance::default() };
+    let mut cluster = Cluster::new(3, maintenance);
     for _ in 0..80 {
         cluster.put(DATA, "large", &"x".repeat(100_000));
         assert!(Some(history(&mut cluster).bytes) <= history_bytes);
     }
     let ShardHistory { oldest, revision, is_default, .. } = history(&mut cluster);
     assert!(is_default && (15..=32).contains(&(revision.0 - oldest.0)), "{oldest} to {revision}");
+}
+
+#[test]
+fn undo_window_keeps_a_mistake_of_any_size_but_not_steady_writes() {
+    let (history_bytes, undo_window) = (Some(1 << 20), 60 * SECOND);
+    let maintenance = Maintenance { history_bytes, undo_window, ..Maintenance::default() };
+    let (mut cluster, value) = (Cluster::new(3, maintenance), "x".repeat(200_000));
+    let delete = DeleteOp { key: "k".into(), end: KeyEnd::ToEnd, prev_kv: false };
+    for mistake in [Some(delete), None] {
+        let mut put_all = || (0..30).map(|n| cluster.put(DATA, &format!("k{n}"), &value)).last();
+        let before = put_all();
+        match mistake {
+            Some(delete) => apply(&mut cluster, Op::Delete(delete)),
+            None => _ = put_all(),
+        }
+        let leader = cluster.leader(DATA);
+        cluster.crash(leader);
+        cluster.start(leader);
+        cluster.run(50 * SECOND);
+        assert!(Some(history(&mut cluster).oldest) <= before);
+        cluster.run(20 * SECOND);
+        assert!(Some(history(&mut cluster).bytes) <= history_bytes);
+    }
+    (0..100).for_each(|_| _ = cluster.put(DATA, "k0", &value));
+    let history = history(&mut cluster);
+    assert!(history.is_shortened && (5 << 20..8 << 20).contains(&history.bytes), "{history:?}");
+}
+
+#[test]
+fn compaction_by_etcd_frees_history_only_when_nobody_asks_to_keep_it() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let compact = |cluster: &mut Cluster| {
+        let revision = cluster.put(DATA, "key", "value");
+        apply(cluster, Op::History(HistoryOp::CompactForEtcd(revision)));
+        let leader = cluster.leader(DATA);
+        assert_eq!(cluster.status(leader, DATA).compacted, revision);
+        revision
+    };
+    let freed = compact(&mut cluster);
+    keep_for_seconds(&mut cluster, 600);
+    let hidden = compact(&mut cluster);
+    cluster.run(10 * SECOND);
+    assert_eq!(history(&mut cluster).oldest, freed);
+    apply(&mut cluster, Op::History(HistoryOp::Limit(Some(HistoryLimits::default()))));
+    cluster.run(SECOND);
+    assert_eq!(history(&mut cluster).oldest, hidden);
 }
 
 #[test]

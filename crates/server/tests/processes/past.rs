@@ -50,7 +50,6 @@ async fn commands_read_the_past_and_name_what_they_refuse() {
         (format!("scan --as-of {then} --descending --limit 1"), 0, "gone"),
         (format!("export --as-of {then} --format csv"), 0, "a,old"),
         ("get a --as-of 0s".to_owned(), 0, "new"),
-        ("scan --as-of 1d".to_owned(), 0, "0 keys"),
         ("history z".to_owned(), 0, "delete"),
         ("history z -o json".to_owned(), 0, then.as_str()),
         ("history never".to_owned(), 1, "not found"),
@@ -80,13 +79,32 @@ async fn commands_read_the_past_and_name_what_they_refuse() {
         ("get a --as-of 2999-01-01T00:00:00Z".to_owned(), "in the future".to_owned()),
         ("export -k carts --as-of 1m".to_owned(), "leaderless, and has no history".to_owned()),
         ("keyspace rewind system --to 1m".to_owned(), "only from a backup".to_owned()),
-        ("keyspace rewind new --to 1d".to_owned(), "would only delete keys".to_owned()),
+        ("keyspace rewind new --to 0s".to_owned(), "would only delete keys".to_owned()),
+        (format!("export -k new --as-of {then}"), "keyspace new did not exist at".to_owned()),
+        ("scan --as-of 1d".to_owned(), "keyspace default did not exist at".to_owned()),
         ("history -k carts a".to_owned(), "leaderless, and has no history".to_owned()),
     ] {
         let (code, said) = cluster.run(&line.split(' ').collect::<Vec<_>>()).await;
         assert!(code != 0 && said.contains(&reason), "{line}: {said}");
     }
     expect(&cluster, &format!("get -k short a --as-of {last}"), 0, "1").await;
+    expect(&cluster, "scan -k new --as-of 0s", 0, "0 keys").await;
+    expect(&cluster, "keyspace history short --undo-window 6h", 0, &format!("rewound is {last}"))
+        .await;
+    expect(
+        &cluster,
+        "keyspace history short --default -o json",
+        0,
+        r#""undo_window_seconds":3600"#,
+    )
+    .await;
+    expect(&cluster, "keyspace history short --keep 1d --revisions 1", 0, "none").await;
+    for _ in 0..5 {
+        expect(&cluster, "put -k short a 2", 0, "").await;
+    }
+    expect(&cluster, "keyspace history short", 0, "steady writes").await;
+    let (_, said) = cluster.run(&["doctor"]).await;
+    assert!(said.contains("writes leave keyspace short less history"), "{said}");
 }
 
 async fn transfer(client: &Client, from: &'static str, to: &'static str) {

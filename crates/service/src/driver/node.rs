@@ -503,9 +503,18 @@ fn lane_config(config: &NodeConfig, ctx: &NodeContext, lane: LaneId) -> LaneConf
             log_keep_entries: config.log_keep_entries,
             history_revisions: config.history_revisions,
             history_bytes: history_bytes(config),
+            undo_window: undo_window(config),
             ..Maintenance::default()
         },
     }
+}
+
+/// Limits that an operator has chosen are exact.
+fn undo_window(config: &NodeConfig) -> std::time::Duration {
+    let default = Maintenance::default();
+    let is_default =
+        config.history_revisions == default.history_revisions && config.history_bytes.is_none();
+    if is_default { default.undo_window } else { Default::default() }
 }
 
 /// An operator who has chosen a number of revisions gets all of them, unless bytes are limited too.

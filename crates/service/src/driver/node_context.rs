@@ -9,7 +9,7 @@ use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_replica::{PeerMessage, Vitals};
-use atoll_state_machine::Event;
+use atoll_state_machine::{Event, HistoryOp, Op};
 use atoll_storage::Engine;
 use atoll_transport::link::{Links, PeerSink};
 
@@ -82,6 +82,14 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
+    /// The command for a compaction by etcd's clients or settings.
+    pub(crate) fn etcd_compaction(&self, revision: atoll_base::Revision) -> Op {
+        match self.catalog.with(Catalog::format) >= atoll_base::ClusterFormat::V5 {
+            true => Op::History(HistoryOp::CompactForEtcd(revision)),
+            false => Op::Compact { revision },
+        }
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Relaxed)
     }

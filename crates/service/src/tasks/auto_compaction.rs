@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{Revision, ShardId, Time};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{Command, Op};
+use atoll_state_machine::Command;
 
 use crate::config::{NodeConfig, Retention};
 use crate::driver::{Caller, NodeContext};
@@ -41,7 +41,7 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>) {
         if status.leader != Some(ctx.node) || revision <= status.compacted {
             continue;
         }
-        let request = RequestBody::Command(Command::anonymous(Op::Compact { revision }));
+        let request = RequestBody::Command(Command::anonymous(ctx.etcd_compaction(revision)));
         match caller.call(shard, request, TIMEOUT).await.body {
             Ok(_) => {
                 tracing::debug!(revision = revision.0, "etcd's keyspace compacted");

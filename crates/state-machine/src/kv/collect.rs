@@ -11,7 +11,27 @@ use crate::keys::history_key;
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {
-        let (now, compacted) = (self.state.revision, self.state.compacted);
+        let reply = self.check_compaction(revision, self.state.compacted)?;
+        self.state.compacted = revision;
+        self.close_span();
+        self.forget_compacted_times()?;
+        Ok(reply)
+    }
+
+    pub(super) fn compact_for_etcd(&mut self, revision: Revision) -> Result<Reply, Stop> {
+        let compacted = self.retention.etcd_compacted.max(self.state.compacted);
+        let reply = self.check_compaction(revision, compacted)?;
+        if !self.retention.outlasts_etcd_compactions() {
+            return self.compact(revision);
+        }
+        self.retention.etcd_compacted = revision;
+        self.retention.store(&self.scope, &mut self.overlay);
+        Ok(reply)
+    }
+
+    /// The reply to a compaction of history that begins at `compacted`.
+    fn check_compaction(&self, revision: Revision, compacted: Revision) -> Result<Reply, Stop> {
+        let now = self.state.revision;
         if revision > now {
             let message = format!("revision {revision} is in the future, the shard is at {now}");
             return refuse(Code::FutureRevision, message);
@@ -21,9 +41,6 @@ impl KvBatch<'_> {
                 format!("revision {revision} is compacted, the oldest kept is {compacted}");
             return refuse(Code::Compacted, message);
         }
-        self.state.compacted = revision;
-        self.close_span();
-        self.forget_compacted_times()?;
         Ok(Reply::Compact { revision: now, compacted: revision })
     }
 
@@ -41,7 +58,9 @@ impl KvBatch<'_> {
     pub(crate) fn collect(&mut self, changes: usize) -> Result<(), MachineError> {
         let more = match self.counters.rules {
             FormatRules::Format2 => 0,
-            FormatRules::Format3 | FormatRules::Format4 => 2 * changes as u64,
+            FormatRules::Format3 | FormatRules::Format4 | FormatRules::Format5 => {
+                2 * changes as u64
+            }
         };
         self.collect_up_to(self.limits.collect_per_entry.saturating_add(more))
     }

@@ -28,6 +28,11 @@ impl KvBatch<'_> {
             HistoryOp::NoteHolds(has_holds) => self.retention.has_holds = has_holds,
             HistoryOp::MoveChanges { key, epoch } => return self.prepare_reshape(key, epoch),
             HistoryOp::CorrectTime => self.correct_time()?,
+            HistoryOp::UseFormat5Rules => {
+                self.counters.rules = self.counters.rules.max(FormatRules::Format5)
+            }
+            HistoryOp::SetUndoWindow(window) => self.retention.undo_window = window,
+            HistoryOp::CompactForEtcd(revision) => return self.compact_for_etcd(revision),
         }
         self.retention.store(&self.scope, &mut self.overlay);
         Ok(Reply::Done)

@@ -159,7 +159,9 @@ impl StateMachine {
         self.state.time()
     }
 
-    fn earliest_time(&self) -> Timestamp {
+    /// The shard can't be read as of an earlier time.
+    #[must_use]
+    pub fn earliest_time(&self) -> Timestamp {
         match self.counters.rules >= FormatRules::Format4 || self.state.revision == Revision(1) {
             true => self.state.earliest,
             false => self.state.time(),

@@ -244,6 +244,7 @@ impl<'a> KvBatch<'a> {
         self.attach(&key, before, Some(&record));
         let old = self.supersede(&key, old);
         self.note(ChangeKind::Put, &key, old.as_ref(), changes);
+        self.note_size(&key, old.as_ref(), Some(&record));
         let previous =
             old.as_ref().filter(|_| prev_kv).map(|old| old.clone().with_key(key.clone()));
         self.events.push(Event { revision, key, kind: EventKind::Put(record), previous: old });
@@ -269,6 +270,7 @@ impl<'a> KvBatch<'a> {
             let tombstone = Bytes::from_static(TOMBSTONE_BYTES);
             self.overlay.put(self.scope.history(), history_key(&key, revision), tombstone);
             self.note(ChangeKind::Delete, &key, old.as_ref(), changes);
+            self.note_size(&key, old.as_ref(), None);
             if let Some(old) = old.as_ref().filter(|_| delete.prev_kv) {
                 previous.push(old.clone().with_key(key.clone()));
             }

@@ -158,7 +158,13 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
     ];
     let earlier = leases.chain(locks).chain(others).chain(intents());
     let earlier = earlier.chain([("commit once", commit_once())]).chain(history_and_marks());
-    earlier.chain([("correct time", Op::History(HistoryOp::CorrectTime))])
+    let format_5 = [
+        ("correct time", HistoryOp::CorrectTime),
+        ("use format 5 rules", HistoryOp::UseFormat5Rules),
+        ("set undo window", HistoryOp::SetUndoWindow(Some(Duration::from_secs(1)))),
+        ("compact for etcd", HistoryOp::CompactForEtcd(Revision(7))),
+    ];
+    earlier.chain(format_5.map(|(name, op)| (name, Op::History(op))))
 }
 
 /// The commands of format 4 on history and fencing marks.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::support::{Replica, random};
 use atoll_base::{Epoch, Revision, Rng, Timestamp};
-use atoll_state_machine::{Command, HistoryLimits, HistoryOp, MachineLimits, Op, PutOp};
+use atoll_state_machine::{
+    Command, DeleteOp, HistoryLimits, HistoryOp, KeyEnd, MachineLimits, Op, PutOp,
+};
 use bytes::Bytes;
 
 const MIDDLE: Bytes = Bytes::from_static(b"m");
@@ -179,4 +181,28 @@ fn the_state_does_not_depend_on_batches() {
         assert_eq!(other.hash(), one.hash(), "seed {seed}");
         assert_eq!(other.state_machine.history_bytes(), one.state_machine.history_bytes());
     }
+}
+
+#[test]
+fn undo_window_keeps_a_delete_of_everything_through_a_split_and_a_merge() {
+    let mut left = new();
+    left.succeed(1, Op::History(HistoryOp::UseFormat5Rules));
+    let mut right = left.split(1, &MIDDLE, Epoch(2));
+    // Each shard grows and is emptied within one span, at revisions of its own.
+    for (shard, keys) in [(&mut left, &["a"][..]), (&mut right, &["x", "y", "z"])] {
+        keys.iter().for_each(|key| _ = put(shard, 10, key, 1 << 20));
+        for key in keys {
+            let (key, end) = (Bytes::from_static(key.as_bytes()), KeyEnd::Single);
+            shard.succeed(10, Op::Delete(DeleteOp { key, end, prev_kv: false }));
+        }
+    }
+    left.merge(20, right, Epoch(3));
+    let kept = |shard: &Replica, start| shard.state_machine.undo_revision(Timestamp(start), 1000).0;
+    let mut left = left.installed();
+    assert_eq!((kept(&left, 5), kept(&left, 15)), (Revision(1), Revision(7)));
+    let right = left.split(30, &MIDDLE, Epoch(4));
+    assert_eq!([kept(&left, 5), kept(&right, 5)], [Revision(1); 2]);
+    // Later writes beyond the allowance push the mistake out.
+    (0..3).for_each(|_| _ = put(&mut left, 40, "a", 1 << 20));
+    assert!(kept(&left, 5) > Revision(1));
 }

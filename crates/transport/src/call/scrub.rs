@@ -83,6 +83,7 @@ fn encode_usage(lane: LaneUsage) -> pb::LaneUsage {
         history_bytes: it.history_bytes,
         stream_bytes: it.stream_bytes,
         keys: it.keys,
+        short_history: it.has_short_history,
     };
     let traffic = |Traffic { interval, micros, requests, .. }: Traffic| pb::lane_usage::Traffic {
         interval,
@@ -105,7 +106,7 @@ fn decode_usage(wire: pb::LaneUsage) -> LaneUsage {
         (it.reads, it.local_reads) = (wire.reads, wire.local_reads);
         (it.writes, it.written_bytes) = (wire.writes, wire.written_bytes);
         (it.history_bytes, it.stream_bytes) = (wire.history_bytes, wire.stream_bytes);
-        it.keys = wire.keys;
+        (it.keys, it.has_short_history) = (wire.keys, wire.short_history);
         it
     };
     let traffic = wire.traffic.iter().map(|it| Traffic::new(it.interval, it.micros, it.requests));

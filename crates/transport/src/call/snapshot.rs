@@ -50,6 +50,10 @@ pub(super) fn encode_history(history: &ShardHistory) -> pb::HistoryResponse {
         revision: history.revision.0,
         bytes: history.bytes,
         is_collecting: history.is_collecting,
+        undo_window_ms: millis(history.undo_window),
+        has_own_undo_window: !history.is_undo_window_default,
+        earliest_ms: history.earliest_ms,
+        is_shortened: history.is_shortened,
     }
 }
 
@@ -59,7 +63,10 @@ pub(super) fn decode_history(wire: pb::HistoryResponse) -> ShardHistory {
     history.limits.age = wire.age_max_ms.map(Duration::from_millis);
     (history.oldest, history.revision) = (Revision(wire.oldest_revision), Revision(wire.revision));
     (history.is_default, history.is_collecting) = (wire.is_default, wire.is_collecting);
-    history.bytes = wire.bytes;
+    (history.bytes, history.is_shortened) = (wire.bytes, wire.is_shortened);
+    history.undo_window = Duration::from_millis(wire.undo_window_ms);
+    history.is_undo_window_default = !wire.has_own_undo_window;
+    history.earliest_ms = wire.earliest_ms;
     history
 }
 

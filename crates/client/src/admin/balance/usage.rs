@@ -59,11 +59,7 @@ impl Client {
         self.ready().await?;
         let map = self.inner().map.load_full();
         map.catalog.format().require(ClusterFormat::V3, "measurements of load and bytes")?;
-        let nodes = self.ask_lanes(RequestBody::Scrub(request), |response| match response {
-            ResponseBody::Scrub(ScrubResponse::Usage(it)) => Some((it.node, it.lanes, *it)),
-            _ => None,
-        });
-        let lanes: Vec<LaneUsage> = nodes.await?.into_values().flatten().collect();
+        let lanes = self.lane_usage(request).await?;
         let mut sums = BTreeMap::<(u64, u64), u64>::new();
         for it in lanes.iter().flat_map(|lane| lane.traffic.iter().flatten()) {
             let sum = sums.entry((it.interval, it.micros)).or_default();
@@ -71,6 +67,18 @@ impl Client {
         }
         let traffic = sums.into_iter().map(|((at, micros), sum)| Traffic::new(at, micros, sum));
         Ok((ClusterUsage::new(&map.catalog, &lanes), traffic.collect()))
+    }
+
+    /// The usage of all lanes of the nodes that respond.
+    pub(crate) async fn lane_usage(
+        &self,
+        request: ScrubRequest,
+    ) -> Result<Vec<LaneUsage>, Failure> {
+        let nodes = self.ask_lanes(RequestBody::Scrub(request), |response| match response {
+            ResponseBody::Scrub(ScrubResponse::Usage(it)) => Some((it.node, it.lanes, *it)),
+            _ => None,
+        });
+        Ok(nodes.await?.into_values().flatten().collect())
     }
 
     /// The reports of all nodes that respond.

@@ -2,6 +2,7 @@
 //! read all report these, so that they can't disagree.
 
 mod backups;
+mod history;
 mod links;
 mod nodes;
 mod quotas;
@@ -32,8 +33,12 @@ impl Client {
     pub async fn health(&self) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
         self.ready().await?;
         let catalog = self.catalog();
-        let (status, links, quotas) =
-            tokio::join!(self.cluster_status(), self.links(), quotas::check(self, &catalog));
+        let (status, links, quotas, history) = tokio::join!(
+            self.cluster_status(),
+            self.links(),
+            quotas::check(self, &catalog),
+            history::check(self, &catalog)
+        );
         let status = status?;
         let mut findings = nodes::check(&status);
         findings.extend(links.check(&catalog));
@@ -44,6 +49,7 @@ impl Client {
         findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
         findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
         findings.extend(quotas);
+        findings.extend(history);
         Ok((status, findings))
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use atoll_base::{Failure, Revision, ShardId, Time};
+use atoll_base::{Code, Failure, Revision, ShardId, Time};
 use atoll_client::Keyspace;
 use atoll_cluster::routing::avoid_for;
 use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
@@ -33,6 +33,8 @@ pub(super) struct EtcdStore {
     pub(super) shard: ShardId,
     /// The newest revision seen in a response.
     newest: AtomicU64,
+    /// The newest compaction seen. The shard may keep earlier history, which its clients must not see.
+    compacted: AtomicU64,
     term: AtomicU64,
     /// The node that leads the shard; 0 for none known.
     leader: AtomicU64,
@@ -51,6 +53,7 @@ impl EtcdStore {
             ctx,
             shard,
             newest,
+            compacted: number(),
             term,
             leader,
             reaches_leader: true.into(),
@@ -95,6 +98,22 @@ impl EtcdStore {
         Revision(self.newest.load(Relaxed))
     }
 
+    /// Records a compaction.
+    pub(super) fn observe_compaction(&self, revision: Revision) {
+        self.compacted.fetch_max(revision.0, Relaxed);
+    }
+
+    /// The revision of the newest compaction that this node has seen.
+    pub(super) fn compacted(&self) -> Revision {
+        Revision(self.compacted.load(Relaxed))
+    }
+
+    /// Refuses a read or a watch from before that compaction.
+    pub(super) fn check_revision(&self, revision: Option<Revision>) -> Result<(), Failure> {
+        let Some(revision) = revision.filter(|it| *it < self.compacted()) else { return Ok(()) };
+        Err(Failure::new(Code::Compacted, format!("revision {revision} is compacted")))
+    }
+
     /// Whether the shard had a leader at the last refresh.
     pub(super) fn has_leader(&self) -> bool {
         self.leader.load(Relaxed) != 0
@@ -114,6 +133,7 @@ impl EtcdStore {
             }
         };
         self.observe_revision(status.revision);
+        self.observe_compaction(status.compacted);
         self.term.fetch_max(status.term.0, Relaxed);
         self.leader.store(status.leader.unwrap_or_default().0, Relaxed);
         Some(status)
@@ -132,17 +152,18 @@ pub(super) fn follow(store: &Arc<EtcdStore>, keyspace: Keyspace) {
                 return;
             }
             let has_leader =
-                store.refresh_status().await.is_some() || reaches_leader(&keyspace).await;
+                store.refresh_status().await.is_some() || reaches_leader(&store, &keyspace).await;
             store.reaches_leader.store(has_leader, Relaxed);
         }
     });
 }
 
-async fn reaches_leader(keyspace: &Keyspace) -> bool {
+async fn reaches_leader(store: &EtcdStore, keyspace: &Keyspace) -> bool {
     // A status does not wake an idle shard. A read also finds the leader if another node is it.
     if let Ok(ResponseBody::Status(status)) = keyspace.ask(RequestBody::Status).await
         && status.state == "leader"
     {
+        store.observe_compaction(status.compacted);
         return true;
     }
     await_leader(keyspace).await.is_ok()

@@ -130,8 +130,9 @@ impl kv_server::Kv for Etcd {
         let Ok(revision) = u64::try_from(request.get_ref().revision) else {
             return Err(refusal::compacted());
         };
-        match call.apply(Op::Compact { revision: Revision(revision) }).await? {
-            Reply::Compact { revision, .. } => {
+        match call.apply(self.ctx.etcd_compaction(Revision(revision))).await? {
+            Reply::Compact { revision, compacted } => {
+                call.store.observe_compaction(compacted);
                 if request.get_ref().physical {
                     call.history_collected().await?;
                 }

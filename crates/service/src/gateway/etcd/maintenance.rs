@@ -43,7 +43,7 @@ impl Call {
     pub(super) async fn compacted(&self) -> Revision {
         // The local replica may not have applied the compaction yet.
         if let Ok(ResponseBody::History(history)) = self.keyspace.ask(RequestBody::History).await {
-            return history.oldest;
+            return history.oldest.max(self.store.compacted());
         }
         // An older leader knows no such request. A read mostly brings the local replica up to date.
         let _ = self.revision_now().await;
@@ -204,6 +204,7 @@ impl maintenance_server::Maintenance for Etcd {
         let call = self.open(&request).await?;
         let at = u64::try_from(request.get_ref().revision).unwrap_or(0);
         let status = call.status().await?;
+        call.store.check_revision((at > 0).then_some(Revision(at))).map_err(|f| refused(&f))?;
         let (revision, hash) = call.hash_at(at).await?;
         Ok(Response::new(pb::HashKvResponse {
             header: call.header(status.revision.max(revision)),

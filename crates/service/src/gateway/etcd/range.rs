@@ -110,8 +110,14 @@ impl Plan {
         Self { query, consistency, limit, sort, filters, keys_only: wire.keys_only }
     }
 
+    /// The past revision that it reads, if any.
+    pub(super) fn revision(&self) -> Option<Revision> {
+        self.query.at
+    }
+
     /// Reads all pages. Also returns the store's newest revision.
     pub(super) async fn read(&self, call: &Call) -> Result<(Revision, pb::RangeResponse), Failure> {
+        call.store.check_revision(self.revision())?;
         let mut attempt = 0;
         loop {
             attempt += 1;

@@ -159,6 +159,7 @@ impl Reads {
         }
         let store = self.store.clone().filter(|store| store.reads_locally())?;
         let plan = Plan::new(wire);
+        store.check_revision(plan.revision()).ok()?;
         let body = as_follower_read(&plan.single_request()?)?;
         Some((store, plan, body, requester))
     }

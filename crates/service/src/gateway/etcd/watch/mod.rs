@@ -315,6 +315,9 @@ impl Watches {
         let from = (request.start_revision != 0)
             .then(|| Revision(u64::try_from(request.start_revision).unwrap_or(1)));
         let store = &self.call.store;
+        if let Err(failure) = store.check_revision(from) {
+            return self.not_started(id, &failure).await;
+        }
         let is_shared = open.fragment_bytes_max.is_none()
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
             && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
