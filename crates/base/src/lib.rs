@@ -6,6 +6,7 @@
 //! - [`member`]: the members of a group and their roles.
 //! - [`failure`]: the error that clients see.
 //! - [`format`](mod@format): the format version that a cluster writes.
+//! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
 //!
@@ -23,6 +24,7 @@ pub mod injected_bug;
 pub mod member;
 pub mod ordkey;
 pub mod rng;
+pub mod secret;
 pub mod time;
 pub mod version_vector;
 

@@ -13,7 +13,11 @@ use super::exit::Problem;
 pub(crate) fn read(path: &Path) -> Result<Secret, Problem> {
     let text = std::fs::File::open(path)
         .and_then(|file| atoll_text::read_to_string(file.take(4 * BYTES_MAX as u64)))
-        .map_err(Problem::file("reading", path))?;
+        .map_err(|error| match path.exists() {
+            true => Problem::file("reading", path)(error),
+            // The name may be the password itself.
+            false => Problem::local("reading the password file", &error),
+        })?;
     Ok(Secret::new(text.lines().next().unwrap_or_default()))
 }
 
@@ -30,6 +34,12 @@ pub(crate) fn prompt(question: &str, flag: &str) -> Result<Secret, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn password_in_place_of_its_file_is_not_repeated() {
+        let problem = read(Path::new("hunter2")).err().unwrap().to_string();
+        assert!(problem.contains("password file") && !problem.contains("hunter2"), "{problem}");
+    }
 
     #[test]
     fn files_of_windows_hold_the_same_password() {

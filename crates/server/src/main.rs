@@ -1,6 +1,7 @@
 //! The `atoll` binary.
 
 mod allocator;
+mod arguments;
 mod backtrace;
 mod help;
 
@@ -27,7 +28,14 @@ enum Cli {
 
 fn main() -> ExitCode {
     backtrace::print_on_panic();
-    let cli = Cli::from_arg_matches(&program().get_matches()).unwrap_or_else(|error| error.exit());
+    let matches = match arguments::parse(program()) {
+        Ok(matches) => matches,
+        Err(refusal) => {
+            note!("atoll: {refusal}");
+            return ExitCode::from(2);
+        }
+    };
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // A job's next task allocates its sort buffer before a delayed purge would free the last one.
     let is_job = matches!(cli, Cli::Client(atoll_cli::Command::Job(_)));
     allocator::set_purge_delay(if is_job { 0 } else { allocator::SHORT_DELAY_MS });

@@ -1,12 +1,13 @@
 //! Parses node addresses, including etcd-style endpoint URLs.
 
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, secret};
 
 /// Normalizes `given` to `host:port` by removing whitespace, the scheme and a trailing slash.
 ///
 /// # Errors
-/// `InvalidArgument` for `https://` without certificates, and for other schemes.
+/// `InvalidArgument` for `https://` without certificates, other schemes, and a password.
 pub(crate) fn plain(given: &str, has_tls: HasTls) -> Result<&str, Failure> {
+    secret::check_address(given)?;
     let address = given.trim();
     let (scheme, rest) = match address.split_once("://") {
         Some((scheme, rest)) => (scheme, rest),

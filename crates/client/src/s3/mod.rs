@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use atoll_base::checksum::crc32c;
+use atoll_base::secret;
 use atoll_storage::objects::{Object, ObjectStore, SCHEME, SeekRead, Upload};
 use futures_util::StreamExt as _;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
@@ -104,6 +105,7 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
         ));
     }
     let Some(endpoint) = endpoint(builder) else { return Ok(()) };
+    secret::check(&endpoint).map_err(|it| format!("the endpoint is refused: {}", it.message))?;
     let is_url = endpoint.parse::<Uri>().is_ok() && reqwest::Url::parse(&endpoint).is_ok();
     if !is_url || !["http://", "https://"].iter().any(|it| endpoint.starts_with(it)) {
         return Err(format!("the endpoint {endpoint:?} is not a URL like https://HOST:PORT"));

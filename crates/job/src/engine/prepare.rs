@@ -14,6 +14,9 @@ impl Job {
     /// # Errors
     /// [`JobError::Refused`] if the job is invalid.
     pub fn functions(&self) -> Result<Functions, JobError> {
+        for place in self.inputs.iter().chain(&self.output) {
+            atoll_base::secret::check(place).map_err(|it| JobError::Refused(it.message))?;
+        }
         let functions = match &self.work {
             Work::BuiltIn(name) => Functions::built_in(name)?,
             Work::Programs { map, reduce } => {

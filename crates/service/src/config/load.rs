@@ -146,6 +146,7 @@ fn gather(
             let (flag, variable) = (flag(name), variable(name));
             return Err(ConfigError::Missing { name, flag, variable, allowed });
         };
+        refuse_secret(&format!("{name} from {from}"), &value)?;
         config.texts.push((name, value.clone(), from.to_string()));
         (setting.set)(&mut config, &value).map_err(|why| ConfigError::Refused {
             name,
@@ -158,6 +159,13 @@ fn gather(
     check_combination(config)
 }
 
+/// Settings are repeated in errors, in the log and in bundles.
+fn refuse_secret(what: &str, value: &str) -> Result<(), ConfigError> {
+    let mut checked = value.split(',').map(atoll_base::secret::check);
+    let refusal = checked.find_map(Result::err);
+    refusal.map_or(Ok(()), |it| Err(ConfigError::Conflict(format!("{what}: {}", it.message))))
+}
+
 /// Loads settings from flags and defaults only, ignoring the environment and files.
 ///
 /// # Errors
@@ -167,6 +175,7 @@ pub(crate) fn load_flags(flags: &ArgMatches) -> Result<NodeConfig, ConfigError> 
 }
 
 fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
+    refuse_secret("the name of the file", &path.to_string_lossy())?;
     let refuse = |why: String| ConfigError::File { path: path.to_owned(), why };
     let text = atoll_text::read_file(path).map_err(|e| refuse(e.to_string()))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| refuse(e.to_string()))?;

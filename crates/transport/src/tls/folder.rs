@@ -240,5 +240,8 @@ pub(super) fn parse_pem<T: PemObject>(text: &[u8]) -> Vec<T> {
 }
 
 pub(super) fn refused(folder: &Path, name: &str, reason: &dyn Display) -> TlsError {
+    if let Err(refusal) = atoll_base::secret::check(&folder.to_string_lossy()) {
+        return TlsError { path: "the folder of certificates".into(), reason: refusal.message };
+    }
     TlsError { path: folder.join(name), reason: reason.to_string() }
 }

@@ -65,6 +65,8 @@ impl jobs_server::Jobs for Services {
 impl Services {
     /// Submitting lists the input and creates a folder beside the output, here on the node.
     fn check_job_path(&self, text: &str) -> Result<(), Status> {
+        atoll_base::secret::check(text)
+            .map_err(|it| invalid(format!("job refused: {}", it.message)))?;
         if is_url(text) {
             return self
                 .job_buckets
