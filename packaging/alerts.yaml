@@ -121,6 +121,13 @@ groups:
         annotations:
           summary: "The schedule {{ $labels.schedule }} has no recent backup"
           description: atoll doctor shows the age of the last good backup, and the last error.
+      - alert: AtollBackupIncomplete
+        expr: max by (schedule, keyspace) (atoll_backup_keyspace_missing) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "The schedule {{ $labels.schedule }} does not save {{ $labels.keyspace }}"
+          description: atoll doctor gives the reason. The other keyspaces are saved.
       - alert: AtollRequestsRejected
         expr: rate(atoll_requests_rejected_total[5m]) > 1
         for: 5m

@@ -37,17 +37,20 @@ pub struct BackupArgs {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up all keyspaces online, or resume an interrupted backup
+    /// Back up keyspaces online, or resume an interrupted backup
     Create {
         #[command(flatten)]
         transfer: TransferArgs,
         /// Destination folder or s3://BUCKET/FOLDER; must be new, empty, or contain an interrupted backup
         folder: PathBuf,
+        #[command(flatten)]
+        keyspaces: KeyspaceArgs,
         /// Discard an interrupted backup in the folder and start over
         #[arg(long)]
         restart: bool,
         /// Read these data folders of stopped nodes instead of a cluster; they are not changed
-        #[arg(long, value_name = "FOLDER", num_args = 1.., conflicts_with = "rate_limit")]
+        #[arg(long, value_name = "FOLDER", num_args = 1..)]
+        #[arg(conflicts_with_all = ["rate_limit", "keyspace", "exclude"])]
         from_data: Vec<PathBuf>,
         /// Save only what has changed since this backup, which must be in the same parent folder
         #[arg(long, value_name = "PREVIOUS", conflicts_with = "from_data")]
@@ -126,6 +129,23 @@ struct TransferArgs {
     /// Maximum bytes per second, for example 50MiB; 0 is unlimited [default: create yields to writes]
     #[arg(long, value_name = "BYTES", value_parser = atoll_text::quantity::bytes)]
     rate_limit: Option<u64>,
+}
+
+#[derive(Args)]
+struct KeyspaceArgs {
+    /// Save only these keyspaces [default: all]
+    #[arg(long, short = 'k', value_name = "NAME", value_delimiter = ',')]
+    keyspace: Vec<String>,
+    /// Save all keyspaces but these
+    #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "keyspace")]
+    exclude: Vec<String>,
+}
+
+impl KeyspaceArgs {
+    fn apply(&self, backup: Backup) -> Backup {
+        let backup = self.keyspace.iter().fold(backup, |backup, name| backup.select(name));
+        self.exclude.iter().fold(backup, |backup, name| backup.exclude(name))
+    }
 }
 
 #[derive(Args)]
@@ -237,13 +257,21 @@ impl BackupArgs {
             {
                 from_data::create(&folder, &from_data, recipients(&encrypt_to)?)?;
             }
-            BackupCommand::Create { transfer, folder, restart, after, encrypt_to, .. } => {
+            BackupCommand::Create {
+                transfer,
+                folder,
+                keyspaces,
+                restart,
+                after,
+                encrypt_to,
+                ..
+            } => {
                 let earlier = if restart { Interrupted::Restart } else { Interrupted::Continue };
                 let recipients = recipients(&encrypt_to)?.into_iter();
                 let client = transfer.connect.client().await?;
                 let backup =
                     recipients.fold(transfer.backup(&client, folder, &bar), Backup::encrypt_to);
-                let backup = after.into_iter().fold(backup, Backup::after);
+                let backup = after.into_iter().fold(keyspaces.apply(backup), Backup::after);
                 report_created(&client, &bar, &backup.create(earlier).await?).await;
             }
             BackupCommand::Keygen { file } => {
@@ -297,9 +325,10 @@ impl BackupArgs {
 }
 
 fn verify(folder: &Path, identities: &[Identity]) -> Result<(), Problem> {
-    let Contents { keyspaces, warnings, is_encrypted, .. } =
+    let Contents { keyspaces, warnings, excluded, is_encrypted, .. } =
         backup::verify_with(folder, identities)?;
     warnings.iter().for_each(|warning| note!("{warning}"));
+    note_excluded(&excluded);
     let keys: u64 = keyspaces.iter().map(|saved| saved.keys).sum();
     let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
     match keyspaces.iter().any(|saved| saved.counts_changes) {
@@ -361,4 +390,11 @@ fn report_contents(contents: &Contents) {
         }
     }
     contents.warnings.iter().for_each(|warning| note!("{warning}"));
+    note_excluded(&contents.excluded);
+}
+
+fn note_excluded(names: &[String]) {
+    if !names.is_empty() {
+        note!("excluded from the backup: {}", names.join(", "));
+    }
 }

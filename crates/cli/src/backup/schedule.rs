@@ -1,5 +1,6 @@
 //! `atoll backup schedule` and `atoll backup list`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -11,6 +12,7 @@ use atoll_text::quantity;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use super::KeyspaceArgs;
 use crate::cluster_status::size;
 use crate::connect::ConnectArgs;
 use crate::exit::Problem;
@@ -37,6 +39,11 @@ pub(super) enum ScheduleCommand {
         /// Encrypt the backups to this public key (age1...), or to those in this file; may be repeated
         #[arg(long, value_name = "KEY|FILE")]
         encrypt_to: Vec<String>,
+        #[command(flatten)]
+        keyspaces: KeyspaceArgs,
+        /// After each backup, read it and the backups that it needs, to find damage
+        #[arg(long)]
+        verify: bool,
     },
     /// List the schedules, with their last good backups and errors
     List {
@@ -55,7 +62,7 @@ pub(super) enum ScheduleCommand {
 impl ScheduleCommand {
     pub(super) async fn run(self) -> Result<(), Problem> {
         match self {
-            Self::Add { connect, name, location, every, keep, encrypt_to } => {
+            Self::Add { connect, name, location, every, keep, encrypt_to, keyspaces, verify } => {
                 let recipients = super::recipients(&encrypt_to)?;
                 Recipient::check_together(&recipients)?;
                 let recipients = recipients.iter().map(ToString::to_string).collect();
@@ -68,6 +75,9 @@ impl ScheduleCommand {
                     keep,
                     recipients,
                     added_at,
+                    keyspaces: sorted(keyspaces.keyspace),
+                    excluded: sorted(keyspaces.exclude),
+                    verifies: verify,
                     ..Schedule::default()
                 };
                 connect.client().await?.add_schedule(&schedule).await?;
@@ -91,6 +101,11 @@ impl ScheduleCommand {
     }
 }
 
+/// The order of the flags does not make another schedule.
+fn sorted(names: Vec<String>) -> Vec<String> {
+    BTreeSet::from_iter(names).into_iter().collect()
+}
+
 fn print_schedules(all: &[&Schedule], format: Format) -> Result<(), Problem> {
     if format == Format::Json {
         return print_lines(all.iter().copied().map(schedule_json));
@@ -112,7 +127,17 @@ fn print_schedules(all: &[&Schedule], format: Format) -> Result<(), Problem> {
             state,
         ]);
     }
-    print_line(rows)
+    print_line(rows)?;
+    for it in all {
+        let lists = [("saves only", &it.keyspaces), ("excludes", &it.excluded)];
+        for (what, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
+            print_line(format!("{} {what} {}", it.name, printable(&names.join(", "))))?;
+        }
+        if it.verifies {
+            print_line(format!("{} verifies its backups", it.name))?;
+        }
+    }
+    Ok(())
 }
 
 fn schedule_json(it: &Schedule) -> Value {
@@ -125,6 +150,10 @@ fn schedule_json(it: &Schedule) -> Value {
         "last_good_at": it.good_at.map(|at| show(from_millis(at.0))),
         "running_on": it.run.filter(|run| !run.has_ended).map(|run| run.node.0),
         "error": it.error,
+        "keyspaces": it.keyspaces,
+        "exclude": it.excluded,
+        "verify": it.verifies,
+        "missing": it.missing,
     })
 }
 
@@ -140,6 +169,9 @@ pub(super) fn list(location: &Path, format: Format) -> Result<(), Problem> {
     for it in all {
         let state = match state(it) {
             (state, Some(why)) => format!("{state}: {}", printable(why)),
+            (state, None) if !it.missing.is_empty() => {
+                format!("{state}, but lacks {}", printable(&it.missing.join(", ")))
+            }
             (state, None) => state.to_owned(),
         };
         let (time, kind) = (it.taken_at.map(show), kind(it).map(str::to_owned));
@@ -159,6 +191,8 @@ fn backup_json(it: &Listed) -> Value {
         "bytes": it.bytes,
         "state": state,
         "damage": damage,
+        "missing": it.missing,
+        "excluded": it.excluded,
     })
 }
 

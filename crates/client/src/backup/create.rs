@@ -22,9 +22,8 @@ use super::files::manifest::{
 };
 use super::previous::{self, Bases, Previous};
 use super::streams::StreamBackup;
-use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
-use super::{leaderless, users};
-use crate::kv::keyspace::is_internal;
+use super::transfer::{Backup, Missing, Progress, SHARDS_AT_ONCE, blocking, concurrently};
+use super::{leaderless, scope, users};
 use crate::{
     Client, Code, Keys, Keyspace, KeyspaceInfo, Page, ReadOptions, Revision, Snapshot, SnapshotPart,
 };
@@ -54,46 +53,88 @@ pub enum Interrupted {
 }
 
 /// Starts over when a keyspace is dropped or replaced meanwhile. In the end it saves only keyspaces
-/// that are older than the first attempt, so each further attempt has fewer.
+/// that are older than the first attempt, so each further attempt has fewer. A schedule's backup
+/// also starts over without a keyspace that has become unavailable.
 pub(super) async fn create(
     transfer: &Backup,
     mut interrupted: Interrupted,
 ) -> Result<Manifest, BackupError> {
     Recipient::check_together(&transfer.folder.recipients)?;
+    let client = &transfer.client;
     let mut transfer = transfer.clone();
+    let catalog = client.newest_catalog().await?;
     // Until the cluster is upgraded, it may return to a release that reads no compressed backups.
-    let format = transfer.client.newest_catalog().await?.format();
-    if format >= ClusterFormat::V4 || transfer.previous.is_some() {
+    if catalog.format() >= ClusterFormat::V4 || transfer.previous.is_some() {
         transfer.folder = transfer.folder.compressed();
     }
-    let transfer @ Backup { client, folder, .. } = &transfer;
-    let mut previous = blocking(|| Previous::read(transfer))?;
-    let destination = Arc::new(blocking(|| Destination::open(folder))?);
+    for name in transfer.excluded.iter().filter(|name| catalog.keyspace(name).is_none()) {
+        transfer.note(format!("there is no keyspace {} to exclude", name.escape_debug()));
+    }
+    if let Some(mut missing) = transfer.missing.clone() {
+        missing.extend(unavailable(&transfer).await);
+        transfer.missing = Some(missing);
+    }
+    scope::check_selection(&mut transfer, &catalog)?;
+    let mut previous = blocking(|| Previous::read(&transfer))?;
+    let destination = Arc::new(blocking(|| Destination::open(&transfer.folder))?);
     let (first, mut attempts) = (keyspaces_of(&client.newest_catalog().await?), 0);
     loop {
         let only = (attempts >= ATTEMPTS_WITH_NEW_KEYSPACES).then_some(&first);
         let mut keyspaces = client.keyspaces().await?;
         keyspaces.retain(|info| {
-            !is_internal(&info.keyspace.name) && only.is_none_or(|it| it.contains(&named_id(info)))
+            transfer.saves(&info.keyspace.name)
+                && only.is_none_or(|it| it.contains(&named_id(info)))
         });
-        let error = match attempt(transfer, &destination, (interrupted, previous), &keyspaces).await
-        {
-            Ok(manifest) => return Ok(manifest),
-            Err(error) => error,
-        };
+        let error =
+            match attempt(&transfer, &destination, (interrupted, previous), &keyspaces).await {
+                Ok(manifest) => return Ok(manifest),
+                Err(error) => error,
+            };
         let Ok(catalog) = client.newest_catalog().await else { return Err(error) };
         let left = keyspaces_of(&catalog);
-        let Some((name, _)) = keyspaces.iter().map(named_id).find(|it| !left.contains(it)) else {
-            return Err(error);
-        };
-        transfer.note(format!("keyspace {name} was dropped or replaced: the backup starts over"));
+        match keyspaces.iter().map(named_id).find(|it| !left.contains(it)) {
+            Some((name, _)) => transfer
+                .note(format!("keyspace {name} was dropped or replaced: the backup starts over")),
+            None => leave_out_unavailable(&mut transfer, error).await?,
+        }
+        scope::check_selection(&mut transfer, &catalog)?;
         // A write that is still running opens its file by name, and must not meet the new one.
         while Arc::strong_count(&destination) > 1 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         (interrupted, attempts) = (Interrupted::Restart, attempts + 1);
-        previous = blocking(|| Previous::read(transfer))?;
+        previous = blocking(|| Previous::read(&transfer))?;
     }
+}
+
+/// Returns the error of an attempt, unless the next one can do without the keyspaces that caused it.
+async fn leave_out_unavailable(
+    transfer: &mut Backup,
+    error: BackupError,
+) -> Result<(), BackupError> {
+    let mut failure = match error {
+        BackupError::Cluster(failure) if scope::may_be_outage(&failure) => failure,
+        other => return Err(other),
+    };
+    let found = unavailable(transfer).await;
+    if found.is_empty() {
+        return Err(failure.into());
+    }
+    let Some(missing) = &mut transfer.missing else {
+        let names = Vec::from_iter(found.into_keys()).join(",");
+        failure.message += &format!("; --exclude {names} leaves out what is unavailable");
+        return Err(failure.into());
+    };
+    missing.extend(found);
+    Ok(())
+}
+
+/// Those of the keyspaces to save that can't be read now.
+async fn unavailable(transfer: &Backup) -> Missing {
+    let catalog = transfer.client.catalog();
+    let names = catalog.keyspaces().map(|it| it.name.clone()).filter(|name| transfer.saves(name));
+    let names: Vec<_> = names.collect();
+    transfer.client.unavailable_keyspaces(&names).await
 }
 
 fn keyspaces_of(catalog: &Catalog) -> BTreeSet<(String, KeyspaceId)> {
@@ -193,6 +234,9 @@ async fn resume(
     if manifest.recipients != folder.recipient_texts() {
         return Err(needs_restart("it was started with other keys for --encrypt-to"));
     }
+    if !scope::is_same(transfer, &manifest) {
+        return Err(needs_restart("it was started with other keyspaces"));
+    }
     let catalog = client.catalog();
     let keyspaces = manifest.keyspaces.iter().map(|saved| manifest.with_bounds(saved, &catalog));
     let keyspaces = keyspaces.collect::<Option<_>>();
@@ -226,12 +270,6 @@ async fn begin(
     let saved_before = previous.as_ref().map(|it| it.manifest.message_files()).unwrap_or_default();
     let (mut streams, snapshot) = StreamBackup::take(transfer, &strict, saved_before).await?;
     manifest.warnings = streams.warnings();
-    let saved: BTreeSet<_> = keyspaces.iter().map(named_id).collect();
-    let mut left_out = keyspaces_of(streams.catalog());
-    left_out.retain(|it| !is_internal(&it.0) && !saved.contains(it));
-    manifest.warnings.extend(left_out.iter().map(|(name, _)| {
-        format!("keyspace {name} is left out: it was created or replaced during the backup")
-    }));
     let taken_at = streams.taken_at.duration_since(UNIX_EPOCH).unwrap_or_default();
     manifest.taken_at = taken_at.as_micros() as u64;
     manifest.cluster = client.catalog().unique_id();
@@ -249,6 +287,7 @@ async fn begin(
             .extend(snapshot.parts().filter(|part| part.keyspace == saved.name).map(range_of));
         manifest.keyspaces.push(saved);
     }
+    scope::record_left_out(transfer, streams.catalog(), &mut manifest);
     // Only packed blocks tell which keys are on leases.
     manifest.chain_length = folder.packs().into();
     let bases = match previous {

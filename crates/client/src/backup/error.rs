@@ -1,6 +1,8 @@
 //! Why a backup or a restore failed.
 
-use atoll_base::Failure;
+use std::path::Path;
+
+use atoll_base::{Failure, secret};
 
 /// Why a backup or a restore failed. Repeating the call continues an interrupted one.
 #[derive(Debug, thiserror::Error)]
@@ -21,4 +23,9 @@ impl BackupError {
     pub(super) fn local(what: &str, error: &dyn std::error::Error) -> Self {
         Self::Local(format!("{what} failed: {error}"))
     }
+}
+
+/// Call it before any error can name the path.
+pub(super) fn refuse_secret(path: &Path) -> Result<(), BackupError> {
+    secret::check(&path.to_string_lossy()).map_err(|it| BackupError::Refused(it.message))
 }

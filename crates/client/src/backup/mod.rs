@@ -24,6 +24,7 @@ mod previous;
 mod regions;
 mod restore;
 mod saved_stream;
+mod scope;
 mod selection;
 #[doc(hidden)]
 pub mod series;
@@ -40,6 +41,8 @@ pub use create::Interrupted;
 pub use error::BackupError;
 pub use files::encryption::{Identity, Recipient};
 pub use restore::Existing;
+#[doc(hidden)]
+pub use transfer::Missing;
 pub use transfer::{Backup, Progress};
 pub use users::Users;
 
@@ -71,6 +74,10 @@ pub struct Contents {
     pub bytes: u64,
     /// What the backup lacks, or may lack.
     pub warnings: Vec<String>,
+    /// The keyspaces that it should have and lacks. The warnings say why.
+    pub missing: Vec<String>,
+    /// The keyspaces that were left out on purpose, by [`Backup::select`] or [`Backup::exclude`].
+    pub excluded: Vec<String>,
     /// Whether a restore needs a private key.
     pub is_encrypted: bool,
     /// Of an incremental backup: the name of the folder beside it that has the previous backup.
@@ -109,6 +116,8 @@ impl From<Manifest> for Contents {
             is_encrypted: manifest.secrets.is_some(),
             base: manifest.base.map(|base| base.folder),
             warnings: manifest.warnings,
+            missing: manifest.missing,
+            excluded: manifest.excluded,
         }
     }
 }
@@ -134,16 +143,15 @@ pub fn verify_with(folder: &Path, identities: &[Identity]) -> Result<Contents, B
 }
 
 impl Backup {
-    /// Saves all keyspaces while they are in use; the strict ones at one moment. Cancel safe: yes.
+    /// Saves keyspaces while they are in use; the strict ones at one moment. It saves all of them,
+    /// unless [`Self::select`] or [`Self::exclude`] was called. Cancel safe: yes.
     ///
     /// # Errors
     /// [`BackupError::Refused`] unless the folder is new, empty, or has an interrupted backup, and
-    /// after [`Self::select`].
+    /// if a selected keyspace does not exist. [`BackupError::Cluster`] names the keyspaces that are
+    /// unavailable.
     pub async fn create(&self, interrupted: Interrupted) -> Result<Contents, BackupError> {
-        if !self.selection.is_empty() {
-            let text = "backup refused: a backup has all keyspaces, and only a restore can select";
-            return Err(BackupError::Refused(text.to_owned()));
-        }
+        error::refuse_secret(&self.folder)?;
         let this = self.clone();
         let create = async move {
             this.client.without_rate_quotas(create::create(&this, interrupted)).await

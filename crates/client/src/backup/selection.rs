@@ -13,14 +13,14 @@ use crate::Protocol;
 use crate::kv::keyspace::is_internal;
 
 impl Backup {
-    /// Restores this keyspace, and leaves out those that no such call names. Users and roles are
-    /// then added only with [`Users::Always`].
+    /// Saves or restores this keyspace, and leaves out those that no such call names. A restore
+    /// then adds users and roles only with [`Users::Always`].
     pub fn select(self, keyspace: &str) -> Self {
         self.select_as(keyspace, keyspace)
     }
 
-    /// As [`Self::select`], and gives the keyspace a new name. Its streams then get no subjects,
-    /// because they would store the messages that are published for the original.
+    /// As [`Self::select`], and restores the keyspace under a new name. Its streams then get no
+    /// subjects, because they would store the messages that are published for the original.
     pub fn select_as(mut self, keyspace: &str, name: &str) -> Self {
         self.selection.push((keyspace.to_owned(), name.to_owned()));
         self.selection.sort();
@@ -52,6 +52,9 @@ pub(super) fn apply(
     manifest: &mut Manifest,
     users: Users,
 ) -> Result<(), BackupError> {
+    if !transfer.excluded.is_empty() {
+        return Err(refused("only a new backup can exclude keyspaces; select the others"));
+    }
     if transfer.selection.is_empty() {
         return Ok(());
     }
@@ -67,6 +70,7 @@ pub(super) fn apply(
             return Err(refused(&format!("two keyspaces would be named {to}")));
         }
     }
+    manifest.excluded.clear();
     manifest.users.take_if(|_| users != Users::Always);
     manifest.keyspaces = selected.into_values().collect();
     Ok(())

@@ -14,7 +14,7 @@ use atoll_cluster::catalog::schedule::{CHAIN_MAX, Schedule};
 
 use super::create::is_data_file;
 use super::destination::WRITER;
-use super::error::BackupError;
+use super::error::{BackupError, refuse_secret};
 use super::files::blocks::failed;
 use super::files::folder::Folder;
 use super::files::manifest::{COMPLETE, IN_PROGRESS, Manifest, TEMPORARY};
@@ -22,6 +22,9 @@ use crate::Revision;
 
 /// A folder with one of these files is a backup. They are removed last, in this order.
 const MARKERS: [&str; 4] = [WRITER, TEMPORARY, IN_PROGRESS, COMPLETE];
+
+/// Marks a backup in which a verification has found damage, and holds the error.
+const DAMAGED: &str = "damaged";
 
 /// The sizes of a folder's files, by name.
 type Files = BTreeMap<String, u64>;
@@ -44,6 +47,12 @@ pub struct Listed {
     pub bytes: u64,
     /// Whether it can be restored, as far as manifests and the sizes of files tell.
     pub state: State,
+    /// The keyspaces that it should have and lacks.
+    pub missing: Vec<String>,
+    /// The keyspaces that were left out on purpose.
+    pub excluded: Vec<String>,
+    /// The keyspaces that it has.
+    keyspaces: BTreeSet<String>,
     /// Whether it has left something out.
     has_warnings: bool,
     /// All files in its folder.
@@ -78,6 +87,7 @@ impl Series {
     /// # Errors
     /// [`BackupError::Local`] if it can't be listed.
     pub fn read(location: &Path) -> Result<Self, BackupError> {
+        refuse_secret(location)?;
         Self { location: Folder::new(location), backups: BTreeMap::new() }.read_again()
     }
 
@@ -120,6 +130,34 @@ impl Series {
         (has_room && last.state == State::Complete).then_some(last.name.as_str())
     }
 
+    /// Checks every byte of a backup and of those that it needs, and calls `progress` after each
+    /// file. It marks the first damaged backup, which is then neither followed nor counted.
+    ///
+    /// # Errors
+    /// [`BackupError::Local`] with the damage.
+    pub fn verify_chain(&self, name: &str, progress: impl Fn()) -> Result<(), BackupError> {
+        let mut links: Vec<_> =
+            self.backups.get(name).iter().flat_map(|it| self.chain(it)).collect();
+        // The mark of the oldest damaged link covers the later ones.
+        links.reverse();
+        for link in links {
+            let folder = self.location.at(self.location.join(&link.name));
+            let verify = || {
+                for file in Manifest::unverified(&folder)?.files() {
+                    file.open(&folder)?.summary()?;
+                    progress();
+                }
+                Ok::<_, BackupError>(())
+            };
+            if let Err(error) = verify() {
+                // Without the mark, the next verification finds the damage again.
+                let _ = mark_damaged(&folder, &error.to_string());
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Removes the backup of a run that has failed, if there is one.
     ///
     /// # Errors
@@ -154,11 +192,16 @@ impl Series {
         let Some((oldest_kept, _)) = complete.nth(newest - 1) else { return Ok(()) };
         // A time in the future is from a wrong clock, and must not keep a backup for ever.
         let is_old = |at| now.duration_since(at).unwrap_or_else(|it| it.duration()) > schedule.keep;
-        // Newer ones may all lack the same keyspace.
+        // Newer ones may all lack the same stream, or not say what they lack.
         let whole = owned.iter().find(|(_, it)| it.state == State::Complete && !it.has_warnings);
-        let is_expired = |it: &Listed| {
+        let is_past = |it: &Listed| {
             owner.run_of(&it.name).is_some_and(|run| run < *oldest_kept)
                 && (it.is_unreadable() || it.taken_at.is_some_and(is_old))
+        };
+        let last_copies = last_copies(&owned, is_past);
+        let is_expired = |it: &Listed| {
+            is_past(it)
+                && !last_copies.contains(&it.name)
                 && schedule.good_backup.as_ref() != Some(&it.name)
                 && whole.is_none_or(|(_, whole)| whole.name != it.name)
         };
@@ -202,7 +245,8 @@ impl Series {
     /// Leaves other files in the backup's folder, and then the folder too.
     fn remove(&self, backup: &Listed) -> Result<(), BackupError> {
         let folder = self.location.join(&backup.name);
-        for name in backup.files.iter().map(String::as_str).chain(MARKERS) {
+        let mark = backup.found.contains_key(DAMAGED).then_some(DAMAGED);
+        for name in backup.files.iter().map(String::as_str).chain(mark).chain(MARKERS) {
             let path = folder.join(name);
             let removed = match self.location.store() {
                 Some(store) => store.delete(&self.location.url(&format!("{}/{name}", backup.name))),
@@ -227,6 +271,9 @@ impl Listed {
             base: None,
             bytes,
             state,
+            missing: Vec::new(),
+            excluded: Vec::new(),
+            keyspaces: BTreeSet::new(),
             has_warnings: false,
             found,
             files,
@@ -234,7 +281,8 @@ impl Listed {
         if !this.found.contains_key(COMPLETE) {
             return this;
         }
-        let manifest = match Manifest::unverified(&location.at(location.join(&this.name))) {
+        let folder = location.at(location.join(&this.name));
+        let manifest = match Manifest::unverified(&folder) {
             Ok(manifest) => manifest,
             Err(error) => return Self { state: State::Damaged(error.to_string()), ..this },
         };
@@ -249,7 +297,13 @@ impl Listed {
                     State::Damaged(format!("{} is missing or has another size", file.name));
             }
         }
-        Self { base: manifest.base.map(|base| base.folder), ..this }
+        if this.found.contains_key(DAMAGED) {
+            let why = folder.open(DAMAGED).and_then(|(file, _)| io::read_to_string(file));
+            this.state = State::Damaged(why.unwrap_or_else(|_| "a verification failed".to_owned()));
+        }
+        let Manifest { base, keyspaces, missing, excluded, .. } = manifest;
+        let keyspaces = keyspaces.into_iter().map(|it| it.name).collect();
+        Self { base: base.map(|base| base.folder), keyspaces, missing, excluded, ..this }
     }
 
     fn is_unreadable(&self) -> bool {
@@ -269,6 +323,38 @@ impl Owner<'_> {
         let (time, run) =
             (name.split('.').nth(1)?, Revision(name.rsplit('.').next()?.parse().ok()?));
         (name == self.name(time, run)).then_some(run)
+    }
+}
+
+/// The backups with the last copies of the keyspaces that a backup within `keep` lacks. `owned` has
+/// the newest first. A damaged backup may be intact for the keyspace, so it stays too.
+fn last_copies<'a>(
+    owned: &[(Revision, &'a Listed)],
+    is_past: impl Fn(&Listed) -> bool,
+) -> BTreeSet<&'a String> {
+    let (mut lacking, mut copies) = (BTreeSet::new(), BTreeSet::new());
+    let mut lacking_even_damaged = BTreeSet::new();
+    for (_, backup) in owned {
+        for name in &backup.keyspaces {
+            let is_last = lacking_even_damaged.remove(name);
+            let is_last_good = backup.state == State::Complete && lacking.remove(name);
+            if is_last || is_last_good {
+                copies.insert(&backup.name);
+            }
+        }
+        if !is_past(backup) {
+            let left_out = backup.missing.iter().chain(&backup.excluded);
+            lacking.extend(left_out.clone());
+            lacking_even_damaged.extend(left_out);
+        }
+    }
+    copies
+}
+
+fn mark_damaged(folder: &Folder, why: &str) -> io::Result<()> {
+    match folder.store() {
+        Some(store) => store.put(&folder.url(DAMAGED), &mut why.as_bytes()),
+        None => fs::write(folder.join(DAMAGED), why),
     }
 }
 

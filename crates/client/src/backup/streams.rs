@@ -33,7 +33,10 @@ impl<'a> StreamBackup<'a> {
         previous: PreviousFiles,
     ) -> Result<(Self, Snapshot), BackupError> {
         let mut sources = StreamSources::read(transfer, keyspaces).await?;
-        let (snapshot, taken_at, copied) = if sources.catalog.format() >= ClusterFormat::V4 {
+        let (snapshot, taken_at, copied) = if keyspaces.is_empty() {
+            // Only leaderless keyspaces are saved.
+            (transfer.client.snapshot_at(Vec::new()), SystemTime::now(), CopiedStreams::new())
+        } else if sources.catalog.format() >= ClusterFormat::V4 {
             stream_views::copy(&mut sources, previous).await?
         } else {
             stream_rounds::copy(&mut sources, previous).await?

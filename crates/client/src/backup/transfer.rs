@@ -1,5 +1,6 @@
 //! State shared by the tasks of a backup or restore: folder, progress and rate limit.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,14 +17,22 @@ use crate::Client;
 /// Shards that are read or filled at a time.
 pub(super) const SHARDS_AT_ONCE: usize = 4;
 
+/// The keyspaces that a backup should have and can't save, each with the reason.
+#[doc(hidden)]
+pub type Missing = BTreeMap<String, String>;
+
 /// A backup folder and a cluster, from [`Client::backup`].
 #[derive(Clone)]
 #[must_use]
 pub struct Backup {
     pub(super) client: Client,
     pub(super) ignores_regions: bool,
-    /// The saved keyspaces that a restore selects, and their new names. Empty means all keyspaces.
+    /// The selected keyspaces, and their names after a restore. Empty means all keyspaces.
     pub(super) selection: Vec<(String, String)>,
+    /// The keyspaces that a new backup leaves out on purpose.
+    pub(super) excluded: BTreeSet<String>,
+    /// Those that it leaves out with a warning; `None` if it must fail instead.
+    pub(super) missing: Option<Missing>,
     pub(super) folder: Folder,
     /// The backup that a new one follows.
     pub(super) previous: Option<PathBuf>,
@@ -58,6 +67,8 @@ impl Client {
             client: self.clone(),
             ignores_regions: false,
             selection: Vec::new(),
+            excluded: BTreeSet::new(),
+            missing: None,
             folder: Folder::new(folder),
             previous: None,
             on_progress: Arc::new(|_| {}),

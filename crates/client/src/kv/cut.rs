@@ -159,7 +159,7 @@ impl Drop for Cut {
 }
 
 impl Client {
-    pub(super) async fn shards_of(
+    pub(crate) async fn shards_of(
         &self,
         names: &BTreeSet<String>,
         deadline: Instant,

@@ -10,7 +10,7 @@ use atoll_client::Revision;
 use atoll_client::backup::BackupError;
 use atoll_client::backup::files::blocks::BlockWriter;
 use atoll_client::backup::files::folder::Folder;
-use atoll_client::backup::files::manifest::{Base, DataFile, Manifest, VERSION};
+use atoll_client::backup::files::manifest::{Base, DataFile, Manifest, SavedKeyspace, VERSION};
 use atoll_client::backup::series::{Owner, Series};
 use atoll_cluster::catalog::schedule::Schedule;
 use tempfile::TempDir;
@@ -57,6 +57,17 @@ impl Location {
         manifest.save_complete(&folder).unwrap();
     }
 
+    /// Sets the keyspaces that a backup has, and those that it lacks.
+    fn set_keyspaces(&self, run: u64, saved: &[&str], missing: &[&str]) {
+        let folder = Folder::new(self.path(run));
+        let mut manifest = Manifest::unverified(&folder).unwrap();
+        let keyspace = |name: &&str| SavedKeyspace { name: (*name).into(), ..Default::default() };
+        manifest.keyspaces = saved.iter().map(keyspace).collect();
+        manifest.missing = missing.iter().map(|name| (*name).into()).collect();
+        manifest.warnings.clone_from(&manifest.missing);
+        manifest.save_complete(&folder).unwrap();
+    }
+
     fn series(&self) -> Series {
         Series::read(self.folder.path()).unwrap()
     }
@@ -76,6 +87,26 @@ fn old_backups_are_removed_unless_a_kept_one_needs_them() {
     assert!(!location.path(1).exists());
     // The clock has jumped.
     assert_eq!(location.prune(1_000_000).unwrap(), [5, 6, 7, 8, 9]);
+}
+
+#[test]
+fn last_good_copy_of_a_keyspace_stays_while_a_kept_backup_lacks_it() {
+    let location = Location::with(&[&[1], &[2, 3], &[4], &[5], &[6], &[7], &[8], &[9]]);
+    // No backup has everything. The newest copy of `late` is damaged.
+    (1..=4).for_each(|run| location.set_keyspaces(run, &["late"], &["other"]));
+    (5..=9).for_each(|run| location.set_keyspaces(run, &["other"], &["late"]));
+    let file = location.path(4).join("users");
+    fs::write(&file, vec![0; fs::read(&file).unwrap().len()]).unwrap();
+    assert!(location.series().verify_chain(&location.name(4), || {}).is_err());
+    location.series().verify_chain(&location.name(3), || {}).unwrap();
+    assert_eq!(location.prune(100).unwrap(), [2, 3, 4, 6, 7, 8, 9]);
+
+    // The keyspace is dropped.
+    (10..=12).for_each(|run| location.write(&location.name(run), run, None));
+    assert_eq!(location.prune(100).unwrap(), [2, 3, 4, 9, 10, 11, 12]);
+    location.write(&location.name(13), 13, None);
+    assert_eq!(location.prune(100).unwrap(), [10, 11, 12, 13]);
+    assert!(!location.path(4).exists());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{NodeId, Revision, Timestamp};
+use atoll_base::{NodeId, Revision, Timestamp, secret};
 
 use super::record::Kind;
 
@@ -11,6 +11,11 @@ use super::record::Kind;
 const RETRY_MAX: Duration = Duration::from_mins(5);
 /// The most backups that a chain can have.
 pub const CHAIN_MAX: u64 = 64;
+
+/// The most keyspaces in each list of a schedule.
+pub const KEYSPACES_MAX: usize = 256;
+/// Stands for a location with a secret, which an earlier release has accepted.
+pub const HIDDEN_LOCATION: &str = "(hidden: it contained a secret)";
 
 /// A series of backups that the nodes make.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -35,6 +40,14 @@ pub struct Schedule {
     pub good_backup: Option<String>,
     /// What went wrong since then.
     pub error: Option<String>,
+    /// The keyspaces to save; empty means all. This and the next fields need cluster format 5.
+    pub keyspaces: Vec<String>,
+    /// The keyspaces not to save.
+    pub excluded: Vec<String>,
+    /// Whether each run reads the chain of its backup again.
+    pub verifies: bool,
+    /// The first keyspaces that the last good backup should have and lacks.
+    pub missing: Vec<String>,
 }
 
 /// One attempt at a backup.
@@ -51,6 +64,23 @@ pub struct Run {
 }
 
 impl Schedule {
+    /// Whether its backups should have this keyspace.
+    #[must_use]
+    pub fn wants(&self, keyspace: &str) -> bool {
+        let is_in = |names: &[String]| names.iter().any(|name| name == keyspace);
+        (self.keyspaces.is_empty() || is_in(&self.keyspaces)) && !is_in(&self.excluded)
+    }
+
+    /// Whether it has a field of cluster format 5.
+    #[must_use]
+    pub fn needs_format_5(&self) -> bool {
+        self.verifies || self.keyspace_lists().iter().any(|names| !names.is_empty())
+    }
+
+    fn keyspace_lists(&self) -> [&Vec<String>; 3] {
+        [&self.keyspaces, &self.excluded, &self.missing]
+    }
+
     /// The age of the last good backup, or of the schedule if it has none.
     #[must_use]
     pub fn age(&self, now: Timestamp) -> Duration {
@@ -116,10 +146,16 @@ impl Kind for Schedule {
         w.optional(self.good_at.map(|at| at.0), Writer::varint);
         w.optional(self.good_backup.as_deref().map(str::as_bytes), Writer::bytes);
         w.optional(self.error.as_deref().map(str::as_bytes), Writer::bytes);
+        if self.needs_format_5() {
+            w.u8(self.verifies.into());
+            for names in self.keyspace_lists() {
+                w.list(names, |it, w| _ = w.bytes(it.as_bytes()));
+            }
+        }
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
+        let mut this = Self {
             name: read_text(r, "name")?,
             location: read_text(r, "location")?,
             every: Duration::from_millis(r.varint("interval")?),
@@ -130,7 +166,19 @@ impl Kind for Schedule {
             good_at: r.optional("last good backup", Reader::varint)?.map(Timestamp),
             good_backup: r.optional("name of the last good backup", read_text)?,
             error: r.optional("error", read_text)?,
-        })
+            ..Self::default()
+        };
+        if r.remaining() > 0 {
+            this.verifies = r.bool("verification")?;
+            for names in [&mut this.keyspaces, &mut this.excluded, &mut this.missing] {
+                *names = r.list("keyspaces", |r| read_text(r, "keyspace"))?;
+            }
+        }
+        if secret::check(&this.location).is_err() {
+            // The error may repeat it. The next write of the record removes both.
+            (this.location, this.error) = (HIDDEN_LOCATION.to_owned(), None);
+        }
+        Ok(this)
     }
 }
 
@@ -180,6 +228,23 @@ mod tests {
         schedule.write(&mut w);
         assert_eq!(w.finish(), golden);
         assert_eq!(Schedule::read(&mut Reader::new(golden.to_vec().into())).unwrap(), schedule);
+
+        let [keyspaces, excluded, missing] = ["k", "x", "m"].map(|name| vec![name.to_owned()]);
+        let schedule = Schedule { keyspaces, excluded, missing, verifies: true, ..schedule };
+        let golden = [&golden[..], b"\x01\x01\x01k\x01\x01x\x01\x01m"].concat();
+        let mut w = Writer::default();
+        schedule.write(&mut w);
+        assert_eq!(w.finish(), golden);
+        assert_eq!(Schedule::read(&mut Reader::new(golden.into())).unwrap(), schedule);
+    }
+
+    #[test]
+    fn stored_location_with_a_secret_is_hidden() {
+        let location = "s3://KEY:hunter2@vault".to_owned();
+        let mut w = Writer::default();
+        Schedule { error: Some(location.clone()), location, ..schedule(1, 2) }.write(&mut w);
+        let read = Schedule::read(&mut Reader::new(w.finish().into())).unwrap();
+        assert_eq!((read.location.as_str(), read.error), (HIDDEN_LOCATION, None));
     }
 
     #[test]

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{ClusterFormat, Code, Failure, secret};
 
-use super::NAME_BYTES_MAX;
 use super::txn::{compare, set};
+use super::{NAME_BYTES_MAX, validate_name};
 use crate::Catalog;
-use crate::catalog::schedule::Schedule;
+use crate::catalog::schedule::{KEYSPACES_MAX, Schedule};
 
 /// The ids of the records are below this.
 const SCHEDULES_MAX: u64 = 16;
@@ -20,19 +20,27 @@ const KEPT_MAX: u64 = 10_000;
 /// Adds a schedule; `None` if it exists with the same settings.
 ///
 /// # Errors
-/// `InvalidArgument`; `AlreadyExists`; `PreconditionFailed` at the limit and before format 4.
+/// `InvalidArgument`; `AlreadyExists`; `PreconditionFailed` at the limit and before the format that
+/// it needs.
 pub fn add(catalog: &Catalog, schedule: &Schedule) -> Result<Option<TxnOp>, Failure> {
     catalog.format().require(ClusterFormat::V4, "schedules of backups")?;
+    if schedule.needs_format_5() {
+        catalog.format().require(ClusterFormat::V5, "schedules that choose keyspaces or verify")?;
+    }
     let refuse = |code, why| Failure::new(code, format!("schedule refused: {why}"));
     validate(schedule).map_err(|why| refuse(Code::InvalidArgument, why))?;
     if let Some((_, old)) = find(catalog, &schedule.name) {
-        if (&old.location, old.every, old.keep, &old.recipients)
-            == (&schedule.location, schedule.every, schedule.keep, &schedule.recipients)
-        {
+        if has_same_settings(old, schedule) {
             return Ok(None);
         }
         let why = format!("{} exists with other settings; remove it first", old.name);
         return Err(refuse(Code::AlreadyExists, why));
+    }
+    let is_saved = |name: &str| {
+        catalog.keyspace(name).is_some() && name != "system" && !name.starts_with("atoll.")
+    };
+    if let Some(name) = schedule.keyspaces.iter().find(|name| !is_saved(name)) {
+        return Err(refuse(Code::InvalidArgument, format!("there is no keyspace {name} to save")));
     }
     let table = &catalog.balance().schedules;
     let Some(free) = (0..SCHEDULES_MAX).find(|id| table.get(*id).is_none()) else {
@@ -72,8 +80,20 @@ fn find<'a>(catalog: &'a Catalog, name: &str) -> Option<(u64, &'a Schedule)> {
     catalog.balance().schedules.iter().find(|(_, it)| it.name == name)
 }
 
+fn has_same_settings(a: &Schedule, b: &Schedule) -> bool {
+    (&a.location, a.every, a.keep, &a.recipients) == (&b.location, b.every, b.keep, &b.recipients)
+        && (&a.keyspaces, &a.excluded, a.verifies) == (&b.keyspaces, &b.excluded, b.verifies)
+}
+
 fn validate(schedule: &Schedule) -> Result<(), String> {
-    let Schedule { name, location, every, keep, recipients, .. } = schedule;
+    let Schedule { name, location, every, keep, recipients, keyspaces, excluded, .. } = schedule;
+    let names = keyspaces.iter().chain(excluded);
+    // Every user can read the record.
+    for text in [name, location].into_iter().chain(recipients).chain(names.clone()) {
+        secret::check(text).map_err(|it| it.message)?;
+    }
+    names.clone().try_for_each(|name| validate_name(name)).map_err(|it| it.message)?;
+    let named = names.count();
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
     let path = location.strip_prefix("s3://").or(location.strip_prefix('/'));
     let has_dots = |path: &str| path.split('/').any(|part| matches!(part, "." | ".."));
@@ -91,6 +111,8 @@ fn validate(schedule: &Schedule) -> Result<(), String> {
         format!("it would keep {} backups, limit is {KEPT_MAX}", schedule.kept_count())
     } else if recipients.len() > RECIPIENTS_MAX {
         format!("it has {} recipients, limit is {RECIPIENTS_MAX}", recipients.len())
+    } else if named > KEYSPACES_MAX {
+        format!("it names {named} keyspaces, limit is {KEYSPACES_MAX}")
     } else {
         return Ok(());
     })

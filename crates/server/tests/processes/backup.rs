@@ -275,8 +275,14 @@ async fn selected_keyspaces_are_restored_and_all_else_stays() {
     let spec = KeyspaceSpec { protocol, shards, ..KeyspaceSpec::new("carts") };
     old.create_keyspace(&spec).await.expect("a keyspace");
     old.change_auth(&AuthChange::AddRole { role: "clerk".into() }).await.expect("a role");
-    let partial = old.backup(&path).select("audit").create(Interrupted::Continue).await;
-    assert!(partial.expect_err("a refusal").to_string().contains("only a restore can select"));
+    let [carts, rest] = ["carts", "rest"].map(|name| format!("{path}-{name}"));
+    refused(&source, &["backup", "create", &carts, "-kcart"], 2, "no keyspace cart").await;
+    let chosen = old.backup(&carts).select("carts").create(Interrupted::Continue).await;
+    let chosen = chosen.expect("a backup without strict keyspaces");
+    assert_eq!((chosen.keyspaces.len(), chosen.excluded.len(), chosen.warnings.len()), (1, 3, 0));
+    done(&source, &["backup", "create", &rest, "--after", &carts, "--exclude=carts,audit"]).await;
+    let others = atoll_client::backup::verify(rest.as_ref()).expect("an intact backup");
+    assert_eq!((others.keyspaces.len(), others.excluded.join(",")), (2, "audit,carts".into()));
     done(&source, &["backup", "create", &path]).await;
 
     let client = target.client(LONG).await;

@@ -4,15 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write as _;
 use std::time::Duration;
 
-use atoll_client::backup::{Identity, verify};
-use atoll_client::{Bytes, Client, Keys, NewMessage, StreamOptions, when};
+use atoll_client::backup::{Identity, Interrupted, verify};
+use atoll_client::{Bytes, Client, Keys, KeyspaceSpec, NewMessage, StreamOptions, when};
 use atoll_cluster::catalog::schedule::Schedule;
 use serde_json::Value;
 
 use crate::auth::expect;
-use crate::harness::{Cluster, Process, Seaweed, Signal, done, eventually, http_get};
+use crate::harness::{Cluster, Process, Seaweed, Signal, done, eventually, http_get, leader};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -170,10 +171,84 @@ async fn schedule_keeps_to_the_allowed_folders_and_regions() {
     assert!(catalog.balance().schedules().filter_map(|(it, _)| it.run).all(|run| run.node.0 == 2));
 
     run(&cluster, "keyspace create notes --replicas 1 --only us", &[]).await;
-    // The second has an older error.
-    for name in ["inside", "linked"] {
-        reaches(&client, name, |it| says(it, "only in")).await;
+    let partial = reaches(&client, "inside", |it| says(it, "is left out: it may be only in")).await;
+    assert!(partial.missing == ["notes"] || partial.missing == ["users"], "{partial:?}");
+    run(&cluster, &format!("backup schedule add us {allowed} --every=1h --keep=1d -knotes"), &[])
+        .await;
+    let chosen = reaches(&client, "us", |it| it.run.is_some_and(|run| run.has_ended)).await;
+    assert_eq!((good_node(&chosen), &chosen.error), (Some(1), &None));
+    let saved = verify(format!("{allowed}/{}", chosen.good_backup.unwrap()).as_ref()).unwrap();
+    assert_eq!(saved.excluded, ["default", "users"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn schedule_saves_the_rest_and_catches_up_when_a_keyspace_returns() {
+    let folder = tempfile::tempdir().unwrap();
+    let location = folder.path().to_str().unwrap();
+    let mut cluster = start(&vec![vec![("ATOLL_BACKUP_FOLDERS", location)]; 3]).await;
+    let client = cluster.client(LONG).await;
+    client.keyspace("default").put("key", "value").await.unwrap();
+    crate::doctor::expect(&cluster, &[], &["no schedule saves the data of default"]).await;
+    let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::new("scratch") };
+    let shard = client.create_keyspace(&spec).await.unwrap().shards[0].shard;
+    let down = leader(&client, shard).await;
+    cluster.kill_node(down);
+    let add = format!("backup schedule add daily {location} --every=1d --keep=7d --timeout=60");
+    run(&cluster, &add, &[]).await;
+    let manual = client.backup(folder.path().join("manual")).exclude("scratch");
+    manual.create(Interrupted::Continue).await.unwrap();
+    eventually("a backup of everything names what is unavailable", LONG, async || {
+        let all = format!("{location}/failed");
+        let (code, said) = cluster.run(&["backup", "create", &all, "--timeout=2"]).await;
+        (code == 4 && said.contains("--exclude scratch")).then_some(()).ok_or(said)
+    })
+    .await;
+
+    let partial = reaches(&client, "daily", |it| it.good_at.is_some()).await;
+    assert_eq!(partial.missing, ["scratch"]);
+    let saved = verify(&folder.path().join(partial.good_backup.as_ref().unwrap())).unwrap();
+    assert_eq!((saved.keyspaces.len(), saved.keyspaces[0].keys), (1, 1));
+    assert!(saved.warnings[0].contains("scratch is left out: it is unavailable"), "{saved:?}");
+    crate::doctor::expect(&cluster, &[], &["warn  backups: daily", "and lacks scratch"]).await;
+    let metrics = http_get(&cluster.http_address(good_node(&partial).unwrap()), "/metrics");
+    let missing = "atoll_backup_keyspace_missing{schedule=\"daily\",keyspace=\"scratch\"} 1";
+    assert!(metrics.unwrap().1.contains(missing));
+
+    cluster.start_node(down);
+    reaches(&client, "daily", |it| it.missing.is_empty() && it.error.is_none()).await;
+}
+
+#[tokio::test]
+async fn secrets_in_wrong_arguments_are_refused_and_not_repeated() {
+    // No such bucket can exist, so nothing is sent even if a check is missing.
+    const URL: &str = "s3://KEY:hunter2@vault/atoll";
+    const PEM: &str = "-----BEGIN PRIVATE KEY-----\nhunter2";
+    let cluster = Cluster::start(1, &[]).await;
+    let lines: [&[&str]; 6] = [
+        &["backup", "schedule", "add", "daily", URL, "--every=1d", "--keep=7d"],
+        &["backup", "create", "vault://atoll?AWS_SECRET_ACCESS_KEY=hunter2"],
+        &["backup", "restore", "old", "--identity", "# created: today\nAGE-SECRET-KEY-1hunter2"],
+        &["get", "key", "--tls-dir", PEM],
+        &["job", "run", "wordcount", "--input", URL],
+        &["import", "vault://me:hunter2@atoll/keys.csv"],
+    ];
+    for args in lines {
+        let (code, said) = cluster.run(args).await;
+        let is_refused = said.contains("private key") || said.contains("must not contain");
+        assert!(code == 2 && is_refused && !said.contains("hunter2"), "{args:?}: {said}");
     }
+    done(&cluster, &["put", "value-may-be-secret", URL]).await;
+
+    let client = cluster.client(LONG).await;
+    let (name, location) = ("daily".to_owned(), URL.to_owned());
+    let schedule = Schedule { name, location, every: LONG, keep: LONG, ..Schedule::default() };
+    let errors = [
+        client.add_schedule(&schedule).await.unwrap_err().to_string(),
+        client.backup(URL).create(Interrupted::Continue).await.unwrap_err().to_string(),
+        verify(URL.as_ref()).unwrap_err().to_string(),
+        Identity::read_file(PEM.as_ref()).unwrap_err().to_string(),
+    ];
+    assert!(errors.iter().all(|it| !it.contains("hunter2")), "{errors:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,8 +263,8 @@ async fn schedule_needs_root_and_its_encrypted_backups_no_user() {
     let target = Cluster::start(1, &[]).await;
     let key = Identity::create_file(&target.folder().join("key")).unwrap().recipient();
     fs::write(source.folder().join("public"), key.to_string()).unwrap();
-    let add =
-        format!("backup schedule add safe {location} --every=1s --keep=1h --encrypt-to=public");
+    let flags = "--every=1s --keep=1h --encrypt-to=public --verify";
+    let add = format!("backup schedule add safe {location} {flags}");
     let app = ROOT.replace("root", "app");
     expect(&source, &format!("{add} {app}"), 3, "app").await;
     expect(&source, &format!("{add} {ROOT}"), 0, "added").await;
@@ -205,6 +280,18 @@ async fn schedule_needs_root_and_its_encrypted_backups_no_user() {
     expect(&target, &restore, 2, "--identity").await;
     expect(&target, &format!("{restore} --identity=key"), 0, "users and roles").await;
     assert_eq!(done(&target, &["get", "key"]).await.trim(), "second");
+
+    let file = folder.path().join(&last).join("users");
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[10] ^= 1;
+    fs::OpenOptions::new().write(true).open(&file).unwrap().write_all(&bytes).unwrap();
+    eventually("the damage is found, and a new chain begins", LONG, async || {
+        let all = complete(&target, location, &[]).await;
+        let is_marked = all.iter().all(|it| name(it) != last);
+        let chains = all.iter().filter(|it| it["kind"] == "full" && name(it) > last.as_str());
+        (is_marked && chains.count() > 0).then_some(()).ok_or(format!("{all:?}"))
+    })
+    .await;
 }
 
 /// The key that a step of the writer puts, and the one that it deletes. They are in two shards.

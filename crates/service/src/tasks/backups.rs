@@ -16,7 +16,7 @@ use atoll_cluster::catalog::schedule::Schedule;
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::task::JoinSet;
 
-use super::backup_run::{Runner, heartbeat_interval};
+use super::backup_run::{Fitness, Runner, heartbeat_interval};
 use crate::config::NodeConfig;
 use crate::driver::{Fault, NodeContext, family};
 use crate::spawn::{Scope, spawn_in};
@@ -66,7 +66,8 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
         for (schedule, revision) in all {
             let last = Seen::after(seen_before.get(&schedule.name).copied(), &schedule, ctx.now());
             seen.insert(schedule.name.clone(), last);
-            let is_due = schedule.is_due(ctx.health.time(), last.age(ctx.now()));
+            let is_due = schedule.is_due(ctx.health.time(), last.age(ctx.now()))
+                || runner.would_save_more(&schedule);
             // A backup is dated by the clock of its node, and pruned by that date.
             if !is_due || ctx.health.has(Fault::WrongClock) || running.contains_key(&schedule.name)
             {
@@ -77,10 +78,11 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
             let patience = heartbeat_interval(&schedule) * HEARTBEATS_MISSED;
             let waited = ctx.now().since(since);
             // A node that may not make it says so, once all others have had their turn.
-            let wait = match runner.may_try(&schedule) {
-                true if is_first_in_line(&schedule, ctx.node) => Duration::ZERO,
-                true => patience,
-                false => patience * 2,
+            let wait = match runner.fitness(&schedule) {
+                Fitness::Best if is_first_in_line(&schedule, ctx.node) => Duration::ZERO,
+                Fitness::Best => patience,
+                Fitness::Less => patience * 3 / 2,
+                Fitness::None => patience * 2,
             };
             if waited < wait {
                 due.insert(key, since);
@@ -121,6 +123,14 @@ pub(crate) fn encode_gauges(
     };
     let age = ("backup_age_seconds", "Age of the last good backup, or of a schedule without one");
     family(encoder, age, values(Schedule::age))?;
+    let missing = all.iter().flat_map(|(it, _)| {
+        let schedule = || ("schedule", it.name.clone());
+        let each = it.missing.iter().map(|name| (vec![schedule(), ("keyspace", name.clone())], 1));
+        let none = it.missing.is_empty().then(|| (vec![schedule()], 0));
+        each.chain(none).collect::<Vec<_>>()
+    });
+    let help = "1 for each keyspace that the last good backup should have and lacks";
+    family(encoder, ("backup_keyspace_missing", help), missing)?;
     family(
         encoder,
         ("backup_interval_seconds", "Time between two backups"),

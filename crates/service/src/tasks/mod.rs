@@ -1,6 +1,7 @@
 //! The background tasks of a node. Each has a name, and its panic aborts the node (FATAL-2).
 
 mod auto_compaction;
+mod backup_regions;
 mod backup_run;
 pub(crate) mod backups;
 mod dropped_shards;

@@ -7,7 +7,7 @@ use atoll_cluster::Catalog;
 use atoll_cluster::request::NodeHealth;
 use atoll_text::finding::Finding;
 
-use super::list;
+use super::list::list;
 
 /// The reports of the nodes that responded. Builds before format 4 give none.
 pub(super) struct Links(pub(super) BTreeMap<NodeId, NodeHealth>);

@@ -4,13 +4,12 @@
 mod backups;
 mod history;
 mod links;
+mod list;
 mod nodes;
 mod quotas;
 mod regions;
 mod scrub;
 mod shards;
-
-use std::fmt::Display;
 
 use atoll_base::{Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -21,9 +20,6 @@ use self::links::Links;
 use super::{ClusterStatus, STATUS_TIMEOUT};
 use crate::client::Client;
 
-/// How many nodes or shards a finding names.
-const NAMED_MAX: usize = 8;
-
 impl Client {
     /// Asks all nodes, and checks the cluster. It works without any leader.
     ///
@@ -33,11 +29,12 @@ impl Client {
     pub async fn health(&self) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
         self.ready().await?;
         let catalog = self.catalog();
-        let (status, links, quotas, history) = tokio::join!(
+        let (status, links, quotas, history, unscheduled) = tokio::join!(
             self.cluster_status(),
             self.links(),
             quotas::check(self, &catalog),
-            history::check(self, &catalog)
+            history::check(self, &catalog),
+            backups::check_unscheduled(self, &catalog)
         );
         let status = status?;
         let mut findings = nodes::check(&status);
@@ -48,6 +45,7 @@ impl Client {
         findings.extend(regions::check(&status, &catalog));
         findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
         findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
+        findings.extend(unscheduled);
         findings.extend(quotas);
         findings.extend(history);
         Ok((status, findings))
@@ -64,14 +62,5 @@ impl Client {
             }
         });
         Links(join_all(reports).await.into_iter().flatten().collect())
-    }
-}
-
-/// The first few items, and the number of the others.
-fn list(items: &[impl Display], separator: &str) -> String {
-    let named: Vec<String> = items.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    match items.len() - named.len() {
-        0 => named.join(separator),
-        more => format!("{} and {more} more", named.join(separator)),
     }
 }

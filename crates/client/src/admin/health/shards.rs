@@ -8,7 +8,7 @@ use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus};
 use atoll_text::finding::{Finding, Level};
 
 use super::links::Links;
-use super::list;
+use super::list::list;
 use crate::admin::ClusterStatus;
 
 const LAG_MAX: u64 = ClusterStatus::LAG_MAX;

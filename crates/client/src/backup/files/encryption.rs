@@ -14,7 +14,7 @@ use age::{Decryptor, EncryptError, Encryptor, pq, x25519};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::rand::SystemRandom;
 
-use crate::backup::error::BackupError;
+use crate::backup::error::{BackupError, refuse_secret};
 
 const PRIVATE_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
 /// The digits of Bech32, each of which stands for five bits.
@@ -186,10 +186,8 @@ pub(super) fn decrypt(identities: &[Identity], encrypted: &[u8]) -> Option<Vec<u
 }
 
 fn read_keys<K: FromStr<Err = BackupError>>(path: &Path) -> Result<Vec<K>, BackupError> {
+    refuse_secret(path)?;
     let name = path.display().to_string();
-    if name.starts_with(PRIVATE_KEY_PREFIX) {
-        return Err(refused("a private key was given in place of the name of a file"));
-    }
     let bytes = std::fs::read(path);
     let bytes = bytes.map_err(|error| BackupError::local(&format!("read of {name}"), &error))?;
     parse_keys(&String::from_utf8_lossy(&bytes)).map_err(|why| refused(&format!("{name}: {why}")))

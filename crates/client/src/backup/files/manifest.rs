@@ -17,7 +17,7 @@ use super::blocks::{BlockReader, Summary, damaged, failed, is_default, open_priv
 use super::chain::{self, Origin};
 use super::encryption::{decrypt, encrypt};
 use super::folder::Folder;
-use crate::backup::error::BackupError;
+use crate::backup::error::{BackupError, refuse_secret};
 use crate::{Bytes, HistoryLimits, KeyRange, Keys, Revision, ShardId, SnapshotPart};
 
 /// The newest version. A backup gets the oldest one that holds its data, for older programs.
@@ -41,6 +41,12 @@ pub struct Manifest {
     /// What a backup from data folders lacks, or may lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The keyspaces that it should have and lacks. Each has a warning too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<String>,
+    /// The keyspaces that the user has left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<String>,
     /// The public keys that it is encrypted to, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recipients: Vec<String>,
@@ -363,6 +369,7 @@ impl Manifest {
         struct Versioned {
             version: u32,
         }
+        refuse_secret(folder)?;
         let (path, mut text) = (&folder.join(name), Vec::new());
         match folder.open(name).and_then(|(mut file, _)| file.read_to_end(&mut text)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
