@@ -12,6 +12,8 @@ pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
 pub const PUBLISH_BYTES_MAX: u64 = 1 << 20;
 /// Bytes of a message's key, and of its subject. Linux passes no longer environment variable.
 pub const MESSAGE_KEY_BYTES_MAX: usize = 128_000;
+/// Bytes of a message's id, which outlasts the message and the limits of its stream.
+const MESSAGE_ID_BYTES_MAX: usize = 16 << 10;
 
 /// The name suffix of dead-letter streams.
 const DEAD_SUFFIX: &[u8] = b".dead";
@@ -113,15 +115,18 @@ impl NewMessage {
         (parts + headers.sum::<usize>()) as u64
     }
 
-    /// Checks the lengths of key and subject. The leader does so before it proposes the message.
+    /// Checks the lengths of key, subject and id. The leader does so before it proposes the message.
     ///
     /// # Errors
-    /// `TooLarge` if one has more than 128,000 bytes.
+    /// `TooLarge` if the key or the subject has more than 128,000 bytes, or the id more than 16 KiB.
     pub fn check_key(&self) -> Result<(), Failure> {
-        for (what, bytes) in [("key", self.key.len()), ("subject", self.subject.len())] {
-            if bytes > MESSAGE_KEY_BYTES_MAX {
-                let text =
-                    format!("message {what} has {bytes} bytes, limit is {MESSAGE_KEY_BYTES_MAX}");
+        for (what, bytes, limit) in [
+            ("key", self.key.len(), MESSAGE_KEY_BYTES_MAX),
+            ("subject", self.subject.len(), MESSAGE_KEY_BYTES_MAX),
+            ("id", self.id.as_ref().map_or(0, Bytes::len), MESSAGE_ID_BYTES_MAX),
+        ] {
+            if bytes > limit {
+                let text = format!("message {what} has {bytes} bytes, limit is {limit}");
                 return Err(Failure::new(Code::TooLarge, text));
             }
         }
