@@ -3,6 +3,9 @@
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
+/// What a lease, lock, claim, consumer or worker counts against a quota, besides names and values.
+pub(crate) const ITEM_BYTES: u64 = 256;
+
 macro_rules! limits {
     (
         since 1 { $($(#[$doc:meta])* $name:ident = $default:expr;)* }

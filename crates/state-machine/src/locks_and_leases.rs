@@ -17,6 +17,7 @@ use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
+use crate::limits::ITEM_BYTES;
 use crate::lock::{LockTable, Step, Touched, stale};
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::StreamTable;
@@ -347,6 +348,21 @@ impl StateMachine {
     #[must_use]
     pub fn lock_count(&self) -> usize {
         self.locks.len()
+    }
+
+    /// About the bytes of the shard's locks, leases and consumers, which are all in memory.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.locks.memory_bytes() + ITEM_BYTES * self.leases.len() as u64 + self.consumer_bytes()
+    }
+
+    /// Checks that the shard's locks have space for a command. The leader does so before it
+    /// proposes the command.
+    ///
+    /// # Errors
+    /// `Overloaded` if the command adds to names and values that have 64 MiB.
+    pub fn check_lock_bytes(&self, op: &LockOp) -> Result<(), Failure> {
+        self.locks.check_bytes(op, self.shard())
     }
 
     /// Returns the state of a lock request.

@@ -22,12 +22,14 @@ pub struct ReplicaUsage {
     pub writes: u64,
     /// Their bytes.
     pub written_bytes: u64,
-    /// Bytes of keys, values, history and messages, if this replica has counted them.
+    /// The bytes of all that this replica stores, if it has counted them.
     pub bytes: Option<u64>,
     /// The part of `bytes` that is history.
     pub history_bytes: u64,
-    /// The part of `bytes` that is messages.
+    /// The part of `bytes` that is messages and their ids.
     pub stream_bytes: u64,
+    /// The part of `bytes` that is locks, leases and consumers. It is not sent to other nodes.
+    pub memory_bytes: u64,
     /// The number of keys, if `bytes` is set. A leaderless replica does not count them.
     pub keys: u64,
     /// It leads, and writes leave it less history than an operator has asked for.
@@ -50,11 +52,11 @@ impl ReplicaUsage {
 pub struct StoredSize {
     /// The number of keys; 0 in a leaderless keyspace, which does not count them.
     pub keys: u64,
-    /// The bytes of the current keys and values.
+    /// The bytes of the current keys and values, and of locks, leases and consumers.
     pub live_bytes: u64,
     /// An estimate of the bytes of old versions.
     pub history_bytes: u64,
-    /// The bytes of messages.
+    /// The bytes of messages, and of the ids that detect duplicates.
     pub stream_bytes: u64,
 }
 

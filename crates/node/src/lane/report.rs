@@ -52,8 +52,12 @@ impl Lane {
         for (&shard, replica) in &mut self.replicas {
             let mut usage = replica.load.meter.measure(shard, self.turn.now);
             usage.is_leader = replica.leads();
-            if let Some(size) = replica.counted().and_then(|(count, state)| count.stored(state)) {
-                (usage.bytes, usage.keys) = (Some(size.total_bytes()), size.keys);
+            if let Some((count, state)) = replica.counted()
+                && let Some(size) = count.stored(state)
+            {
+                usage.memory_bytes = state.memory_bytes();
+                usage.bytes = Some(size.total_bytes().saturating_add(usage.memory_bytes));
+                usage.keys = size.keys;
                 (usage.history_bytes, usage.stream_bytes) = (size.history_bytes, size.stream_bytes);
             }
             usage.has_short_history =

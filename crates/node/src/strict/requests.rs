@@ -322,6 +322,7 @@ impl Replica {
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
                 Err(Failure::new(Code::Overloaded, text))
             }
+            Op::Lock(op) => self.state_machine().map_or(Ok(()), |it| it.check_lock_bytes(op)),
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.leases.history.check(self.shard(), *revision, turn.now)
             }

@@ -78,7 +78,9 @@ impl SizeCount {
         }
         let mut size = StoredSize::default();
         (size.keys, size.live_bytes) = (current.keys, current.bytes);
-        (size.history_bytes, size.stream_bytes) = (history.bytes, state_machine.stream_bytes());
+        size.history_bytes = history.bytes;
+        size.stream_bytes =
+            state_machine.stream_bytes().saturating_add(state_machine.message_id_bytes());
         Some(size)
     }
 

@@ -8,7 +8,7 @@ use atoll_api::{
     Token, Wait,
 };
 use atoll_base::codec::DecodeError;
-use atoll_base::{Code, Failure, LeaseId, Term, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, LeaseId, Retry, ShardId, Term, Timestamp, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ use crate::keys::{self, Scope};
 use crate::kv::at_limit;
 use crate::kv::check_size;
 use crate::lease::LeaseTable;
-use crate::limits::MachineLimits;
+use crate::limits::{ITEM_BYTES, MachineLimits};
 use crate::overlay::Overlay;
 
 /// The context of a command: the parts of the batch other than its own table.
@@ -65,6 +65,15 @@ pub(crate) struct LockTable {
     /// The locks that each session holds or waits for.
     by_session: BTreeMap<LeaseId, BTreeSet<Bytes>>,
     claims: u64,
+    /// The bytes of the names of all locks, and of the name and the value in each claim.
+    bytes: u64,
+}
+
+/// The limit of [`LockTable::bytes`]. Only the leader checks it, before it proposes a command.
+const BYTES_MAX: u64 = 64 << 20;
+
+fn claim_bytes(name: &[u8], entry: &QueueEntry) -> u64 {
+    (name.len() + entry.value.len()) as u64
 }
 
 fn text(name: &[u8]) -> impl std::fmt::Display {
@@ -74,6 +83,37 @@ fn text(name: &[u8]) -> impl std::fmt::Display {
 impl LockTable {
     pub(crate) fn len(&self) -> usize {
         self.locks.len()
+    }
+
+    /// About the bytes that the table takes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.bytes + ITEM_BYTES * (self.locks.len() as u64 + self.claims)
+    }
+
+    /// Refuses a command that would add a name or a value to a table that has too many bytes.
+    pub(crate) fn check_bytes(&self, op: &LockOp, shard: ShardId) -> Result<(), Failure> {
+        let adds_bytes = || match op {
+            LockOp::Acquire(it) => self.place(&it.claim) == LockRequestState::Nowhere,
+            LockOp::SetSemaphore { lock, limit } => *limit > 0 && !self.locks.contains_key(lock),
+            LockOp::Proclaim { value, .. } => !value.is_empty(),
+            _ => false,
+        };
+        let bytes = self.bytes;
+        if bytes < BYTES_MAX || !adds_bytes() {
+            return Ok(());
+        }
+        let text = format!(
+            "the names and values of the locks of shard {shard} have {bytes} bytes, limit \
+             {BYTES_MAX}"
+        );
+        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+    }
+
+    fn get_or_insert(&mut self, name: &Bytes) -> &mut Lock {
+        self.locks.entry(name.clone()).or_insert_with(|| {
+            self.bytes += name.len() as u64;
+            Lock::default()
+        })
     }
 
     /// The smallest token of every lock that is held, in the order of names.
@@ -185,7 +225,7 @@ impl LockTable {
         acquire: AcquireOp,
         step: &mut Step<'_, '_>,
     ) -> Result<LockReply, Failure> {
-        let AcquireOp { claim, mode, wait, value } = acquire;
+        let AcquireOp { mut claim, mode, wait, value } = acquire;
         step.leases.check_exists(claim.session)?;
         match self.place(&claim) {
             LockRequestState::Holds(token) => {
@@ -199,7 +239,10 @@ impl LockTable {
             LockRequestState::Nowhere => {}
         }
         self.check_acquire(&claim.lock, mode, &value, step)?;
-        let lock = self.locks.entry(claim.lock.clone()).or_default();
+        // Copies, or the lock would keep its whole log entry in memory.
+        claim.lock = Bytes::copy_from_slice(&claim.lock);
+        let value = Bytes::copy_from_slice(&value);
+        let lock = self.get_or_insert(&claim.lock);
         let is_free = !lock.has_queue() && lock.fits(mode);
         if !is_free && wait == Wait::No {
             // The lock exists here, since an unknown lock is free.
@@ -208,7 +251,9 @@ impl LockTable {
         let place = step.counters.next_serial();
         let LockRequestId { session, request, .. } = claim;
         let entry = QueueEntry { session, request, mode, wait, value, token: None };
+        let bytes = claim_bytes(&claim.lock, &entry);
         lock.insert(place, entry);
+        self.bytes += bytes;
         self.claims += 1;
         self.by_session.entry(session).or_default().insert(claim.lock.clone());
         if is_free {
@@ -337,7 +382,8 @@ impl LockTable {
         if found.is_none() {
             self.check_space(name, step)?;
         }
-        let lock = self.locks.entry(name.clone()).or_default();
+        // A copy, or the name would keep its whole log entry in memory.
+        let lock = self.get_or_insert(&Bytes::copy_from_slice(name));
         lock.limit = Some(limit);
         step.put_lock(name, lock);
         // Requests above the new limit can never be granted and must not block the queue.
@@ -362,7 +408,9 @@ impl LockTable {
         let place = self.held_place(name, session, token)?;
         check_size("lock value", value.len() as u64, step.limits.lock_value_bytes_max)?;
         let Some(lock) = self.locks.get_mut(name) else { return Ok(()) };
-        if let Some(entry) = lock.set_value(place, value) {
+        self.bytes -= lock.entry(place).map_or(0, |entry| claim_bytes(name, entry));
+        if let Some(entry) = lock.set_value(place, Bytes::copy_from_slice(&value)) {
+            self.bytes += claim_bytes(name, entry);
             step.put_claim(name, place, entry);
             if entry.mode == Mode::Exclusive {
                 let (lock, leadership) = (name.clone(), lock.leadership());
@@ -383,6 +431,7 @@ impl LockTable {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let Some(entry) = lock.remove(place) else { return };
         self.claims -= 1;
+        self.bytes -= claim_bytes(name, &entry);
         step.overlay.delete(Tree::Meta, step.scope.claim_key(name, place));
         if !lock.has_claims_of(entry.session)
             && let Some(names) = self.by_session.get_mut(&entry.session)
@@ -415,6 +464,7 @@ impl LockTable {
         }
         if self.locks.get(name).is_some_and(Lock::is_idle) {
             self.locks.remove(name);
+            self.bytes -= name.len() as u64;
             step.overlay.delete(Tree::Meta, step.scope.lock_key(name));
         }
     }
@@ -457,11 +507,13 @@ impl LockTable {
     pub(crate) fn load(&mut self, key: &Bytes, value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "lock key", offset: 0, needed: 1 };
         match key.get(8) {
-            Some(&keys::LOCK) => self.locks.entry(key.slice(9..)).or_default().load(value),
+            Some(&keys::LOCK) => self.get_or_insert(&key.slice(9..)).load(value),
             Some(&keys::CLAIM) => {
                 let (name, place) = keys::parse_claim_key(key).ok_or(malformed)?;
-                let session =
-                    self.locks.entry(name.clone()).or_default().load_claim(place, value)?;
+                let lock = self.get_or_insert(&name);
+                let session = lock.load_claim(place, value)?;
+                let bytes = lock.entry(place).map_or(0, |entry| claim_bytes(&name, entry));
+                self.bytes += bytes;
                 self.by_session.entry(session).or_default().insert(name);
                 self.claims += 1;
                 Ok(())
@@ -479,8 +531,9 @@ impl LockTable {
     ) -> Result<BTreeMap<Bytes, Bytes>, String> {
         let mut records = BTreeMap::new();
         let mut by_session: BTreeMap<LeaseId, BTreeSet<Bytes>> = BTreeMap::new();
-        let mut claims = 0;
+        let (mut claims, mut bytes) = (0, 0);
         for (name, lock) in &self.locks {
+            bytes += name.len() as u64;
             if let Some(fault) = lock.fault().or(lock.is_idle().then_some("is idle but kept")) {
                 return Err(format!("lock {} {fault}", text(name)));
             }
@@ -489,6 +542,7 @@ impl LockTable {
             }
             for (place, entry) in lock.claims() {
                 claims += 1;
+                bytes += claim_bytes(name, entry);
                 by_session.entry(entry.session).or_default().insert(name.clone());
                 records.insert(scope.claim_key(name, place).into(), entry.encode().into());
                 if leases.get(entry.session).is_none() {
@@ -502,6 +556,9 @@ impl LockTable {
         }
         if by_session != self.by_session || claims != self.claims {
             return Err(format!("{claims} claims differ from the {} indexed", self.claims));
+        }
+        if bytes != self.bytes {
+            return Err(format!("locks have {bytes} bytes, {} are counted", self.bytes));
         }
         Ok(records)
     }

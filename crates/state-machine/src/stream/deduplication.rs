@@ -44,6 +44,7 @@ impl MessageIds {
     pub(super) fn add(&mut self, name: &Bytes, id: &[u8], offset: u64, step: &mut Step<'_, '_>) {
         if step.counters.rules >= FormatRules::Format4 {
             self.first_stored.get_or_insert((offset, step.clock));
+            self.stored_bytes += stored_ids::stored_bytes(id);
             return stored_ids::put(name, id, (offset, step.clock), step);
         }
         let key = step.scope.message_id_key(name, offset);
@@ -66,11 +67,16 @@ impl MessageIds {
             *budget -= 1;
         }
         if let Some((from, _)) = self.first_stored.filter(|(_, at)| now >= self.expiry(*at)) {
-            self.first_stored = stored_ids::delete_while(name, from, step, |at| {
+            let mut bytes = self.stored_bytes;
+            self.first_stored = stored_ids::delete_while(name, from, step, |id, at| {
                 let is_old = *budget > 0 && now >= self.expiry(at);
                 *budget -= u64::from(is_old);
+                if is_old {
+                    bytes = bytes.saturating_sub(stored_ids::stored_bytes(id));
+                }
                 is_old
             })?;
+            self.stored_bytes = self.first_stored.map_or(0, |_| bytes);
         }
         Ok(())
     }

@@ -22,6 +22,9 @@ pub(super) struct MessageIds {
     pub(super) by_offset: BTreeMap<u64, (Timestamp, Bytes)>,
     /// The first of the ids that are only in the engine.
     pub(super) first_stored: Option<Published>,
+    /// The bytes of those ids, for quotas. It is estimated when the stream is loaded, so replicas
+    /// differ and no command may read it.
+    pub(super) stored_bytes: u64,
 }
 
 impl MessageIds {

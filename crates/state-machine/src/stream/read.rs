@@ -1,5 +1,6 @@
 //! Read-only queries on streams.
 
+use atoll_api::pull_op::PullOptions;
 use atoll_api::{
     Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Token,
     Worker,
@@ -12,6 +13,7 @@ use super::record;
 use super::stored::{decode, offset_since, read_message};
 use super::table::not_joined;
 use crate::keys::{Scope, borrowed};
+use crate::limits::ITEM_BYTES;
 use crate::state_machine::{StateMachine, damaged};
 
 impl StateMachine {
@@ -52,6 +54,26 @@ impl StateMachine {
     #[must_use]
     pub fn stream_bytes(&self) -> u64 {
         self.streams.streams.values().filter(|it| !it.is_deleted).map(|it| it.bytes).sum()
+    }
+
+    /// An estimate of the bytes of the message ids that the streams of the shard remember.
+    #[must_use]
+    pub fn message_id_bytes(&self) -> u64 {
+        let streams = self.streams.streams.values().filter(|it| !it.is_deleted);
+        streams.map(|it| it.ids.stored_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// About the bytes of the shard's consumers and their workers, without their open messages.
+    pub(crate) fn consumer_bytes(&self) -> u64 {
+        let consumers = self.streams.streams.values().flat_map(|it| &it.consumers);
+        let bytes = consumers.map(|(name, consumer)| {
+            let options = consumer.pull.as_ref().map_or(0, |pull| {
+                let PullOptions { filters, target, metadata, .. } = &pull.options;
+                filters.iter().chain([target, metadata]).map(Bytes::len).sum()
+            });
+            (name.len() + options) as u64 + ITEM_BYTES * (1 + consumer.members().len() as u64)
+        });
+        bytes.sum()
     }
 
     /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about

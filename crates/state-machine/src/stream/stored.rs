@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::delay::Delay;
 use super::record::{self, Place};
 use super::state::StreamState;
+use super::stored_ids;
 use super::subjects;
 use super::subjects::Lookup;
 use super::table::{StreamTable, text};
@@ -72,6 +73,11 @@ impl StreamTable {
                 stream.oldest = Some(stamp.map_err(|e| scope.record("message", e))?);
             }
             let first_id = Lookup { scope, reads, name: &name }.ids_from(0).next().transpose()?;
+            if let Some(((offset, _), id)) = &first_id {
+                // Reading all ids would delay the start. Later messages likely have similar ones.
+                let count = stream.next.saturating_sub(*offset);
+                stream.ids.stored_bytes = count.saturating_mul(stored_ids::stored_bytes(id));
+            }
             stream.ids.first_stored = first_id.map(|(published, _)| published);
             self.with_spent.insert(name.clone());
             self.note_age(&name);

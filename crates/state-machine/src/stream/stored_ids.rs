@@ -23,6 +23,11 @@ const QUEUE: u8 = 6;
 /// A longer id is indexed by this much of it and a hash of all of it.
 const ID_BYTES_MAX: usize = 48;
 
+/// About the bytes of an id's two records.
+pub(super) fn stored_bytes(id: &[u8]) -> u64 {
+    id.len() as u64 + 64
+}
+
 fn index_key(stream: &[u8], id: &[u8]) -> Vec<u8> {
     let mut key = KeyWriter::with_capacity(stream.len() + 72)
         .string(stream)
@@ -61,18 +66,18 @@ pub(super) fn put(name: &Bytes, id: &[u8], (offset, at): Published, step: &mut S
     step.overlay.put(step.scope.messages(), index_key(name, id), encode_published((offset, at)));
 }
 
-/// Deletes ids from offset `from` on, while `is_old` holds for their stamps. Returns the first one
-/// that stays.
+/// Deletes ids from offset `from` on, while `take` accepts them with their stamps. Returns the first
+/// one that stays.
 pub(super) fn delete_while(
     name: &Bytes,
     from: u64,
     step: &mut Step<'_, '_>,
-    mut is_old: impl FnMut(Timestamp) -> bool,
+    mut take: impl FnMut(&[u8], Timestamp) -> bool,
 ) -> Result<Option<Published>, MachineError> {
     let (lookup, mut keys, mut first_kept) = (Lookup::of(name, step), Vec::new(), None);
     for found in lookup.ids_from(from) {
         let (published, id) = found?;
-        if !is_old(published.1) {
+        if !take(&id, published.1) {
             first_kept = Some(published);
             break;
         }
