@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, Revision, Time};
+use atoll_base::{Code, Failure, Retry, Revision, Time};
 use atoll_cluster::{CallerId, Include, ResponseBody, WATCH_CREDIT, WatchEvents, WatchSpec};
 use atoll_state_machine::watch::{PollLimits, WatchLimits};
 use atoll_state_machine::{
     Event, EventKind, KeyEnd, KeyRange, MachineError, Poll, StateMachine, WatchEnd, WatchHub,
     WatchId, WatchRequest,
 };
+use bytes::Bytes;
 
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
@@ -26,6 +27,9 @@ const POLLS_PER_TURN: usize = 2_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for watches without values: a cache waits for that.
 const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
+/// Watches whose first and last key are longer together have a limit on their bytes too.
+const SHORT_BOUNDS_BYTES_MAX: usize = 1 << 10;
+const LONG_BOUNDS_BYTES_MAX: usize = 8 << 20;
 
 struct Watcher {
     caller: PendingRequest,
@@ -99,12 +103,17 @@ impl Watches {
     pub(crate) fn start(
         &mut self,
         caller: PendingRequest,
-        spec: WatchSpec,
+        mut spec: WatchSpec,
         state_machine: &StateMachine,
     ) -> Result<ResponseBody, Failure> {
         if self.calls.contains_key(&(caller.origin, caller.id)) {
             let text = format!("call {} is a watch already", caller.id);
             return Err(Failure::new(Code::AlreadyExists, text));
+        }
+        // Copies, or the watch would keep its whole frame of requests in memory.
+        spec.start = Bytes::copy_from_slice(&spec.start);
+        if let KeyEnd::Until(end) = &mut spec.end {
+            *end = Bytes::copy_from_slice(end);
         }
         self.last_id += 1;
         let id = WatchId(self.last_id);
@@ -115,6 +124,7 @@ impl Watches {
             KeyEnd::ToEnd => None,
         };
         let keys = KeyRange { start: spec.start.clone(), end };
+        self.check_bytes(&keys, state_machine)?;
         let request = WatchRequest {
             start: spec.start,
             end: spec.end,
@@ -140,6 +150,27 @@ impl Watches {
         self.watchers.insert(id, watcher);
         self.calls.insert((caller.origin, caller.id), id);
         Ok(ResponseBody::WatchStarted { from })
+    }
+
+    /// Refuses a watch of long keys if the shard has too many bytes of such watches.
+    fn check_bytes(&self, keys: &KeyRange, state_machine: &StateMachine) -> Result<(), Failure> {
+        let long_bytes = |keys: &KeyRange| {
+            let bytes = keys.start.len() + keys.end.as_ref().map_or(0, Bytes::len);
+            (bytes > SHORT_BOUNDS_BYTES_MAX).then_some(bytes)
+        };
+        let Some(new) = long_bytes(keys) else { return Ok(()) };
+        let bytes =
+            new + self.watchers.values().filter_map(|it| long_bytes(&it.keys)).sum::<usize>();
+        if bytes <= LONG_BOUNDS_BYTES_MAX {
+            return Ok(());
+        }
+        let text = format!(
+            "the watches of long keys in shard {} would have {bytes} bytes of keys, limit \
+             {LONG_BOUNDS_BYTES_MAX}",
+            state_machine.shard()
+        );
+        let retry = Retry::After(Duration::from_secs(1));
+        Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
     }
 
     pub(crate) fn cancel(&mut self, origin: CallerId, call: u64) {
