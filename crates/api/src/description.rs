@@ -54,6 +54,8 @@ pub struct Description<'a> {
     pub conditional_messages: &'a [Conditional],
     /// Whether the command creates its stream, whose name no partitioned stream may have.
     pub creates_stream: bool,
+    /// Whether the command may add a lock, lease, consumer or worker, which stays in memory.
+    pub takes_memory: bool,
     /// Whether the caller relies on the shard's whole range, so that a split or merge must be over.
     pub needs_whole_range: bool,
     /// Whether keyspace `system` admits the command. The records that it writes are still checked.

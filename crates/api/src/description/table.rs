@@ -132,6 +132,7 @@ impl StreamOp {
                 lease: Some(join.worker.lease),
                 attaches_to_lease: true,
                 extension: reports.filter(|_| join.reports),
+                takes_memory: true,
                 ..read_write(Space::Grows)
             },
             Self::Report(WorkerReport { stream, consumer, worker, state, .. }) => Description {
@@ -191,6 +192,7 @@ impl<'a> Description<'a> {
             messages: &[],
             conditional_messages: &[],
             creates_stream: false,
+            takes_memory: false,
             needs_whole_range: false,
             is_allowed_in_catalog: false,
             is_allowed_in_jobs: false,
@@ -299,6 +301,7 @@ impl<'a> Description<'a> {
             lease,
             right,
             needs_whole_range: true,
+            takes_memory: matches!(op, LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. }),
             ..Self::internal_too("leases", Target::Shard)
         };
         match op {
@@ -333,7 +336,7 @@ impl<'a> Description<'a> {
         };
         match op {
             LockOp::Acquire(AcquireOp { claim, .. }) => {
-                Self { attaches_to_lease: true, ..base(Some(claim.session)) }
+                Self { attaches_to_lease: true, takes_memory: true, ..base(Some(claim.session)) }
             }
             // It must not overtake its request, which may still wait for the check of the lease.
             LockOp::Cancel(claim) => {
@@ -344,8 +347,8 @@ impl<'a> Description<'a> {
                 resource: Some(Resource::Lock(lock.clone(), *token)),
                 ..base(Some(*session))
             },
-            LockOp::Proclaim { session, .. } => base(Some(*session)),
-            LockOp::SetSemaphore { .. } => base(None),
+            LockOp::Proclaim { session, .. } => Self { takes_memory: true, ..base(Some(*session)) },
+            LockOp::SetSemaphore { limit, .. } => Self { takes_memory: *limit > 0, ..base(None) },
             LockOp::ExpireWait { .. } | LockOp::EndDelay { .. } => {
                 Self { proposer: LEADER_EXPIRES, ..base(None) }
             }
@@ -374,7 +377,9 @@ impl<'a> Description<'a> {
                 resource: Some(Resource::Tail(stream.clone())),
                 ..base(Right::Write, Space::Grows)
             },
-            PullOp::PutConsumer { .. } => base(Right::ReadWrite, Space::Grows),
+            PullOp::PutConsumer { .. } => {
+                Self { takes_memory: true, ..base(Right::ReadWrite, Space::Grows) }
+            }
             PullOp::Configure { creates: false, .. }
             | PullOp::Remove { .. }
             | PullOp::Take { .. }

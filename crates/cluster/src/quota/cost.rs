@@ -1,7 +1,10 @@
 //! What a request counts against quotas.
 
 use atoll_api::pull_op::Conditional;
-use atoll_api::{IntentOp, Op, Space, StreamStep, Target, TxnOp, TxnStep, Write};
+use atoll_api::{
+    CompareTarget, IntentOp, KeyEnd, Op, PutOp, Relation, Space, StreamStep, Target, TxnOp,
+    TxnStep, Write,
+};
 
 use crate::leaderless::LeaderlessOp;
 use crate::{RequestBody, StreamQuery};
@@ -16,19 +19,23 @@ pub(super) struct Cost {
     pub(super) is_second_phase: bool,
     /// It only deletes. It has spare tokens, since it may release a lock of etcd's API.
     pub(super) deletes: bool,
-    /// It may add keys or messages (QUOTA-1).
-    adds_data: bool,
-    /// The messages that it adds delete keys of a bucket.
-    adds_markers: bool,
+    pub(super) adds: Adds,
+}
+
+/// What a request may add to its keyspace (QUOTA-1). A later variant is refused sooner.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) enum Adds {
+    #[default]
+    Nothing,
+    /// Locks, leases, consumers or workers. A program needs them to drain a full keyspace.
+    Memory,
+    /// Messages that delete keys of a bucket, or values in place of ones that are at least as large.
+    Replacements,
+    /// Keys, messages or streams.
+    Data,
 }
 
 impl Cost {
-    /// Whether a keyspace with so many bytes refuses it. Markers take space too, so they end at
-    /// twice the limit.
-    pub(super) fn is_refused_at(self, bytes: u64, limit: u64) -> bool {
-        self.adds_data && bytes >= limit.saturating_mul(if self.adds_markers { 2 } else { 1 })
-    }
-
     pub(super) fn of(body: &RequestBody) -> Self {
         let read = Self { requests: 1, ..Self::default() };
         match body {
@@ -36,11 +43,11 @@ impl Cost {
             RequestBody::Leaderless(request) => match request.op.plain() {
                 LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
                     let removes = |it| matches!(it, &Write::Delete { .. } | &Write::Remove { .. });
-                    let adds_data = !writes.iter().all(removes);
+                    let deletes = writes.iter().all(removes);
                     Self {
                         requests: writes.len().max(1) as u64,
-                        adds_data,
-                        deletes: !adds_data,
+                        adds: if deletes { Adds::Nothing } else { Adds::Data },
+                        deletes,
                         ..read
                     }
                 }
@@ -66,25 +73,32 @@ impl Cost {
             return Self::default();
         }
         let messages = command.messages.len() + command.conditional_messages.len();
-        let (steps, adds_data) = match command.target {
-            Target::Put(_) => (1, true),
-            Target::Txn(txn) | Target::Part(txn) => (steps(txn), adds_data(txn)),
-            _ => (messages, messages > 0 || command.creates_stream || matches!(op, Op::Load(_))),
-        };
         let markers = command.conditional_messages;
-        let adds_markers = !markers.is_empty() && markers.iter().all(is_delete_marker);
+        let (steps, adds) = match command.target {
+            Target::Put(_) => (1, Adds::Data),
+            Target::Txn(txn) | Target::Part(txn) => (steps(txn), added_by(txn)),
+            _ if !markers.is_empty() && markers.iter().all(is_delete_marker) => {
+                (messages, Adds::Replacements)
+            }
+            _ if messages > 0 || command.creates_stream || matches!(op, Op::Load(_)) => {
+                (messages, Adds::Data)
+            }
+            _ if command.takes_memory => (1, Adds::Memory),
+            _ => (1, Adds::Nothing),
+        };
         let deletes = command.space == Space::DeletesKeys;
         let is_second_phase = match op {
             Op::Intent(IntentOp::Commit { intents, .. }) => !intents.is_empty(),
             Op::CommitOnce(commit) => !commit.intents.is_empty(),
             _ => false,
         };
-        Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds_data, adds_markers }
+        Self { requests: steps.max(1) as u64, is_second_phase, deletes, adds }
     }
 }
 
 /// JetStream's key-value buckets delete a key by publishing such a message.
-fn is_delete_marker(Conditional { message, .. }: &Conditional) -> bool {
+#[must_use]
+pub fn is_delete_marker(Conditional { message, .. }: &Conditional) -> bool {
     message.body.is_empty()
         && message.cost() <= MARKER_BYTES_MAX
         && message.headers.iter().any(|(name, _)| name == "KV-Operation")
@@ -97,10 +111,27 @@ fn steps(txn: &TxnOp) -> usize {
     of_branch(&txn.then).max(of_branch(&txn.otherwise))
 }
 
-fn adds_data(txn: &TxnOp) -> bool {
-    txn.then.iter().chain(&txn.otherwise).any(|step| match step {
-        TxnStep::Put(_) | TxnStep::Stream(StreamStep::Publish { .. }) => true,
-        TxnStep::Txn(inner) => adds_data(inner),
-        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(StreamStep::Ack(_)) => false,
+fn added_by(txn: &TxnOp) -> Adds {
+    let of_step = |step: &TxnStep| match step {
+        TxnStep::Put(_) | TxnStep::Stream(StreamStep::Publish { .. }) => Adds::Data,
+        TxnStep::Txn(inner) => added_by(inner),
+        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(StreamStep::Ack(_)) => {
+            Adds::Nothing
+        }
+    };
+    let then = txn.then.iter().map(|step| match step {
+        TxnStep::Put(put) if is_replacement(txn, put) => Adds::Replacements,
+        _ => of_step(step),
+    });
+    then.chain(txn.otherwise.iter().map(of_step)).max().unwrap_or_default()
+}
+
+/// Whether the last compare proves that the key has a value at least as large as that of the put.
+fn is_replacement(txn: &TxnOp, put: &PutOp) -> bool {
+    txn.compares.last().is_some_and(|it| {
+        it.key == put.key
+            && it.end == KeyEnd::Single
+            && it.relation == Relation::Equal
+            && matches!(&it.target, CompareTarget::Value(old) if old.len() >= put.value.len())
     })
 }

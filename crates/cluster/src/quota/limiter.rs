@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{Failure, KeyspaceId, NodeId, Retry, ShardId, Time};
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, ShardId, Time};
 use bytes::Bytes;
 
 use super::cost::Cost;
 use super::rate::RateLimit;
+use super::size::ByteLimit;
 use super::{EXEMPT_FOR, QuotaReport};
 use crate::usage::{ReplicaUsage, StoredSize};
 use crate::{CallerId, Catalog, ShardRequest};
@@ -20,6 +21,8 @@ pub struct Limiter {
     shards: BTreeMap<ShardId, Shard>,
     /// The connections to which no rate applies, and until when.
     exempt: BTreeMap<CallerId, Time>,
+    /// Likewise for byte quotas.
+    exempt_from_bytes: BTreeMap<CallerId, Time>,
     nodes: usize,
 }
 
@@ -27,11 +30,8 @@ pub struct Limiter {
 #[derive(Default, Debug)]
 struct Limited {
     name: String,
-    bytes_max: Option<u64>,
+    bytes: Option<ByteLimit>,
     rate: Option<RateLimit>,
-    size: StoredSize,
-    /// The last sum in which no shard was missing.
-    complete_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -55,26 +55,26 @@ impl Limiter {
     /// Whether any keyspace has a byte quota.
     #[must_use]
     pub fn needs_sizes(&self) -> bool {
-        self.keyspaces.values().any(|it| it.bytes_max.is_some())
+        self.keyspaces.values().any(|it| it.bytes.is_some())
     }
 
     /// Counts a request against the quota of its keyspace.
     ///
     /// # Errors
-    /// [`Refusal::ByteQuota`] or [`Refusal::RateQuota`].
+    /// `DiskFull`, mostly as [`Refusal::ByteQuota`], or [`Refusal::RateQuota`].
     pub fn admit(&mut self, request: &ShardRequest, now: Time) -> Result<(), Failure> {
         let limited = self.shards.get(&request.shard).map(|shard| shard.keyspace);
         let Some(limited) = limited.and_then(|id| self.keyspaces.get_mut(&id)) else {
             return Ok(());
         };
         let (cost, keyspace) = (Cost::of(&request.body), limited.name.as_str());
-        let bytes = limited.size.quota_bytes().max(limited.complete_bytes);
-        if let Some(limit) = limited.bytes_max.filter(|limit| cost.is_refused_at(bytes, *limit)) {
-            // Waiting does not help until someone deletes data.
-            let refusal = Refusal::ByteQuota { keyspace, bytes, limit };
-            return Err(Failure { retry: Retry::Never, ..refusal.into() });
+        let is_in = |exempt: &BTreeMap<CallerId, Time>| {
+            exempt.get(&request.origin).is_some_and(|until| now < *until)
+        };
+        if let Some(bytes) = limited.bytes.as_ref().filter(|_| !is_in(&self.exempt_from_bytes)) {
+            bytes.check(cost.adds, keyspace)?;
         }
-        let is_exempt = self.exempt.get(&request.origin).is_some_and(|until| now < *until);
+        let is_exempt = is_in(&self.exempt);
         let Some(rate) = limited.rate.as_mut().filter(|_| cost.requests > 0 && !is_exempt) else {
             return Ok(());
         };
@@ -95,6 +95,12 @@ impl Limiter {
         self.exempt.insert(caller, now.after(EXEMPT_FOR));
     }
 
+    /// Exempts a connection from byte quotas for a while.
+    pub fn exempt_from_bytes(&mut self, caller: CallerId, now: Time) {
+        self.exempt_from_bytes.retain(|_, until| now < *until);
+        self.exempt_from_bytes.insert(caller, now.after(EXEMPT_FOR));
+    }
+
     /// Follows the quotas and the shards of a new catalog.
     pub fn on_catalog(&mut self, catalog: &Catalog, now: Time) {
         let mut keyspaces = std::mem::take(&mut self.keyspaces);
@@ -102,7 +108,11 @@ impl Limiter {
         for (id, quota) in catalog.balance().quotas() {
             let Some(name) = catalog.keyspace_name(id) else { continue };
             let mut limited = keyspaces.remove(&id).unwrap_or_default();
-            (limited.name, limited.bytes_max) = (name.to_owned(), quota.bytes);
+            name.clone_into(&mut limited.name);
+            if limited.bytes.as_ref().map(|it| it.limit) != quota.bytes {
+                let earlier = limited.bytes.take();
+                limited.bytes = quota.bytes.map(|limit| ByteLimit::new(limit, earlier, now));
+            }
             let kept = limited.rate.take().filter(|it| Some(it.limit) == quota.rate);
             limited.rate = kept.or_else(|| Some(RateLimit::new(quota.rate?, self.nodes, now)));
             self.keyspaces.insert(id, limited);
@@ -126,6 +136,18 @@ impl Limiter {
 
     /// Makes this node's report from the measurements of its replicas.
     pub fn report(&mut self, replicas: &[ReplicaUsage], now: Time) -> QuotaReport {
+        let led = replicas.iter().filter(|it| it.is_leader);
+        let led: BTreeMap<_, _> = led.map(|it| (it.shard, it.memory_bytes)).collect();
+        for bytes in self.keyspaces.values_mut().filter_map(|it| it.bytes.as_mut()) {
+            bytes.on_time(now);
+            bytes.held.retain(|shard| led.contains_key(shard));
+            bytes.memory_bytes = 0;
+        }
+        for (shard, memory_bytes) in led {
+            if let Some(bytes) = self.byte_limit_of(shard) {
+                bytes.memory_bytes += memory_bytes;
+            }
+        }
         let rates = self.keyspaces.iter_mut();
         let rates = rates.filter_map(|(id, it)| Some((*id, it.rate.as_mut()?.measure(now))));
         let is_wanted = |it: &&ReplicaUsage| {
@@ -152,10 +174,8 @@ impl Limiter {
             of_keyspaces.entry(shard.keyspace).or_default().push(shard.size);
         }
         for (id, limited) in &mut self.keyspaces {
-            let sizes = of_keyspaces.remove(id).unwrap_or_default();
-            limited.size = sizes.iter().flatten().copied().sum();
-            if sizes.iter().all(Option::is_some) {
-                limited.complete_bytes = limited.size.quota_bytes();
+            if let Some(bytes) = &mut limited.bytes {
+                bytes.on_sizes(&of_keyspaces.remove(id).unwrap_or_default());
             }
             let rate_at = |(node, report): &(NodeId, QuotaReport)| {
                 (*node, report.rates.iter().find(|it| it.0 == *id).map_or(0, |it| it.1))
@@ -166,19 +186,31 @@ impl Limiter {
         }
     }
 
-    /// The shards of `own` that must compact their history, because their keyspace has more of it
-    /// than its byte quota. Each comes with the percentage of its revisions that may stay.
+    /// The shards of `own` that must compact their history, because their keyspace has more than
+    /// twice its byte quota. Each comes with the percentage of its revisions that may stay.
     #[must_use]
     pub fn excess_history(&self, own: &QuotaReport) -> Vec<(ShardId, u64)> {
         let with_history =
             own.sizes.iter().filter(|it| it.1.is_some_and(|it| it.history_bytes > 0));
         let excess = with_history.filter_map(|(shard, _)| {
             let limited = self.keyspaces.get(&self.shards.get(shard)?.keyspace)?;
-            let history = limited.size.history_bytes;
-            let limit = limited.bytes_max.filter(|limit| history > *limit)?;
-            // Below the limit, so that the next compaction is not due at once.
-            Some((*shard, (u128::from(limit) * 75 / u128::from(history)) as u64))
+            Some((*shard, limited.bytes.as_ref()?.history_percent_kept()?))
         });
         excess.collect()
+    }
+
+    /// Takes the result of a compaction that [`Self::excess_history`] has asked for.
+    pub fn on_compaction(&mut self, shard: ShardId, result: Result<(), Code>) {
+        let Some(bytes) = self.byte_limit_of(shard) else { return };
+        match result {
+            // A reader holds the history.
+            Err(Code::Overloaded) => bytes.held.insert(shard),
+            Ok(()) | Err(Code::Compacted) => bytes.held.remove(&shard),
+            Err(_) => return,
+        };
+    }
+
+    fn byte_limit_of(&mut self, shard: ShardId) -> Option<&mut ByteLimit> {
+        self.keyspaces.get_mut(&self.shards.get(&shard)?.keyspace)?.bytes.as_mut()
     }
 }

@@ -9,17 +9,21 @@
 //!                    └── Limiter::on_reports <── the reports of all nodes <─────────┘
 //! ```
 //!
-//! - **QUOTA-1** A keyspace at its byte quota refuses only requests that add keys or messages.
+//! - **QUOTA-1** A keyspace at its byte quota refuses requests that add keys or messages. Requests
+//!   that help to free space have a reserve, and those that only free it always pass.
 //! - **QUOTA-2** A node admits the rate that max-min fairness would give it if it wanted more than
 //!   any other. So one node can use the whole rate, and busy nodes together use no more.
 //! - **QUOTA-3** No quota refuses a keepalive, an acknowledgement, a release or a step that
 //!   resolves a transaction, and the rate does not refuse the commit of prepared parts.
 //! - **QUOTA-4** A shard that is not measured keeps its last size. While one has none, as during a
 //!   split, its keyspace has at least the last complete sum.
+//! - **QUOTA-5** A quota compacts no history while the keyspace is full without it, and for an hour
+//!   it spares the history that it has found. So a mistyped quota can be corrected without loss.
 
 mod cost;
 mod limiter;
 mod rate;
+mod size;
 #[cfg(test)]
 mod tests;
 
@@ -28,11 +32,12 @@ use std::time::Duration;
 use atoll_api::KeyRange;
 use atoll_base::{KeyspaceId, ShardId};
 
+pub use cost::is_delete_marker;
 pub use limiter::Limiter;
 
 use crate::usage::StoredSize;
 
-/// How long a connection is exempt after [`QuotaRequest::Exempt`].
+/// How long a connection is exempt after it has asked for that.
 pub const EXEMPT_FOR: Duration = Duration::from_secs(10);
 
 /// A request to a node. Since format 4.
@@ -42,6 +47,9 @@ pub enum QuotaRequest {
     Report,
     /// Exempts the connection from rate quotas for [`EXEMPT_FOR`]. Backups send it.
     Exempt,
+    /// Exempts the connection from byte quotas for [`EXEMPT_FOR`]. Rewinds send it. Nodes of
+    /// earlier builds refuse it as unknown.
+    ExemptFromBytes,
     /// Asks which keys the caller may read, and thus whose usage it is shown.
     Readable,
 }
@@ -51,7 +59,7 @@ pub enum QuotaRequest {
 pub enum QuotaResponse {
     /// The node's last report.
     Report(QuotaReport),
-    /// The connection is exempt.
+    /// The connection is exempt, as either request has asked.
     Exempt,
     /// The keys that the caller may read.
     Readable(Readable),

@@ -2,15 +2,16 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    Command, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery, StreamOptions, TxnOp,
-    TxnStep,
+    Command, Compare, CompareTarget, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
+    Relation, StreamOptions, TxnOp, TxnStep,
 };
-use atoll_base::{ClusterFormat, Epoch, Failure, LeaseId, NodeId, Revision, Time};
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Revision, Time};
 
 use super::*;
 use crate::catalog::quota::Quota;
 use crate::catalog::{ClusterRecord, Record};
 use crate::plan::tests::{carry_out, cluster};
+use crate::usage::ReplicaUsage;
 use crate::{CallerId, Catalog, RequestBody, ShardRequest, plan};
 
 const SHARD: ShardId = ShardId(2);
@@ -143,6 +144,69 @@ fn byte_quota_refuses_only_new_data() {
     ] {
         assert_eq!(admit(&mut limiter, body, Time::ZERO).is_ok(), passes);
     }
+}
+
+/// Reports the live bytes and the history of the only shard. Returns the percentage of the history
+/// that may stay, if some must go.
+fn measured(limiter: &mut Limiter, [live, history]: [u64; 2], now: Time) -> Option<u64> {
+    let (bytes, history_bytes) = (Some(live + history), history);
+    let usage =
+        ReplicaUsage { shard: SHARD, is_leader: true, bytes, history_bytes, ..Default::default() };
+    let own = limiter.report(&[usage], now);
+    limiter.on_reports(&own, &[]);
+    limiter.excess_history(&own).first().map(|(_, percent)| *percent)
+}
+
+#[test]
+fn history_is_compacted_only_beyond_twice_the_quota_and_only_if_that_helps() {
+    let mut limiter = limiter(&catalog(Some(100), None, &[]));
+    for (sizes, kept) in [
+        ([90, 110], None),
+        // A delete of everything.
+        ([0, 200], None),
+        ([50, 200], Some(75)),
+        ([100, 900], None),
+    ] {
+        assert_eq!(measured(&mut limiter, sizes, Time::ZERO), kept, "{sizes:?}");
+    }
+}
+
+#[test]
+fn new_quota_spares_the_history_that_it_finds_for_an_hour() {
+    let mut limiter = limiter(&catalog(Some(1 << 30), None, &[]));
+    assert_eq!(measured(&mut limiter, [0, 1000], Time::ZERO), None);
+    let minutes = |count: u64| Time::from_millis(count * 60_000);
+    limiter.on_catalog(&catalog(Some(10), None, &[]), minutes(100));
+    assert_eq!(measured(&mut limiter, [5, 1000], minutes(159)), None);
+    assert_eq!(measured(&mut limiter, [5, 1000], minutes(160)), Some(1));
+}
+
+#[test]
+fn history_that_cannot_be_compacted_ends_writes_after_a_reserve() {
+    const MIB: u64 = 1 << 20;
+    let mut limiter = limiter(&catalog(Some(MIB), None, &[]));
+    let replace = |old: &'static str| {
+        let (key, target) = ("k".into(), CompareTarget::Value(old.into()));
+        let compares =
+            vec![Compare { key, end: KeyEnd::Single, relation: Relation::Equal, target }];
+        command(Op::Txn(TxnOp {
+            compares,
+            then: vec![TxnStep::put("k", "new")],
+            otherwise: vec![],
+        }))
+    };
+    let passes = |limiter: &mut Limiter, sizes| {
+        measured(limiter, sizes, Time::ZERO);
+        [replace("longer"), replace("no")].map(|it| admit(limiter, it, Time::ZERO).is_ok())
+    };
+    assert_eq!(passes(&mut limiter, [MIB, 0]), [true, false]);
+    assert_eq!(passes(&mut limiter, [MIB, 2 * MIB]), [false, false]);
+    assert_eq!(passes(&mut limiter, [0, 3 * MIB]), [true, true]);
+    limiter.on_compaction(SHARD, Err(Code::Overloaded));
+    assert_eq!(passes(&mut limiter, [0, 3 * MIB]), [true, true]);
+    assert_eq!(passes(&mut limiter, [0, 4 * MIB]), [false, false]);
+    limiter.on_compaction(SHARD, Ok(()));
+    assert_eq!(passes(&mut limiter, [0, 4 * MIB]), [true, true]);
 }
 
 #[test]

@@ -18,6 +18,7 @@ pub(super) fn encode_request(request: QuotaRequest) -> pb::QuotaRequest {
     let kind = match request {
         QuotaRequest::Report => Kind::Report,
         QuotaRequest::Exempt => Kind::Exempt,
+        QuotaRequest::ExemptFromBytes => Kind::ExemptFromBytes,
         QuotaRequest::Readable => Kind::Readable,
     };
     pb::QuotaRequest { kind: kind.into() }
@@ -27,6 +28,7 @@ pub(super) fn decode_request(wire: pb::QuotaRequest) -> Result<QuotaRequest, Fai
     match Kind::try_from(wire.kind) {
         Ok(Kind::Report) => Ok(QuotaRequest::Report),
         Ok(Kind::Exempt) => Ok(QuotaRequest::Exempt),
+        Ok(Kind::ExemptFromBytes) => Ok(QuotaRequest::ExemptFromBytes),
         Ok(Kind::Readable) => Ok(QuotaRequest::Readable),
         Err(_) => Err(malformed(format!("request {} about quotas is not known", wire.kind))),
     }
@@ -58,7 +60,7 @@ pub(super) fn decode_response(wire: pb::QuotaResponse) -> QuotaResponse {
             rates: wire.rates.iter().map(|it| (KeyspaceId(it.keyspace_id), it.rate)).collect(),
             sizes: wire.sizes.iter().map(decode_size).collect(),
         }),
-        Kind::Exempt => QuotaResponse::Exempt,
+        Kind::Exempt | Kind::ExemptFromBytes => QuotaResponse::Exempt,
         Kind::Readable => {
             let range = |pb::ScrubRange { start, end }| KeyRange { start, end };
             let keyspace = |it: Keyspace| (it.name, it.ranges.into_iter().map(range).collect());
