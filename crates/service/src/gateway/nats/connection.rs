@@ -13,7 +13,7 @@ use atoll_cluster::auth::ProtectedSubjects;
 use atoll_cluster::subjects::{MESSAGE_BYTES_MAX, Message, Pattern};
 use atoll_transport::SharedStream;
 use atoll_transport::outbox::{Appended, Outbox};
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Notify, watch};
@@ -208,8 +208,6 @@ impl Connection {
                 // The buffer of the largest message may have twice its size.
                 let bytes = 2 * atoll_cluster::subjects::MESSAGE_BYTES_MAX;
                 reservation = Some(self.budget.wait_for(Pool::Calls, bytes).await);
-            } else if buffer.len() <= READ_BYTES_MAX && reservation.take().is_some() {
-                buffer = BytesMut::from(&buffer[..]);
             }
             buffer.reserve(read_bytes);
             tokio::select! {
@@ -229,7 +227,8 @@ impl Connection {
                     if reservation.is_some() => return Err(Ended::Stale),
                 ready = self.stream.readable() => ready?,
             }
-            let read = match self.stream.try_read_buf(&mut buffer) {
+            // With this limit, what follows a large message needs no reservation.
+            let read = match self.stream.try_read_buf(&mut (&mut buffer).limit(READ_BYTES_MAX)) {
                 Ok(0) => return Ok(()),
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -238,6 +237,10 @@ impl Connection {
             self.pings.store(0, Relaxed);
             while let Some(used) = self.take(&buffer).await? {
                 buffer.advance(used);
+                // A connection that waits for its stream must hold no memory that others need.
+                if reservation.take().is_some() {
+                    buffer = BytesMut::from(&buffer[..]);
+                }
             }
             self.login.remote().connection.watches.store(self.subscriptions.len() as u64, Relaxed);
             self.connection.end_batch().await;
