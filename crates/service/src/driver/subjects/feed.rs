@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry};
 use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
 use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
+use atoll_cluster::quota::is_delete_marker;
 use atoll_cluster::subjects::{Headers, Message, Pattern};
 use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
@@ -27,7 +28,7 @@ use crate::spawn::{Scope, spawn_in};
 
 /// Reading from publishers pauses at this many queued bytes for their stream.
 const QUEUE_BYTES_HIGH: u64 = 4 << 20;
-/// Messages are rejected at this many queued bytes for all streams.
+/// The queued bytes of all streams. A keyspace gets three quarters of what the others leave.
 const NODE_BYTES_MAX: u64 = 256 << 20;
 /// Bytes counted per queued message, in addition to its content.
 const MESSAGE_OVERHEAD: u64 = 512;
@@ -60,6 +61,8 @@ pub(super) struct Feeds {
 struct Table {
     source: StreamSubjects,
     feeds: BTreeMap<StreamName, (Vec<Pattern>, Arc<Feed>)>,
+    /// The queued bytes of each keyspace that has a feed.
+    keyspace_bytes: BTreeMap<String, Arc<AtomicU64>>,
     /// Feeds without a task yet.
     new: Vec<Arc<Feed>>,
 }
@@ -70,6 +73,8 @@ pub(super) struct Feed {
     pub(super) name: StreamName,
     queue: Mutex<Queue>,
     node_bytes: Arc<AtomicU64>,
+    /// The queued bytes of all streams of its keyspace.
+    keyspace_bytes: Arc<AtomicU64>,
     filled: Notify,
     drained: Notify,
 }
@@ -112,10 +117,14 @@ impl Subjects {
         }
         table.source = source.clone();
         let mut old = std::mem::take(&mut table.feeds);
+        table.keyspace_bytes.retain(|_, bytes| Arc::strong_count(bytes) > 1);
         for (name, patterns) in source.iter() {
             let feed = old.remove(name).map(|(_, feed)| feed).unwrap_or_else(|| {
                 let node_bytes = self.feeds.queued_bytes.clone();
-                let feed = Arc::new(Feed { name: name.clone(), node_bytes, ..Feed::default() });
+                let keyspace_bytes =
+                    table.keyspace_bytes.entry(name.0.clone()).or_default().clone();
+                let name = name.clone();
+                let feed = Arc::new(Feed { name, node_bytes, keyspace_bytes, ..Feed::default() });
                 table.new.push(feed.clone());
                 feed
             });
@@ -161,11 +170,8 @@ impl Feed {
         if queued.0.rollup == Rollup::All {
             check_purge(&self.name)?;
         }
-        let (bytes, waiting) = (size(&queued), self.node_bytes.load(Relaxed));
-        if waiting + bytes > NODE_BYTES_MAX {
-            let text = format!("{waiting} bytes wait for streams, limit {NODE_BYTES_MAX}");
-            return Err(Failure::new(Code::Overloaded, text));
-        }
+        let bytes = size(&queued);
+        self.check_share(bytes)?;
         let mut queue = lock(&self.queue);
         if queue.is_closed {
             return Err(Failure::new(Code::NotFound, "the stream no longer takes this subject"));
@@ -174,9 +180,24 @@ impl Feed {
             self.filled.notify_one();
         }
         self.node_bytes.fetch_add(bytes, Relaxed);
+        self.keyspace_bytes.fetch_add(bytes, Relaxed);
         queue.bytes += bytes;
         queue.messages.push_back(queued);
         Ok(queue.bytes >= QUEUE_BYTES_HIGH)
+    }
+
+    /// Refuses a message for which its keyspace's share of the node's queues has no space.
+    fn check_share(&self, bytes: u64) -> Result<(), Failure> {
+        let waiting = self.keyspace_bytes.load(Relaxed);
+        let of_others = self.node_bytes.load(Relaxed).saturating_sub(waiting);
+        let limit = NODE_BYTES_MAX.saturating_sub(of_others) / 4 * 3;
+        if waiting + bytes <= limit {
+            return Ok(());
+        }
+        let keyspace = &self.name.0;
+        let text =
+            format!("{waiting} bytes wait for streams of keyspace {keyspace}, limit {limit}");
+        Err(Failure::new(Code::Overloaded, text))
     }
 
     pub(super) async fn has_space(&self) {
@@ -229,6 +250,7 @@ impl Feed {
         }
         queue.bytes -= bytes;
         self.node_bytes.fetch_sub(bytes, Relaxed);
+        self.keyspace_bytes.fetch_sub(bytes, Relaxed);
         self.drained.notify_waiters();
         Some(queue.messages.drain(..count).unzip())
     }
@@ -295,17 +317,40 @@ impl From<Rejected> for NotStored {
     }
 }
 
-/// Returns the result of each message.
+/// Returns the result of each message. If a byte quota refuses the batch, its deletes are sent again
+/// by themselves.
 async fn publish(stream: &Stream, messages: Vec<Conditional>) -> Vec<Result<Appended, NotStored>> {
     let count = messages.len();
-    let failure = match stream.pull_command(PullOp::Publish(messages)).await {
-        Ok(PullReply::Published(all)) if all.len() == count => {
-            return all.into_iter().map(|it| it.map_err(NotStored::from)).collect();
-        }
-        Ok(_) => Failure::new(Code::Internal, "the reply to a publish does not fit its messages"),
+    let markers = messages.iter().enumerate().filter(|(_, it)| is_delete_marker(it));
+    let (places, markers): (Vec<_>, Vec<_>) = markers.map(|(at, it)| (at, it.clone())).unzip();
+    let failure = match publish_batch(stream, messages).await {
+        Ok(results) => return results,
         Err(failure) => failure,
     };
-    vec![Err((&failure).into()); count]
+    let mut results = vec![Err((&failure).into()); count];
+    let is_over_quota = (failure.code, failure.happened, failure.retry)
+        == (Code::DiskFull, Happened::No, Retry::Never);
+    if is_over_quota && (1..count).contains(&markers.len()) {
+        let again = publish_batch(stream, markers).await;
+        let again = again.unwrap_or_else(|failure| vec![Err((&failure).into()); places.len()]);
+        for (at, result) in places.into_iter().zip(again) {
+            results[at] = result;
+        }
+    }
+    results
+}
+
+async fn publish_batch(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Result<Vec<Result<Appended, NotStored>>, Failure> {
+    let count = messages.len();
+    match stream.pull_command(PullOp::Publish(messages)).await? {
+        PullReply::Published(all) if all.len() == count => {
+            Ok(all.into_iter().map(|it| it.map_err(NotStored::from)).collect())
+        }
+        _ => Err(Failure::new(Code::Internal, "the reply to a publish does not fit its messages")),
+    }
 }
 
 /// As [`publish`], but refuses the messages that have a condition.
@@ -385,9 +430,29 @@ fn stream_message(message: &Message<'_>, stream: &[u8]) -> Result<Conditional, F
         body: Bytes::copy_from_slice(message.payload),
         ..NewMessage::default()
     };
+    // The shard would refuse the whole batch.
+    message.check_key()?;
     let mut conditional = Conditional { message, ..Conditional::default() };
     for header in headers.iter().filter(|(_, value)| !value.is_empty()) {
         apply_header(header, stream, &mut conditional)?;
     }
     Ok(conditional)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspace_that_fills_its_share_leaves_space_for_another() {
+        let node_bytes = Arc::<AtomicU64>::default();
+        let [slow, other] =
+            [(); 2].map(|()| Feed { node_bytes: node_bytes.clone(), ..Feed::default() });
+        let payload = vec![0; 1 << 20];
+        let message = Message { subject: "s", reply: "", headers: b"", payload: &payload };
+        let fill = |feed: &Feed| {
+            (0..).take_while(|_| feed.push(&message, None, |_| Ok(())).is_ok()).count()
+        };
+        assert_eq!([fill(&slow), fill(&other)], [191, 48]);
+    }
 }
