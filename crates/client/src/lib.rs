@@ -134,6 +134,7 @@ pub use locks::{
     Candidacy, Election, EtcdLock, EtcdLocks, HeldLock, Leader, Lease, LeaseState, Leases, Lock,
     Observation, Semaphore, TryAcquireResult,
 };
+pub use rpc::bulk::wait_for_rate_quotas;
 pub use rpc::keys::Keys;
 pub use rpc::link::{self, NodeInfo};
 #[doc(hidden)]

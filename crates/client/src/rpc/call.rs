@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use atoll_api::Guard;
+use atoll_api::refusal::Refusal;
 use atoll_api::{Command, Expiry, Op, PartKey, Reply};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 pub(crate) use atoll_cluster::call::unexpected;
 
+use super::bulk::is_waiting_for_rate_quotas;
 use super::ids::{CommandIdGuard, random};
 use super::keys::Keys;
 use super::link::Connector;
@@ -108,10 +110,15 @@ impl Inner {
         &self,
         call: &mut Call,
         dest: Where<'_>,
-        deadline: Instant,
+        mut deadline: Instant,
         body: impl Fn(&Route) -> RequestBody,
     ) -> Result<(ShardId, ResponseBody), Failure> {
         let mut id_guard: Option<CommandIdGuard> = None;
+        // An earlier request with the same deadline may have waited for a quota.
+        let is_bulk = is_waiting_for_rate_quotas();
+        if is_bulk && deadline <= Instant::now() {
+            deadline = Instant::now() + self.options.timeout;
+        }
         loop {
             let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
             let mut body = body(&route);
@@ -137,6 +144,9 @@ impl Inner {
                 call.end_at_quota();
             }
             let now = Instant::now();
+            if is_bulk && matches!(Refusal::of(&failure), Some(Refusal::RateQuota { .. })) {
+                deadline = deadline.max(now + self.options.timeout);
+            }
             let remaining = deadline.saturating_duration_since(now);
             let next =
                 match failure.code == Code::DeadlineExceeded && until <= now && until < deadline {

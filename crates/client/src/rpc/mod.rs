@@ -4,6 +4,7 @@
 
 pub(crate) mod address;
 pub(crate) mod backoff;
+pub(crate) mod bulk;
 pub(crate) mod call;
 pub(crate) mod catalog_watcher;
 pub(crate) mod clock;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Consistency, Failure, KeyEnd, KeyValue, Keys, Keyspace, NodeId, RangeQuery, Revision, ShardId,
+    wait_for_rate_quotas,
 };
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_job::{ShardRange, escape};
@@ -69,8 +70,8 @@ impl Read for ShardLines {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.page.position() == self.page.get_ref().len() as u64 {
             let Some(start) = self.next.clone() else { return Ok(0) };
-            let (pairs, next) =
-                self.runtime.block_on(self.fetch(start)).map_err(io::Error::other)?;
+            let fetch = wait_for_rate_quotas(self.fetch(start));
+            let (pairs, next) = self.runtime.block_on(fetch).map_err(io::Error::other)?;
             let mut text = Vec::new();
             for pair in &pairs {
                 escape(&pair.key, &mut text);
