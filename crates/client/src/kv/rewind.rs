@@ -3,19 +3,26 @@
 //! A rewind compares two snapshots, the past and the present, key by key. Each write holds only if
 //! its key is still as the present has it. It stores nothing of its own: after an interruption, a
 //! rewind to the same time finds the differences that are left.
+//!
+//! Under a byte quota it first makes the changes that free space, and then the others. The quota
+//! admits a smaller value if the write names the larger one. If the quota still refuses a write, a
+//! rewind by `root` is exempted from it.
 
 use std::cmp::Ordering;
 use std::mem::take;
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
 
 use atoll_api::{
     Compare, CompareTarget, KeyEnd, KeyValue, Op, PutOp, Relation, Reply, TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, Revision};
-use atoll_cluster::ShardOptions;
+use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId};
+use atoll_cluster::RequestBody;
+use atoll_cluster::quota::QuotaRequest;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use super::batch::{BYTES_MAX, STEPS_MAX};
@@ -23,14 +30,18 @@ use super::keyspace::{Keyspace, is_internal};
 use super::past::rfc3339;
 use super::scan::Scan;
 use super::snapshot::SnapshotKeyspace;
+use crate::rpc::bulk::wait_for_rate_quotas;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 
 /// The writes that are sent together are limited in number and in bytes.
 const REQUESTS_AT_ONCE: usize = 128;
 const BYTES_AT_ONCE: usize = 16 * BYTES_MAX;
-/// With more revisions, a rewind would push the time that undoes it out of a default history.
-const SINGLE_KEYS_MAX: usize = 10_000;
+/// A write names the value that it replaces only if both together have at most this size.
+const BOTH_VALUES_BYTES_MAX: usize = 12 << 20;
+/// A byte quota notices freed space within a second or two. A write waits for it in these steps.
+const QUOTA_PAUSE: Duration = Duration::from_millis(100);
+const QUOTA_PAUSES_MAX: u32 = 100;
 /// A report names this many keys.
 const EXAMPLES_MAX: usize = 20;
 
@@ -54,8 +65,11 @@ pub struct Rewind {
     past: SnapshotKeyspace,
     present: SnapshotKeyspace,
     undo_time: SystemTime,
-    /// So many keys get a revision of their own. Further ones share revisions.
-    single_keys: usize,
+    /// The number of keys that may share a revision.
+    batch_keys_max: usize,
+    has_byte_quota: bool,
+    /// Cleared while a write asks for an exemption from the byte quota, and once that is denied.
+    may_ask_for_exemption: AtomicBool,
     /// Keys whose TTL has ended by then do not come back.
     planned_at: SystemTime,
 }
@@ -99,6 +113,8 @@ struct Undo {
     /// The revision of the key's present version; zero if there is none.
     seen: Revision,
     past: Option<(Bytes, Option<SystemTime>)>,
+    /// Under a byte quota, the present value if the past one is not larger.
+    replaces: Option<Bytes>,
 }
 
 /// The keys that differ between the past and the present, in order.
@@ -106,6 +122,7 @@ struct Differences {
     scans: [Scan; 2],
     heads: [Option<Version>; 2],
     now: SystemTime,
+    has_byte_quota: bool,
     leased: u64,
 }
 
@@ -116,6 +133,10 @@ impl Keyspace {
     /// As [`Client::snapshot_as_of`](crate::Client::snapshot_as_of); `PreconditionFailed` for a time
     /// before the keyspace's first write.
     pub async fn rewind(&self, keys: Keys, time: SystemTime) -> Result<Rewind, Failure> {
+        wait_for_rate_quotas(self.plan_rewind(keys, time)).await
+    }
+
+    async fn plan_rewind(&self, keys: Keys, time: SystemTime) -> Result<Rewind, Failure> {
         let (client, name) = (self.client(), self.name());
         if is_internal(name) {
             let text = format!(
@@ -137,16 +158,22 @@ impl Keyspace {
         let present = client.snapshot([name]).await?;
         // Clients of etcd can use any keyspace with one shard. Their watchers resume after the
         // revision of their last event, and would miss its others.
-        let options = client.catalog().keyspace(name).map(|it| it.record.options);
-        let is_store = options.is_some_and(|it| it.history_revisions == ShardOptions::ALL_HISTORY);
-        let single_keys = match present.parts().count() {
-            1 if is_store || name == "etcd" => usize::MAX,
-            1 => SINGLE_KEYS_MAX,
-            _ => 0,
-        };
+        let batch_keys_max = if present.parts().count() == 1 { 1 } else { STEPS_MAX / 2 };
+        let id = keyspace.id().await?;
+        let has_byte_quota = client.catalog().balance().quota(id).bytes.is_some();
         let (past, present) = (past.keyspace(name)?, present.keyspace(name)?);
         let planned_at = SystemTime::now();
-        Ok(Rewind { keyspace, keys, past, present, undo_time, single_keys, planned_at })
+        Ok(Rewind {
+            keyspace,
+            keys,
+            past,
+            present,
+            undo_time,
+            batch_keys_max,
+            has_byte_quota,
+            may_ask_for_exemption: AtomicBool::new(true),
+            planned_at,
+        })
     }
 }
 
@@ -163,7 +190,7 @@ impl Rewind {
     /// As [`Scan::next`].
     pub async fn preview(&self) -> Result<RewindReport, Failure> {
         let (mut differences, mut report) = (self.differences(), RewindReport::default());
-        while let Some(undo) = differences.next().await? {
+        while let Some(undo) = wait_for_rate_quotas(differences.next()).await? {
             report.add(undo);
         }
         Ok(RewindReport { leased: differences.leased, ..report })
@@ -173,21 +200,41 @@ impl Rewind {
     /// planned keeps that write. For a key that gets a TTL back, this is checked just before its
     /// write and not with it. Streams, locks and leases do not change.
     ///
+    /// It slows down at a rate quota. A byte quota refuses it only if the result does not fit, and
+    /// never with the role `root`, whose client is then exempt from byte quotas for ten seconds.
+    ///
     /// # Errors
     /// As [`Keyspace::put`]. Some keys may then have their old values: plan the rewind again.
     pub async fn apply(self) -> Result<RewindReport, Failure> {
-        let (mut differences, mut report) = (self.differences(), RewindReport::default());
+        let mut report = RewindReport::default();
+        let passes: &[fn(&Undo) -> bool] = match self.has_byte_quota {
+            true => &[Undo::frees_space, |undo| !undo.frees_space()],
+            false => &[|_| true],
+        };
+        for is_wanted in passes {
+            wait_for_rate_quotas(self.apply_some(*is_wanted, &mut report)).await?;
+        }
+        Ok(report)
+    }
+
+    async fn apply_some(
+        &self,
+        is_wanted: fn(&Undo) -> bool,
+        report: &mut RewindReport,
+    ) -> Result<(), Failure> {
+        let mut differences = self.differences();
         let (mut batch, mut bytes, mut writes) = (Vec::new(), 0, FuturesUnordered::new());
-        let (mut sent_bytes, mut single_keys) = (0, self.single_keys);
+        let mut sent_bytes = 0;
         loop {
             let next = differences.next().await?;
+            if next.as_ref().is_some_and(|undo| !is_wanted(undo)) {
+                continue;
+            }
             let size = next.as_ref().map_or(0, Undo::size);
-            let is_full =
-                single_keys > 0 || batch.len() >= STEPS_MAX / 2 || bytes + size > BYTES_MAX;
+            let is_full = batch.len() >= self.batch_keys_max || bytes + size > BYTES_MAX;
             let expires = batch.last().into_iter().chain(&next).any(|it| it.expires_at().is_some());
             if !batch.is_empty() && (is_full || expires || next.is_none()) {
                 sent_bytes += take(&mut bytes);
-                single_keys = single_keys.saturating_sub(1);
                 writes.push(self.write(take(&mut batch)));
             }
             if next.is_none() || writes.len() >= REQUESTS_AT_ONCE || sent_bytes >= BYTES_AT_ONCE {
@@ -202,20 +249,58 @@ impl Rewind {
             bytes += size;
             batch.push(undo);
         }
-        Ok(RewindReport { leased: differences.leased, ..report })
+        report.leased = differences.leased;
+        Ok(())
     }
 
     fn differences(&self) -> Differences {
         let scans =
             [&self.past, &self.present].map(|it| it.scan(self.keys.clone()).with_stored_expiry());
-        Differences { scans, heads: [None, None], now: self.planned_at, leased: 0 }
+        let (now, has_byte_quota) = (self.planned_at, self.has_byte_quota);
+        Differences { scans, heads: [None, None], now, has_byte_quota, leased: 0 }
     }
 
-    /// Writes one key with a TTL, or several without in one transaction per shard. Returns whether
-    /// each key was written.
+    /// Returns whether each key was written. Repeats a write that a byte quota refuses for a while.
     async fn write(&self, mut batch: Vec<Undo>) -> Result<Vec<(Undo, bool)>, Failure> {
-        let (keyspace, mut done) = (&self.keyspace, Vec::new());
-        if let [Undo { key, seen, past: Some((value, Some(time))) }] = &batch[..] {
+        let (mut done, mut pauses) = (Vec::new(), 0);
+        while let Err(failure) = self.try_write(&mut batch, &mut done).await {
+            let is_over_quota = (failure.code, failure.happened, failure.retry)
+                == (Code::DiskFull, Happened::No, Retry::Never);
+            if !is_over_quota || pauses == QUOTA_PAUSES_MAX {
+                return Err(failure);
+            }
+            pauses += 1;
+            if self.may_ask_for_exemption.swap(false, Relaxed) {
+                self.may_ask_for_exemption.store(self.ask_for_exemption().await, Relaxed);
+            }
+            tokio::time::sleep(QUOTA_PAUSE).await;
+        }
+        Ok(done)
+    }
+
+    /// Asks on every connection to every node. Returns false if the user may not be exempt.
+    async fn ask_for_exemption(&self) -> bool {
+        let client = self.keyspace.client();
+        let nodes = client.known_nodes();
+        let connections = client.inner().options.connections_per_node.max(1);
+        let asked =
+            nodes.iter().flat_map(|it| std::iter::repeat_n(it.id, connections)).map(|node| {
+                let body = RequestBody::Quota(QuotaRequest::ExemptFromBytes);
+                client.ask_node(node, ShardId::SYSTEM, body, 10 * QUOTA_PAUSE)
+            });
+        let mut failures = join_all(asked).await.into_iter().filter_map(Result::err);
+        !failures.any(|it| it.code == Code::PermissionDenied)
+    }
+
+    /// Writes one key with a TTL, or several without in one transaction per shard. Moves the keys
+    /// that are finished to `done`.
+    async fn try_write(
+        &self,
+        batch: &mut Vec<Undo>,
+        done: &mut Vec<(Undo, bool)>,
+    ) -> Result<(), Failure> {
+        let keyspace = &self.keyspace;
+        if let [Undo { key, seen, past: Some((value, Some(time))), .. }] = &batch[..] {
             let put = PutOp { key: key.clone(), value: value.clone(), ..PutOp::default() };
             // A transaction can't set a TTL.
             let is_unchanged =
@@ -224,7 +309,8 @@ impl Rewind {
             if is_unchanged {
                 keyspace.put_op_until(put, *time).await?;
             }
-            return Ok(batch.into_iter().map(|undo| (undo, is_unchanged)).collect());
+            done.extend(batch.drain(..).map(|undo| (undo, is_unchanged)));
+            return Ok(());
         }
         let mut deadline = keyspace.deadline();
         while let (Some(first), Some(last)) = (batch.first(), batch.last()) {
@@ -236,6 +322,8 @@ impl Rewind {
             let op = keyspace.guard(Op::Txn(TxnOp { then, ..TxnOp::default() }));
             let dest =
                 Where::Keys { keyspace: keyspace.target(), keys: &keys.clip(keys.start(), end) };
+            // Checked before the write, which may wait long for a rate quota.
+            let is_late = tokio::time::Instant::now() >= deadline;
             let results =
                 match keyspace.inner().command(dest, op, deadline).await.map(|it| it.reply) {
                     Ok(Reply::Txn { results, .. }) => results,
@@ -243,10 +331,7 @@ impl Rewind {
                     // An earlier attempt was applied, and the conditions make a repeat harmless.
                     Err(failure) if failure.code == Code::ReplyForgotten => Vec::new(),
                     // The shard was split meanwhile.
-                    Err(failure)
-                        if failure.code == Code::StaleEpoch
-                            && tokio::time::Instant::now() < deadline =>
-                    {
+                    Err(failure) if failure.code == Code::StaleEpoch && !is_late => {
                         continue;
                     }
                     Err(failure) => return Err(failure),
@@ -256,7 +341,7 @@ impl Rewind {
             done.extend(batch.drain(..count).enumerate().map(|(at, undo)| (undo, is_written(at))));
             deadline = keyspace.deadline();
         }
-        Ok(done)
+        Ok(())
     }
 }
 
@@ -287,7 +372,12 @@ impl Undo {
     }
 
     fn size(&self) -> usize {
-        2 * self.key.len() + self.past.as_ref().map_or(0, |(value, _)| value.len())
+        let compare = self.replaces.as_ref().map_or(0, |value| self.key.len() + value.len());
+        2 * self.key.len() + self.past.as_ref().map_or(0, |(value, _)| value.len()) + compare
+    }
+
+    fn frees_space(&self) -> bool {
+        self.past.is_none() || self.replaces.is_some()
     }
 
     fn step(&self) -> TxnStep {
@@ -296,8 +386,14 @@ impl Undo {
             Some((value, _)) => TxnStep::put(key.clone(), value.clone()),
             None => TxnStep::delete(key.clone(), KeyEnd::Single),
         };
-        let compares =
-            vec![Compare { key, end: KeyEnd::Single, relation: Relation::Equal, target }];
+        let equals = |target| Compare {
+            key: key.clone(),
+            end: KeyEnd::Single,
+            relation: Relation::Equal,
+            target,
+        };
+        let targets = [Some(target), self.replaces.clone().map(CompareTarget::Value)];
+        let compares = targets.into_iter().flatten().map(equals).collect();
         TxnStep::Txn(TxnOp { compares, then: vec![write], otherwise: Vec::new() })
     }
 }
@@ -337,7 +433,17 @@ impl Differences {
             if !has_lease {
                 // Copies, or a batch of few keys would keep many pages in memory.
                 let past = past.map(|(value, time)| (Bytes::copy_from_slice(&value), time));
-                return Ok(Some(Undo { key: Bytes::copy_from_slice(&key), seen, past }));
+                let replaces = match (&past, &present) {
+                    (Some((new, None)), Some((old, _)))
+                        if self.has_byte_quota
+                            && new.len() <= old.len()
+                            && new.len() + old.len() <= BOTH_VALUES_BYTES_MAX =>
+                    {
+                        Some(Bytes::copy_from_slice(old))
+                    }
+                    _ => None,
+                };
+                return Ok(Some(Undo { key: Bytes::copy_from_slice(&key), seen, past, replaces }));
             }
             self.leased += 1;
         }

@@ -263,13 +263,14 @@ async fn rewind_keeps_later_writes_leases_and_expiry_times() {
 async fn rewind_gives_each_key_a_revision_in_any_keyspace_that_etcd_can_use() {
     let cluster = Cluster::start(1, &["--lanes=1"]).await;
     let keyspace = cluster.client(LONG).await.keyspace("default");
-    let many = (0..300).fold(keyspace.batch(), |batch, n| batch.put(format!("{n}"), "1"));
+    let many = (0..10_300).fold(keyspace.batch(), |batch, n| batch.put(format!("{n}"), "1"));
     many.commit().await.unwrap();
-    let time = time_of(&keyspace, "299").await;
+    keyspace.put("last", "1").await.unwrap();
+    let time = time_of(&keyspace, "last").await;
     keyspace.delete_in_batches(Keys::all()).await.unwrap();
     keyspace.rewind(Keys::all(), time).await.unwrap().apply().await.unwrap();
     let all = keyspace.scan(Keys::all()).collect().await.unwrap();
-    assert_eq!(all.iter().map(|kv| kv.mod_revision).collect::<BTreeSet<_>>().len(), 300);
+    assert_eq!(all.iter().map(|kv| kv.mod_revision).collect::<BTreeSet<_>>().len(), 10_301);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,6 @@
 //! Who fills the disk, and how one team is kept from hurting another.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use atoll_client::{
     Client, Code, Failure, Keys, Keyspace, NewMessage, Previous, Secret, StreamOptions, TxnStep,
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::auth::{PASSWORD, enable, expect};
 use crate::harness::{Cluster, Ports, done, eventually, http_get, http_json, leader};
-use crate::jetstream::Nats;
+use crate::jetstream::{Nats, bodies};
 
 const LONG: Duration = Duration::from_secs(60);
 const VALUE: [u8; 10_000] = [b'v'; 10_000];
@@ -205,6 +205,16 @@ async fn clients_of_etcd_and_nats_get_their_own_errors() {
     let error = nats.store("S.a", "", "body").await["error"].to_string();
     assert!(error.contains("keyspace default is over its byte quota"), "{error}");
     assert!(nats.store("S.a", "KV-Operation: DEL", "").await["error"].is_null());
+    // These arrive together, so the node makes one batch of them.
+    let (put, delete) = ("PUB S.a pull 1\r\nx", "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n");
+    nats.send(&format!("{put}\r\nHPUB S.a pull 31 31\r\n{delete}\r\n{put}")).await;
+    for is_stored in [false, true, false] {
+        let ack = nats.try_next("pull").await.expect("an acknowledgement");
+        assert_eq!(!bodies(&[ack])[0].contains("error"), is_stored);
+    }
+    let long_id = format!("Nats-Msg-Id: {}", "i".repeat(20_000));
+    let error = nats.store("S.a", &long_id, "").await["error"].to_string();
+    assert!(error.contains("message id has 20000 bytes, limit is 16384"), "{error}");
     let (header, key) = ("atoll-keyspace: default\r\n", json!({ "key": "YQ==" }));
     let error = etcd(&cluster, "kv/put", header, key.clone()).1;
     assert_eq!(error["message"], "etcdserver: mvcc: database space exceeded");
@@ -270,17 +280,73 @@ async fn history_is_compacted_to_the_byte_quota() {
     for line in ["history default --unlimited", "quota default --bytes 200KiB"] {
         run(&cluster, &format!("keyspace {line}")).await;
     }
-    for _ in 0..20 {
+    // A new quota spares the history that it finds, so the writes go on until it has seen more.
+    eventually("the history is compacted", LONG, async || {
         fill(&default, "k/", 5).await;
-    }
-    eventually("the history is within the quota", LONG, async || {
-        let usage = default.client().keyspace_usage().await.map_err(|it| it.to_string())?;
-        let is_within = usage[0].unmeasured_shards == 0 && usage[0].size.history_bytes <= 200 << 10;
-        is_within.then_some(()).ok_or(format!("{usage:?}"))
+        let (_, history) = default.history().await.unwrap()[0];
+        (history.oldest.0 > 1).then_some(()).ok_or(format!("{history:?}"))
     })
     .await;
     let (_, history) = default.history().await.unwrap()[0];
-    assert!((70..100).contains(&history.oldest.0), "{history:?}");
+    let newest = default.highest_revision().await.unwrap();
+    assert!(newest.0 - history.oldest.0 >= 30, "about 350 kB stay: {history:?}");
+}
+
+/// A time after all earlier writes, and before all later ones.
+async fn between_writes() -> SystemTime {
+    let time = SystemTime::now() + Duration::from_millis(5);
+    let has_passed = async || match time.elapsed() {
+        Ok(age) if age > Duration::from_millis(5) => Ok(time),
+        _ => Err(String::new()),
+    };
+    eventually("the time has passed", LONG, has_passed).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_finishes_under_a_full_or_mistyped_quota() {
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let app = log_in(&cluster, "app").await.keyspace("default").with_timeout(LONG);
+    let set_quota = async |bytes| root.change_quota("default", |it| it.bytes = Some(bytes)).await;
+    let keys = || Keys::prefix("app/");
+    let small = (0..30).fold(app.batch(), |all, n| all.put(format!("app/k{n:02}"), "good"));
+    small.put("app/deleted", "good").commit().await.unwrap();
+    let time = between_writes().await;
+    app.delete_range(Keys::one("app/deleted"), Previous::Drop).await.unwrap();
+    fill(&app, "app/k", 30).await;
+    fill(&app, "app/new", 2).await;
+    set_quota(100_000).await.unwrap();
+    refused_put(&root.keyspace("default")).await;
+    // Deletes alone do not bring the keyspace under its quota.
+    let report = app.rewind(keys(), time).await.unwrap().apply().await.unwrap();
+    assert_eq!((report.restored, report.reverted, report.deleted), (1, 30, 2));
+
+    set_quota(10).await.unwrap();
+    let root = root.keyspace("default");
+    eventually("the new quota holds", LONG, async || {
+        let (_, limit) = refused_put(&root).await;
+        (limit == 10).then_some(()).ok_or(limit.to_string())
+    })
+    .await;
+    app.delete_range(Keys::prefix("app/k"), Previous::Drop).await.unwrap();
+    let report = root.rewind(keys(), time).await.unwrap().apply().await.unwrap();
+    assert_eq!(report.changes(), 30);
+    assert!(app.put("app/more", "").await.is_err_and(|it| it.code == Code::DiskFull));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_and_rewind_outlast_their_timeout_at_a_rate_quota() {
+    let cluster = Cluster::start(1, &[]).await;
+    let default = cluster.client(LONG).await.keyspace("default");
+    let lines: String =
+        (0..20).map(|n| format!("{}\n", json!({ "key": format!("k{n}"), "value": "v" }))).collect();
+    std::fs::write(cluster.folder().join("keys.jsonl"), lines).unwrap();
+    run(&cluster, "keyspace quota default --rate 5").await;
+    run(&cluster, "import keys.jsonl --timeout 3").await;
+    let time = atoll_client::rfc3339(between_writes().await);
+    default.delete_range(Keys::all(), Previous::Drop).await.unwrap();
+    let rewind = format!("keyspace rewind default --to {time} --yes --timeout 3");
+    expect(&cluster, &rewind, 0, "20 restored").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
