@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{Code, Failure, KeyspaceId, NodeId, ShardId, Time};
+use atoll_base::{Failure, KeyspaceId, NodeId, ShardId, Time};
 use bytes::Bytes;
 
 use super::cost::Cost;
@@ -136,16 +136,14 @@ impl Limiter {
 
     /// Makes this node's report from the measurements of its replicas.
     pub fn report(&mut self, replicas: &[ReplicaUsage], now: Time) -> QuotaReport {
-        let led = replicas.iter().filter(|it| it.is_leader);
-        let led: BTreeMap<_, _> = led.map(|it| (it.shard, it.memory_bytes)).collect();
         for bytes in self.keyspaces.values_mut().filter_map(|it| it.bytes.as_mut()) {
             bytes.on_time(now);
-            bytes.held.retain(|shard| led.contains_key(shard));
-            bytes.memory_bytes = 0;
+            (bytes.memory_bytes, bytes.is_history_held) = (0, false);
         }
-        for (shard, memory_bytes) in led {
-            if let Some(bytes) = self.byte_limit_of(shard) {
-                bytes.memory_bytes += memory_bytes;
+        for replica in replicas.iter().filter(|it| it.is_leader) {
+            if let Some(bytes) = self.byte_limit_of(replica.shard) {
+                bytes.memory_bytes += replica.memory_bytes;
+                bytes.is_history_held |= replica.is_history_held;
             }
         }
         let rates = self.keyspaces.iter_mut();
@@ -197,17 +195,6 @@ impl Limiter {
             Some((*shard, limited.bytes.as_ref()?.history_percent_kept()?))
         });
         excess.collect()
-    }
-
-    /// Takes the result of a compaction that [`Self::excess_history`] has asked for.
-    pub fn on_compaction(&mut self, shard: ShardId, result: Result<(), Code>) {
-        let Some(bytes) = self.byte_limit_of(shard) else { return };
-        match result {
-            // A reader holds the history.
-            Err(Code::Overloaded) => bytes.held.insert(shard),
-            Ok(()) | Err(Code::Compacted) => bytes.held.remove(&shard),
-            Err(_) => return,
-        };
     }
 
     fn byte_limit_of(&mut self, shard: ShardId) -> Option<&mut ByteLimit> {

@@ -3,11 +3,10 @@
 //! Live data has the quota, and live data with history has twice the quota. A delete only moves
 //! bytes from the first to the second, so it never causes a compaction and can be undone.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
-use atoll_base::{Code, Failure, Retry, ShardId, Time};
+use atoll_base::{Code, Failure, Retry, Time};
 
 use super::cost::Adds;
 use crate::usage::StoredSize;
@@ -22,8 +21,8 @@ pub(super) struct ByteLimit {
     pub(super) limit: u64,
     /// The locks, leases and consumers of the shards that this node leads.
     pub(super) memory_bytes: u64,
-    /// The shards that this node leads and could not compact, because a reader needs their history.
-    pub(super) held: BTreeSet<ShardId>,
+    /// A reader holds the history of a shard that this node leads.
+    pub(super) is_history_held: bool,
     size: StoredSize,
     /// The live bytes of the last sum in which no shard was missing.
     complete_bytes: Option<u64>,
@@ -79,16 +78,14 @@ impl ByteLimit {
         if self.complete_bytes.is_none() {
             self.found_bytes = total;
         }
-        if total <= self.total_max() {
-            self.held.clear();
-        }
         let is_complete = sizes.iter().all(Option::is_some);
         if is_complete {
             self.complete_bytes = Some(self.size.quota_bytes());
         }
-        if !self.is_full() && self.held.is_empty() {
+        if !self.is_full() && total <= self.total_max() {
             self.blocked_at_bytes = None;
-        } else if is_complete {
+        }
+        if self.is_compaction_blocked() && is_complete {
             self.blocked_at_bytes.get_or_insert(total);
         }
     }
@@ -110,6 +107,10 @@ impl ByteLimit {
         self.live_bytes() >= self.limit
     }
 
+    fn is_compaction_blocked(&self) -> bool {
+        self.is_full() || self.is_history_held
+    }
+
     /// The limit of live data and history together.
     fn total_max(&self) -> u64 {
         let twice = self.limit.saturating_mul(2);
@@ -124,7 +125,7 @@ impl ByteLimit {
     }
 
     fn has_used_reserve(&self) -> bool {
-        self.blocked_at_bytes.is_some_and(|blocked_at| {
+        self.blocked_at_bytes.filter(|_| self.is_compaction_blocked()).is_some_and(|blocked_at| {
             let from = blocked_at.max(self.limit.saturating_mul(2));
             self.size.total_bytes() >= from.saturating_add(self.reserve())
         })

@@ -5,7 +5,7 @@ use atoll_api::{
     Command, Compare, CompareTarget, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
     Relation, StreamOptions, TxnOp, TxnStep,
 };
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Revision, Time};
+use atoll_base::{ClusterFormat, Epoch, Failure, LeaseId, NodeId, Revision, Time};
 
 use super::*;
 use crate::catalog::quota::Quota;
@@ -146,12 +146,14 @@ fn byte_quota_refuses_only_new_data() {
     }
 }
 
-/// Reports the live bytes and the history of the only shard. Returns the percentage of the history
-/// that may stay, if some must go.
-fn measured(limiter: &mut Limiter, [live, history]: [u64; 2], now: Time) -> Option<u64> {
-    let (bytes, history_bytes) = (Some(live + history), history);
-    let usage =
-        ReplicaUsage { shard: SHARD, is_leader: true, bytes, history_bytes, ..Default::default() };
+/// The only shard, with these live bytes and this history.
+fn usage([live, history_bytes]: [u64; 2]) -> ReplicaUsage {
+    let bytes = Some(live + history_bytes);
+    ReplicaUsage { shard: SHARD, is_leader: true, bytes, history_bytes, ..Default::default() }
+}
+
+/// Returns the percentage of the history that may stay, if some must go.
+fn measured(limiter: &mut Limiter, usage: ReplicaUsage, now: Time) -> Option<u64> {
     let own = limiter.report(&[usage], now);
     limiter.on_reports(&own, &[]);
     limiter.excess_history(&own).first().map(|(_, percent)| *percent)
@@ -167,18 +169,18 @@ fn history_is_compacted_only_beyond_twice_the_quota_and_only_if_that_helps() {
         ([50, 200], Some(75)),
         ([100, 900], None),
     ] {
-        assert_eq!(measured(&mut limiter, sizes, Time::ZERO), kept, "{sizes:?}");
+        assert_eq!(measured(&mut limiter, usage(sizes), Time::ZERO), kept, "{sizes:?}");
     }
 }
 
 #[test]
 fn new_quota_spares_the_history_that_it_finds_for_an_hour() {
     let mut limiter = limiter(&catalog(Some(1 << 30), None, &[]));
-    assert_eq!(measured(&mut limiter, [0, 1000], Time::ZERO), None);
+    assert_eq!(measured(&mut limiter, usage([0, 1000]), Time::ZERO), None);
     let minutes = |count: u64| Time::from_millis(count * 60_000);
     limiter.on_catalog(&catalog(Some(10), None, &[]), minutes(100));
-    assert_eq!(measured(&mut limiter, [5, 1000], minutes(159)), None);
-    assert_eq!(measured(&mut limiter, [5, 1000], minutes(160)), Some(1));
+    assert_eq!(measured(&mut limiter, usage([5, 1000]), minutes(159)), None);
+    assert_eq!(measured(&mut limiter, usage([5, 1000]), minutes(160)), Some(1));
 }
 
 #[test]
@@ -195,18 +197,22 @@ fn history_that_cannot_be_compacted_ends_writes_after_a_reserve() {
             otherwise: vec![],
         }))
     };
-    let passes = |limiter: &mut Limiter, sizes| {
-        measured(limiter, sizes, Time::ZERO);
-        [replace("longer"), replace("no")].map(|it| admit(limiter, it, Time::ZERO).is_ok())
-    };
-    assert_eq!(passes(&mut limiter, [MIB, 0]), [true, false]);
-    assert_eq!(passes(&mut limiter, [MIB, 2 * MIB]), [false, false]);
-    assert_eq!(passes(&mut limiter, [0, 3 * MIB]), [true, true]);
-    limiter.on_compaction(SHARD, Err(Code::Overloaded));
-    assert_eq!(passes(&mut limiter, [0, 3 * MIB]), [true, true]);
-    assert_eq!(passes(&mut limiter, [0, 4 * MIB]), [false, false]);
-    limiter.on_compaction(SHARD, Ok(()));
-    assert_eq!(passes(&mut limiter, [0, 4 * MIB]), [true, true]);
+    for (sizes, is_history_held, expected) in [
+        ([MIB, 0], false, [true, false]),
+        ([MIB, 2 * MIB], false, [false, false]),
+        ([0, 3 * MIB], false, [true, true]),
+        ([0, MIB], true, [true, true]),
+        ([0, 3 * MIB - 1], true, [true, true]),
+        ([0, 3 * MIB], true, [false, false]),
+        ([0, 3 * MIB], false, [true, true]),
+        // A new hold gets no new reserve.
+        ([0, 3 * MIB], true, [false, false]),
+    ] {
+        measured(&mut limiter, ReplicaUsage { is_history_held, ..usage(sizes) }, Time::ZERO);
+        let requests = [replace("longer"), replace("no")];
+        let passed = requests.map(|it| admit(&mut limiter, it, Time::ZERO).is_ok());
+        assert_eq!(passed, expected, "{sizes:?}, held: {is_history_held}");
+    }
 }
 
 #[test]

@@ -30,6 +30,8 @@ pub struct ReplicaUsage {
     pub stream_bytes: u64,
     /// The part of `bytes` that is locks, leases and consumers. It is not sent to other nodes.
     pub memory_bytes: u64,
+    /// A snapshot keeps some of its history from being compacted. It is not sent to other nodes.
+    pub is_history_held: bool,
     /// The number of keys, if `bytes` is set. A leaderless replica does not count them.
     pub keys: u64,
     /// It leads, and writes leave it less history than an operator has asked for.

@@ -113,7 +113,7 @@ pub(crate) async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
                     next_compaction = Instant::now() + COMPACTION_PAUSE;
                     // Shards that are left over come again, and another one is first then.
                     Rng::new(ctx.now().0).shuffle(&mut excess);
-                    let _ = tokio::time::timeout(ROUND, compact(&ctx, &mut caller, excess)).await;
+                    let _ = tokio::time::timeout(ROUND, compact(&mut caller, excess)).await;
                 }
             }
             _ = changes.changed() => {}
@@ -157,7 +157,7 @@ async fn fetch_report(client: &Client, node: NodeId) -> Option<(NodeId, QuotaRep
 }
 
 /// Compacts each shard, so that this percentage of its revisions stays.
-async fn compact(ctx: &NodeContext, caller: &mut Caller, excess: Vec<(ShardId, u64)>) {
+async fn compact(caller: &mut Caller, excess: Vec<(ShardId, u64)>) {
     for (shard, percent) in excess {
         let status = caller.call(shard, RequestBody::Status, TIMEOUT).await.body;
         let Ok(ResponseBody::Status(status)) = status else { continue };
@@ -165,10 +165,8 @@ async fn compact(ctx: &NodeContext, caller: &mut Caller, excess: Vec<(ShardId, u
             status.revision.0.saturating_sub(status.compacted.0).saturating_mul(percent) / 100;
         let revision = Revision(status.revision.0.saturating_sub(kept));
         let request = RequestBody::Command(Command::anonymous(Op::Compact { revision }));
-        let result = caller.call(shard, request, TIMEOUT).await.body;
-        let code = result.as_ref().map(drop).map_err(|failure| failure.code);
-        lock(&ctx.quotas.limiter).on_compaction(shard, code);
-        let (shard, revision) = (shard.0, revision.0);
+        let (result, shard, revision) =
+            (caller.call(shard, request, TIMEOUT).await.body, shard.0, revision.0);
         match result {
             Ok(_) => tracing::info!(shard, revision, "history over a byte quota compacted"),
             // A snapshot or backup may hold the history for a while.
