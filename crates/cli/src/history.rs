@@ -58,14 +58,15 @@ impl HistoryArgs {
         let has_own_window = |(_, it): &(ShardId, ShardHistory)| !it.is_undo_window_default;
         let mut limits = HistoryLimits::default();
         (limits.age, limits.bytes, limits.revisions) = (self.keep, self.max_bytes, self.revisions);
-        // A new window comes first, so that new limits delete nothing that it keeps.
-        if self.undo_window.is_some()
-            || self.default && keyspace.history().await?.iter().any(has_own_window)
-        {
+        // In this order, the shards have a window between the steps too.
+        if self.undo_window.is_some() {
             keyspace.set_undo_window(self.undo_window).await?;
         }
         if self.default || self.unlimited || limits != HistoryLimits::default() {
             keyspace.limit_history((!self.default).then_some(limits)).await?;
+        }
+        if self.default && keyspace.history().await?.iter().any(has_own_window) {
+            keyspace.set_undo_window(None).await?;
         }
         let shards = keyspace.history().await?;
         if self.connect.output == Format::Json {

@@ -24,6 +24,7 @@ use super::previous::{self, Bases, Previous};
 use super::streams::StreamBackup;
 use super::transfer::{Backup, Missing, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::{leaderless, scope, users};
+use crate::rpc::clock;
 use crate::{
     Client, Code, Keys, Keyspace, KeyspaceInfo, Page, ReadOptions, Revision, Snapshot, SnapshotPart,
 };
@@ -279,6 +280,8 @@ async fn begin(
             let shards = client.keyspace(&saved.name).history().await?;
             let set = shards.iter().find(|(_, history)| !history.is_default);
             saved.history = set.map(|(_, history)| history.limits.into());
+            let set = shards.iter().find(|(_, history)| !history.is_undo_window_default);
+            saved.undo_window_ms = set.map(|(_, history)| clock::millis(history.undo_window));
         }
         saved.streams = streams.finish(&saved.name)?;
         saved.partitioned = streams.finish_partitioned(info.keyspace.id)?;

@@ -154,6 +154,13 @@ async fn restore_limits(
         Some(_) => transfer.note(format!("{}: limits of history need format 4", saved.name)),
         None => {}
     }
+    match saved.undo_window_ms.map(std::time::Duration::from_millis) {
+        Some(window) if transfer.client.catalog().format() >= ClusterFormat::V5 => {
+            keyspace.set_undo_window(Some(window)).await?;
+        }
+        Some(_) => transfer.note(format!("{}: an undo window needs format 5", saved.name)),
+        None => {}
+    }
     if saved.quota_bytes.or(saved.quota_rate).is_some()
         && transfer.client.catalog().format() < ClusterFormat::V4
     {

@@ -26,6 +26,9 @@ use crate::rpc::call::{Where, unexpected};
 use crate::rpc::clock;
 use crate::rpc::keys::Keys;
 
+/// The catalog's clock may be this far ahead of a shard's.
+const CLOCK_TOLERANCE_MS: u64 = 2000;
+
 /// A version of a key, or its deletion.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -43,6 +46,8 @@ struct Round {
     parts: Vec<(KeyspaceId, SnapshotPart)>,
     /// The time of the shard that is furthest behind.
     now: Timestamp,
+    /// The keyspaces whose shards know an earliest time, at which they existed.
+    bounded: BTreeSet<String>,
 }
 
 impl Client {
@@ -95,8 +100,8 @@ impl Client {
         loop {
             let failure =
                 match self.ask_as_of(&names, keys, Timestamp(millis(time)), deadline).await {
-                    Ok(Round { parts, now }) if before.as_ref() == Some(&parts) => {
-                        for name in &names {
+                    Ok(Round { parts, now, bounded }) if before.as_ref() == Some(&parts) => {
+                        for name in names.difference(&bounded) {
                             self.check_existed(name, &parts, time).await?;
                         }
                         return Ok((self.hold(parts), from_millis(now.0.saturating_sub(1))));
@@ -125,36 +130,44 @@ impl Client {
         time: SystemTime,
     ) -> Result<(), Failure> {
         let mut own = parts.iter().filter(|(_, part)| part.keyspace == name);
-        let Some(&(id, _)) = own.clone().next() else { return Ok(()) };
-        if is_internal(name) || own.any(|(_, part)| part.revision > Revision(1)) {
+        let Some(&(id, _)) = own.clone().next().filter(|_| !is_internal(name)) else {
             return Ok(());
-        }
-        let (key, deadline) =
-            (RecordKey::Keyspace(name.to_owned()).to_bytes(), self.default_deadline());
-        let (catalog, keys) = (["system".to_owned()].into(), Keys::one(key.clone()));
-        let why = match self.ask_as_of(&catalog, &keys, Timestamp(millis(time)), deadline).await {
-            Ok(round) => {
-                let (at, consistency) =
-                    (round.parts.first().map(|(_, part)| part.revision), Consistency::Linearizable);
-                let body = RequestBody::Get { key, at, consistency };
-                let (_, found) =
-                    self.inner().read(Where::Shard(ShardId::SYSTEM), body, deadline).await?;
-                if let ResponseBody::Get { kv: Some(kv), .. } = found
-                    && let Ok(Some(Record::Keyspace(record))) = Record::decode(&kv.key, &kv.value)
-                    && record.id == id
-                {
-                    return Ok(());
-                }
-                "did not exist"
-            }
-            Err(failure) if failure.code == Code::Compacted => "may not have existed",
-            Err(failure) => return Err(failure),
+        };
+        // After a split, a shard also has a later revision at times before its first change.
+        let may_have_keys = own.any(|(_, part)| part.revision > Revision(1));
+        let asked = Timestamp(millis(time) + if may_have_keys { CLOCK_TOLERANCE_MS } else { 0 });
+        let why = match self.keyspace_id_as_of(name, asked).await {
+            Ok(then) if then == Some(id) => return Ok(()),
+            Ok(_) => "did not exist",
+            Err(failure) if failure.code != Code::Compacted => return Err(failure),
+            Err(_) if may_have_keys => return Ok(()),
+            Err(_) => "may not have existed",
         };
         let text = format!(
             "keyspace {name} {why} at {}; a dropped keyspace comes back only from a backup",
             rfc3339(time)
         );
         Err(Failure::new(Code::PreconditionFailed, text))
+    }
+
+    /// The id that the catalog had for this name at a past time.
+    async fn keyspace_id_as_of(
+        &self,
+        name: &str,
+        time: Timestamp,
+    ) -> Result<Option<KeyspaceId>, Failure> {
+        let (key, deadline) =
+            (RecordKey::Keyspace(name.to_owned()).to_bytes(), self.default_deadline());
+        let (catalog, keys) = (["system".to_owned()].into(), Keys::one(key.clone()));
+        let round = self.ask_as_of(&catalog, &keys, time, deadline).await?;
+        let at = round.parts.first().map(|(_, part)| part.revision);
+        let body = RequestBody::Get { key, at, consistency: Consistency::Linearizable };
+        let (_, found) = self.inner().read(Where::Shard(ShardId::SYSTEM), body, deadline).await?;
+        let ResponseBody::Get { kv: Some(kv), .. } = found else { return Ok(None) };
+        match Record::decode(&kv.key, &kv.value) {
+            Ok(Some(Record::Keyspace(record))) => Ok(Some(record.id)),
+            _ => Ok(None),
+        }
     }
 
     async fn ask_as_of(
@@ -175,7 +188,7 @@ impl Client {
             }
         }
         let (mut round, mut earliest) =
-            (Round { parts: Vec::new(), now: Timestamp(u64::MAX) }, None);
+            (Round { parts: Vec::new(), now: Timestamp(u64::MAX), bounded: BTreeSet::new() }, None);
         for ((name, id, shard), response) in shards.into_iter().zip(fan_out(requests).await) {
             let found = match response? {
                 ResponseBody::AsOf(found) => *found,
@@ -183,6 +196,9 @@ impl Client {
             };
             (earliest, round.now) =
                 (earliest.max(Some((found.earliest, name))), round.now.min(found.now));
+            if found.earliest > Timestamp(0) {
+                round.bounded.insert(name.clone());
+            }
             let part = |(range, revision)| {
                 (id, SnapshotPart { keyspace: name.clone(), shard, range, revision })
             };

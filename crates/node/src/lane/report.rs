@@ -64,7 +64,7 @@ impl Lane {
             usage.has_short_history =
                 replica.state_machine().filter(|_| usage.is_leader).is_some_and(|it| {
                     HistoryPolicy::of(it, replica.descriptor.options, &self.turn)
-                        .is_shorter_than_asked(self.turn.wall)
+                        .is_shorter_than_asked(self.turn.wall, replica.replacement_bytes())
                 });
             unmeasured.extend((usage.is_leader && usage.bytes.is_none()).then_some(shard));
             lane.replicas.push(usage);

@@ -98,29 +98,33 @@ impl<'a> HistoryPolicy<'a> {
 
     /// Whether writes have pushed out history that is younger than the undo window, or than the age
     /// that the limits ask for.
-    fn is_shortened(&self, now: Timestamp) -> bool {
-        let state_machine = self.state_machine;
+    fn is_shortened(&self, now: Timestamp, size: Option<u64>) -> bool {
+        let (state_machine, compacted) =
+            (self.state_machine, self.state_machine.compact_revision());
         let wanted = self.undo_window.max(self.limits.age.unwrap_or_default());
-        let has_bytes = |max: u64| state_machine.history_bytes() >= max / 2;
-        let kept = state_machine.revision().0.saturating_sub(state_machine.compact_revision().0);
-        let is_at_limit = match self.undo_window < wanted {
-            true => {
-                self.limits.bytes.is_some_and(has_bytes)
-                    || self.limits.revisions.is_some_and(|max| kept >= max)
-            }
-            false => has_bytes(self.allowance()),
+        let start = Timestamp(now.0.saturating_sub(millis(wanted)));
+        // A compaction leaves less than a limit allows.
+        let is_at_limit = if self.undo_window < wanted {
+            self.limits.bytes.is_some_and(|max| state_machine.history_bytes() >= max / 4 * 3)
+                || self
+                    .limits
+                    .revisions
+                    .is_some_and(|max| state_machine.revision().0 - compacted.0 >= max)
+        } else {
+            let budget = size.map_or(u64::MAX, |it| it.saturating_add(self.allowance()) / 4 * 3);
+            state_machine.undo_revision(start, budget).0 > compacted
         };
-        is_at_limit && state_machine.earliest_time().0.saturating_add(millis(wanted)) > now.0
+        is_at_limit && state_machine.earliest_time() > start
     }
 
     /// As [`ShardHistory::is_shortened`], if an operator has asked for that time.
-    pub(crate) fn is_shorter_than_asked(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_shorter_than_asked(&self, now: Timestamp, size: Option<u64>) -> bool {
         let is_asked = self.limits.age.is_some() || self.state_machine.undo_window().is_some();
-        is_asked && self.is_shortened(now)
+        is_asked && self.is_shortened(now, size)
     }
 
     /// The response to `RequestBody::History`.
-    pub(super) fn describe(&self, now: Timestamp) -> ShardHistory {
+    pub(super) fn describe(&self, now: Timestamp, size: Option<u64>) -> ShardHistory {
         let (state_machine, mut history) = (self.state_machine, ShardHistory::default());
         (history.limits, history.undo_window) = (self.limits, self.undo_window);
         history.is_default = state_machine.history_limits().is_none();
@@ -130,7 +134,7 @@ impl<'a> HistoryPolicy<'a> {
         history.bytes = state_machine.history_bytes();
         history.is_collecting = state_machine.must_collect();
         history.earliest_ms = Some(state_machine.earliest_time().0).filter(|time| *time > 0);
-        history.is_shortened = self.is_shortened(now);
+        history.is_shortened = self.is_shortened(now, size);
         history
     }
 }

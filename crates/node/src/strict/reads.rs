@@ -40,8 +40,9 @@ pub(crate) enum ReadOp {
     },
     /// About leases, locks or holds on history.
     Coordination(Box<RequestBody>),
-    /// The size and limits of the history, in a keyspace with these options.
-    History(ShardOptions),
+    /// The size and limits of the history, in a keyspace with these options, and the history that
+    /// replacing all keys would make.
+    History(ShardOptions, Option<u64>),
     /// Whether conditions hold.
     Check(Vec<Compare>),
     /// The shard's revision, after the transactions are resolved that had intents in the range when
@@ -99,7 +100,7 @@ impl ReadOp {
             | Self::OpenView { .. }
             | Self::Resolved(_)
             | Self::Coordination(_)
-            | Self::History(_)
+            | Self::History(..)
             | Self::Stream(_) => false,
         }
     }
@@ -413,9 +414,9 @@ impl Reads {
                 let size = body.as_ref().map_or(0, ResponseBody::size);
                 (body, size)
             }
-            ReadOp::History(options) => (
+            ReadOp::History(options, size) => (
                 Ok(ResponseBody::History(Box::new(
-                    HistoryPolicy::of(state_machine, options, turn).describe(turn.wall),
+                    HistoryPolicy::of(state_machine, options, turn).describe(turn.wall, size),
                 ))),
                 0,
             ),

@@ -106,7 +106,10 @@ impl Replica {
                 Err(failure) => turn.refuse(caller, failure),
             },
             RequestBody::History => {
-                self.reads.push(caller, ReadOp::History(self.descriptor.options));
+                self.reads.push(
+                    caller,
+                    ReadOp::History(self.descriptor.options, self.replacement_bytes()),
+                );
             }
             RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
             RequestBody::StreamView(request) => {

@@ -46,7 +46,7 @@ impl Replica {
     }
 
     /// The history that replacing all keys would make, if they are counted.
-    pub(super) fn replacement_bytes(&self) -> Option<u64> {
+    pub(crate) fn replacement_bytes(&self) -> Option<u64> {
         let (size, count) = self.size().zip(self.size.as_ref())?;
         Some(atoll_state_machine::replacement_bytes(size.keys, count.key_bytes, size.bytes))
     }

@@ -159,11 +159,11 @@ async fn fetch_report(client: &Client, node: NodeId) -> Option<(NodeId, QuotaRep
 /// Compacts each shard, so that this percentage of its revisions stays.
 async fn compact(caller: &mut Caller, excess: Vec<(ShardId, u64)>) {
     for (shard, percent) in excess {
-        let status = caller.call(shard, RequestBody::Status, TIMEOUT).await.body;
-        let Ok(ResponseBody::Status(status)) = status else { continue };
+        let history = caller.call(shard, RequestBody::History, TIMEOUT).await.body;
+        let Ok(ResponseBody::History(history)) = history else { continue };
         let kept =
-            status.revision.0.saturating_sub(status.compacted.0).saturating_mul(percent) / 100;
-        let revision = Revision(status.revision.0.saturating_sub(kept));
+            history.revision.0.saturating_sub(history.oldest.0).saturating_mul(percent) / 100;
+        let revision = Revision(history.revision.0.saturating_sub(kept));
         let request = RequestBody::Command(Command::anonymous(Op::Compact { revision }));
         let (result, shard, revision) =
             (caller.call(shard, request, TIMEOUT).await.body, shard.0, revision.0);

@@ -13,6 +13,7 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::SizeChange;
+use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
 use crate::overlay::{Overlay, Reads};
@@ -99,18 +100,22 @@ impl Retention {
     }
 
     /// Prepares a split. It is not known which half has the bytes, so each gets one half.
-    pub(crate) fn halve(&mut self, state: &mut State) {
+    pub(crate) fn halve(&mut self, state: &mut State, rules: FormatRules) {
         let spans = self.spans.iter_mut().map(|it| (&mut it.bytes, &mut it.size));
         for (bytes, size) in spans.chain([(&mut state.open_bytes, &mut state.open_size)]) {
-            for bytes in [bytes, &mut size.rise, &mut size.fall] {
-                *bytes = bytes.div_ceil(2);
-            }
+            *bytes = bytes.div_ceil(2);
+            *size = SizeChange::unknown(*bytes, rules);
         }
     }
 
     /// Takes over the history of a shard that is merged into this one, before their states are
     /// combined. This shard's limits stay.
-    pub(crate) fn absorb(&mut self, state: &mut State, right: &Self, right_state: &State) {
+    pub(crate) fn absorb(
+        &mut self,
+        state: &mut State,
+        (right, right_state): (&Self, &State),
+        rules: FormatRules,
+    ) {
         let sides: [Vec<Span>; 2] =
             [self.spans(state).collect(), right.spans(right_state).collect()];
         // A compaction to a revision removes the changes of both shards before it.
@@ -120,9 +125,8 @@ impl Retention {
                 .filter_map(|it| it.iter().find(|span| span.last >= last).or(it.last()));
             covering.map(|span| span.changed_at).max().unwrap_or_default()
         };
-        // The revisions of two shards don't tell whether one grew before or after the other shrank.
         let spans = sides.iter().flatten().map(|span| {
-            let size = SizeChange { rise: 0, ..span.size };
+            let size = SizeChange::unknown(span.bytes, rules);
             Span { changed_at: changed_at(span.last), size, ..*span }
         });
         self.spans = spans.collect();

@@ -33,6 +33,12 @@ pub(crate) struct SizeChange {
 }
 
 impl SizeChange {
+    /// For a span that a split or merge has passed on. Its sizes are those of other keys, so it counts
+    /// as a delete of its `bytes`: the window then keeps what it has kept before.
+    pub(super) fn unknown(bytes: u64, rules: FormatRules) -> Self {
+        Self { rise: 0, fall: if rules >= FormatRules::Format5 { bytes } else { 0 } }
+    }
+
     /// The change over this period and the next.
     pub(crate) fn then(self, next: Self) -> Self {
         let rise = self.rise.saturating_add(next.rise.saturating_sub(self.fall));
@@ -90,7 +96,9 @@ impl StateMachine {
         let (mut bytes, mut change, mut first) = (0_u64, SizeChange::default(), None);
         for span in self.retention.spans(&self.state).rev() {
             (bytes, change) = (bytes.saturating_add(span.bytes), span.size.then(change));
-            if span.changed_at <= start || bytes > budget.saturating_add(change.fall) {
+            // The span in which a mistake begins may also have earlier writes, a share of all.
+            let most = budget.saturating_add(change.fall);
+            if span.changed_at <= start || bytes > most.saturating_add(most / 16) {
                 return (span.last.max(self.state.compacted), first);
             }
             first = Some(span.changed_at);

@@ -69,7 +69,8 @@ impl ApplyBatch<'_> {
         if kv.counters.rules.max(right.counters.rules) >= FormatRules::Format4 {
             self.require_format_4_rules();
             let kv = &mut self.kv;
-            kv.retention.absorb(&mut kv.state, &right.retention, &right.state);
+            let rules = kv.counters.rules.max(right.counters.rules);
+            kv.retention.absorb(&mut kv.state, (&right.retention, &right.state), rules);
             kv.retention.has_holds |= right.may_have_holds();
             kv.retention.store(&kv.scope, &mut kv.overlay);
         }

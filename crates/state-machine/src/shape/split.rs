@@ -43,7 +43,7 @@ impl ApplyBatch<'_> {
         self.divide_records(&child)?;
         self.reload_tables()?;
         if self.kv.counters.rules >= FormatRules::Format4 {
-            self.kv.retention.halve(&mut self.kv.state);
+            self.kv.retention.halve(&mut self.kv.state, self.kv.counters.rules);
             self.kv.retention.store(&self.kv.scope, &mut self.kv.overlay);
         }
         self.write_child(&child)?;

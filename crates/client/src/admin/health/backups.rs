@@ -2,15 +2,14 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_base::{ClusterFormat, Timestamp};
+use atoll_base::Timestamp;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::schedule::Schedule;
 use atoll_text::finding::Finding;
 use indicatif::HumanDuration;
 
 use super::list::list;
-use crate::admin::keyspace_usage::by_keyspace;
-use crate::client::Client;
+use crate::admin::keyspace_usage::KeyspaceUsage;
 use crate::kv::keyspace::is_internal;
 
 const CHECK: &str = "backups";
@@ -40,18 +39,12 @@ pub(super) fn check(schedule: &Schedule) -> Finding {
 
 /// Names the keyspaces that have data and no schedule. That is no warning, because the cluster
 /// does not know of the backups that `backup create` makes.
-pub(super) async fn check_unscheduled(client: &Client, catalog: &Catalog) -> Option<Finding> {
+pub(super) fn check_unscheduled(catalog: &Catalog, all: &[KeyspaceUsage]) -> Option<Finding> {
     let is_unscheduled = |name: &str| {
         !is_internal(name) && !catalog.balance().schedules().any(|(it, _)| it.wants(name))
     };
-    if catalog.format() < ClusterFormat::V4
-        || !catalog.keyspaces().any(|it| is_unscheduled(&it.name))
-    {
-        return None;
-    }
-    let mut all = by_keyspace(catalog, &client.usage().await.ok()?);
-    all.retain(|it| is_unscheduled(&it.name) && it.size.quota_bytes() > 0);
-    let mut names: Vec<_> = all.into_iter().map(|it| it.name).collect();
+    let unsaved = all.iter().filter(|it| is_unscheduled(&it.name) && it.size.quota_bytes() > 0);
+    let mut names: Vec<_> = unsaved.map(|it| &it.name).collect();
     names.sort();
     let text = format!(
         "no schedule saves the data of {}; see atoll backup schedule add",

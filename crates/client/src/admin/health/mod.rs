@@ -11,12 +11,15 @@ mod regions;
 mod scrub;
 mod shards;
 
-use atoll_base::{Failure, ShardId};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_base::{ClusterFormat, Failure, ShardId};
+use atoll_cluster::scrub::ScrubRequest;
+use atoll_cluster::usage::{ClusterUsage, LaneUsage};
+use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_text::finding::Finding;
 use futures_util::future::join_all;
 
 use self::links::Links;
+use super::keyspace_usage::by_keyspace;
 use super::{ClusterStatus, STATUS_TIMEOUT};
 use crate::client::Client;
 
@@ -29,13 +32,9 @@ impl Client {
     pub async fn health(&self) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
         self.ready().await?;
         let catalog = self.catalog();
-        let (status, links, quotas, history, unscheduled) = tokio::join!(
-            self.cluster_status(),
-            self.links(),
-            quotas::check(self, &catalog),
-            history::check(self, &catalog),
-            backups::check_unscheduled(self, &catalog)
-        );
+        let (status, links, lanes) =
+            tokio::join!(self.cluster_status(), self.links(), self.lanes(&catalog));
+        let usage = by_keyspace(&catalog, &ClusterUsage::new(&catalog, &lanes));
         let status = status?;
         let mut findings = nodes::check(&status);
         findings.extend(links.check(&catalog));
@@ -45,10 +44,18 @@ impl Client {
         findings.extend(regions::check(&status, &catalog));
         findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
         findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
-        findings.extend(unscheduled);
-        findings.extend(quotas);
-        findings.extend(history);
+        findings.extend(backups::check_unscheduled(&catalog, &usage));
+        findings.extend(quotas::check(&usage));
+        findings.extend(history::check(&catalog, &lanes));
         Ok((status, findings))
+    }
+
+    /// The usage of the nodes that respond. Other checks report those that don't.
+    async fn lanes(&self, catalog: &Catalog) -> Vec<LaneUsage> {
+        match catalog.format() >= ClusterFormat::V4 {
+            true => self.lane_usage(ScrubRequest::Usage).await.unwrap_or_default(),
+            false => Vec::new(),
+        }
     }
 
     async fn links(&self) -> Links {

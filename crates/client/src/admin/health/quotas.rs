@@ -1,22 +1,17 @@
 //! Keyspaces that are near or over their byte quota.
 
-use atoll_cluster::Catalog;
 use atoll_text::finding::Finding;
 use indicatif::BinaryBytes;
 
-use crate::admin::keyspace_usage::{KeyspaceUsage, by_keyspace};
-use crate::client::Client;
+use crate::admin::keyspace_usage::KeyspaceUsage;
 
 const CHECK: &str = "quotas";
 const NEAR_PERCENT: u128 = 80;
 
-/// Measures nothing in a cluster without byte quotas. Other checks report nodes that are down.
-pub(super) async fn check(client: &Client, catalog: &Catalog) -> Vec<Finding> {
-    if catalog.balance().quotas().all(|(_, quota)| quota.bytes.is_none()) {
+pub(super) fn check(all: &[KeyspaceUsage]) -> Vec<Finding> {
+    if all.iter().all(|it| it.quota.bytes.is_none()) {
         return Vec::new();
     }
-    let Ok(usage) = client.usage().await else { return Vec::new() };
-    let all = by_keyspace(catalog, &usage);
     let mut findings: Vec<_> = all.iter().filter_map(warning).collect();
     if findings.is_empty() {
         let is_counting = all.iter().any(|it| it.quota.bytes.is_some() && it.unmeasured_shards > 0);

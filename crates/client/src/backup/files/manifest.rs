@@ -109,6 +109,9 @@ pub struct SavedKeyspace {
     /// The limits of history, if any were set. Older programs ignore them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<SavedHistory>,
+    /// The undo window, if one was set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo_window_ms: Option<u64>,
     /// Its byte quota, if it has one. Older programs ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
