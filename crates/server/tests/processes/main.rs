@@ -51,6 +51,7 @@ mod jobs;
 mod jobs_keyspaces;
 mod leaderless;
 mod lease_copies;
+mod limits;
 mod locks;
 mod members;
 mod merge;
