@@ -103,6 +103,8 @@ impl World {
                 self.begin_lasting_fault(node, planned.fault.clone());
             }
             Fault::WrongClock { .. } if is_clock_taken => return,
+            // A second error of all clocks would keep the dates of the first from being corrected.
+            Fault::WrongClock { target: None, .. } if self.is_time_unknown => return,
             Fault::WrongClock { target, by_ms } => {
                 let node = target.map(|target| self.resolve(target));
                 self.set_clocks(node, by_ms);

@@ -16,6 +16,7 @@ use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
 use atoll_node::{Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
+use atoll_state_machine::CHILD_START;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
 use super::links::Links;
@@ -206,7 +207,13 @@ impl SimNode {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            // The log of a split's child begins after an entry that never existed. The child has no
+            // state if power was lost, and its parent has then skipped the split by a snapshot.
+            let is_child = observer.catalog.live_shard(shard).is_some_and(|it| it.parent.is_some());
+            let first = lane.core(shard).map(|core| core.first_index());
+            if !is_child || first != Some(CHILD_START.next()) {
+                observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            }
         }
         Ok(())
     }
