@@ -128,8 +128,12 @@ impl StateMachine {
         (time, wall): (Timestamp, Timestamp),
     ) -> Result<PastRevisions, Failure> {
         let (earliest, now) = (self.earliest_time(), self.state.time().max(wall));
-        if time.0 > now.0.saturating_add(FUTURE_MS) {
-            let (ahead, shard) = ((time.0 - now.0) / 1000, self.scope.shard);
+        // A corrected shard has lost the future dates that the other shards of its transactions keep
+        // until their own corrections.
+        let (base, most) =
+            if self.state.doubt.is_some() { (wall, TIME_AHEAD_MAX_MS) } else { (now, FUTURE_MS) };
+        if time.0 > base.0.saturating_add(most) {
+            let (ahead, shard) = ((time.0 - base.0) / 1000, self.scope.shard);
             let text = format!("the time is in the future: {ahead} s after that of shard {shard}");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
@@ -180,21 +184,12 @@ impl StateMachine {
             let collected = segment.map_or(self.state.collected, |it| it.collected);
             let log = ChangeLog::new(&self.scope, segment);
             let next = log.first_after(reads, (collected, self.state.revision), time)?;
-            let ahead =
-                next.as_ref().map_or(0, |it| it.times.applied.0.saturating_sub(wall.max(time).0));
-            if ahead > TIME_AHEAD_MAX_MS {
-                let (shard, ahead) = (self.scope.shard, ahead / 1000);
-                let text = format!(
-                    "shard {shard} can't tell which changes came after the time: a wrong clock has \
-                     dated them {ahead} s into the future; choose an earlier time"
-                );
-                return refuse(Code::PreconditionFailed, text);
-            }
+            next.iter().try_for_each(|it| self.check_date(it.times.applied, (time, wall)))?;
             logs.push(DividedLog { segment, next });
         }
         let mut starts = self.applied_revisions(&logs, range);
         if !injected_bug!(LateResolveMissed) {
-            for (start, end, revision) in self.resolved_late(reads, &logs, range, time)? {
+            for (start, end, revision) in self.resolved_late(reads, &logs, range, (time, wall))? {
                 let mut rest = starts.split_off(&end);
                 if range.contains(&end) && !rest.contains_key(&end) {
                     rest.extend(starts.last_key_value().map(|(_, before)| (end, *before)));
@@ -209,6 +204,24 @@ impl StateMachine {
         let ends = starts.iter().skip(1).map(|(start, _)| Some(start.clone()));
         let parts = starts.iter().cloned().zip(ends.chain([range.end.clone()]));
         Ok(parts.map(|((start, revision), end)| (KeyRange { start, end }, revision)).collect())
+    }
+
+    /// Refuses to compare the time with the date of a change that is far in the future.
+    fn check_date(
+        &self,
+        date: Timestamp,
+        (time, wall): (Timestamp, Timestamp),
+    ) -> Result<(), Stop> {
+        let ahead = date.0.saturating_sub(wall.max(time).0);
+        if ahead <= TIME_AHEAD_MAX_MS {
+            return Ok(());
+        }
+        let (shard, ahead) = (self.scope.shard, ahead / 1000);
+        let text = format!(
+            "shard {shard} can't tell which changes came after the time: a wrong clock has dated \
+             them {ahead} s into the future; choose an earlier time"
+        );
+        refuse(Code::PreconditionFailed, text)
     }
 
     /// The last revision that was applied by the time, by the first key that it holds for. Shards
@@ -245,7 +258,7 @@ impl StateMachine {
         reads: &dyn Reads,
         logs: &[DividedLog<'_>],
         range: &KeyRange,
-        time: Timestamp,
+        (time, wall): (Timestamp, Timestamp),
     ) -> Result<Vec<(Bytes, Bytes, Revision)>, Stop> {
         // Keys that others have changed meanwhile have no revision, and separate the ranges. So do
         // logs: one revision in two of them may have a third shard in between.
@@ -272,6 +285,8 @@ impl StateMachine {
                     return too_large(open_since);
                 }
                 if range.contains(&key) {
+                    // Another shard may have dated its part of the transaction back already.
+                    self.check_date(times.committed, (time, wall))?;
                     changed
                         .entry(key)
                         .or_insert((times.committed <= time).then_some((place, revision)));
