@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{DatedVersion, KeyRange, KeyValue};
-use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
+use atoll_base::{Code, Failure, KeyspaceId, Retry, Revision, ShardId, Timestamp};
 use atoll_cluster::catalog::{Record, RecordKey};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
@@ -139,7 +139,8 @@ impl Client {
         let why = match self.keyspace_id_as_of(name, asked).await {
             Ok(then) if then == Some(id) => return Ok(()),
             Ok(_) => "did not exist",
-            Err(failure) if failure.code != Code::Compacted => return Err(failure),
+            Err(failure) if failure.retry != Retry::Never => return Err(failure),
+            // The catalog has no such history, or a wrong clock has dated it.
             Err(_) if may_have_keys => return Ok(()),
             Err(_) => "may not have existed",
         };
@@ -159,8 +160,12 @@ impl Client {
         let (key, deadline) =
             (RecordKey::Keyspace(name.to_owned()).to_bytes(), self.default_deadline());
         let (catalog, keys) = (["system".to_owned()].into(), Keys::one(key.clone()));
-        let round = self.ask_as_of(&catalog, &keys, time, deadline).await?;
-        let at = round.parts.first().map(|(_, part)| part.revision);
+        let at = match self.ask_as_of(&catalog, &keys, time, deadline).await {
+            Ok(round) => round.parts.first().map(|(_, part)| part.revision),
+            // The time is before the cluster's first change, unless that is compacted too.
+            Err(failure) if failure.code == Code::Compacted => Some(Revision(1)),
+            Err(failure) => return Err(failure),
+        };
         let body = RequestBody::Get { key, at, consistency: Consistency::Linearizable };
         let (_, found) = self.inner().read(Where::Shard(ShardId::SYSTEM), body, deadline).await?;
         let ResponseBody::Get { kv: Some(kv), .. } = found else { return Ok(None) };

@@ -33,10 +33,14 @@ use disk::Disk;
 pub use disk::LogProgress;
 use steady::Steady;
 
+/// A peer keeps its faults for this long after its link has broken. A slow disk breaks links briefly,
+/// and the peer must not get leaderships back each time it returns.
+const FAULTS_KEPT_FOR: Duration = Duration::from_secs(5);
+
 /// What lanes know of the health of nodes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Health {
-    /// This node and the reachable peers, if they have a fault.
+    /// This node and the peers that it has lately reached, if they have a fault.
     pub faults: BTreeMap<NodeId, NodeFaults>,
     /// How far this node's time can be trusted.
     pub time: TimeTrust,
@@ -128,7 +132,11 @@ impl Monitor {
                 .is_out_of_connections
                 .follow(now, seen.is_out_of_connections),
         };
-        let all = reports().map(|(node, it)| (node, it.faults)).chain([(self.node, own)]);
+        let known = self.peers.iter().filter_map(|(node, peer)| {
+            let (at, vitals) = peer.last?;
+            (peer.is_up || now.since(at) < FAULTS_KEPT_FOR).then_some((*node, vitals.faults))
+        });
+        let all = known.chain([(self.node, own)]);
         let faults = all.filter(|(_, it)| *it != NodeFaults::default()).collect();
         let health = Health { faults, time: self.clocks.trust() };
         std::mem::replace(&mut self.health, health) != self.health

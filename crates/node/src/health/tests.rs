@@ -46,7 +46,9 @@ impl Cluster {
             let all: Vec<_> = (0..).map(NodeId).zip(self.nodes.iter().map(vitals)).collect();
             for (id, node) in (0..).map(NodeId).zip(&mut self.nodes) {
                 for &(peer, vitals) in all.iter().filter(|(peer, _)| *peer != id) {
-                    node.monitor.on_vitals(now, peer, vitals);
+                    if !self.is_cut {
+                        node.monitor.on_vitals(now, peer, vitals);
+                    }
                     node.monitor.on_liveness(peer, !self.is_cut);
                 }
                 node.waited += STEP;
@@ -93,6 +95,18 @@ fn hanging_disk_is_found_soon_and_trusted_late() {
         assert_eq!(cluster.disks(), [Slow, Healthy, Healthy]);
         cluster.run(2 * SECOND);
         assert_eq!(cluster.disks(), [Healthy; 3]);
+    }
+}
+
+#[test]
+fn peer_keeps_its_fault_while_its_link_is_broken_briefly() {
+    let mut cluster = Cluster::new(&[0; 3]);
+    cluster.nodes[0].sync = HANG;
+    cluster.run(2 * SECOND);
+    cluster.is_cut = true;
+    for (time, expected) in [(SECOND, DiskState::Hanging), (5 * SECOND, DiskState::Healthy)] {
+        cluster.run(time);
+        assert_eq!(cluster.disks()[0], expected);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use atoll_base::checksum::crc32c;
@@ -43,6 +44,8 @@ impl Kind {
 pub(crate) struct Events {
     node: NodeId,
     state: Mutex<State>,
+    /// What turns this node's wall clock into the time of the other nodes.
+    pub(crate) clock_correction_ms: AtomicI64,
     /// Wakes the task that writes the file.
     pub(crate) changed: Notify,
 }
@@ -72,13 +75,19 @@ pub(super) fn wall_ms() -> u64 {
 
 impl Events {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, state: Mutex::default(), changed: Notify::new() }
+        Self {
+            node,
+            clock_correction_ms: AtomicI64::new(0),
+            state: Mutex::default(),
+            changed: Notify::new(),
+        }
     }
 
     fn event(&self, kind: Kind, text: &str) -> pb::ClusterEvent {
         let text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
         let kind = Kind::NAMES[kind as usize].to_owned();
-        pb::ClusterEvent { time_ms: wall_ms(), node: self.node.0, kind, text, ..Default::default() }
+        let time_ms = wall_ms().saturating_add_signed(self.clock_correction_ms.load(Relaxed));
+        pb::ClusterEvent { time_ms, node: self.node.0, kind, text, ..Default::default() }
     }
 
     /// Adds an event that has a line in the log already.

@@ -38,6 +38,10 @@ impl NodeContext {
         let before = Fault::ALL.map(|(fault, _)| self.health.has(fault));
         let seen = Observation { wall: Clock::wall(), log, is_out_of_connections, has_peers };
         let changed = self.health.observe(seen);
+        let correction = self.health.time().0.wrapping_sub(Clock::wall().0).cast_signed();
+        // Two readings of a good clock differ by a little.
+        let correction = if correction.abs() > 1000 { correction } else { 0 };
+        self.diagnostics.events.clock_correction_ms.store(correction, Relaxed);
         if self.health.wants_sync.load(Relaxed) {
             self.log.nudge();
         }
