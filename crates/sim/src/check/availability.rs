@@ -24,7 +24,6 @@ pub(crate) struct Availability {
 /// The replicas of a shard on the nodes that work.
 pub(crate) struct Group<'a> {
     pub(crate) shard: ShardId,
-    pub(crate) failed: Option<NodeId>,
     pub(crate) cores: Vec<&'a RaftCore>,
     pub(crate) in_sync: Option<&'a InSyncRecord>,
 }
@@ -71,7 +70,8 @@ impl Availability {
 
 impl Group<'_> {
     fn can_serve(&self, membership: &Membership) -> bool {
-        let works = |node: &NodeId| Some(*node) != self.failed;
+        // A replica that missed its own removal may still count on others that were retired.
+        let works = |node: &NodeId| self.cores.iter().any(|core| core.id() == *node);
         let has_enough = |members: &BTreeMap<NodeId, Role>| {
             let voters = || members.iter().filter(|(_, role)| role.votes()).map(|(node, _)| *node);
             let needed = self.in_sync.map_or(majority(voters().count()), |it| it.min_in_sync as _);

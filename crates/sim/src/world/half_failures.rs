@@ -71,9 +71,11 @@ impl World {
         let healthy = || self.nodes.iter().filter(|it| Some(it.id) != failed);
         let group = |shard: ShardId| {
             let cores = healthy().flat_map(SimNode::lanes).filter_map(|lane| lane.core(shard));
-            Group { shard, failed, cores: cores.collect(), in_sync: catalog.in_sync(shard) }
+            Group { shard, cores: cores.collect(), in_sync: catalog.in_sync(shard) }
         };
-        let has_catalog = checker.must_serve(&group(ShardId::SYSTEM));
+        // Clients look for the catalog only on the nodes that its descriptor names.
+        let is_found = self.shell.members(ShardId::SYSTEM).iter().any(|it| Some(*it) != failed);
+        let has_catalog = is_found && checker.must_serve(&group(ShardId::SYSTEM));
         let strict = catalog.descriptors().filter(|d| !d.dropped);
         let strict = strict.filter(|d| d.protocol != Protocol::Leaderless);
         // Only the catalog replaces a primary, or opens a shard that a merge has closed.
