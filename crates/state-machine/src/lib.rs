@@ -44,6 +44,7 @@ mod overlay;
 mod recovery;
 mod session;
 mod shape;
+mod size_change;
 pub mod snapshot;
 mod state;
 pub mod state_machine;

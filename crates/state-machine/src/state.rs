@@ -4,7 +4,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
-use crate::kv::SizeChange;
+use crate::size_change::SizeChange;
 
 const VERSION: u8 = 1;
 /// With the open span of history, by the rules of format 4.

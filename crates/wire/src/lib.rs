@@ -11,6 +11,7 @@
 #[cfg(feature = "peer")]
 pub mod peer;
 pub mod subjects;
+#[cfg(feature = "peer")]
 pub mod vitals;
 
 /// The client API, package `atoll.v1`, as generated from `proto/atoll/v1/atoll.proto`.

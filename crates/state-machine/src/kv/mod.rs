@@ -51,7 +51,6 @@ pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version
 pub(crate) use retention::Retention;
 pub(crate) use segments::Segments;
 pub(crate) use txn::holds_in_range;
-pub(crate) use undo_window::SizeChange;
 pub use undo_window::replacement_bytes;
 pub(crate) use write::KvBatch;
 

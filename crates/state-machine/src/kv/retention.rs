@@ -12,11 +12,11 @@ use atoll_base::{Revision, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
-use super::SizeChange;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
 use crate::overlay::{Overlay, Reads};
+use crate::size_change::SizeChange;
 use crate::state::State;
 
 const VERSION: u8 = 1;
