@@ -120,6 +120,9 @@ impl Goals<'_, '_> {
             }
             (_, Focus::Leaderless) => 1,
             _ if shell.mix.has_half_failures => return true,
+            // The balancer may remove another voter before this removal arrives, and the voters
+            // that are then left do not survive a damaged log.
+            _ if shell.mix.balances && shell.shape.damages_logs => return false,
             (Some(founding), _) => founding.members.len(),
             (None, _) => keyspace.map_or(usize::MAX, |it| it.record.replicas as usize),
         };
