@@ -137,8 +137,11 @@ def test_snapshot_shows_a_past_time(db, keys):
     keys.put_many({"a": "2", "b": "2"})
     with db.snapshot(keys.name, as_of=written) as past:
         assert [entry[:2] for entry in past.scan(keys.name)] == [(b"a", b"1"), (b"z", b"1")]
-    with db.snapshot(keys.name, as_of=timedelta(days=1)) as past:
-        assert list(past.scan(keys.name)) == []
+    with (
+        pytest.raises(atoll.PreconditionFailed, match="did not exist at"),
+        db.snapshot(keys.name, as_of=timedelta(days=1)) as past,
+    ):
+        list(past.scan(keys.name))
     with pytest.raises(TypeError, match="datetime or a timedelta"):
         db.snapshot(keys.name, as_of=600)
 
