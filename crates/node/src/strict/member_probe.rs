@@ -72,7 +72,7 @@ impl Evidence<'_> {
         let is_overdue = self.now.since(probe.at) > self.timeout * OVERDUE_TIMEOUTS;
         let silent: Vec<NodeId> =
             missing().filter(|node| is_overdue || self.is_silent(*node)).collect();
-        let is_new = |node: &NodeId| !current.is_voter(*node) && !injected_bug!(WitnessUnprepared);
+        let is_new = |node: &NodeId| !current.is_voter(*node);
         if let Some(node) = silent.iter().copied().find(is_new) {
             return Verdict::Blocked(with_silent_nodes(format!("node {node} to catch up"), [node]));
         }
@@ -107,7 +107,9 @@ impl Evidence<'_> {
 
     fn has_written(&self, node: NodeId, probe: Probe) -> bool {
         let Some(progress) = self.progress(node) else {
-            return node == self.core.id() && self.core.durable() >= probe.index;
+            let is_own = node == self.core.id();
+            return is_own && self.core.durable() >= probe.index
+                || injected_bug!(WitnessUnprepared) && !is_own;
         };
         let is_heard = self.now.since(progress.last_contact) <= silent_after(self.timeout);
         if injected_bug!(UnheardVotersCounted) && is_heard && progress.round == 0

@@ -25,6 +25,8 @@ pub(crate) struct Availability {
 pub(crate) struct Group<'a> {
     pub(crate) shard: ShardId,
     pub(crate) cores: Vec<&'a RaftCore>,
+    /// The nodes that work and that the descriptor names. They may not have a replica yet.
+    pub(crate) described: Vec<NodeId>,
     pub(crate) in_sync: Option<&'a InSyncRecord>,
 }
 
@@ -71,7 +73,9 @@ impl Availability {
 impl Group<'_> {
     fn can_serve(&self, membership: &Membership) -> bool {
         // A replica that missed its own removal may still count on others that were retired.
-        let works = |node: &NodeId| self.cores.iter().any(|core| core.id() == *node);
+        let works = |node: &NodeId| {
+            self.described.contains(node) || self.cores.iter().any(|core| core.id() == *node)
+        };
         let has_enough = |members: &BTreeMap<NodeId, Role>| {
             let voters = || members.iter().filter(|(_, role)| role.votes()).map(|(node, _)| *node);
             let needed = self.in_sync.map_or(majority(voters().count()), |it| it.min_in_sync as _);

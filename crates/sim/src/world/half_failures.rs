@@ -71,7 +71,9 @@ impl World {
         let healthy = || self.nodes.iter().filter(|it| Some(it.id) != failed);
         let group = |shard: ShardId| {
             let cores = healthy().flat_map(SimNode::lanes).filter_map(|lane| lane.core(shard));
-            Group { shard, cores: cores.collect(), in_sync: catalog.in_sync(shard) }
+            let members = catalog.live_shard(shard).into_iter().flat_map(|it| &it.members);
+            let described = members.map(|it| it.node).filter(|it| Some(*it) != failed).collect();
+            Group { shard, cores: cores.collect(), described, in_sync: catalog.in_sync(shard) }
         };
         // Clients look for the catalog only on the nodes that its descriptor names.
         let is_found = self.shell.members(ShardId::SYSTEM).iter().any(|it| Some(*it) != failed);
