@@ -94,8 +94,12 @@ impl Goals<'_, '_> {
         let is_scratch = self.catalog.keyspace_name(shard.keyspace) == Some(SCRATCH);
         let has_leader = shard.protocol != Protocol::Leaderless;
         let takes_witness = has_leader && !shape.damages_logs && (!is_scratch || shape.reshapes);
+        let is_moving = self.catalog.balance().move_of(shard.shard).is_some();
         let (node, goal) = match (learner, self.rng.below(9)) {
             (Some(node), 0..6) => (node, MemberGoal::Promote),
+            // The removal waits for the move, which makes this learner replace a voter. The voters
+            // that are then left would not survive a damaged log.
+            (Some(_), _) if is_moving && shape.damages_logs => return None,
             (Some(node), _) => (node, MemberGoal::Remove),
             (None, 0..4) if self.may_remove(shard, voter?) => (voter?, MemberGoal::Remove),
             (None, 4) if has_leader => (voter?, MemberGoal::Lead),
@@ -120,9 +124,6 @@ impl Goals<'_, '_> {
             }
             (_, Focus::Leaderless) => 1,
             _ if shell.mix.has_half_failures => return true,
-            // The balancer may remove another voter before this removal arrives, and the voters
-            // that are then left do not survive a damaged log.
-            _ if shell.mix.balances && shell.shape.damages_logs => return false,
             (Some(founding), _) => founding.members.len(),
             (None, _) => keyspace.map_or(usize::MAX, |it| it.record.replicas as usize),
         };
