@@ -47,8 +47,9 @@ fn leaderless_checker_catches_injected_bugs() {
     let is_missed = |(bug, checkers): &(Bug, &[&str])| {
         // Few seeds catch these bugs, so the search begins at one that has.
         let first = match bug {
-            Bug::IncarnationKept => 620,
-            Bug::RetiredWithWrites => 102,
+            Bug::UpdateSentBeforeSync => 91,
+            Bug::IncarnationKept => 664,
+            Bug::RetiredWithWrites => 791,
             _ => 0,
         };
         let mut failed = (first..1000)
