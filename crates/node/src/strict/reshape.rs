@@ -59,6 +59,11 @@ impl Replica {
         }
         self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
         if !must_move && !self.is_pending(self.reshaping.proposed) {
+            if let Op::Split(_) = op {
+                // Behind the split, a grant would give its lease to the left half only.
+                let text = format!("shard {} is being split", self.shard());
+                self.writes.refuse_keyless(&Failure::new(Code::StaleEpoch, text), turn);
+            }
             // A rejected proposal is retried in the next turn.
             self.reshaping.proposed = self.propose_op(op, turn).ok();
             self.reshaping.apply_at = None;

@@ -192,6 +192,18 @@ impl Writes {
         has_free
     }
 
+    /// Refuses the unproposed commands that rely on the shard's whole range.
+    pub(crate) fn refuse_keyless(&mut self, failure: &Failure, turn: &mut TurnContext) {
+        for commands in [&mut self.queued, &mut self.aside] {
+            for (caller, _) in commands.extract_if(.., |(_, it)| it.op.describe().needs_whole_range)
+            {
+                self.count -= 1;
+                turn.refuse(caller, failure.clone());
+            }
+        }
+        self.aside_since.take_if(|_| self.aside.is_empty());
+    }
+
     /// Injected bug: acknowledges puts before they are applied, with a guessed revision.
     pub(crate) fn answer_puts(&mut self, revision: Revision, turn: &mut TurnContext) {
         for (caller, command) in &mut self.queued {

@@ -8,7 +8,7 @@ use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody, plan};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, Op, StateMachine};
+use atoll_state_machine::{Command, LeaseOp, Op, StateMachine};
 use atoll_storage::MemDisk;
 use bytes::{Buf, Bytes};
 
@@ -62,6 +62,17 @@ fn split_shard_serves_both_halves_with_their_history() {
     cluster.settle(CHILD);
     cluster.assert_equal(DATA);
     cluster.assert_equal(CHILD);
+}
+
+#[test]
+fn grant_that_a_split_overtakes_is_refused() {
+    let mut cluster = with_keys();
+    let leader = cluster.leader(DATA);
+    cluster.ask(leader, DATA, RequestBody::DelayWrites { time: SECOND }).unwrap();
+    let grant = Op::Lease(LeaseOp::Grant { id: None, ttl_ms: 60_000, lock_delay_ms: 0 });
+    let call = cluster.call(leader, DATA, RequestBody::Command(Command::anonymous(grant)));
+    split(&mut cluster);
+    assert_eq!(cluster.answer(call).unwrap_err().code, Code::StaleEpoch);
 }
 
 #[test]
