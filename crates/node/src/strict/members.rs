@@ -282,6 +282,11 @@ fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool
     }
     let stays = |node: &NodeId| desired.can_lead(*node) && current.can_lead(*node);
     let target = match current.members.keys().any(stays) {
+        _ if must_promote_first(core, &desired) => {
+            let mut target = current.clone();
+            target.members.extend(desired.members.iter().filter(|(_, role)| **role == Role::Voter));
+            target
+        }
         true => desired,
         false => {
             atoll_base::cov_mark!("a group moved as a whole");
@@ -296,6 +301,20 @@ fn next_step(evidence: &Evidence<'_>, descriptor: &Descriptor, is_recorded: bool
         Verdict::Pending => Step::Wait(WAITING_FOR_PROBE.to_owned()),
         Verdict::Blocked(reason) => Step::Wait(reason),
     }
+}
+
+/// Whether a backup can leave only after a learner has replaced it in the in-sync set. A learner joins
+/// that set only once it votes.
+fn must_promote_first(core: &RaftCore, desired: &Membership) -> bool {
+    let current = core.membership();
+    let voters = |of: &Membership| of.members.keys().filter(|it| of.can_lead(**it)).count();
+    let staying = current
+        .members
+        .keys()
+        .filter(|it| current.can_lead(**it) && desired.can_lead(**it))
+        .count();
+    core.in_sync().is_some_and(|it| staying.max(1) < it.min_in_sync as usize)
+        && staying < voters(current).min(voters(desired))
 }
 
 /// The descriptor without members that switch between witness and data replica. Those are removed

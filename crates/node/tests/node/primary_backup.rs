@@ -72,6 +72,21 @@ fn isolated_primary_is_replaced_and_serves_no_read() {
 }
 
 #[test]
+fn promotion_and_removal_that_reach_the_primary_together_keep_enough_in_sync() {
+    let (mut cluster, [primary, old, new, ..]) = start(2, 2);
+    cluster.change(|c| members::add(c, SHARD, new, Role::Learner));
+    cluster.settle(SHARD);
+    // The learner lags, so its promotion waits.
+    cluster.loses = Box::new(move |from, _, message| from == new && message.shard == SHARD);
+    (0..2000).for_each(|_| _ = cluster.put(SHARD, "a", "1"));
+    cluster.change(|c| members::promote(c, SHARD, new));
+    cluster.change(|c| members::remove(c, SHARD, old));
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.settle(SHARD);
+    assert_in_sync(&mut cluster, &[primary, new]);
+}
+
+#[test]
 fn cut_link_keeps_the_primary() {
     let (mut cluster, [primary, backup, ..]) = start(2, 1);
     let term = cluster.status(primary, SHARD).term;
