@@ -211,6 +211,8 @@ pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Fai
         }
         // Changes of the voters of a leaderless shard must not overlap.
         (_, Some(d)) if d.protocol.is_hashed() && d.role_of(node) == Some(Role::Voter) => None,
+        // A promotion has this stage if it has replaced an addition. It is not taken back.
+        (_, Some(d)) if goal == MemberGoal::Promote && d.role_of(node) == Some(Role::Voter) => None,
         _ if !is_done && it.stage == Stage::Added => {
             members::remove(catalog, it.shard, node).ok().flatten()
         }

@@ -295,6 +295,21 @@ fn removal_that_waits_for_a_dead_node_is_undone_by_a_cancel_and_by_a_repair() {
 }
 
 #[test]
+fn cancelled_promotion_keeps_the_voter_of_the_addition_that_it_has_replaced() {
+    let mut model = Model::new(3);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.join(4);
+    let mut id = 0;
+    for goal in [MemberGoal::Add(Role::Voter), MemberGoal::Promote] {
+        id = model.submit(&members(4, Some(DEFAULT), goal));
+        let record = model.catalog.balance().operation(id).unwrap().clone();
+        model.step(&mut OperationPlanner::new(record), |_| ());
+    }
+    model.apply(|c| operation::cancel(c, id));
+    assert_eq!(model.catalog.live_shard(DEFAULT).unwrap().role_of(NodeId(4)), Some(Role::Voter));
+}
+
+#[test]
 fn records_are_bounded_and_keep_the_reason() {
     let mut model = Model::new(3);
     let unknown = |node: usize| members(node as u64 + 9, None, MemberGoal::Add(Role::Voter));
