@@ -25,7 +25,8 @@ pub(crate) struct Availability {
 pub(crate) struct Group<'a> {
     pub(crate) shard: ShardId,
     pub(crate) cores: Vec<&'a RaftCore>,
-    /// The nodes that work and that the descriptor names. They may not have a replica yet.
+    /// The nodes that work and that the descriptor names, if they can learn of it. They may not have
+    /// a replica yet.
     pub(crate) described: Vec<NodeId>,
     pub(crate) in_sync: Option<&'a InSyncRecord>,
 }
@@ -58,8 +59,13 @@ impl Availability {
     pub(crate) fn must_serve(&self, group: &Group<'_>) -> bool {
         let can_lead = |core: &RaftCore| core.membership().can_lead(core.id());
         let log_end = |core: &RaftCore| (core.term_at(core.last_index()), core.last_index());
+        // A replica may have missed its own removal, which a longer log has.
+        let longest = group.cores.iter().max_by_key(|core| log_end(core));
+        let votes = |core: &RaftCore| {
+            [core].into_iter().chain(longest.copied()).all(|it| it.membership().is_voter(core.id()))
+        };
         // A witness that is ahead votes for nobody, until the node with its entries returns.
-        let voters = group.cores.iter().filter(|core| core.membership().is_voter(core.id()));
+        let voters = group.cores.iter().filter(|core| votes(core));
         let newest = voters.max_by_key(|core| (log_end(core), can_lead(core)));
         let Some(core) = newest.filter(|core| can_lead(core)) else { return false };
         let (current, index) = (core.membership(), core.membership_index());

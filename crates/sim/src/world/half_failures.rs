@@ -69,22 +69,26 @@ impl World {
         let failed = self.lasting.as_ref().filter(has_failed).map(|it| it.node);
         let (catalog, checker) = (&self.observer.catalog, &self.observer.availability);
         let healthy = || self.nodes.iter().filter(|it| Some(it.id) != failed);
-        let group = |shard: ShardId| {
+        let group = |shard: ShardId, has_catalog: bool| {
             let cores = healthy().flat_map(SimNode::lanes).filter_map(|lane| lane.core(shard));
-            let members = catalog.live_shard(shard).into_iter().flat_map(|it| &it.members);
+            let descriptor = catalog.live_shard(shard).filter(|_| has_catalog);
+            let members = descriptor.into_iter().flat_map(|it| &it.members);
             let described = members.map(|it| it.node).filter(|it| Some(*it) != failed).collect();
             Group { shard, cores: cores.collect(), described, in_sync: catalog.in_sync(shard) }
         };
-        // Clients look for the catalog only on the nodes that its descriptor names.
+        // The simulator's clients, and so its controller, have no seeds: they look for the catalog only
+        // on the nodes that its descriptor names. Shard 1 itself must serve in any case.
         let is_found = self.shell.members(ShardId::SYSTEM).iter().any(|it| Some(*it) != failed);
-        let has_catalog = is_found && checker.must_serve(&group(ShardId::SYSTEM));
+        let has_catalog = is_found && checker.must_serve(&group(ShardId::SYSTEM, true));
         let strict = catalog.descriptors().filter(|d| !d.dropped);
         let strict = strict.filter(|d| d.protocol != Protocol::Leaderless);
         // Only the catalog replaces a primary, or opens a shard that a merge has closed.
         let due =
             strict.filter(|d| has_catalog || d.protocol == Protocol::Raft && d.merge.is_none());
-        let due: Vec<_> =
-            due.map(|d| d.shard).filter(|it| checker.must_serve(&group(*it))).collect();
+        let due: Vec<_> = due
+            .map(|d| d.shard)
+            .filter(|it| checker.must_serve(&group(*it, has_catalog)))
+            .collect();
         let statuses = healthy().flat_map(SimNode::lanes).flat_map(|lane| lane.statuses());
         let blocked = statuses
             .filter(|it| has_catalog && due.contains(&it.shard))
