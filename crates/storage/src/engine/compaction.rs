@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, KeyRange, Result, SeqNo, TableId};
 
+use super::backlog::RUNS_LAGGING;
 use super::error::EngineError;
 use super::free_space::{FreeSpace, is_abandoned};
 use super::lsm_errors::{error, failed};
 use super::policy::{LEVEL_RATIOS, Levels, Step};
 use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
-use super::tables::{RUNS_MAX, Tables};
+use super::tables::Tables;
 use super::tree::Tree;
 use super::tree_list::StoredTree;
 
@@ -205,6 +206,7 @@ impl Compactor<'_> {
                 }
                 self.tables.delete_unused_files(handle)?;
             }
+            self.tables.measure_backlog();
             if requested > complete {
                 let is_full = !self.tables.space.has(0);
                 let is_open = |it: &TreeProgress| {
@@ -244,7 +246,7 @@ impl Compactor<'_> {
             if is_retry || progress.settled != Some(version) {
                 self.follow_policy(tree, progress)?;
             }
-        } else if tree.l0_run_count() >= RUNS_MAX / 2 && progress.settled != Some(version) {
+        } else if tree.l0_run_count() >= RUNS_LAGGING && progress.settled != Some(version) {
             // Merging level 0 within itself needs less space, and keeps flushes going.
             let (no_flush, first_new) = (self.exclude_flushes(), tree.next_table_id());
             match tree.compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
@@ -346,7 +348,7 @@ impl Compactor<'_> {
     /// Runs one of the planned rewrites. Returns whether it did.
     fn rewrite_next(&self, tree: &StoredTree, progress: &mut TreeProgress) -> Result<bool> {
         // Each rewrite adds to level 0, so the policy must keep up.
-        let next = progress.rewrites.pop_if(|_| tree.l0_run_count() < RUNS_MAX / 2);
+        let next = progress.rewrites.pop_if(|_| tree.l0_run_count() < RUNS_LAGGING);
         let Some((range, live_percent)) = next else { return Ok(false) };
         let has_run = self.rewrite(tree, range, live_percent, FreeSpace::can_spare)?;
         progress.has_skipped |= has_run == Some(false);
@@ -435,7 +437,7 @@ mod tests {
             let (memtable, mut batch) = (Memtable::default(), WriteBatch::new());
             fill(&mut batch);
             memtable.write(batch);
-            tables.flush(&memtable).unwrap();
+            tables.flush(None, &memtable, 0).unwrap();
         };
         for _ in 0..5 {
             flush(&|batch| _ = batch.put(Tree::Meta, "a", "1").put(Tree::Meta, "b", vec![0; 9999]));

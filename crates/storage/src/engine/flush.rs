@@ -2,11 +2,12 @@
 //!
 //! Writes go to the *active* memtable. When it is full or a caller persists, it is *sealed* and
 //! replaced; the flush thread writes the sealed one to tables and drops it. At most one memtable is
-//! sealed: a writer that also fills the next one waits.
+//! sealed. The next one may outgrow its size, which [`Backlog`] reports; only at four times its size
+//! does a writer wait. What a flush postpones (`engine::postponed`) is in a third memtable.
 //!
 //! ```text
-//!   write -> active --seal--> sealed --flush--> tables
-//!   read  -> active, then sealed, then tables
+//!   write -> active --seal--> sealed --flush--> postponed or tables
+//!   read  -> active, then sealed, then postponed, then tables
 //! ```
 //!
 //! On a full disk the sealed memtable stays, the flush is retried, and writes are accepted while
@@ -22,6 +23,7 @@ use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
 use super::WriteBatch;
+use super::backlog::{self, Backlog};
 use super::compaction::Compactor;
 use super::error::EngineError;
 use super::memtable::{BatchNumber, Memtable, NEWEST};
@@ -30,6 +32,10 @@ use super::tree::Tree;
 
 /// How long after a full disk the flush is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long the thread is idle before it flushes some of the postponed changes.
+const POSTPONED_PAUSE: Duration = Duration::from_secs(1);
+/// A write waits while the active memtable has this many times its size.
+const GROWTH_MAX: u64 = 4;
 
 /// How far the active memtable may outgrow its limit while the disk is full. Entries that the log
 /// could still store must be applied, or their replicas would stop until a restart.
@@ -48,6 +54,18 @@ fn lower_priority() {
 struct Memtables {
     active: Arc<Memtable>,
     sealed: Option<Arc<Memtable>>,
+    postponed: Option<Arc<Memtable>>,
+}
+
+impl Memtables {
+    /// Those that take no more writes, oldest first.
+    fn closed(&self) -> impl DoubleEndedIterator<Item = &Arc<Memtable>> {
+        self.postponed.iter().chain(&self.sealed)
+    }
+
+    fn newest_first(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+        self.closed().chain([&self.active]).rev()
+    }
 }
 
 /// Why the last flush failed.
@@ -83,6 +101,8 @@ struct Progress {
     flushed: u64,
     failure: Option<Failure>,
     is_stopping: bool,
+    /// A caller waits for a flush that postpones nothing.
+    wants_whole_flush: bool,
 }
 
 struct Shared {
@@ -96,6 +116,8 @@ struct Shared {
     flushing: Mutex<()>,
     /// A failure other than a full disk.
     is_broken: AtomicBool,
+    /// The last flush has found the disk full.
+    lacks_space: AtomicBool,
 }
 
 /// Memtables over tables.
@@ -119,15 +141,21 @@ impl Drop for MemtableView {
 }
 
 impl LsmStore {
-    pub(super) fn start(tables: Tables, memtable_bytes: u64) -> std::io::Result<Self> {
+    pub(super) fn start(
+        tables: Tables,
+        postponed: Option<Memtable>,
+        memtable_bytes: u64,
+    ) -> std::io::Result<Self> {
+        let postponed = postponed.map(Arc::new);
         let shared = Arc::new(Shared {
             tables,
             memtable_bytes,
-            memtables: RwLock::new(Memtables { active: Arc::default(), sealed: None }),
+            memtables: RwLock::new(Memtables { active: Arc::default(), sealed: None, postponed }),
             progress: Mutex::default(),
             changed: Condvar::new(),
             flushing: Mutex::default(),
             is_broken: AtomicBool::new(false),
+            lacks_space: AtomicBool::new(false),
         });
         let mut store = Self { shared, threads: Vec::new() };
         for (name, run) in [("flush", Shared::run as fn(&Shared)), ("compaction", Shared::compact)]
@@ -148,7 +176,7 @@ impl LsmStore {
         let shared = &*self.shared;
         let memtable_bytes = shared.memtable_bytes;
         let mut memtables = shared.memtables();
-        if memtables.active.bytes() >= 2 * memtable_bytes
+        if memtables.active.bytes() >= GROWTH_MAX * memtable_bytes
             || shared.is_broken.load(Ordering::Relaxed)
         {
             drop(memtables);
@@ -167,8 +195,7 @@ impl LsmStore {
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let stamp = self.shared.tables.stamp();
         let memtables = self.shared.memtables();
-        let above = memtables.active.get(tree, key, NEWEST);
-        let above = above.or_else(|| memtables.sealed.as_ref()?.get(tree, key, NEWEST));
+        let above = memtables.newest_first().find_map(|it| it.get(tree, key, NEWEST));
         drop(memtables);
         match above {
             Some(value) => Ok(value),
@@ -191,10 +218,9 @@ impl LsmStore {
         let memtables = self.shared.memtables();
         let active = Arc::clone(&memtables.active);
         let mut held = vec![MemtableView { number: active.hold(), memtable: active }];
-        held.extend(
-            memtables.sealed.clone().map(|memtable| MemtableView { memtable, number: NEWEST }),
-        );
-        (held, self.shared.tables.view(stamp, memtables.sealed.as_ref()))
+        let closed = memtables.closed().rev().cloned();
+        held.extend(closed.map(|memtable| MemtableView { memtable, number: NEWEST }));
+        (held, self.shared.tables.view(stamp, memtables.closed()))
     }
 
     /// Returns when every earlier write survives a power loss.
@@ -217,25 +243,47 @@ impl LsmStore {
         }
     }
 
+    /// Returns when the changes that are postponed now are in the tables.
+    pub(super) fn flush_postponed(&self) -> Result<(), EngineError> {
+        let shared = &*self.shared;
+        let mut progress = shared.progress();
+        progress.wants_whole_flush = shared.memtables().postponed.is_some();
+        shared.changed.notify_all();
+        while progress.wants_whole_flush {
+            if let Some(failure) = &mut progress.failure {
+                return Err(failure.error("persist"));
+            }
+            progress = shared.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+        }
+        Ok(())
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        let shared = &*self.shared;
+        // Only deletes help a full disk, so they must not be slowed down.
+        if shared.lacks_space.load(Ordering::Relaxed) {
+            return Backlog::default();
+        }
+        let flushes = backlog::of_buffer(shared.memtables().active.bytes(), shared.memtable_bytes);
+        Backlog { flushes, compactions: shared.tables.backlog() }
+    }
+
     pub(super) fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
         let shared = &*self.shared;
         let _flushing = shared.flushing.lock().unwrap_or_else(PoisonError::into_inner);
         let memtables = shared.memtables();
-        for memtable in std::iter::once(&memtables.active).chain(&memtables.sealed) {
+        for memtable in memtables.newest_first() {
             Tree::of_keyspace(keyspace).into_iter().for_each(|tree| memtable.forget(tree));
         }
-        let sealed = memtables.sealed.clone();
+        let (postponed, sealed) = (memtables.postponed.clone(), memtables.sealed.clone());
         drop(memtables);
-        if let Some(sealed) = sealed {
-            shared.tables.rewrite_redo(&sealed)?;
-        }
+        shared.tables.rewrite_redo(keyspace, postponed.as_deref(), sealed.as_deref())?;
         shared.tables.drop_keyspace(keyspace)
     }
 
     /// Bytes of the memtables.
     pub(super) fn memtable_bytes(&self) -> u64 {
-        let memtables = self.shared.memtables();
-        memtables.active.bytes() + memtables.sealed.as_ref().map_or(0, |memtable| memtable.bytes())
+        self.shared.memtables().newest_first().map(|it| it.bytes()).sum()
     }
 }
 
@@ -272,7 +320,7 @@ impl Shared {
                 None => {}
             }
             self.seal_if_full(&mut progress);
-            if self.memtables().active.bytes() < 2 * self.memtable_bytes {
+            if self.memtables().active.bytes() < GROWTH_MAX * self.memtable_bytes {
                 return Ok(());
             }
             progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
@@ -310,19 +358,28 @@ impl Shared {
                 if progress.is_stopping {
                     return;
                 }
-                progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+                progress = self.wait_for_work(progress);
                 continue;
             };
+            let is_whole = progress.wants_whole_flush;
             drop(progress);
             self.tables.wait_for_compaction();
-            let flushed = self.flush(&memtable);
+            let flushing = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+            let flushed = self.flush(&memtable, is_whole);
             self.tables.compactions.wake();
             drop(memtable);
             progress = self.progress();
-            match flushed.map_err(Failure::of) {
+            // A drop of a keyspace must find the memtables either before or after the flush.
+            let flushed = flushed.map_err(Failure::of).map(|postponed| {
+                let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
+                (memtables.sealed, memtables.postponed) = (None, postponed.map(Arc::new));
+            });
+            drop(flushing);
+            self.lacks_space.store(matches!(flushed, Err(Failure::DiskFull)), Ordering::Relaxed);
+            match flushed {
                 Ok(()) => {
-                    self.memtables.write().unwrap_or_else(PoisonError::into_inner).sealed = None;
-                    progress.flushed += 1;
+                    progress.wants_whole_flush &= self.memtables().postponed.is_some();
+                    progress.flushed = progress.sealed;
                     progress.failure = None;
                     self.seal_if_full(&mut progress);
                     self.changed.notify_all();
@@ -347,10 +404,29 @@ impl Shared {
         }
     }
 
-    fn flush(&self, memtable: &Memtable) -> Result<(), EngineError> {
-        let _flushing = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Waits for a change. When postponed changes are due, it seals an empty memtable for them.
+    fn wait_for_work<'a>(&self, progress: MutexGuard<'a, Progress>) -> MutexGuard<'a, Progress> {
+        if self.memtables().postponed.is_none() {
+            return self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+        }
+        let pause = if progress.wants_whole_flush { Duration::ZERO } else { POSTPONED_PAUSE };
+        let waited = self.changed.wait_timeout(progress, pause);
+        let (progress, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
+        if waited.timed_out() && memtables.sealed.is_none() {
+            // It is not counted, or a persist would take it for the active memtable.
+            memtables.sealed = Some(Arc::default());
+        }
+        progress
+    }
+
+    /// Returns the changes that are postponed afterwards. The caller holds `flushing`.
+    fn flush(&self, memtable: &Memtable, is_whole: bool) -> Result<Option<Memtable>, EngineError> {
+        let postponed = self.memtables().postponed.clone();
+        let bytes_max = if is_whole { 0 } else { self.tables.postponed_bytes_max };
+        let flush = || self.tables.flush(postponed.as_deref(), memtable, bytes_max);
         // Some kinds of damage make the library panic.
-        catch_unwind(AssertUnwindSafe(|| self.tables.flush(memtable))).unwrap_or_else(|_| {
+        catch_unwind(AssertUnwindSafe(flush)).unwrap_or_else(|_| {
             let reason = "the library panicked while it flushed".to_owned();
             Err(EngineError::Damaged { during: "flush", reason })
         })

@@ -23,7 +23,7 @@ use super::merged::merge_scans;
 use super::tables::{LsmOptions, Tables, TablesView};
 use super::tree::{KeyRange, Tree, can_exist};
 use super::verify::{FileVerifier, TableVerifier};
-use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
+use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Ordered keys on disk.
 pub struct LsmEngine {
@@ -37,12 +37,15 @@ impl LsmEngine {
     /// [`EngineError::Damaged`] when the stored data is corrupt, else [`EngineError::Failed`].
     pub fn open(dir: &Path, options: LsmOptions) -> Result<Self, EngineError> {
         // Some kinds of corruption make the library panic.
-        let opened = std::panic::catch_unwind(|| Tables::open(dir, &options));
-        let tables = opened.unwrap_or_else(|_| {
+        let opened = std::panic::catch_unwind(|| {
+            let tables = Tables::open(dir, &options)?;
+            tables.finish_flush().map(|postponed| (tables, postponed))
+        });
+        let (tables, postponed) = opened.unwrap_or_else(|_| {
             let reason = "the library panicked while opening".to_owned();
             Err(EngineError::Damaged { during: "open", reason })
         })?;
-        let store = LsmStore::start(tables, options.memtable_bytes.max(1))
+        let store = LsmStore::start(tables, postponed, options.memtable_bytes.max(1))
             .map_err(|e| EngineError::Failed { during: "open", source: e.into() })?;
         Ok(Self { store })
     }
@@ -169,12 +172,17 @@ impl Engine for LsmEngine {
         self.store.memtable_bytes()
     }
 
+    fn backlog(&self) -> Backlog {
+        self.store.backlog()
+    }
+
     fn reclaim_space(&self) {
         self.store.tables().compactions.request_space();
     }
 
     fn defragment(&self) -> Result<(), EngineError> {
         self.persist()?;
+        self.store.flush_postponed()?;
         self.store.tables().compactions.defragment()
     }
 

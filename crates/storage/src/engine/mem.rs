@@ -16,7 +16,7 @@ use super::chunked::scan_in_chunks;
 use super::digest::{self, Digest};
 use super::error::{EngineError, Scan};
 use super::tree::{KeyRange, Pair, Tree, is_empty_range};
-use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
+use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
 const SCAN_CHUNK_MIN: usize = 4;
@@ -44,6 +44,7 @@ struct State {
     tidied: BatchNumber,
     /// Refuse writes, as a full disk does.
     is_full: bool,
+    backlog: Backlog,
 }
 
 /// Ordered keys in memory. Clones share the data, as a reopened engine on the same disk would.
@@ -106,12 +107,21 @@ impl MemEngine {
         self.lock().is_full = false;
     }
 
+    /// Sets what [`Engine::backlog`] reports.
+    pub fn set_backlog(&self, backlog: Backlog) {
+        self.lock().backlog = backlog;
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no code panics while it holds the engine's lock")
     }
 }
 
 impl Engine for MemEngine {
+    fn backlog(&self) -> Backlog {
+        self.lock().backlog
+    }
+
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.lock();
         Ok(state.get(tree, key, state.newest))

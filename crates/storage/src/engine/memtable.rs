@@ -234,15 +234,7 @@ impl Memtable {
         let has_tail = !changes.tail.is_empty();
         drop(state);
         if has_tail {
-            sort(&mut run);
-            // The last change of a key wins.
-            run.dedup_by(|later, kept| {
-                let is_same = later.0 == kept.0;
-                if is_same {
-                    std::mem::swap(later, kept);
-                }
-                is_same
-            });
+            keep_last_changes(&mut run);
         }
         run
     }
@@ -286,6 +278,18 @@ impl Memtable {
     fn write_state(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Makes a run of changes that are in write order.
+pub(super) fn keep_last_changes(changes: &mut Vec<Change>) {
+    sort(changes);
+    changes.dedup_by(|later, kept| {
+        let is_same = later.0 == kept.0;
+        if is_same {
+            std::mem::swap(later, kept);
+        }
+        is_same
+    });
 }
 
 /// A stable sort by key. To avoid cache misses it first compares a copy of the 16 bytes after the

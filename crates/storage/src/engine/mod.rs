@@ -12,10 +12,12 @@
 //! - ENGINE-3 What was written before a `persist` that returned survives a power loss.
 //! - ENGINE-4 A view never changes; a dropped keyspace may vanish from it.
 //! - ENGINE-5 Bytes that fail their checksum are an error, never a missing key.
+//! - ENGINE-6 A key or value that a read returns keeps no large value in memory but itself.
 
 #[cfg(test)]
 mod age_tests;
 mod arena;
+mod backlog;
 pub mod batch;
 mod chunked;
 mod compaction;
@@ -31,10 +33,13 @@ mod memtable;
 mod merged;
 mod persisted;
 mod policy;
+mod postponed;
 mod range_cache;
 mod reclaim;
 mod redo;
 mod row_cache;
+#[cfg(test)]
+mod size_tests;
 mod sorted;
 mod table_scan;
 mod tables;
@@ -49,6 +54,7 @@ use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
 pub use atoll_base::Direction;
+pub use backlog::Backlog;
 pub use batch::{EngineOp, WriteBatch};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
@@ -151,6 +157,11 @@ pub trait Engine: Send + Sync {
     /// Bytes that were written and have yet to reach the disk.
     fn unflushed_bytes(&self) -> u64 {
         0
+    }
+
+    /// How far flushes and compactions lag behind the writes. Cheap enough for every turn of a lane.
+    fn backlog(&self) -> Backlog {
+        Backlog::default()
     }
 
     /// Starts to free the disk space of deleted keys, in the background. Meant to be repeated every

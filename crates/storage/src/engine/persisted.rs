@@ -19,6 +19,7 @@ pub(crate) struct PersistedMark {
     file: Box<dyn DiskFile>,
     count: u64,
     meta_version: u64,
+    needs_redo: bool,
 }
 
 impl PersistedMark {
@@ -28,7 +29,7 @@ impl PersistedMark {
             let file = disk.open(&path, OpenMode::CreateNew)?;
             file.allocate_zeroed(2 * SLOT_BYTES as u64)?;
             disk.sync_dir(dir)?;
-            return Ok(Self { file, count: 0, meta_version: 0 });
+            return Ok(Self { file, count: 0, meta_version: 0, needs_redo: false });
         }
         let file = disk.open(&path, OpenMode::Write)?;
         if file.len()? != 2 * SLOT_BYTES as u64 {
@@ -38,8 +39,8 @@ impl PersistedMark {
         let mut slots = [0; 2 * SLOT_BYTES];
         file.read_at(0, &mut slots)?;
         let newest = slots.chunks(SLOT_BYTES).filter_map(decode).max();
-        let (count, meta_version) = newest.unwrap_or_default();
-        Ok(Self { file, count, meta_version })
+        let (count, meta_version, needs_redo) = newest.unwrap_or_default();
+        Ok(Self { file, count, meta_version, needs_redo })
     }
 
     /// How many persists were acknowledged, at least.
@@ -52,30 +53,49 @@ impl PersistedMark {
         self.meta_version
     }
 
+    /// Whether acknowledged changes are in the redo file only.
+    pub(crate) fn needs_redo(&self) -> bool {
+        self.needs_redo
+    }
+
     /// Durably records that persist `count` is complete.
     pub(crate) fn record(&mut self, count: u64, meta_version: u64) -> io::Result<()> {
+        self.write(count, meta_version, false)
+    }
+
+    /// Durably records a persist that has postponed changes. The count stays, so that every build
+    /// takes the redo file for that of an interrupted flush.
+    pub(crate) fn record_partial(&mut self, meta_version: u64) -> io::Result<()> {
+        self.write(self.count, meta_version, true)
+    }
+
+    fn write(&mut self, count: u64, meta_version: u64, needs_redo: bool) -> io::Result<()> {
         let mut slot = [0; SLOT_BYTES];
         slot[..8].copy_from_slice(MAGIC);
         slot[8..16].copy_from_slice(&count.to_le_bytes());
         slot[20..28].copy_from_slice(&meta_version.to_le_bytes());
-        for end in [16, 28] {
+        slot[32] = u8::from(needs_redo);
+        for end in [16, 28].into_iter().chain(needs_redo.then_some(40)) {
             let crc = crc32c(&slot[..end]);
             slot[end..end + 4].copy_from_slice(&crc.to_le_bytes());
         }
-        self.file.write_at(count % 2 * SLOT_BYTES as u64, &slot)?;
+        // A partial persist leaves the slot of the last complete one alone.
+        self.file.write_at((count + u64::from(needs_redo)) % 2 * SLOT_BYTES as u64, &slot)?;
         self.file.sync()?;
-        (self.count, self.meta_version) = (count, meta_version);
+        (self.count, self.meta_version, self.needs_redo) = (count, meta_version, needs_redo);
         Ok(())
     }
 }
 
-/// Returns the count and the version of `Meta`, which released builds do not write.
-fn decode(slot: &[u8]) -> Option<(u64, u64)> {
+/// Returns the count, the version of `Meta` and whether the redo file is needed. Older builds write
+/// only the first of these, or the first two.
+fn decode(slot: &[u8]) -> Option<(u64, u64, bool)> {
     let number_before = |end: usize| {
         let crc = u32::from_le_bytes(*slot[end..].first_chunk()?);
         (crc == crc32c(&slot[..end])).then_some(u64::from_le_bytes(*slot[..end].last_chunk()?))
     };
-    Some((number_before(16).filter(|_| &slot[..8] == MAGIC)?, number_before(28).unwrap_or(0)))
+    let count = number_before(16).filter(|_| &slot[..8] == MAGIC)?;
+    Some((count, number_before(28).unwrap_or(0), number_before(40) == Some(1)))
 }
 
 #[cfg(test)]

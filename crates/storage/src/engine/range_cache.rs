@@ -79,8 +79,8 @@ enum TableState {
     Unknown,
     /// As the last flush left them.
     Settled,
-    /// They may contain any part of this memtable.
-    Flushing(Arc<Memtable>),
+    /// They may contain any part of these memtables, of which the oldest is first.
+    Flushing(Vec<Arc<Memtable>>),
 }
 
 /// The result of a cache lookup.
@@ -201,14 +201,21 @@ impl RangeCache {
         FlushStamp { flushes: self.flushes.load(Ordering::SeqCst), found: TableState::Unknown }
     }
 
-    /// Completes `stamp` after the tables' snapshot was taken. `sealed` is the memtable to flush.
-    pub(super) fn settle(&self, stamp: FlushStamp, sealed: Option<&Arc<Memtable>>) -> FlushStamp {
+    /// Completes `stamp` after the tables' snapshot was taken. `flushed` are the memtables that a
+    /// flush takes its changes from, oldest first.
+    pub(super) fn settle<'a>(
+        &self,
+        stamp: FlushStamp,
+        flushed: impl IntoIterator<Item = &'a Arc<Memtable>>,
+    ) -> FlushStamp {
         let state = self.read();
-        let found = match sealed {
+        let found = match state.is_flushing {
             _ if self.flushes.load(Ordering::SeqCst) != stamp.flushes => TableState::Unknown,
-            _ if !state.is_flushing => TableState::Settled,
-            Some(memtable) => TableState::Flushing(Arc::clone(memtable)),
-            None => TableState::Unknown,
+            false => TableState::Settled,
+            true => match Vec::from_iter(flushed.into_iter().cloned()) {
+                none if none.is_empty() => TableState::Unknown,
+                memtables => TableState::Flushing(memtables),
+            },
         };
         FlushStamp { found, ..stamp }
     }
@@ -243,14 +250,16 @@ impl RangeCache {
         match &stamp.found {
             TableState::Unknown => return,
             TableState::Settled => {}
-            TableState::Flushing(memtable) => {
+            TableState::Flushing(memtables) => {
                 let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let span = (Bound::Included(&from[..]), end);
                 let tree = Tree::Current(keyspace);
-                let changes = memtable.chunk(tree, span, Direction::Forward, NEWEST, usize::MAX);
-                if !changes.is_empty() {
-                    let Some(renewed) = cached_range.renewed(&changes) else { return };
-                    cached_range = renewed;
+                for it in memtables {
+                    let changes = it.chunk(tree, span, Direction::Forward, NEWEST, usize::MAX);
+                    if !changes.is_empty() {
+                        let Some(renewed) = cached_range.renewed(&changes) else { return };
+                        cached_range = renewed;
+                    }
                 }
             }
         }
@@ -285,7 +294,10 @@ impl RangeCache {
 
     /// Must be called after a flush has changed all tables.
     pub(super) fn flush_ended(&self) {
-        self.write().is_flushing = false;
+        let mut state = self.write();
+        state.is_flushing = false;
+        // A view that is being created may have the tables from before the last run.
+        self.flushes.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Applies a flushed run to the ranges already cached; adds none.

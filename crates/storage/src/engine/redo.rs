@@ -3,6 +3,7 @@
 //! The library cannot ingest into several trees atomically. So a flush first writes its whole
 //! memtable here, and recovery ingests the file again, which is idempotent. The file is synced
 //! under a temporary name and then renamed, so an incomplete file with the final name is corrupt.
+//! It stays for as long as some of its changes are postponed (`engine::postponed`).
 //!
 //! The format is in `docs/formats/engine.md`.
 
@@ -66,11 +67,6 @@ impl RedoFile {
             let _ = fs::remove_file(self.dir.join(UNFINISHED_NAME));
         }
         written
-    }
-
-    /// True when a flush was begun and not ended.
-    pub(super) fn exists(&self) -> io::Result<bool> {
-        self.dir.join(FILE_NAME).try_exists()
     }
 
     fn write_and_rename(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
@@ -147,7 +143,7 @@ const MESSAGES: u8 = 4;
 const END: u8 = 0xff;
 
 fn start_of_block(tree: Tree) -> Writer {
-    let mut w = Writer::with_capacity(BLOCK_BYTES + (16 << 10));
+    let mut w = Writer::with_capacity(1 << 10);
     match tree {
         Tree::Meta => w.u8(META).u32_fixed(0),
         Tree::Current(keyspace) => w.u8(CURRENT).u32_fixed(keyspace.0),

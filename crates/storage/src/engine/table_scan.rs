@@ -114,7 +114,8 @@ impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> TableScan<'a, B> {
     fn find(&mut self, (key, value): &Pair) {
         let State::Read { found, .. } = &mut self.state else { return };
         let Some(cached_range) = found else { return };
-        if !cached_range.push(key, value) {
+        // The rows that are copied from a range share their memory (ENGINE-6).
+        if value.len() > RANGE_BYTES || !cached_range.push(key, value) {
             *found = None;
             return;
         }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -21,13 +21,15 @@ use lsm_tree::{
 };
 use rustix::process::{Resource, getrlimit};
 
+use super::backlog;
 use super::compaction::Compactions;
 use super::error::{EngineError, Scan};
 use super::free_space::FreeSpace;
 use super::lsm_errors::{error, failed, io_error};
-use super::memtable::{Memtable, Run};
+use super::memtable::Memtable;
 use super::persisted::PersistedMark;
 use super::policy::LEVELS;
+use super::postponed::{Rotation, Runs, runs_of};
 use super::range_cache::{self, RangeCache};
 use super::reclaim::estimate_deleted_bytes;
 use super::redo::{RedoError, RedoFile};
@@ -38,13 +40,16 @@ use super::tree_list::{Configure, StoredTree, TreeList, Trees};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
 
-/// A flush waits for compaction while level 0 of a tree has this many runs.
-pub(super) const RUNS_MAX: usize = 24;
+/// A flush waits for compaction while level 0 of a tree has this many runs. Writers that follow the
+/// engine's backlog stay far below.
+const RUNS_MAX: usize = 200;
 /// The limit and the poll interval of that wait.
 const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
 const RUNS_POLL: Duration = Duration::from_millis(20);
 /// The library's manifest counts the runs of a level in one byte.
 const RUNS_LIMIT: usize = 240;
+/// A table's block ends with the first pair that brings it to this size.
+const BLOCK_BYTES: usize = 4 << 10;
 
 /// How table blocks are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +66,7 @@ pub struct LsmOptions {
     /// Total cache size in bytes: an eighth for the row cache, a quarter for the range cache, the
     /// rest for the block cache.
     pub cache_bytes: u64,
-    /// The size at which a memtable is flushed. During a flush the next one may grow to twice that.
+    /// The size at which a memtable is flushed. The next one may outgrow it during the flush.
     pub memtable_bytes: u64,
     /// How new tables store their blocks.
     pub compression: Compression,
@@ -87,6 +92,9 @@ struct Flushes {
     has_redo: bool,
     /// The trees that have ingested their run of the next flush.
     taken: BTreeSet<Tree>,
+    /// The trees that the redo file may have changes of.
+    redo_trees: BTreeSet<Tree>,
+    rotation: Rotation,
 }
 
 impl Flushes {
@@ -95,8 +103,11 @@ impl Flushes {
         self.persisted.count() + 1
     }
 
-    fn end(&mut self, trees: &Trees) -> std::io::Result<()> {
-        self.persisted.record(self.next(), meta_version(trees))?;
+    fn end(&mut self, trees: &Trees, is_partial: bool) -> std::io::Result<()> {
+        match is_partial {
+            true => self.persisted.record_partial(meta_version(trees))?,
+            false => self.persisted.record(self.next(), meta_version(trees))?,
+        }
         self.has_redo = false;
         self.taken.clear();
         Ok(())
@@ -118,10 +129,14 @@ pub(super) struct Tables {
     range_cache: Arc<RangeCache>,
     flushes: Mutex<Flushes>,
     redo: RedoFile,
+    /// The bytes that a flush may postpone.
+    pub(super) postponed_bytes_max: u64,
+    /// See [`Backlog::compactions`](super::Backlog::compactions).
+    backlog: AtomicU8,
 }
 
 impl Tables {
-    /// Opens the tables in `dir` and completes an interrupted flush.
+    /// Opens the tables in `dir`. Call [`Self::finish_flush`] next.
     pub(super) fn open(dir: &Path, options: &LsmOptions) -> Result<Self, EngineError> {
         RealDisk.create_dir_all(dir).map_err(|e| failed("open", e))?;
         let persisted = PersistedMark::open(&RealDisk, dir).map_err(|e| failed("open", e))?;
@@ -144,7 +159,8 @@ impl Tables {
         if meta_version(&trees) < persisted.meta_version() {
             return lost("the tables are in an earlier state");
         }
-        let tables = Self {
+        let (taken, redo_trees, rotation) = Default::default();
+        Ok(Self {
             space,
             compactions: Compactions::default(),
             watermark: Watermark::new(),
@@ -154,51 +170,84 @@ impl Tables {
             trees: RwLock::new(Arc::new(trees)),
             rows: RowCache::new(rows_bytes),
             range_cache: Arc::new(RangeCache::new(range_cache_bytes)),
-            flushes: Mutex::new(Flushes { persisted, has_redo: false, taken: BTreeSet::new() }),
+            flushes: Mutex::new(Flushes {
+                persisted,
+                has_redo: false,
+                taken,
+                redo_trees,
+                rotation,
+            }),
             redo: RedoFile::new(dir),
-        };
-        tables.finish_flush()?;
-        Ok(tables)
+            postponed_bytes_max: options.memtable_bytes / 4,
+            backlog: AtomicU8::new(0),
+        })
     }
 
-    /// Replays the redo file.
-    fn finish_flush(&self) -> Result<(), EngineError> {
+    /// Replays the redo file, and returns the changes that are postponed again.
+    pub(super) fn finish_flush(&self) -> Result<Option<Memtable>, EngineError> {
+        let mut flushes = self.flushes();
         let (number, memtable) = match self.redo.read() {
-            Ok(None) => return Ok(()),
+            Ok(None) if flushes.persisted.needs_redo() => {
+                let reason = "the redo file is missing, and had acknowledged changes".to_owned();
+                return Err(EngineError::Damaged { during: "open", reason });
+            }
+            Ok(None) => return Ok(None),
             Ok(Some(found)) => found,
             Err(RedoError::Io(e)) => return Err(io_error("open", e)),
             Err(RedoError::Damaged(reason)) => {
                 return Err(EngineError::Damaged { during: "open", reason });
             }
         };
-        let mut flushes = self.flushes();
         match number.checked_sub(flushes.persisted.count()) {
-            Some(0) => {}
-            Some(1) => self.ingest(memtable.runs(), &mut flushes)?,
+            Some(0) if !flushes.persisted.needs_redo() => {
+                self.redo.remove().map(|()| None).map_err(|e| io_error("open", e))
+            }
+            Some(1) => {
+                let runs = memtable.runs();
+                flushes.redo_trees = trees_of(&runs);
+                let ingested = self.ingest(runs, self.postponed_bytes_max, &mut flushes);
+                flushes.taken.clear();
+                match ingested {
+                    // The node must start, so that it can delete data.
+                    Err(EngineError::DiskFull { .. }) => Ok(Some(memtable)),
+                    ingested => ingested,
+                }
+            }
             _ => {
                 let count = flushes.persisted.count();
                 let reason = format!("redo file of flush {number} does not follow flush {count}");
-                return Err(EngineError::Damaged { during: "open", reason });
+                Err(EngineError::Damaged { during: "open", reason })
             }
         }
-        self.redo.remove().map_err(|e| io_error("open", e))
     }
 
-    /// Writes a memtable to the tables, atomically and durably. After an error it must be retried
-    /// with the same memtable.
-    pub(super) fn flush(&self, memtable: &Memtable) -> Result<(), EngineError> {
+    /// Makes a memtable durable, atomically. Writes it and what the last flush has `postponed` to the
+    /// tables, except for the changes that it returns, of at most `postponed_bytes_max`. After an
+    /// error it must be retried with the same memtables.
+    pub(super) fn flush(
+        &self,
+        postponed: Option<&Memtable>,
+        memtable: &Memtable,
+        postponed_bytes_max: u64,
+    ) -> Result<Option<Memtable>, EngineError> {
         let mut flushes = self.flushes();
-        let runs = memtable.runs();
-        if !flushes.has_redo {
-            self.redo.write(flushes.next(), &runs).map_err(|e| io_error("flush", e))?;
+        let runs = runs_of(postponed.into_iter().chain([memtable]));
+        // Postponed changes are in the redo file already.
+        if !flushes.has_redo && memtable.bytes() > 0 {
+            self.write_redo(&runs, &mut flushes).map_err(|e| io_error("flush", e))?;
             flushes.has_redo = true;
         }
-        self.ingest(runs, &mut flushes)?;
-        self.redo.remove().map_err(|e| io_error("flush", e))
+        self.ingest(runs, postponed_bytes_max, &mut flushes)
     }
 
-    fn ingest(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
+    fn ingest(
+        &self,
+        mut runs: Runs,
+        postponed_bytes_max: u64,
+        flushes: &mut Flushes,
+    ) -> Result<Option<Memtable>, EngineError> {
         self.compactions.check()?;
+        let postponed = flushes.rotation.postpone(&mut runs, postponed_bytes_max);
         self.range_cache.flush_begins();
         for (tree, run) in runs {
             if flushes.taken.contains(&tree) {
@@ -225,7 +274,25 @@ impl Tables {
             flushes.taken.insert(tree);
         }
         self.range_cache.flush_ended();
-        flushes.end(&self.trees()).map_err(|e| io_error("flush", e))
+        self.measure_backlog();
+        flushes.end(&self.trees(), postponed.is_some()).map_err(|e| io_error("flush", e))?;
+        if postponed.is_none() {
+            flushes.redo_trees.clear();
+            self.redo.remove().map_err(|e| io_error("flush", e))?;
+        }
+        Ok(postponed)
+    }
+
+    /// Updates [`Self::backlog`]. Slower writers don't help compactions that lack disk space.
+    pub(super) fn measure_backlog(&self) {
+        let runs = self.trees().values().map(|it| it.l0_run_count()).max();
+        let runs = runs.filter(|_| !self.compactions.is_space_requested());
+        self.backlog.store(runs.map_or(0, backlog::of_runs), Relaxed);
+    }
+
+    /// The lag of compactions, in percent.
+    pub(super) fn backlog(&self) -> u8 {
+        self.backlog.load(Relaxed)
     }
 
     /// Whether level 0 of a tree can take another run.
@@ -314,16 +381,16 @@ impl Tables {
         self.range_cache.stamp()
     }
 
-    /// A view of the tables. `sealed` is the memtable to flush; no other may be sealed during the
-    /// call.
-    pub(super) fn view(
+    /// A view of the tables. `flushed` are the postponed and the sealed memtable; they must not be
+    /// replaced during the call.
+    pub(super) fn view<'a>(
         &self,
         stamp: range_cache::FlushStamp,
-        sealed: Option<&Arc<Memtable>>,
+        flushed: impl IntoIterator<Item = &'a Arc<Memtable>>,
     ) -> TablesView {
         let _hold = self.watermark.hold();
         let (seqno, trees) = (self.visible_seqno.get(), self.trees());
-        let stamp = self.range_cache.settle(stamp, sealed);
+        let stamp = self.range_cache.settle(stamp, flushed);
         TablesView { seqno, _hold, trees, range_cache: Arc::clone(&self.range_cache), stamp }
     }
 
@@ -341,14 +408,29 @@ impl Tables {
         Ok(())
     }
 
-    /// Replaces the redo file of a flush that failed, so that it no longer holds what was dropped
-    /// since.
-    pub(super) fn rewrite_redo(&self, memtable: &Memtable) -> Result<(), EngineError> {
-        let flushes = self.flushes();
-        if !self.redo.exists().map_err(|e| io_error("drop", e))? {
+    /// Replaces the redo file of a flush that has failed or postponed changes, so that it no longer
+    /// holds the keyspace that the memtables have just forgotten.
+    pub(super) fn rewrite_redo(
+        &self,
+        dropped: KeyspaceId,
+        postponed: Option<&Memtable>,
+        sealed: Option<&Memtable>,
+    ) -> Result<(), EngineError> {
+        let mut flushes = self.flushes();
+        if !Tree::of_keyspace(dropped).iter().any(|tree| flushes.redo_trees.contains(tree)) {
             return Ok(());
         }
-        self.redo.write(flushes.next(), &memtable.runs()).map_err(|e| io_error("drop", e))
+        // The disk may have had no space for a file with the sealed memtable.
+        let runs = runs_of(postponed.into_iter().chain(sealed.filter(|_| flushes.has_redo)));
+        self.write_redo(&runs, &mut flushes).map_err(|e| io_error("drop", e))
+    }
+
+    fn write_redo(&self, runs: &Runs, flushes: &mut Flushes) -> std::io::Result<()> {
+        // After an error the file may be the old or the new one.
+        flushes.redo_trees.extend(trees_of(runs));
+        self.redo.write(flushes.next(), runs)?;
+        flushes.redo_trees = trees_of(runs);
+        Ok(())
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -375,7 +457,7 @@ impl TablesView {
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
         let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
-        Ok(value.map(Bytes::from))
+        Ok(value.map(unshared))
     }
 
     /// `None` when nothing of the tree was ever flushed.
@@ -449,8 +531,22 @@ pub(super) fn until_error<'a>(
         if matches!(pair, None | Some(Err(_))) {
             rest = None;
         }
-        Some(pair?.map(|(key, value)| (key.into(), value.into())).map_err(|e| error("scan", e)))
+        Some(
+            pair?
+                .map(|(key, value)| (Bytes::copy_from_slice(&key), unshared(value)))
+                .map_err(|e| error("scan", e)),
+        )
     }))
+}
+
+fn trees_of(runs: &Runs) -> BTreeSet<Tree> {
+    runs.iter().map(|(tree, _)| *tree).collect()
+}
+
+/// A value that keeps little else in memory (ENGINE-6). A small one may share its block with a large
+/// one, but a large one is most of its block.
+fn unshared(value: lsm_tree::UserValue) -> Bytes {
+    if value.len() < BLOCK_BYTES { Bytes::copy_from_slice(&value) } else { value.into() }
 }
 
 /// The number of the newest manifest of the tree `Meta`. It never goes down.

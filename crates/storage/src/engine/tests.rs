@@ -454,7 +454,7 @@ fn failed_flush_resumes() {
         memtable.write(batch);
         memtable
     };
-    tables.flush(&memtable(&TREES[..2], "1")).unwrap();
+    tables.flush(None, &memtable(&TREES[..2], "1"), 0).unwrap();
     let runs = |tree: Tree| tables.trees()[&tree].table_count();
     assert_eq!((runs(TREES[0]), runs(TREES[1])), (1, 1));
     // Dangling symlinks block the folders of the next trees.
@@ -465,15 +465,15 @@ fn failed_flush_resumes() {
         .collect();
     let next = memtable(&TREES, "2");
     for _ in 0..3 {
-        assert!(tables.flush(&next).is_err());
+        assert!(tables.flush(None, &next, 0).is_err());
         assert_eq!((runs(TREES[0]), runs(TREES[1])), (2, 2), "no run comes in twice");
         assert!(dir.path().join("redo").exists());
     }
     in_the_way.iter().for_each(|path| std::fs::remove_file(path).unwrap());
-    tables.flush(&next).unwrap();
+    tables.flush(None, &next, 0).unwrap();
     assert_eq!(TREES.map(runs), [2, 2, 1, 1]);
     assert!(!dir.path().join("redo").exists());
-    tables.flush(&memtable(&TREES, "3")).unwrap();
+    tables.flush(None, &memtable(&TREES, "3"), 0).unwrap();
     assert_eq!(TREES.map(runs), [3, 3, 2, 2], "the next flush begins anew");
 }
 

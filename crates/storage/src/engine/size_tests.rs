@@ -1,0 +1,147 @@
+//! The engine with many keyspaces, large values and lagging compactions.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::Path;
+
+use atoll_base::Rng;
+use lsm_tree::AbstractTree as _;
+
+use super::memtable::Memtable;
+use super::postponed::TREES_PER_FLUSH;
+use super::tables::Tables;
+use super::*;
+
+const ALL: KeyRange<'_> = (Bound::Unbounded, Bound::Unbounded);
+
+fn options() -> LsmOptions {
+    LsmOptions { cache_bytes: 1 << 20, memtable_bytes: 1 << 20, ..LsmOptions::default() }
+}
+
+fn open(dir: &Path) -> LsmEngine {
+    LsmEngine::open(dir, options()).unwrap()
+}
+
+fn tree(number: u64) -> Tree {
+    Tree::Current(KeyspaceId(number as u32))
+}
+
+fn put_to_each(keyspaces: u64) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    (0..keyspaces).for_each(|number| _ = batch.put(tree(number), "k", "v"));
+    batch
+}
+
+fn memtable(batch: WriteBatch) -> Memtable {
+    let memtable = Memtable::default();
+    memtable.write(batch);
+    memtable
+}
+
+#[test]
+fn flush_writes_few_small_trees_and_all_in_turn() {
+    let dir = tempfile::tempdir().unwrap();
+    let tables = Tables::open(dir.path(), &options()).unwrap();
+    let (mut postponed, keyspaces) = (None, 3 * TREES_PER_FLUSH as u64);
+    for round in 1..=3 {
+        let mut batch = put_to_each(keyspaces);
+        batch.put(Tree::Meta, "k", "v").put(tree(99), "large", vec![0; 20_000]);
+        postponed = tables.flush(postponed.as_ref(), &memtable(batch), 10_000).unwrap();
+        assert_eq!(tables.trees().len(), 2 + round * TREES_PER_FLUSH);
+        assert_eq!(tables.trees()[&tree(0)].table_count(), 1);
+        assert_eq!(tables.trees()[&tree(99)].table_count(), round);
+    }
+}
+
+#[test]
+fn postponed_changes_are_read_and_survive_restarts_and_drops() {
+    const KEYSPACES: u64 = 40;
+    let (dir, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(1));
+    let mut engine = open(dir.path());
+    let mut model = vec![BTreeMap::<Bytes, Bytes>::new(); KEYSPACES as usize];
+    for round in 0..24_u8 {
+        let mut batch = WriteBatch::new();
+        for _ in 0..60 {
+            let (number, key) = (rng.below(KEYSPACES), Bytes::from(vec![rng.below(4) as u8]));
+            let value = rng.chance(3, 4).then(|| Bytes::from(vec![round]));
+            batch.set(tree(number), key.clone(), value.clone());
+            match value {
+                Some(value) => model[number as usize].insert(key, value),
+                None => model[number as usize].remove(&key),
+            };
+        }
+        engine.write(batch).unwrap();
+        engine.persist().unwrap();
+        let dropped = rng.below(KEYSPACES);
+        engine.drop_keyspace(KeyspaceId(dropped as u32)).unwrap();
+        model[dropped as usize].clear();
+        if round % 4 == 1 {
+            drop(engine);
+            engine = open(dir.path());
+        } else if round == 23 {
+            engine.defragment().unwrap();
+        }
+        for (tree, pairs) in (0..).map(tree).zip(&model) {
+            for view in [engine.view(), engine.long_view(&[tree])] {
+                let found = view.scan(tree, ALL, Direction::Forward).map(Result::unwrap);
+                assert_eq!(&BTreeMap::from_iter(found), pairs, "round {round}, {tree:?}");
+            }
+            assert_eq!(engine.get(tree, &[0]).unwrap().as_ref(), pairs.get(&[0][..]));
+        }
+    }
+    assert!(!dir.path().join("redo").exists(), "a defragmentation postpones nothing");
+}
+
+#[test]
+fn engine_that_lost_postponed_changes_is_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let tables = Tables::open(dir.path(), &options()).unwrap();
+    assert!(tables.flush(None, &memtable(put_to_each(20)), 10_000).unwrap().is_some());
+    drop(tables);
+    std::fs::remove_file(dir.path().join("redo")).unwrap();
+    let error = LsmEngine::open(dir.path(), options()).err();
+    assert!(matches!(error, Some(EngineError::Damaged { .. })), "{error:?}");
+}
+
+#[test]
+fn runs_that_wait_for_a_compaction_are_a_backlog() {
+    let dir = tempfile::tempdir().unwrap();
+    let tables = Tables::open(dir.path(), &options()).unwrap();
+    let backlogs = (0..40).map(|_| {
+        tables.flush(None, &memtable(put_to_each(1)), 0).unwrap();
+        tables.backlog()
+    });
+    let backlogs = Vec::from_iter(backlogs);
+    assert_eq!([11, 23, 35, 39].map(|flush| backlogs[flush]), [0, 50, 100, 100]);
+}
+
+#[test]
+fn keys_and_small_values_keep_no_large_value_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut batch) = (open(dir.path()), WriteBatch::new());
+    batch.put(tree(1), "a", "small").put(tree(1), "b", vec![7; 100_000]);
+    engine.write(batch).unwrap();
+    engine.persist().unwrap();
+    // The second round would be served by the range cache.
+    for _ in 0..2 {
+        let view = engine.view();
+        let pairs = Vec::from_iter(view.scan(tree(1), ALL, Direction::Forward).map(Result::unwrap));
+        let small = view.get(tree(1), b"a").unwrap().unwrap();
+        assert!([&pairs[0].0, &pairs[0].1, &pairs[1].0, &small].iter().all(|it| it.is_unique()));
+    }
+}
+
+#[test]
+fn drop_writes_no_memtable_that_the_redo_file_lacks() {
+    let dir = tempfile::tempdir().unwrap();
+    let tables = Tables::open(dir.path(), &options()).unwrap();
+    let postponed = tables.flush(None, &memtable(put_to_each(20)), 10_000).unwrap().unwrap();
+    let sealed = memtable(WriteBatch::new().put(tree(30), "k", vec![0; 100_000]).clone());
+    let redo_bytes = || dir.path().join("redo").metadata().unwrap().len();
+    let before = redo_bytes();
+    tables.rewrite_redo(KeyspaceId(30), Some(&postponed), Some(&sealed)).unwrap();
+    assert_eq!(redo_bytes(), before);
+    postponed.forget(tree(19));
+    tables.rewrite_redo(KeyspaceId(19), Some(&postponed), Some(&sealed)).unwrap();
+    assert!(redo_bytes() < before);
+}
