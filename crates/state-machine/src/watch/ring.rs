@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use atoll_api::Event;
+use atoll_api::{Event, EventKind};
 use atoll_base::Revision;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 /// Whether any watcher requests previous values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,6 +26,21 @@ pub(super) struct EventRing {
 
 /// The ring never shrinks below this capacity.
 const CAPACITY_MIN: usize = 64;
+/// A larger value is a good part of the log entry that it shares its memory with.
+const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// Copies the key and a small value, which would keep a whole log entry or block in memory.
+fn unshare(event: &mut Event) {
+    let value = match &mut event.kind {
+        EventKind::Put(record) if record.value.len() <= COPIED_BYTES_MAX => &mut record.value,
+        _ => &mut Bytes::new(),
+    };
+    let mut both = BytesMut::with_capacity(event.key.len() + value.len());
+    both.extend_from_slice(&event.key);
+    both.extend_from_slice(value);
+    *value = both.freeze();
+    event.key = value.split_to(event.key.len());
+}
 
 /// The memory of an event: its slot and the bytes that it references.
 fn cost(event: &Event) -> u64 {
@@ -65,6 +80,7 @@ impl EventRing {
                 self.previous_from = event.revision.next();
             }
         }
+        unshare(&mut event);
         self.bytes += cost(&event);
         self.events.push_back(event);
     }
@@ -95,9 +111,30 @@ impl EventRing {
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::EventKind;
+    use atoll_api::Record;
 
     use super::*;
+
+    #[test]
+    fn events_keep_no_buffer_in_memory() {
+        let (mut ring, buffer) = (EventRing::new(Revision(1)), Bytes::from(b"key=value".to_vec()));
+        let record = || Record {
+            mod_revision: Revision(1),
+            create_revision: Revision(1),
+            version: 1,
+            lease: None,
+            value: buffer.slice(4..),
+        };
+        let events = || {
+            [EventKind::Put(record()), EventKind::Delete].map(|kind| {
+                let (key, previous) = (buffer.slice(..3), Some(record()));
+                Event { revision: Revision(1), key, kind, previous }
+            })
+        };
+        events().into_iter().for_each(|event| ring.push(event, Previous::Wanted));
+        assert!(ring.from(Revision(1)).eq(&events()));
+        assert!(buffer.is_unique());
+    }
 
     #[test]
     fn event_ring_shrinks_when_nearly_empty() {
