@@ -19,6 +19,15 @@ struct Small {
 }
 
 impl Kv for Small {
+    type RangeStreamStream = tokio_stream::Empty<Result<pb::RangeStreamResponse, Status>>;
+
+    async fn range_stream(
+        &self,
+        _: tonic::Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        Err(Status::unimplemented("no stream"))
+    }
+
     async fn range(
         &self,
         request: tonic::Request<pb::RangeRequest>,

@@ -11,6 +11,7 @@ mod faults;
 mod gzip;
 mod http;
 mod json;
+mod lists;
 mod members;
 mod metrics;
 mod peer;

@@ -17,6 +17,7 @@ use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_state_machine::refusal::Refusal;
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
+use super::page_counts::PageCounts;
 use crate::driver::{Caller, NodeContext};
 use crate::spawn::{Scope, spawn};
 
@@ -42,6 +43,7 @@ pub(super) struct EtcdStore {
     reaches_leader: AtomicBool,
     /// Until then, on the node's clock, reads go to the leader.
     use_leader_until: AtomicU64,
+    pub(super) page_counts: PageCounts,
 }
 
 impl EtcdStore {
@@ -58,6 +60,7 @@ impl EtcdStore {
             leader,
             reaches_leader: true.into(),
             use_leader_until: number(),
+            page_counts: PageCounts::default(),
         }
     }
 

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::range::Plan;
-use super::{Call, Etcd, check, txn};
+use super::{Call, Etcd, check, range_stream, txn};
 use crate::driver::NodeContext;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
+use crate::rpc::streaming::Answers;
 
 /// The key for reads that only need the response's revision.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -61,12 +62,23 @@ impl Drop for PendingWrite<'_> {
 }
 
 impl kv_server::Kv for Etcd {
+    type RangeStreamStream = Answers<pb::RangeStreamResponse>;
+
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         check::range(request.get_ref())?;
         let call = self.open(&request).await?;
         let plan = Plan::new(request.into_inner());
         let (newest, answer) = plan.read(&call).await.map_err(|f| refused(&f))?;
         Ok(Response::new(pb::RangeResponse { header: call.header(newest), ..answer }))
+    }
+
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> RpcResult<Self::RangeStreamStream> {
+        check::range(request.get_ref())?;
+        let call = self.open(&request).await?;
+        range_stream::start(call, &Plan::new(request.into_inner())).map(Response::new)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
@@ -115,6 +127,8 @@ impl kv_server::Kv for Etcd {
         let (op, outline) = txn::decode(wire);
         match call.apply(Op::Txn(op)).await? {
             Reply::Txn { revision, succeeded, results } => {
+                let oldest = outline.oldest_read(succeeded, &results);
+                call.store.check_revision(oldest).map_err(|f| refused(&f))?;
                 let answer = txn::encode(&outline, succeeded, results, revision)?;
                 Ok(Response::new(pb::TxnResponse { header: call.header(revision), ..answer }))
             }

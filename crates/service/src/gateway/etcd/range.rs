@@ -15,6 +15,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use tokio::sync::Semaphore;
 
 use super::Call;
+use super::page_counts::RangeCount;
 use crate::rpc::etcd::translate::{key_value, range_end, revision};
 
 /// Size limit of a response. A page in key order ends there, other ranges are refused.
@@ -28,7 +29,7 @@ const ATTEMPTS_MAX: u32 = 3;
 #[derive(Clone)]
 pub(super) struct Plan {
     pub(super) query: RangeQuery,
-    consistency: Consistency,
+    pub(super) consistency: Consistency,
     /// The request's limit. The query has it only if that gives the same result.
     limit: Option<u64>,
     sort: Option<(SortTarget, Direction)>,
@@ -115,6 +116,11 @@ impl Plan {
         self.query.at
     }
 
+    /// Whether it returns the keys in ascending order, and filters none.
+    pub(super) fn is_in_key_order(&self) -> bool {
+        self.sort.is_none() && !self.query.is_descending() && self.filters == Filters::default()
+    }
+
     /// Reads all pages. Also returns the store's newest revision.
     pub(super) async fn read(&self, call: &Call) -> Result<(Revision, pb::RangeResponse), Failure> {
         call.store.check_revision(self.revision())?;
@@ -136,7 +142,10 @@ impl Plan {
         if self.is_one_key() {
             return self.read_one(call).await;
         }
-        let (mut newest, mut page) = ask(call, self.query.clone(), self.consistency).await?;
+        let known_count = self.known_count(call).await?;
+        let count_total = self.query.count_total && known_count.is_none();
+        let first = RangeQuery { count_total, ..self.query.clone() };
+        let (mut newest, mut page) = ask(call, first.clone(), self.consistency).await?;
         let is_full = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
         let mut turn = None;
         if page.more.is_some() && !is_full && !self.query.count_only {
@@ -145,21 +154,14 @@ impl Plan {
                 // Waits without the page, which may have megabytes.
                 drop(page);
                 turn = LARGE_READS.acquire().await.ok();
-                (newest, page) = ask(call, self.query.clone(), self.consistency).await?;
+                (newest, page) = ask(call, first, self.consistency).await?;
             }
         }
         let (at, _turn) = (page.revision, turn);
         let mut bytes: u64 = page.kvs.iter().map(KeyValue::cost).sum();
         let mut found = Found { kvs: page.kvs, count: page.count, is_cut: false };
         let mut next = page.more;
-        // Later pages are read at the revision of the first.
-        let from = |key: Bytes| {
-            let query = RangeQuery { at: Some(at), count_total: false, ..self.query.clone() };
-            match query.direction {
-                Direction::Forward => RangeQuery { start: key, ..query },
-                Direction::Backward => RangeQuery { end: KeyEnd::Until(successor(&key)), ..query },
-            }
-        };
+        let from = |key| rest_of(&self.query, at, key);
         while let Some(key) = next.take() {
             let left = self.query.limit.map(|limit| limit.saturating_sub(found.kvs.len() as u64));
             if left == Some(0) || self.query.count_only {
@@ -171,14 +173,34 @@ impl Plan {
             next = self.add_page(&mut found, page, bytes)?;
         }
         let is_counted_apart = self.query.limit.is_some() || self.query.count_only;
-        let mut uncounted = page.uncounted.filter(|_| is_counted_apart);
-        while let Some(key) = uncounted.take() {
-            let query = RangeQuery { count_only: true, limit: None, ..from(key) };
-            let (_, page) = ask(call, query, Consistency::Linearizable).await?;
-            found.count += page.count;
-            uncounted = page.uncounted;
+        if let Some(count) = known_count {
+            found.count = count;
+        } else if let Some(key) = page.uncounted.filter(|_| is_counted_apart) {
+            found.count += count_keys(call, from(key)).await?;
+        }
+        let count = found.count.saturating_sub(found.kvs.len() as u64);
+        if let Some(last) = found.kvs.last().filter(|_| self.is_page_of_list() && count > 0) {
+            let (start, end) = (successor(&last.key), self.query.end.clone());
+            call.store.page_counts.remember(RangeCount { revision: at, start, end, count });
         }
         Ok((newest, found))
+    }
+
+    fn is_page_of_list(&self) -> bool {
+        self.query.count_total && !self.query.count_only && self.is_in_key_order()
+    }
+
+    /// The count of the range, if it follows from that of an earlier page.
+    async fn known_count(&self, call: &Call) -> Result<Option<u64>, Failure> {
+        let known = self.is_page_of_list().then(|| call.store.page_counts.around(&self.query));
+        let Some(RangeCount { start, count, .. }) = known.flatten() else { return Ok(None) };
+        if start == self.query.start {
+            return Ok(Some(count));
+        }
+        // Other nodes may have served the pages in between.
+        let end = KeyEnd::Until(self.query.start.clone());
+        let skipped = count_keys(call, RangeQuery { start, end, ..self.query.clone() }).await?;
+        Ok(count.checked_sub(skipped))
     }
 
     /// Adds a later page, with which the response would have `bytes`. Returns where to continue.
@@ -276,7 +298,27 @@ impl Plan {
     }
 }
 
-async fn ask(
+/// The part of a range from `key` on, at the revision of its first page.
+pub(super) fn rest_of(query: &RangeQuery, at: Revision, key: Bytes) -> RangeQuery {
+    let query = RangeQuery { at: Some(at), count_total: false, ..query.clone() };
+    match query.direction {
+        Direction::Forward => RangeQuery { start: key, ..query },
+        Direction::Backward => RangeQuery { end: KeyEnd::Until(successor(&key)), ..query },
+    }
+}
+
+/// Counts all keys of a range.
+pub(super) async fn count_keys(call: &Call, range: RangeQuery) -> Result<u64, Failure> {
+    let (mut query, mut count) = (RangeQuery { count_only: true, limit: None, ..range }, 0);
+    loop {
+        let (_, page) = ask(call, query.clone(), Consistency::Linearizable).await?;
+        count += page.count;
+        let Some(key) = page.uncounted else { return Ok(count) };
+        query = rest_of(&query, page.revision, key);
+    }
+}
+
+pub(super) async fn ask(
     call: &Call,
     query: RangeQuery,
     consistency: Consistency,

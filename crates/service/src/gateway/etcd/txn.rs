@@ -24,6 +24,25 @@ enum Step {
     Txn(Outline),
 }
 
+impl Outline {
+    /// The oldest past revision that the transaction has read, if it has changed nothing and can thus
+    /// still be refused.
+    pub(super) fn oldest_read(&self, succeeded: bool, results: &[TxnResult]) -> Option<Revision> {
+        if results.iter().any(changes) {
+            return None;
+        }
+        let steps = if succeeded { &self.then } else { &self.otherwise };
+        let read = steps.iter().zip(results).filter_map(|step| match step {
+            (Step::Range(plan), _) => plan.revision(),
+            (Step::Txn(inner), TxnResult::Txn { succeeded, results }) => {
+                inner.oldest_read(*succeeded, results)
+            }
+            _ => None,
+        });
+        read.min()
+    }
+}
+
 /// Converts a validated transaction for the state machine.
 pub(super) fn decode(wire: pb::TxnRequest) -> (TxnOp, Outline) {
     let (then, then_outline) = decode_steps(wire.success);

@@ -269,7 +269,9 @@ fn streams(method: &str) -> Option<Rule> {
 
 fn etcd_kv(method: &str) -> Option<Need> {
     Some(match method {
-        "Range" => message!(|call, m: etcd::RangeRequest| call.etcd_read(&m.key, m.range_end)),
+        "Range" | "RangeStream" => {
+            message!(|call, m: etcd::RangeRequest| call.etcd_read(&m.key, m.range_end))
+        }
         "Put" => message!(|call, m: etcd::PutRequest| put(call.etcd, translate::put(m))),
         "DeleteRange" => {
             message!(|call, m: etcd::DeleteRangeRequest| call.etcd.delete(&translate::delete(m)))

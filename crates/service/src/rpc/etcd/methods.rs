@@ -11,6 +11,7 @@ pub(crate) const METHODS: &[(&str, &[&str])] = &[
     ("/etcdserverpb.KV/Txn", &["kv/txn"]),
     ("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"]),
     ("/etcdserverpb.KV/Compact", &["kv/compaction"]),
+    ("/etcdserverpb.KV/RangeStream", &[]),
     ("/v3lockpb.Lock/Lock", &["lock/lock"]),
     ("/v3lockpb.Lock/Unlock", &["lock/unlock"]),
     ("/etcdserverpb.Watch/Watch", &["watch"]),
