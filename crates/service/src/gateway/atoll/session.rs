@@ -288,7 +288,13 @@ impl Session {
             let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
                 let verdict = access.check(&mut request)?;
                 if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
-                    let reservation = self.ctx.request_budget.reserve(Pool::Sessions, bytes)?;
+                    let keyspace = || {
+                        self.ctx.catalog.with(|it| {
+                            Some(it.owner(it.shard(request.shard)?.record.descriptor.keyspace))
+                        })
+                    };
+                    let budget = &self.ctx.request_budget;
+                    let reservation = budget.reserve_for(Pool::Sessions, bytes, keyspace)?;
                     lock(&self.reservations).insert(id, reservation);
                 }
                 self.admit(&request, requester)?;
