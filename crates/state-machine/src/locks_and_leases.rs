@@ -356,6 +356,18 @@ impl StateMachine {
         self.locks.memory_bytes() + ITEM_BYTES * self.leases.len() as u64 + self.consumer_bytes()
     }
 
+    /// The bytes of the prepared parts of transactions.
+    #[must_use]
+    pub fn intent_bytes(&self) -> u64 {
+        self.intents.bytes()
+    }
+
+    /// About the bytes of the fencing tokens that are stored for locks in other shards.
+    #[must_use]
+    pub fn mark_bytes(&self) -> u64 {
+        ITEM_BYTES / 2 * self.counters.marks
+    }
+
     /// Checks that the shard's locks have space for a command. The leader does so before it
     /// proposes the command.
     ///

@@ -57,7 +57,8 @@ impl Lane {
                 && let Some(size) = count.stored(state)
             {
                 usage.memory_bytes = state.memory_bytes();
-                usage.bytes = Some(size.total_bytes().saturating_add(usage.memory_bytes));
+                let other = usage.memory_bytes + state.intent_bytes() + state.mark_bytes();
+                usage.bytes = Some(size.total_bytes().saturating_add(other));
                 usage.keys = size.keys;
                 (usage.history_bytes, usage.stream_bytes) = (size.history_bytes, size.stream_bytes);
             }

@@ -18,6 +18,10 @@ use bytes::Bytes;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
+/// Observers of names longer than the first number have at most the second number of bytes together.
+const LONG_NAME_BYTES: usize = 1 << 10;
+const LONG_NAMES_BYTES_MAX: usize = 8 << 20;
+
 struct Observer {
     credit: u32,
     /// The latest change that is unsent for lack of credit. Earlier ones are skipped.
@@ -41,7 +45,9 @@ impl LockWaiters {
     }
 
     /// Parks a call until its lock request is granted or leaves the queue.
-    pub(crate) fn wait(&mut self, claim: LockRequestId, caller: PendingRequest) {
+    pub(crate) fn wait(&mut self, mut claim: LockRequestId, caller: PendingRequest) {
+        // The name would keep its log entry in memory.
+        claim.lock = Bytes::copy_from_slice(&claim.lock);
         self.fresh.push(claim.clone());
         self.waiting.entry(claim).or_default().push(caller);
     }
@@ -111,17 +117,31 @@ impl LockWaiters {
         lock: &Bytes,
         max: usize,
     ) -> Result<(), Failure> {
-        if self.observed.len() >= max {
-            let text = format!("{max} calls observe elections, which is the limit");
+        let at_limit = |text: String| {
             let retry = Retry::After(Duration::from_secs(1));
-            return Err(Failure { retry, ..Failure::new(Code::Overloaded, text) });
+            Err(Failure { retry, ..Failure::new(Code::Overloaded, text) })
+        };
+        if self.observed.len() >= max {
+            return at_limit(format!("{max} calls observe elections, which is the limit"));
         }
+        if lock.len() > LONG_NAME_BYTES {
+            let names = self.observed.values().chain([lock]).map(Bytes::len);
+            let bytes: usize = names.filter(|it| *it > LONG_NAME_BYTES).sum();
+            if bytes > LONG_NAMES_BYTES_MAX {
+                let max = LONG_NAMES_BYTES_MAX;
+                return at_limit(format!(
+                    "the observers of long names would have {bytes} bytes, limit {max}"
+                ));
+            }
+        }
+        // The name would keep a whole frame of requests in memory.
+        let lock = Bytes::copy_from_slice(lock);
         if self.observed.insert((caller.origin, caller.id), lock.clone()).is_some() {
             let text = format!("call {} observes an election already", caller.id);
             return Err(Failure::new(Code::AlreadyExists, text));
         }
         let observer = Observer { credit: WATCH_CREDIT - 1, unsent: None };
-        self.observers.insert((lock.clone(), caller.origin, caller.id), observer);
+        self.observers.insert((lock, caller.origin, caller.id), observer);
         Ok(())
     }
 

@@ -28,6 +28,9 @@ use super::replica::{Replica, ReplicaState, not_leader};
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
+/// A shard whose intents have this many bytes prepares no further transaction.
+const INTENT_BYTES_MAX: u64 = 64 << 20;
+
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
         if self.rejects_quiesce(&message, turn) {
@@ -315,6 +318,14 @@ impl Replica {
             }
             Op::Intent(IntentOp::Prepare { .. }) if self.writes.delay.is_on(turn.now) => {
                 let text = "writes are paused briefly while a snapshot is taken";
+                Err(Failure::new(Code::Conflict, text))
+            }
+            Op::Intent(IntentOp::Prepare { .. })
+                if self.state_machine().is_some_and(|it| it.intent_bytes() >= INTENT_BYTES_MAX) =>
+            {
+                let (shard, max) = (self.shard(), INTENT_BYTES_MAX);
+                let text =
+                    format!("the open transactions of shard {shard} have {max} bytes, the limit");
                 Err(Failure::new(Code::Conflict, text))
             }
             Op::CommitOnce(commit) => check_id(&commit.request),

@@ -7,6 +7,7 @@ mod cluster;
 mod history;
 mod installing;
 mod leases;
+mod limits;
 mod lost_engine;
 mod members;
 mod one_client;

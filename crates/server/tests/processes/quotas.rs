@@ -335,7 +335,7 @@ async fn rewind_finishes_under_a_full_or_mistyped_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn import_and_rewind_outlast_their_timeout_at_a_rate_quota() {
+async fn bulk_commands_outlast_their_timeout_at_a_rate_quota() {
     let cluster = Cluster::start(1, &[]).await;
     let default = cluster.client(LONG).await.keyspace("default");
     let lines: String =
@@ -347,6 +347,16 @@ async fn import_and_rewind_outlast_their_timeout_at_a_rate_quota() {
     default.delete_range(Keys::all(), Previous::Drop).await.unwrap();
     let rewind = format!("keyspace rewind default --to {time} --yes --timeout 3");
     expect(&cluster, &rewind, 0, "20 restored").await;
+    // A batch is admitted whole, and the rate then refuses all requests for four seconds.
+    for reader in ["export", "job run wordcount --input=keyspace:default"] {
+        let puts = (0..20).map(|n| TxnStep::put(format!("k{n}"), "v"));
+        let txn = atoll_state_machine::TxnOp { then: puts.collect(), ..Default::default() };
+        default.apply(Op::Txn(txn)).await.unwrap();
+        let before = refusals(&cluster, "rate");
+        let output = run(&cluster, &format!("{reader} --timeout 3")).await;
+        assert!(output.contains("k19") || output.contains("v\t20"), "{reader}: {output}");
+        assert!(refusals(&cluster, "rate") > before, "{reader} was not slowed down");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -62,6 +62,9 @@ pub(crate) struct IntentTable {
     leases: BTreeMap<LeaseId, u32>,
     resources: BTreeMap<Resource, u32>,
     times: BTreeMap<Timestamp, u32>,
+    /// The size of each intent's record, and their sum.
+    sizes: BTreeMap<TxnId, u64>,
+    bytes: u64,
 }
 
 impl IntentTable {
@@ -72,6 +75,11 @@ impl IntentTable {
 
     pub(crate) fn intents(&self) -> &BTreeMap<TxnId, Intent> {
         &self.intents
+    }
+
+    /// About the bytes that the intents take.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(crate) fn decisions(&self) -> &BTreeMap<TxnId, Committed> {
@@ -131,9 +139,16 @@ impl IntentTable {
         scope: &Scope,
         overlay: &mut Overlay<'_>,
     ) {
-        overlay.put(Tree::Meta, scope.txn_key(keys::INTENT, txn), intent.encode());
+        let record = intent.encode();
+        self.insert(txn, intent, record.len());
+        overlay.put(Tree::Meta, scope.txn_key(keys::INTENT, txn), record);
+    }
+
+    fn insert(&mut self, txn: TxnId, intent: Intent, bytes: usize) {
         self.lock(txn, &intent);
         self.intents.insert(txn, intent);
+        self.bytes += bytes as u64;
+        self.bytes -= self.sizes.insert(txn, bytes as u64).unwrap_or(0);
     }
 
     /// Removes an intent and releases its locks.
@@ -146,6 +161,7 @@ impl IntentTable {
         let intent = self.intents.remove(&txn)?;
         overlay.delete(Tree::Meta, scope.txn_key(keys::INTENT, txn));
         self.unlock(txn, &intent);
+        self.bytes -= self.sizes.remove(&txn).unwrap_or(0);
         Some(intent)
     }
 
@@ -223,7 +239,7 @@ impl IntentTable {
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "transaction key", offset: 0, needed: 1 };
         let txn = parse_txn_key(key).ok_or(malformed)?;
-        let mut r = Reader::new(value);
+        let (bytes, mut r) = (value.len(), Reader::new(value));
         r.version(VERSION, "transaction version")?;
         let anchor = PartKey::decode(&mut r)?;
         if key.get(8) == Some(&keys::INTENT) {
@@ -232,8 +248,7 @@ impl IntentTable {
             let leases = (0..r.varint("leases")?).map(|_| r.varint("lease").map(LeaseId));
             let leases = leases.collect::<Result<_, _>>()?;
             let intent = Intent { anchor, part, key, guards, leases, time: decode_time(&mut r)? };
-            self.lock(txn, &intent);
-            self.intents.insert(txn, intent);
+            self.insert(txn, intent, bytes);
         } else {
             let intents = r.list("part keys", PartKey::decode)?;
             self.decisions.insert(txn, Committed { anchor, intents, time: decode_time(&mut r)? });

@@ -58,6 +58,7 @@ pub struct Cluster {
     answers: Vec<ShardResponse>,
     next_call: u64,
     maintenance: Maintenance,
+    limits: Limits,
     bootstrap_replicas: Vec<NodeId>,
     /// The newest catalog that any node has seen.
     pub newest: Catalog,
@@ -68,6 +69,10 @@ pub struct Cluster {
 impl Cluster {
     /// A bootstrapped cluster of `count` nodes.
     pub fn new(count: u64, maintenance: Maintenance) -> Self {
+        Self::with_limits(count, maintenance, Limits::default())
+    }
+
+    pub fn with_limits(count: u64, maintenance: Maintenance, limits: Limits) -> Self {
         let bootstrap_replicas: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let mut cluster = Self {
             nodes: BTreeMap::new(),
@@ -79,6 +84,7 @@ impl Cluster {
             answers: Vec::new(),
             next_call: 0,
             maintenance,
+            limits,
             bootstrap_replicas: bootstrap_replicas.clone(),
             newest: Catalog::new(),
             clock_ahead_ms: 0,
@@ -130,7 +136,7 @@ impl Cluster {
             lanes: 1,
             seed: id.0,
             raft: RaftSettings::default(),
-            limits: Limits::default(),
+            limits: self.limits.clone(),
             maintenance: self.maintenance.clone(),
         };
         let lane = Lane::open(config, self.now, start).unwrap();
