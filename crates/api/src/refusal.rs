@@ -144,6 +144,9 @@ refusals! {
     RateQuota { keyspace: &'a str, rate: u64, limit: u64 } = Overloaded,
         "keyspace {keyspace} is over its rate quota: it gets {rate} requests per second, limit \
          {limit}";
+    /// A heavy writer has waited too long for its turn, because a replica's engine lags behind.
+    WritesSlowed { node: u64 } = Overloaded,
+        "writes are slowed down, because the engine of node {node} lags behind them";
     /// A user has as many leases in a shard as one user may have.
     LeaseShare { user: &'a str, count: u64, shard: u64, limit: u64 } = Overloaded,
         "user {user} has {count} leases in shard {shard}, limit for this user {limit}";

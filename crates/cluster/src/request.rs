@@ -498,6 +498,8 @@ pub struct NodeHealth {
     pub slow_disk: Option<String>,
     /// The nodes that have told it that they accept no more clients.
     pub out_of_connections: Vec<NodeId>,
+    /// How far its engine has lately lagged behind its writes.
+    pub backlog_percent: u32,
 }
 
 /// One replica as its node sees it.

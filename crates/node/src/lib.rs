@@ -44,6 +44,7 @@
 //! | `offline` | Reading the replicas of stopped nodes | |
 //! | `lane` | The event loop | `mod`, `leaderless`, `primary_backup` |
 //! | | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
+//! | | Slowing heavy writers down | `admission`, with `flow_control` |
 //! | | Changing ranges | `split`, `merge` |
 //! | | Persistence and compaction | `maintenance`, `full_disks` |
 //! | | Reports for the balancer and for status | `report`, `inspect` |
@@ -63,6 +64,7 @@ mod activity;
 mod chunk_window;
 pub mod config;
 mod error_text;
+mod flow_control;
 pub mod health;
 pub mod input;
 pub mod lane;

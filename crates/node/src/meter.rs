@@ -9,8 +9,12 @@ use atoll_state_machine::snapshot::TreeSpan;
 use atoll_storage::engine::borrowed;
 use atoll_storage::{Direction, Engine};
 
-/// A lane counts this many bytes, then pauses: at most 25 MiB per second.
+/// A lane counts this many bytes, then pauses: 25 MiB per second.
 pub(crate) const COUNT_BYTES: u64 = 256 << 10;
+/// It also counts this many times what it has written, up to a limit per step. Otherwise a count
+/// would never reach the end of a shard that is being loaded, and the shard would not split.
+pub(crate) const COUNT_PER_WRITTEN: u64 = 4;
+pub(crate) const COUNT_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const COUNT_PAUSE: Duration = Duration::from_millis(10);
 /// The fixed cost of a page and of a key, charged against `COUNT_BYTES`.
 pub(crate) const PAGE_COST: u64 = 4 << 10;

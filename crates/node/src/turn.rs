@@ -14,6 +14,7 @@ use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;
 use crate::config::LaneConfig;
+use crate::flow_control::FlowControl;
 use crate::health::{Health, TimeTrust};
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
@@ -52,6 +53,7 @@ pub(crate) struct TurnContext {
     pub(crate) scrubs: Scrubs,
     pub(crate) stream_views: StreamViews,
     pub(crate) activity: Activity,
+    pub(crate) flows: FlowControl,
     /// How many replicas have work in this turn.
     pub(crate) replicas: usize,
     /// Bytes that the turn's reads have visited.
@@ -105,6 +107,7 @@ impl TurnContext {
             scrubs: Scrubs::default(),
             stream_views: StreamViews::default(),
             activity: Activity::default(),
+            flows: FlowControl::default(),
             replicas: 0,
             bytes_read: 0,
             peers: BTreeMap::new(),

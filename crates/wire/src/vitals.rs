@@ -19,6 +19,7 @@ pub fn encode(vitals: Vitals) -> pb::Vitals {
         is_disk_hanging: disk == DiskState::Hanging,
         has_wrong_clock,
         is_out_of_connections,
+        backlog_percent: vitals.backlog.into(),
     }
 }
 
@@ -35,6 +36,7 @@ pub fn decode(vitals: pb::Vitals) -> Vitals {
         wall: Timestamp(vitals.wall_ms),
         confirmed_time: vitals.confirmed_time_ms.map(Timestamp),
         sync_time: Duration::from_micros(vitals.sync_time_us),
+        backlog: vitals.backlog_percent.min(100) as u8,
         faults: NodeFaults { disk, has_wrong_clock, is_out_of_connections },
     }
 }
@@ -53,9 +55,17 @@ mod tests {
             is_out_of_connections: true,
         };
         let sync_time = Duration::from_micros(3);
-        let vitals =
-            Vitals { wall: Timestamp(1), confirmed_time: Some(Timestamp(2)), sync_time, faults };
-        assert_eq!(encode(vitals).encode_to_vec(), [8, 1, 16, 2, 24, 3, 40, 1, 48, 1, 56, 1]);
+        let vitals = Vitals {
+            wall: Timestamp(1),
+            confirmed_time: Some(Timestamp(2)),
+            sync_time,
+            backlog: 4,
+            faults,
+        };
+        assert_eq!(
+            encode(vitals).encode_to_vec(),
+            [8, 1, 16, 2, 24, 3, 40, 1, 48, 1, 56, 1, 64, 4]
+        );
         assert_eq!(decode(encode(vitals)), vitals);
     }
 }

@@ -112,6 +112,11 @@ fn released_about_quotas(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             "keyspace NAME is over its rate quota: it gets 9 requests per second, limit 8",
         ),
         (
+            WritesSlowed { node: 3 },
+            Overloaded,
+            "writes are slowed down, because the engine of node 3 lags behind them",
+        ),
+        (
             LeaseShare { user: name, count: 9, shard: 2, limit: 8 },
             Overloaded,
             "user NAME has 9 leases in shard 2, limit for this user 8",

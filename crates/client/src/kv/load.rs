@@ -14,6 +14,7 @@ use futures_util::future::try_join_all;
 use super::keyspace::Keyspace;
 use crate::ClusterFormat;
 use crate::client::Client;
+use crate::rpc::bulk::wait_for_rate_quotas;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 
@@ -245,7 +246,8 @@ impl Loader {
     }
 
     async fn send(&self, key: &Bytes, data: LoadData) -> Result<(), Failure> {
-        self.command(key, Op::Load(LoadOp { revision: self.revision, data })).await
+        let load = Op::Load(LoadOp { revision: self.revision, data });
+        wait_for_rate_quotas(self.command(key, load)).await
     }
 
     async fn command(&self, key: &Bytes, op: Op) -> Result<(), Failure> {

@@ -4,7 +4,8 @@ tokio::task_local! {
     static BULK: ();
 }
 
-/// Runs `work` so that waiting for a rate quota does not count against the timeouts of its requests.
+/// Runs `work` so that waiting for a rate quota, or for the engine of a node to catch up with its
+/// writes, does not count against the timeouts of its requests.
 /// Any other failure still ends a request at its timeout. Tasks that `work` spawns are not affected.
 ///
 /// ```no_run

@@ -144,7 +144,10 @@ impl Inner {
                 call.end_at_quota();
             }
             let now = Instant::now();
-            if is_bulk && matches!(Refusal::of(&failure), Some(Refusal::RateQuota { .. })) {
+            if is_bulk
+                && let Some(Refusal::RateQuota { .. } | Refusal::WritesSlowed { .. }) =
+                    Refusal::of(&failure)
+            {
                 deadline = deadline.max(now + self.options.timeout);
             }
             let remaining = deadline.saturating_duration_since(now);

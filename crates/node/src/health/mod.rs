@@ -44,6 +44,9 @@ pub struct Health {
     pub faults: BTreeMap<NodeId, NodeFaults>,
     /// How far this node's time can be trusted.
     pub time: TimeTrust,
+    /// The backlogs of the engines of peers, in percent. A peer that is down, or whose disk has a
+    /// fault, is left out: writers don't wait for it.
+    pub backlogs: BTreeMap<NodeId, u8>,
 }
 
 impl Health {
@@ -63,6 +66,8 @@ pub struct Observation {
     pub log: LogProgress,
     /// Whether it would refuse the next client.
     pub is_out_of_connections: bool,
+    /// The backlog of its engine, in percent.
+    pub backlog: u8,
     /// Whether its cluster has other nodes.
     pub has_peers: bool,
 }
@@ -76,6 +81,8 @@ pub struct Monitor {
     clocks: Clocks,
     disk: Disk,
     is_out_of_connections: Steady<bool>,
+    /// A moving average, since a backlog rises and falls with each flush.
+    backlog: u8,
     health: Health,
 }
 
@@ -97,6 +104,7 @@ impl Monitor {
             clocks: Clocks::new(now, wall),
             disk: Disk::new(election_timeout, now),
             is_out_of_connections: Steady::new(false),
+            backlog: 0,
             health: Health { time: TimeTrust::Pending, ..Health::default() },
         }
     }
@@ -138,7 +146,11 @@ impl Monitor {
         });
         let all = known.chain([(self.node, own)]);
         let faults = all.filter(|(_, it)| *it != NodeFaults::default()).collect();
-        let health = Health { faults, time: self.clocks.trust() };
+        self.backlog = ((3 * u16::from(self.backlog) + u16::from(seen.backlog)) / 4) as u8;
+        let lagging =
+            reports().filter(|(_, it)| it.backlog > 0 && it.faults.disk == DiskState::Healthy);
+        let backlogs = lagging.map(|(node, it)| (node, it.backlog)).collect();
+        let health = Health { faults, time: self.clocks.trust(), backlogs };
         std::mem::replace(&mut self.health, health) != self.health
     }
 
@@ -161,6 +173,7 @@ impl Monitor {
             wall,
             confirmed_time: self.clocks.was_confirmed().then(|| self.time().read(now, wall)),
             sync_time: self.disk.sync_time(),
+            backlog: self.backlog,
             faults: self.health.of(self.node),
         }
     }

@@ -13,6 +13,7 @@ struct Node {
     clock_error_ms: i64,
     sync: Duration,
     waited: Duration,
+    backlog: u8,
     log: LogProgress,
 }
 
@@ -29,6 +30,7 @@ impl Cluster {
             clock_error_ms: *error,
             sync: Duration::from_millis(1),
             waited: Duration::ZERO,
+            backlog: 0,
             log: LogProgress { is_busy: true, ..LogProgress::default() },
         };
         Self {
@@ -57,7 +59,9 @@ impl Cluster {
                     node.waited = Duration::ZERO;
                 }
                 let (wall, log) = (wall(now, node.clock_error_ms), node.log);
-                let seen = Observation { wall, log, is_out_of_connections: false, has_peers };
+                let backlog = node.backlog;
+                let seen =
+                    Observation { wall, log, is_out_of_connections: false, backlog, has_peers };
                 node.monitor.observe(now, seen);
             }
         }
@@ -206,4 +210,17 @@ fn starting_node_waits_briefly_for_another_clock() {
     assert_eq!(cluster.time(0).1, TimeTrust::Pending);
     cluster.run(2 * SECOND);
     assert_eq!(cluster.time(0).1, TimeTrust::Unconfirmed);
+}
+
+#[test]
+fn backlog_of_a_peer_counts_unless_its_disk_has_a_fault() {
+    let mut cluster = Cluster::new(&[0, 0, 0]);
+    let backlogs = |cluster: &mut Cluster| {
+        cluster.run(5 * SECOND);
+        Vec::from_iter(cluster.nodes[2].monitor.health().backlogs.clone())
+    };
+    (cluster.nodes[0].backlog, cluster.nodes[1].backlog) = (60, 60);
+    assert_eq!(backlogs(&mut cluster), [(NodeId(0), 57), (NodeId(1), 57)]);
+    (cluster.nodes[0].sync, cluster.nodes[1].backlog) = (HANG, 0);
+    assert_eq!(backlogs(&mut cluster), []);
 }

@@ -1,5 +1,6 @@
 //! The lane: a single-threaded event loop over many replicas.
 
+mod admission;
 mod bootstrap;
 pub mod catalog;
 mod full_disks;
@@ -160,6 +161,7 @@ impl Lane {
         // It may go back: a clock that was ahead once must not stop until that time.
         self.turn.wall = wall;
         self.turn.bytes_read = 0;
+        self.release_requests();
         for input in inputs.drain(..) {
             self.on_input(input, output);
         }
@@ -240,6 +242,7 @@ impl Lane {
             self.leaderless.next_deadline(),
             self.reporting.next_deadline(),
             self.full_disks.update_at,
+            self.turn.flows.next_deadline(),
             self.turn.scrubs.next_deadline(),
             self.turn.stream_views.next_deadline(),
         ])
@@ -352,45 +355,42 @@ impl Lane {
         }
     }
 
-    fn on_requests(&mut self, requests: Vec<ShardRequest>) {
-        for request in requests {
-            let (shard, caller) = (request.shard, PendingRequest::of(&request));
-            if let RequestBody::Report = request.body {
-                self.report(caller);
-                continue;
+    fn on_request(&mut self, request: ShardRequest) {
+        let (shard, caller) = (request.shard, PendingRequest::of(&request));
+        if let RequestBody::Report = request.body {
+            self.report(caller);
+            return;
+        }
+        if let RequestBody::Scrub(step) = request.body {
+            let response = self.scrub(shard, step).map(ResponseBody::Scrub);
+            self.turn.answers.push(caller.answer(response));
+            return;
+        }
+        if let RequestBody::StreamView(view) = &request.body
+            && let Some(response) = self.turn.use_view(shard, view)
+        {
+            self.turn.answers.push(caller.answer(response));
+            return;
+        }
+        if self.leaderless.is_here(shard) {
+            self.leaderless.on_request(request, &mut self.turn);
+            return;
+        }
+        if let RequestBody::Retire { epoch, index } = request.body {
+            self.retire(shard, caller, epoch, index);
+            return;
+        }
+        let mut request = Some(request);
+        let taken = self.guarded(shard, |replica, turn| {
+            if let Some(request) = request.take() {
+                replica.on_request(request, turn);
             }
-            if let RequestBody::Scrub(step) = request.body {
-                let response = self.scrub(shard, step).map(ResponseBody::Scrub);
-                self.turn.answers.push(caller.answer(response));
-                continue;
-            }
-            if let RequestBody::StreamView(view) = &request.body
-                && let Some(response) = self.turn.use_view(shard, view)
-            {
-                self.turn.answers.push(caller.answer(response));
-                continue;
-            }
-            if self.leaderless.is_here(shard) {
-                self.leaderless.on_request(request, &mut self.turn);
-                continue;
-            }
-            if let RequestBody::Retire { epoch, index } = request.body {
-                self.retire(shard, caller, epoch, index);
-                continue;
-            }
-            let mut request = Some(request);
-            let taken = self.guarded(shard, |replica, turn| {
-                if let Some(request) = request.take() {
-                    replica.on_request(request, turn);
-                }
-            });
-            let has_response =
-                |it: ShardRequest| !matches!(it.body, RequestBody::WatchCredit { .. });
-            if taken.is_none() && request.is_some_and(has_response) {
-                let node = self.turn.config.node;
-                let text = format!("node {node} has no working replica of shard {shard}");
-                self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
-            }
+        });
+        let has_response = |it: ShardRequest| !matches!(it.body, RequestBody::WatchCredit { .. });
+        if taken.is_none() && request.is_some_and(has_response) {
+            let node = self.turn.config.node;
+            let text = format!("node {node} has no working replica of shard {shard}");
+            self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
         }
     }
 
@@ -410,7 +410,14 @@ impl Lane {
     }
 
     fn on_health(&mut self, health: Health) {
-        self.turn.health = health;
+        let before = std::mem::replace(&mut self.turn.health, health);
+        let now = &self.turn.health;
+        // Backlogs change all the time under load, and concern no replica.
+        if before.backlogs != now.backlogs
+            && (&before.faults, before.time) == (&now.faults, now.time)
+        {
+            return;
+        }
         self.leaderless.wake_all();
         for shard in self.replicas.keys().copied().collect::<Vec<_>>() {
             self.guarded(shard, Replica::follow_faults);
@@ -505,6 +512,7 @@ impl Lane {
         let is_something = !batch.is_empty();
         if is_something {
             self.maintenance.note_applied(batch.byte_size() as u64, self.turn.now);
+            self.reporting.written_bytes += batch.byte_size() as u64;
             if let Err(e) = self.turn.engine.write(batch) {
                 self.engine_failed(&e.to_string());
             }

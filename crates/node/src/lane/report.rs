@@ -8,7 +8,7 @@ use atoll_cluster::usage::LaneUsage;
 use atoll_state_machine::StateMachine;
 
 use crate::lane::Lane;
-use crate::meter::{COUNT_BYTES, COUNT_PAUSE};
+use crate::meter::{COUNT_BYTES, COUNT_BYTES_MAX, COUNT_PAUSE, COUNT_PER_WRITTEN};
 use crate::pending_request::PendingRequest;
 use crate::strict::history_limits::HistoryPolicy;
 use crate::strict::replica::{Replica, ReplicaState};
@@ -79,16 +79,23 @@ impl Lane {
         let mut wanted = std::mem::take(&mut self.turn.sizes_wanted);
         wanted.retain(|shard| !self.reporting.uncounted.contains(shard));
         self.reporting.uncounted.extend(wanted);
-        if self.reporting.next_deadline().is_none_or(|at| at > self.turn.now) {
+        let Some(due_at) = self.reporting.next_deadline() else {
+            self.reporting.written_bytes = 0;
+            return;
+        };
+        if due_at > self.turn.now {
             return;
         }
         self.reporting.count_at = self.turn.now.after(COUNT_PAUSE);
-        let mut spent = 0;
-        while let Some(shard) = self.reporting.uncounted.last().filter(|_| spent < COUNT_BYTES) {
+        let written = std::mem::take(&mut self.reporting.written_bytes);
+        let (mut spent, budget) =
+            (0, (COUNT_PER_WRITTEN * written).clamp(COUNT_BYTES, COUNT_BYTES_MAX));
+        // The oldest shard is first, so that the children of splits don't keep it waiting.
+        while let Some(shard) = self.reporting.uncounted.first().filter(|_| spent < budget) {
             let replica = self.replicas.get_mut(shard).filter(|it| it.size().is_none());
             match replica.and_then(|it| it.count_page(self.turn.engine.as_ref())) {
                 Some(cost) => spent += cost,
-                None => drop(self.reporting.uncounted.pop()),
+                None => drop(self.reporting.uncounted.remove(0)),
             }
         }
         while let Some(&shard) = self.reporting.unmeasured.last().filter(|_| spent < COUNT_BYTES) {

@@ -185,6 +185,8 @@ pub(crate) struct Reporting {
     /// Replicas whose history or rows the last measurement lacked.
     pub(crate) unmeasured: Vec<ShardId>,
     pub(crate) count_at: Time,
+    /// The bytes written to the engine since the last step of a count.
+    pub(crate) written_bytes: u64,
 }
 
 impl Reporting {

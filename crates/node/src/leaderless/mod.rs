@@ -55,6 +55,10 @@ impl LeaderlessReplicas {
         self.replicas.contains_key(&shard)
     }
 
+    pub(crate) fn descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
+        self.replicas.get(&shard).map(|replica| &replica.descriptor)
+    }
+
     /// The epoch at which this node knows the shard.
     pub(crate) fn epoch(&self, shard: ShardId) -> Option<Epoch> {
         self.replicas.get(&shard).map(|replica| replica.descriptor.epoch)

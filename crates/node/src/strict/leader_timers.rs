@@ -1,5 +1,6 @@
 //! Proposes the commands whose time has come on the leader: ends of leases, waits and deliveries.
 
+use atoll_base::Time;
 use atoll_state_machine::{BatchWriter, Command};
 
 use super::leases::{Due, RETRY_AFTER};
@@ -30,7 +31,10 @@ impl Replica {
             all.retain(|due| *due != Due::Clean);
             self.leases.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
         }
-        if let Some(until) = self.writes.delay.until().filter(|until| *until > turn.now) {
+        // A lease must not end while its keep-alive waits for this replica to apply entries.
+        let behind = (self.applied < self.paused_through).then_some(Time::MAX);
+        if let Some(until) = behind.or(self.writes.delay.until()).filter(|until| *until > turn.now)
+        {
             // A snapshot of several shards waits for keys and streams that stand still. It may end
             // the delay early.
             let at = until.min(turn.now.after(BATCH_PAUSE));

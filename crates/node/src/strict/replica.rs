@@ -11,7 +11,8 @@ use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
-    Applied, BatchReader, BatchWriter, Command, KeyRange, MachineError, Op, StateMachine,
+    Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, Op,
+    Reply, StateMachine, TxnResult,
 };
 use bytes::Bytes;
 
@@ -26,6 +27,7 @@ use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
 use crate::config::Limits;
+use crate::flow_control::POLL_INTERVAL;
 use crate::health::TimeTrust;
 use crate::log_hold::LogHold;
 use crate::pending_request::PendingRequest;
@@ -34,6 +36,8 @@ use crate::turn::TurnContext;
 
 /// How often the deadlines of pending requests are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// What a replica may write while the engine's write buffer is full.
+const WRITTEN_WHILE_FULL_MAX: usize = 256 << 10;
 
 /// What a replica can do at the moment.
 pub(crate) enum ReplicaState {
@@ -90,6 +94,12 @@ pub(crate) struct Replica {
     pub(crate) applied: LogIndex,
     pub(crate) persisted: LogIndex,
     commit: LogIndex,
+    /// The bytes of its last engine batch, and of all since the write buffer is full.
+    written_lately: usize,
+    /// When it tries to apply entries again, which it has left for lack of space in that buffer.
+    apply_at: Option<Time>,
+    /// The commit index at that pause. Keep-alives may wait until it is applied.
+    pub(crate) paused_through: LogIndex,
     /// The current term, while this replica is the leader.
     led: Option<Term>,
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
@@ -155,6 +165,9 @@ impl Replica {
             applied,
             persisted: applied,
             commit: applied,
+            written_lately: 0,
+            apply_at: None,
+            paused_through: LogIndex::ZERO,
             led: None,
             transfer: None,
             members: Members::default(),
@@ -341,6 +354,7 @@ impl Replica {
     /// Applies committed entries within the turn's budget. Returns whether more remain.
     pub(crate) fn apply(&mut self, turn: &mut TurnContext) -> bool {
         self.reshaping.retry_at.take_if(|at| *at <= turn.now);
+        self.apply_at = None;
         let is_witness = matches!(self.condition, ReplicaState::Witness);
         if self.applied >= self.commit || self.state_machine().is_none() && !is_witness {
             return false;
@@ -348,7 +362,16 @@ impl Replica {
         if self.delays_apply(self.commit, turn.now) {
             return false;
         }
-        let budget = turn.config.limits.apply_bytes_per_turn;
+        let mut budget = turn.config.limits.apply_bytes_per_turn;
+        if !turn.flows.is_paused(turn.now) || self.shard() == ShardId::SYSTEM {
+            self.written_lately = 0;
+        } else if self.written_lately < WRITTEN_WHILE_FULL_MAX {
+            budget = budget.min(WRITTEN_WHILE_FULL_MAX);
+        } else {
+            (self.apply_at, self.paused_through) =
+                (Some(turn.now.after(POLL_INTERVAL)), self.commit);
+            return false;
+        }
         let mut entries = Vec::new();
         if let Err(e) = self.group.committed(self.applied.next(), self.commit, budget, &mut entries)
         {
@@ -390,10 +413,13 @@ impl Replica {
         let recoveries = state_machine.applied_term().recoveries();
         let (revision, oldest) = (state_machine.revision(), state_machine.compact_revision());
         let mut batch = state_machine.begin(engine.as_ref());
+        let mut deleters = Vec::new();
         for entry in entries {
             let mut replies = Vec::new();
             batch.apply(entry, &mut replies)?;
             let callers = self.writes.applied(entry.term, entry.index, turn);
+            let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
+            deleters.extend(deleting.map(|(caller, _)| caller.origin));
             hold_replies(callers, replies, &mut self.leases.lock_waiters, turn);
             if entry.kind == EntryKind::Membership {
                 records::put_membership(&mut turn.applied, self.descriptor.shard, &entry.payload);
@@ -407,6 +433,14 @@ impl Replica {
         let is_reshaped = state_machine.shape_index() > self.applied;
         self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
         self.leases.hold(effects);
+        self.written_lately += writes.byte_size();
+        if !deleters.is_empty() {
+            let deletes = events.iter().filter(|it| it.kind == EventKind::Delete);
+            let share = deletes.map(Event::cost).sum::<u64>() / deleters.len() as u64;
+            for caller in deleters {
+                turn.flows.charge(self.descriptor.shard, caller, share, turn.now);
+            }
+        }
         turn.applied.append(writes);
         if let Some(count) = &mut self.size {
             count.on_applied(&events);
@@ -540,6 +574,7 @@ impl Replica {
         Time::earliest([
             self.group.core().next_deadline(),
             self.sweep_at,
+            self.apply_at,
             campaigns,
             self.reshaping.retry_at,
             incoming,
@@ -640,6 +675,19 @@ impl Replica {
         self.reads.stop(turn);
         self.leases.stop(turn);
         self.watches.end_all(turn);
+    }
+}
+
+fn has_deleted(reply: &Reply) -> bool {
+    fn in_step(result: &TxnResult) -> bool {
+        match result {
+            TxnResult::Txn { results, .. } => results.iter().any(in_step),
+            _ => matches!(result, TxnResult::Delete { deleted: 1.., .. }),
+        }
+    }
+    match reply {
+        Reply::Txn { results, .. } => results.iter().any(in_step),
+        _ => matches!(reply, Reply::Delete { deleted: 1.., .. }),
     }
 }
 

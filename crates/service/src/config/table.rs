@@ -459,7 +459,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "engine_write_buffer_bytes",
         Some("32MiB"),
         "1MiB to 64GiB",
-        "Memtable size that triggers a flush. Up to three times this much memory is used during \
+        "Memtable size that triggers a flush. About three times this much memory is used during \
          flushes.",
         |c, v| sized(v, MIB, 64 * GIB).map(|size| c.engine_write_buffer_bytes = size),
     ),

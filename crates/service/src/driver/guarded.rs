@@ -197,6 +197,10 @@ impl Engine for GuardedEngine {
         self.inner.unflushed_bytes()
     }
 
+    fn backlog(&self) -> atoll_storage::engine::Backlog {
+        self.inner.backlog()
+    }
+
     fn reclaim_space(&self) {
         self.inner.reclaim_space();
     }

@@ -36,7 +36,8 @@ impl NodeContext {
         log.is_lane_blocked = self.lanes.has_blocked_lane();
         let is_out_of_connections = self.health.clients.is_exhausted();
         let before = Fault::ALL.map(|(fault, _)| self.health.has(fault));
-        let seen = Observation { wall: Clock::wall(), log, is_out_of_connections, has_peers };
+        let (wall, backlog) = (Clock::wall(), self.engine.backlog().percent());
+        let seen = Observation { wall, log, is_out_of_connections, backlog, has_peers };
         let changed = self.health.observe(seen);
         let correction = self.health.time().0.wrapping_sub(Clock::wall().0).cast_signed();
         // Two readings of a good clock differ by a little.
@@ -105,6 +106,11 @@ impl NodeContext {
         self.peers().into_iter().filter(|(_, is_up)| *is_up).map(|(node, _)| node).collect()
     }
 
+    /// How far the engine has lately lagged behind its writes, in percent.
+    pub(crate) fn engine_backlog(&self) -> u8 {
+        self.health.own_vitals().backlog
+    }
+
     fn node_health(&self) -> NodeHealth {
         let faults = self.health.current().borrow().faults.clone();
         let full = faults.into_iter().filter(|(_, it)| it.is_out_of_connections);
@@ -112,6 +118,7 @@ impl NodeContext {
             reached: self.reached_peers(),
             not_ready: self.why_not_ready(),
             slow_disk: self.health.describe(Fault::SlowDisk),
+            backlog_percent: self.engine_backlog().into(),
             out_of_connections: full.map(|(node, _)| node).collect(),
         }
     }

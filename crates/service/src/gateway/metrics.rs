@@ -81,6 +81,11 @@ impl Collector for NodeCollector {
                 ctx.catalog.with(|catalog| catalog.descriptors().count() as u64),
             ),
             ("engine_memory_bytes", "Bytes of the engine's caches", ctx.engine.memory_bytes()),
+            (
+                "engine_backlog_percent",
+                "How far flushes and compactions lag; heavy writers are slowed down accordingly",
+                ctx.engine_backlog().into(),
+            ),
             ("process_memory_bytes", "Resident memory", resident_bytes()),
             ("snapshots_delayed", "Snapshots that wait for the move rate", delayed),
             (

@@ -74,6 +74,7 @@ impl SimNode {
             wall: self.clock.wall(now),
             log: running.log.progress(),
             is_out_of_connections: false,
+            backlog: 0,
             has_peers: shell.shape.all_nodes() > 1,
         };
         if running.monitor.observe(self.clock.monotonic(now), seen) {

@@ -9,6 +9,9 @@ use atoll_text::finding::Finding;
 
 use super::list::list;
 
+/// From this backlog on, a lane admits 32 MiB a second or less.
+const BACKLOG_PERCENT_WARNED: u32 = 25;
+
 /// The reports of the nodes that responded. Builds before format 4 give none.
 pub(super) struct Links(pub(super) BTreeMap<NodeId, NodeHealth>);
 
@@ -54,7 +57,7 @@ impl Links {
         findings
     }
 
-    /// Names the nodes that run, but are not ready or have a slow disk.
+    /// Names the nodes that run, but are not ready, or have a slow disk or a lagging engine.
     pub(super) fn check_faults(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (node, report) in &self.0 {
@@ -63,6 +66,13 @@ impl Links {
             }
             if let Some(disk) = &report.slow_disk {
                 findings.push(Finding::warn("syncs", format!("node {node} gives way: {disk}")));
+            }
+            if let percent @ BACKLOG_PERCENT_WARNED.. = report.backlog_percent {
+                let text = format!(
+                    "the engine of node {node} has a backlog of {percent}%: its flushes or \
+                     compactions lag, so heavy writers to its shards are slowed down"
+                );
+                findings.push(Finding::warn("backlog", text));
             }
         }
         // Such a node can't say so to a new client.

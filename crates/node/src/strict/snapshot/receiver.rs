@@ -10,7 +10,7 @@
 //! another fetch. A marker in the engine identifies a half-installed state after a crash; the
 //! installation then restarts from the staged chunks.
 
-use atoll_base::{LogIndex, NodeId, Term, checksum};
+use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
 use atoll_raft::{Membership, Role};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::{Chunk, KeyRange, SnapshotWriter, StateMachine};
@@ -91,6 +91,7 @@ impl Replica {
             early: EarlyChunks::new(),
             asked_at: turn.now,
             retries: 0,
+            install_at: Time::ZERO,
         })
     }
 
@@ -120,7 +121,13 @@ impl Replica {
     pub(crate) fn retry_incoming(&mut self, turn: &mut TurnContext) {
         let Some(incoming) = &mut self.incoming else { return };
         if let Stage::Installing(_) = incoming.stage {
-            if let Err(reason) = self.install_some(turn) {
+            if incoming.install_at > turn.now {
+                return;
+            }
+            incoming.install_at = turn.flows.next_snapshot_step(turn.now).unwrap_or(Time::ZERO);
+            if !turn.flows.is_paused(turn.now)
+                && let Err(reason) = self.install_some(turn)
+            {
                 self.abandon_incoming(&reason, turn);
             }
             return;
@@ -187,7 +194,10 @@ impl Replica {
                 self.incoming.as_mut().filter(|it| matches!(it.stage, Stage::Fetching(_)));
             ready = fetching.and_then(|it| it.early.take(&it.staged_snapshot.chunks));
         }
-        self.pull(turn);
+        // Otherwise the pull is sent when it is due to be repeated.
+        if turn.flows.next_snapshot_step(turn.now).is_none() {
+            self.pull(turn);
+        }
     }
 
     /// Stages a chunk. The last one starts the installation.

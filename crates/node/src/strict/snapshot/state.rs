@@ -84,13 +84,15 @@ pub(crate) struct SnapshotReceiver {
     pub(crate) early: EarlyChunks<u64, Piece>,
     pub(crate) asked_at: Time,
     pub(crate) retries: u32,
+    /// The installation pauses until then, because the engine has a backlog.
+    pub(crate) install_at: Time,
 }
 
 impl SnapshotReceiver {
     pub(crate) fn retry_at(&self) -> Time {
         match self.stage {
             Stage::Fetching(_) => self.asked_at.after(PULL_INTERVAL),
-            Stage::Installing(_) => Time::ZERO,
+            Stage::Installing(_) => self.install_at,
             Stage::Complete => Time::MAX,
         }
     }
