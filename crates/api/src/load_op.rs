@@ -16,6 +16,8 @@ const CONSUMERS: u8 = 4;
 
 /// Revisions, versions and offsets that are loaded leave space to grow in a signed 64-bit integer.
 pub const NUMBER_MAX: u64 = 1 << 62;
+/// The unacknowledged offsets of one [`ConsumerPosition`] that a shard loads.
+pub const UNACKNOWLEDGED_MAX: usize = 151_024;
 
 /// Bulk-loads data into a shard that has had no other write. Repeating it is harmless.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,4 +1,5 @@
-//! What backups hold of [`Extras`] and pull consumers: see `docs/formats/backup.md`.
+//! What backups hold of [`Extras`], of pull consumers, and of consumers with many unacknowledged
+//! messages: see `docs/formats/backup.md`.
 //!
 //! [`LoadData`] is public and can't get a variant. So each item is the body of a lone message at
 //! offset 0, which no stream has.
@@ -12,6 +13,9 @@ use crate::pull_op::Extras;
 use crate::pull_query::PullInfo;
 use crate::stream_op::Message;
 
+/// The offsets of one [`PullLoad::Unacknowledged`].
+pub const OFFSETS_MAX: usize = 1000;
+
 /// An addition to a stream that is being loaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PullLoad {
@@ -21,6 +25,15 @@ pub enum PullLoad {
     Consumer(PullInfo),
     /// After everything else of a stream with [`PullLoad::Extras`].
     End,
+    /// After its consumers: opens messages for one of them and advances its cursor. Since format 5.
+    Unacknowledged {
+        /// The consumer.
+        consumer: Bytes,
+        /// Ascending. Those below the consumer's present cursor are ignored.
+        offsets: Vec<u64>,
+        /// The new cursor, after all of them.
+        cursor: u64,
+    },
 }
 
 impl PullLoad {
@@ -32,6 +45,10 @@ impl PullLoad {
             Self::Extras(extras) => extras.encode(w.u8(1)),
             Self::Consumer(info) => info.encode(w.u8(2)),
             Self::End => _ = w.u8(3),
+            Self::Unacknowledged { consumer, offsets, cursor } => {
+                w.u8(4).bytes(consumer).varint(*cursor);
+                w.list(offsets, |offset, w| _ = w.varint(*offset));
+            }
         }
         let message = Message {
             offset: 0,
@@ -53,11 +70,26 @@ impl PullLoad {
         Some(Self::decode(&mut r).and_then(|load| r.finish("pull load").map(|()| load)))
     }
 
+    /// What needs format 5 in load data, if anything does, as a plural for error messages.
+    #[must_use]
+    pub fn feature_of_format_5(data: &LoadData) -> Option<&'static str> {
+        let LoadData::Messages { messages, .. } = data else { return None };
+        match Self::of(messages)?.ok()? {
+            Self::Unacknowledged { .. } => Some("restores of so many unacknowledged messages"),
+            Self::Extras(_) | Self::Consumer(_) | Self::End => None,
+        }
+    }
+
     fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("pull load")? {
             1 => Extras::decode(r).map(Self::Extras),
             2 => PullInfo::decode(r).map(Self::Consumer),
             3 => Ok(Self::End),
+            4 => Ok(Self::Unacknowledged {
+                consumer: r.bytes("consumer name")?,
+                cursor: r.varint("cursor")?,
+                offsets: r.list("offsets", |r| r.varint("offset"))?,
+            }),
             other => Err(unknown("pull load", other)),
         }
     }

@@ -462,7 +462,9 @@ pub struct ConsumerInfo {
     pub name: Bytes,
     /// The next offset that the consumer reads from the stream.
     pub cursor: u64,
-    /// The offsets below the cursor that are not acknowledged, ascending.
+    /// The offsets below the cursor that are not acknowledged, ascending. Of the messages that wait
+    /// for their due time, their key or their turn after that, all consumers together list at most
+    /// 200,000.
     pub unacknowledged: Vec<u64>,
     /// Messages not assigned to a worker yet.
     pub waiting: u64,

@@ -18,6 +18,9 @@ use crate::stream_op::{ConsumerInfo, Message};
 /// How long a view stays open after its last use.
 pub const VIEW_KEPT_FOR: Duration = Duration::from_secs(60);
 
+/// Bytes that an offset counts against limits of responses.
+pub const OFFSET_COST: u64 = 10;
+
 /// A request about one view of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ViewRequest {
@@ -58,6 +61,23 @@ pub enum ViewQuery {
         /// The last name of the previous page; empty for the first one.
         after: Bytes,
     },
+    /// As `Consumers`, but without the offsets of deferred messages, which may be too many for one
+    /// response. Since format 5.
+    ConsumersWithoutDeferred {
+        /// The stream.
+        stream: Bytes,
+        /// The last name of the previous page; empty for the first one.
+        after: Bytes,
+    },
+    /// The offsets of a consumer's deferred messages. Since format 5.
+    Deferred {
+        /// The stream.
+        stream: Bytes,
+        /// The consumer.
+        consumer: Bytes,
+        /// The first offset.
+        from: u64,
+    },
     /// The messages of a stream.
     Messages {
         /// The stream.
@@ -92,6 +112,8 @@ pub enum ViewResponse {
     Consumers(Vec<(ConsumerInfo, Option<PullInfo>)>),
     /// Messages.
     Messages(Vec<Message>),
+    /// Offsets, ascending.
+    Offsets(Vec<u64>),
     /// The response to `Renew` and `Close`.
     Done,
 }
@@ -105,8 +127,8 @@ pub fn stream_cost((name, described): &(Bytes, Described)) -> u64 {
 /// Bytes that a consumer counts against limits of responses.
 #[must_use]
 pub fn consumer_cost((info, pull): &(ConsumerInfo, Option<PullInfo>)) -> u64 {
-    let own = info.name.len() + 10 * info.unacknowledged.len() + 128;
-    own as u64 + pull.as_ref().map_or(0, PullInfo::cost)
+    let own = info.name.len() as u64 + OFFSET_COST * info.unacknowledged.len() as u64 + 128;
+    own + pull.as_ref().map_or(0, PullInfo::cost)
 }
 
 impl ViewRequest {
@@ -144,6 +166,10 @@ impl ViewQuery {
             Self::Streams { after } => w.u8(1).bytes(after),
             Self::Consumers { stream, after } => w.u8(2).bytes(stream).bytes(after),
             Self::Messages { stream, from } => w.u8(3).bytes(stream).varint(*from),
+            Self::ConsumersWithoutDeferred { stream, after } => w.u8(4).bytes(stream).bytes(after),
+            Self::Deferred { stream, consumer, from } => {
+                w.u8(5).bytes(stream).bytes(consumer).varint(*from)
+            }
         };
     }
 
@@ -153,6 +179,12 @@ impl ViewQuery {
             1 => Self::Streams { after: stream },
             2 => Self::Consumers { stream, after: r.bytes("consumer name")? },
             3 => Self::Messages { stream, from: r.varint("first offset")? },
+            4 => Self::ConsumersWithoutDeferred { stream, after: r.bytes("consumer name")? },
+            5 => Self::Deferred {
+                stream,
+                consumer: r.bytes("consumer name")?,
+                from: r.varint("first offset")?,
+            },
             other => return Err(unknown("view query", other)),
         })
     }
@@ -166,6 +198,7 @@ impl ViewResponse {
             Self::Streams(all) => all.iter().map(stream_cost).sum(),
             Self::Consumers(all) => all.iter().map(consumer_cost).sum(),
             Self::Messages(all) => all.iter().map(Message::cost).sum(),
+            Self::Offsets(all) => OFFSET_COST * all.len() as u64,
             Self::Opened(_) | Self::Done => 0,
         }
     }
@@ -181,6 +214,7 @@ impl ViewResponse {
             Self::Consumers(all) => w.u8(3).list(all, encode_consumer),
             Self::Messages(all) => w.u8(4).list(all, encode_message),
             Self::Done => w.u8(5),
+            Self::Offsets(all) => w.u8(6).list(all, |offset, w| _ = w.varint(*offset)),
         };
     }
 
@@ -202,6 +236,7 @@ impl ViewResponse {
             3 => Self::Consumers(r.list("consumers", decode_consumer)?),
             4 => Self::Messages(r.list("messages", decode_message)?),
             5 => Self::Done,
+            6 => Self::Offsets(r.list("offsets", |r| r.varint("offset"))?),
             other => return Err(unknown("view response", other)),
         })
     }

@@ -20,7 +20,7 @@ use crate::kv::{
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
-use crate::stream::is_id_key;
+use crate::stream::{is_backlog_key, is_id_key};
 
 /// The records of `Current`, sorted by key.
 struct Current(Vec<(Bytes, Record)>);
@@ -289,6 +289,8 @@ impl StateMachine {
         messages.retain(|(key, _)| !is_index_entry(key) && !is_segment_key(key));
         let ids: Vec<_> = messages.extract_if(.., |(key, _)| is_id_key(key)).collect();
         self.streams.check_ids(scope, &view, &ids)?;
+        let deferred: Vec<_> = messages.extract_if(.., |(key, _)| is_backlog_key(key)).collect();
+        self.streams.check_backlogs(scope, &view, &deferred)?;
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::load_op::NUMBER_MAX;
+use atoll_api::pull_load::PullLoad;
 use atoll_api::{
     KeyRange, KeyValue, LeaseReply, LoadData, LoadLeaseOp, LoadOp, PutOp, Record, Reply,
 };
@@ -17,6 +18,7 @@ use atoll_base::{Code, Revision};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
+use crate::counters::FormatRules;
 use crate::keys;
 use crate::kv::{Stop, refuse};
 use crate::lease::attached_cost;
@@ -24,6 +26,12 @@ use crate::lease::attached_cost;
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
         self.check_loadable(revision)?;
+        if self.kv.counters.rules < FormatRules::Format5
+            && PullLoad::feature_of_format_5(&data).is_some()
+        {
+            self.require_format_4_rules();
+            self.upgrade_rules(FormatRules::Format5);
+        }
         let (_, streams, mut step) = self.tables();
         match data {
             LoadData::Pairs(pairs) => self.load_pairs(pairs, revision)?,

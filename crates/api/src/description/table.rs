@@ -396,9 +396,13 @@ impl<'a> Description<'a> {
             &load.data,
             LoadData::Messages { messages, .. } if PullLoad::of(messages).is_some()
         );
+        let extension = match PullLoad::feature_of_format_5(&load.data) {
+            Some(name) => since(ClusterFormat::V5, name),
+            None => since(ClusterFormat::V3, JETSTREAM_FEATURE).filter(|_| is_for_jetstream),
+        };
         Self {
             feature: since(ClusterFormat::V2, "bulk loads"),
-            extension: since(ClusterFormat::V3, JETSTREAM_FEATURE).filter(|_| is_for_jetstream),
+            extension,
             ..Self::new("bulk loads", Target::Shard)
         }
     }

@@ -32,7 +32,10 @@ use crate::kv::cut::{Cut, NamedShard, send};
 use crate::pull::Described;
 use crate::rpc::call::unexpected;
 use crate::rpc::ids::random;
-use crate::{Bytes, Client, Code, Failure, KeyspaceId, NodeId, ShardId, Snapshot, StreamInfo};
+use crate::{
+    Bytes, Client, ClusterFormat, Code, ConsumerInfo, Failure, KeyspaceId, NodeId, ShardId,
+    Snapshot, StreamInfo,
+};
 
 /// How often the copy starts over because a node has lost a view or can't be reached.
 const RESTARTS_MAX: usize = 10;
@@ -264,20 +267,45 @@ impl View {
         let Described { options, birth, first, next, bytes, oldest, .. } = described;
         let (consumers, mut pull) = (Vec::new(), Vec::new());
         let mut info = StreamInfo { options, birth, first, next, bytes, oldest, consumers };
+        let may_defer = self.transfer.client.catalog().format() >= ClusterFormat::V5;
         loop {
+            let stream = name.clone();
             let after = info.consumers.last().map(|it| it.name.clone()).unwrap_or_default();
-            let page = match self.read(ViewQuery::Consumers { stream: name.clone(), after }).await?
-            {
+            let query = match may_defer {
+                true => ViewQuery::ConsumersWithoutDeferred { stream, after },
+                false => ViewQuery::Consumers { stream, after },
+            };
+            let page = match self.read(query).await? {
                 ViewResponse::Consumers(page) if page.is_empty() => break,
                 ViewResponse::Consumers(page) => page,
                 other => return Err(unexpected("a list of consumers", &other)),
             };
-            for (consumer, pull_info) in page {
+            for (mut consumer, pull_info) in page {
+                if may_defer && pull_info.is_none() && consumer.waiting + consumer.delayed > 0 {
+                    self.add_deferred(name, &mut consumer).await?;
+                }
                 info.consumers.push(consumer);
                 pull.extend(pull_info);
             }
         }
         Ok(SavedStream::new(info, described, pull))
+    }
+
+    /// Completes the unacknowledged offsets of a consumer.
+    async fn add_deferred(&self, name: &Bytes, info: &mut ConsumerInfo) -> Result<(), Failure> {
+        let mut from = 0;
+        loop {
+            let (stream, consumer) = (name.clone(), info.name.clone());
+            let page = match self.read(ViewQuery::Deferred { stream, consumer, from }).await? {
+                ViewResponse::Offsets(page) => page,
+                other => return Err(unexpected("a list of deferred messages", &other)),
+            };
+            let Some(last) = page.last() else { break };
+            from = last + 1;
+            info.unacknowledged.extend(page);
+        }
+        info.unacknowledged.sort();
+        Ok(())
     }
 
     /// Only one node has the view, so a failure that may pass is retried there.

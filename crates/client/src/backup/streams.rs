@@ -3,7 +3,8 @@
 
 use std::time::SystemTime;
 
-use atoll_api::pull_load::PullLoad;
+use atoll_api::load_op::UNACKNOWLEDGED_MAX;
+use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 
@@ -89,8 +90,12 @@ pub fn stream_files(
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
     let mut additions = Vec::new();
     for (stream, saved, messages) in all {
-        let consumers = saved.info.consumers.iter().cloned().map(ConsumerPosition::from).collect();
         let SavedStream { info, extras, pull, .. } = saved;
+        let mut consumers: Vec<_> =
+            info.consumers.into_iter().map(ConsumerPosition::from).collect();
+        for position in &mut consumers {
+            additions.extend(split_off_offsets(&stream, position));
+        }
         streams.push(LoadData::Stream {
             stream: stream.clone(),
             options: info.options,
@@ -119,10 +124,56 @@ pub fn stream_files(
     Ok(files)
 }
 
+/// If a position has too many offsets for one command, moves its cursor back to the first one, and
+/// returns the additions that advance it again.
+fn split_off_offsets(stream: &Bytes, position: &mut ConsumerPosition) -> Vec<LoadData> {
+    if position.unacknowledged.len() <= UNACKNOWLEDGED_MAX {
+        return Vec::new();
+    }
+    let all = std::mem::take(&mut position.unacknowledged);
+    let end = std::mem::replace(&mut position.cursor, all[0]);
+    let cursors = all.iter().copied().step_by(OFFSETS_MAX).skip(1).chain([end]);
+    let addition = |(offsets, cursor): (&[u64], u64)| {
+        let (consumer, offsets) = (position.name.clone(), offsets.to_vec());
+        PullLoad::Unacknowledged { consumer, offsets, cursor }.to_data(stream)
+    };
+    all.chunks(OFFSETS_MAX).zip(cursors).map(addition).collect()
+}
+
 fn write(folder: &Folder, name: String, blocks: Vec<LoadData>) -> Result<DataFile, BackupError> {
     let mut writer = BlockWriter::create(folder, &name)?;
     for block in blocks {
         writer.write(&block)?;
     }
     Ok(DataFile::new(name, writer.finish()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn additions_have_the_offsets_of_a_large_position() {
+        let all: Vec<u64> = (5..).step_by(2).take(UNACKNOWLEDGED_MAX + 1).collect();
+        let mut position = ConsumerPosition {
+            name: "c".into(),
+            by_key: false,
+            tries: 0,
+            hold_ms: 0,
+            cursor: 1 << 30,
+            unacknowledged: all.clone(),
+        };
+        for data in split_off_offsets(&"s".into(), &mut position) {
+            let LoadData::Messages { messages, .. } = data else { panic!("{data:?}") };
+            let Some(Ok(PullLoad::Unacknowledged { offsets, cursor, .. })) =
+                PullLoad::of(&messages)
+            else {
+                panic!("{messages:?}")
+            };
+            assert!(offsets[0] == position.cursor && offsets.len() <= OFFSETS_MAX);
+            position.unacknowledged.extend(offsets);
+            position.cursor = cursor;
+        }
+        assert!(position.unacknowledged == all && position.cursor == 1 << 30);
+    }
 }

@@ -200,6 +200,9 @@ impl Deliveries {
     }
 }
 
+/// The deferred messages whose offsets one response lists. Each costs a read of the engine.
+const DEFERRED_LISTED_MAX: usize = 200_000;
+
 /// The empty response to a long poll. The caller polls again from its position.
 fn nothing() -> ResponseBody {
     ResponseBody::Stream(StreamQueryResponse::Deliveries(Vec::new()))
@@ -251,6 +254,13 @@ fn read(
             let mut status = state_machine.stream_status(stream)?;
             if *counts_only {
                 status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());
+            } else {
+                state_machine.list_deferred(
+                    engine,
+                    stream,
+                    &mut status.info,
+                    DEFERRED_LISTED_MAX,
+                )?;
             }
             StreamQueryResponse::Info(status)
         }

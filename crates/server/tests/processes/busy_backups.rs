@@ -261,6 +261,32 @@ async fn unacknowledged_messages_that_exceed_one_request_are_restored() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_wait_on_disk_are_restored() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let stream = client.stream("mail");
+    let options = StreamOptions { retention: Retention::Work, ..StreamOptions::default() };
+    stream.create(options).await.unwrap();
+    let mut worker = stream.consumer("c").by_key().start().await.unwrap();
+    let message = |(key, delay_ms): (&'static str, u64)| NewMessage {
+        key: key.into(),
+        delay_ms,
+        ..NewMessage::default()
+    };
+    let messages = [("a", 86_400_000), ("a", 0), ("b", 0)].map(message);
+    stream.publish_all(messages.into()).await.unwrap();
+    worker.next().await.unwrap().unwrap().ack().await.unwrap();
+    worker.close().await.unwrap();
+    assert_eq!(stream.info().await.unwrap().consumers[0].unacknowledged, [1, 2]);
+
+    let backup = client.backup(cluster.folder().join("backup"));
+    backup.clone().create(Interrupted::Restart).await.unwrap();
+    backup.restore(Existing::Replace, Users::IntoNewCluster).await.unwrap();
+    let restored = cluster.client(LONG).await.stream("mail").info().await.unwrap().consumers;
+    assert_eq!((&restored[0].unacknowledged[..], restored[0].delayed), (&[1, 2][..], 1));
+}
+
 /// The connections of the clients to a node.
 #[derive(Clone, Default)]
 struct Link {

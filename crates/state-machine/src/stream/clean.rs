@@ -9,6 +9,7 @@ use atoll_base::Timestamp;
 use atoll_storage::Direction;
 use bytes::Bytes;
 
+use super::backlog::delete_dropped;
 use super::consumer::{Consumer, State};
 use super::record;
 use super::state::{Restore, StreamState};
@@ -130,6 +131,9 @@ impl StreamTable {
             if budget == 0 {
                 break;
             }
+            if let Some(stream) = self.streams.get_mut(&name).filter(|it| it.has_dropped_backlogs) {
+                stream.has_dropped_backlogs = delete_dropped(&name, &mut sweep_budget, step)?;
+            }
             let is_clean = self.clean_stream(&name, &mut budget, step)?;
             if !self.sweep_extended(&name, &mut sweep_budget, step)? && is_clean {
                 self.removable.remove(&name);
@@ -172,12 +176,14 @@ impl StreamTable {
         Ok(is_done)
     }
 
-    /// Whether a consumer has more messages to open, or has just skipped the first one.
+    /// Whether a consumer has more messages to open, has just skipped the first one, or was deleted
+    /// and has records left.
     fn has_more_to_do(&self, name: &Bytes, step: &Step<'_, '_>) -> bool {
         let rules = step.counters.rules;
         let stream = self.streams.get(name).filter(|_| rules >= FormatRules::Format3);
         stream.is_some_and(|stream| {
             stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
+                || stream.has_dropped_backlogs
                 || stream.removes_settled(step) && stream.floor() > Some(stream.first)
         })
     }
@@ -191,7 +197,7 @@ impl StreamTable {
     ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
         let (now, rules) = (step.clock, step.counters.rules);
-        let end = |offset| {
+        let end = |offset, step: &Step<'_, '_>| {
             if rules == FormatRules::Format2 {
                 return Ok(State::Ready);
             }
@@ -201,7 +207,10 @@ impl StreamTable {
         let mut changed = Vec::new();
         for (consumer, found) in &mut stream.consumers {
             let before = *budget;
-            while *budget > 0 && found.advance_delay(now, end)? {
+            while *budget > 0
+                && (found.advance_delay(now, |offset| end(offset, step))?
+                    || found.advance_deferred(name, step)?)
+            {
                 *budget -= 1;
             }
             if rules >= FormatRules::Format3 && found.wants_more(stream.next, rules) {
@@ -225,7 +234,7 @@ impl StreamTable {
         let (mut behind, mut wakes_scans) = (Vec::new(), false);
         for (consumer, found) in &mut stream.consumers {
             let (lost, has_gaps_ahead) = (found.lost, found.cursor < stream.added.gaps_end);
-            match (found.skip_to(first), &found.pull) {
+            match (found.skip_removed(name, first, step)?, &found.pull) {
                 (true, None) => behind.push(consumer.clone()),
                 (is_behind, _) => wakes_scans |= is_behind,
             }

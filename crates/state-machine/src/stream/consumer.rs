@@ -1,24 +1,27 @@
 //! One consumer: its unacknowledged messages and their assignment to workers. The stream table
 //! persists its changes.
 
+mod assign;
+mod deferral;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use atoll_api::{ConsumerInfo, Message, Token, Worker, WorkerReport};
+use atoll_api::{ConsumerInfo, Token, Worker, WorkerReport};
 use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
+pub(super) use self::assign::{Given, Taken};
+pub(super) use self::deferral::order_key;
+use super::backlog::Backlog;
+use super::delay::Delay;
 use super::progress::{AtCrash, Progress};
 use super::pull_state::PullState;
-use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 use crate::counters::FormatRules;
 
 /// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
-/// Messages that all consumers pass in one entry without a delivery, by the rules of format 3.
-/// Beyond that, each call passes one. The cleanup continues after them.
-const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
 
 /// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +41,21 @@ pub(super) enum State {
     Sent { due: Timestamp, sequence: u64 },
 }
 
+impl Delay {
+    /// The state of the message if it begins to wait now.
+    pub(super) fn start(self, now: Timestamp, rules: FormatRules) -> State {
+        self.wait(now).map_or(State::Ready, |wait| State::Delayed {
+            due: wait.due(),
+            since: (rules >= FormatRules::Format3).then_some(wait.since),
+        })
+    }
+
+    /// The state of the message after it has waited until its due time.
+    pub(super) fn end(self, now: Timestamp, rules: FormatRules) -> State {
+        if self.sent > now { State::Ready } else { self.start(now, rules) }
+    }
+}
+
 /// A message below the cursor that is not settled.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Open {
@@ -45,17 +63,11 @@ pub(super) struct Open {
     pub(super) failures: u64,
     /// As [`atoll_api::Delivery::is_suspect`].
     pub(super) is_suspect: bool,
-    /// The ordering key; empty unless the consumer orders by key.
+    /// The [`order_key`]; empty unless the consumer orders by key.
     pub(super) key: Bytes,
 }
 
 impl Open {
-    pub(super) fn new(message: &Message, by_key: bool, state: State) -> Self {
-        // Copy the key, or it would keep the body in memory.
-        let key = Bytes::copy_from_slice(if by_key { message.order_key() } else { &[] });
-        Self { key, ..Self::without_key(state) }
-    }
-
     pub(super) fn sent(due: Timestamp, sequence: u64, deliveries: u64) -> Self {
         Self { failures: deliveries, ..Self::without_key(State::Sent { due, sequence }) }
     }
@@ -63,13 +75,6 @@ impl Open {
     pub(super) fn without_key(state: State) -> Self {
         Self { state, failures: 0, is_suspect: false, key: Bytes::new() }
     }
-}
-
-/// What a consumer finds at its cursor.
-pub(super) enum Taken {
-    Open(Open),
-    /// Nothing for it before this offset.
-    SkipTo(u64),
 }
 
 /// A worker of the consumer.
@@ -96,16 +101,6 @@ impl Member {
     }
 }
 
-/// A new assignment of a message to a worker.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Given {
-    pub(super) offset: u64,
-    pub(super) token: Token,
-    pub(super) worker: Worker,
-    /// Whether its hold begins now.
-    pub(super) is_started: bool,
-}
-
 /// The state of a message after a failed delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Failed {
@@ -126,6 +121,8 @@ pub(super) struct Consumer {
     pub(super) lost: u64,
     pub(super) failures: u64,
     pub(super) pull: Option<Box<PullState>>,
+    pub(super) backlog: Backlog,
+    /// The open messages that are not deferred.
     open: BTreeMap<u64, Open>,
     /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
@@ -135,6 +132,8 @@ pub(super) struct Consumer {
     delayed_since: BTreeSet<(Timestamp, u64)>,
     /// The open messages of each key.
     keys: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// Some keys may be from before format 5, and longer than it allows.
+    has_long_keys: bool,
     members: BTreeMap<u64, Member>,
     places: BTreeMap<Worker, u64>,
     /// Workers that are below their prefetch limit and not busy, as `(messages held, place)`.
@@ -172,9 +171,14 @@ impl Consumer {
         if injected_bug!(OpenMessageRemoved) {
             return self.cursor;
         }
-        self.open.first_key_value().map_or(self.cursor, |(offset, _)| *offset)
+        self.first_open().unwrap_or(self.cursor)
     }
 
+    fn first_open(&self) -> Option<u64> {
+        self.open.keys().next().copied().into_iter().chain(self.backlog.first()).min()
+    }
+
+    /// Not for a consumer that may have deferred messages: see [`Consumer::is_settled`].
     pub(super) fn has_settled(&self, offset: u64) -> bool {
         offset < self.cursor && !self.open.contains_key(&offset)
     }
@@ -255,6 +259,7 @@ impl Consumer {
     pub(super) fn insert(&mut self, offset: u64, mut open: Open) {
         let state = open.state;
         if self.by_key {
+            self.has_long_keys |= open.key.len() > deferral::KEY_BYTES_MAX;
             let same = self.keys.entry(open.key);
             // The messages of a key share one copy of it.
             open.key = same.key().clone();
@@ -350,7 +355,8 @@ impl Consumer {
         self.index(offset, state);
     }
 
-    /// Settles an open message; the next one of its key may follow.
+    /// Settles a message in memory; the next one of its key may follow if it is in memory too. A
+    /// consumer that may have deferred messages needs [`Consumer::settle_open`].
     pub(super) fn settle(&mut self, offset: u64) {
         let Some(open) = self.open.remove(&offset) else { return };
         self.changed_open.insert(offset);
@@ -393,7 +399,8 @@ impl Consumer {
 
     /// When the next delayed message is due.
     pub(super) fn next_due(&self) -> Option<Timestamp> {
-        self.delayed.first().map(|(due, _)| *due)
+        let first = self.delayed.first().copied().into_iter().chain(self.backlog.first_due()).min();
+        first.map(|(due, _)| due)
     }
 
     /// Ends the wait of one delayed message, whose new state `end` returns, or restarts one that
@@ -415,25 +422,6 @@ impl Consumer {
             return Ok(true);
         }
         Ok(false)
-    }
-
-    /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
-    fn can_take(&self, end: u64, rules: FormatRules) -> bool {
-        let blocked = match self.by_key && rules >= FormatRules::Format3 {
-            true => self.open.len() - self.keys.len(),
-            false => 0,
-        };
-        let delayed = self.delayed.len();
-        self.cursor < end
-            && self.open.len() < OPEN_MAX + delayed + blocked
-            && delayed < DELAYED_MAX
-            && blocked < BLOCKED_MAX
-    }
-
-    /// Whether a worker is free and the cursor can advance, so that [`Consumer::deliver`] has more
-    /// to do.
-    pub(super) fn wants_more(&self, end: u64, rules: FormatRules) -> bool {
-        !self.free.is_empty() && self.can_take(end, rules)
     }
 
     /// Counts a failure of the delivery `token` of an open message.
@@ -474,52 +462,8 @@ impl Consumer {
         self.by_key && rules >= FormatRules::Format3
     }
 
-    /// Assigns deliverable messages to free workers (STREAM-6), and then those that wait at busy
-    /// workers. `end` is the stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
-    /// token, `passed` counts against [`PASSED_PER_ENTRY`].
-    pub(super) fn deliver<E>(
-        &mut self,
-        (end, rules): (u64, FormatRules),
-        (fence, passed): (&mut u64, &mut usize),
-        mut take: impl FnMut(u64) -> Result<Taken, E>,
-    ) -> Result<Vec<Given>, E> {
-        let mut given = Vec::new();
-        // Pick the worker with the fewest messages; on a tie, the one that joined first.
-        while let Some((_, place)) = self.free.first().copied() {
-            let Some(offset) = self.deliverable.first().copied() else {
-                if !self.can_take(end, rules) {
-                    let Some(&offset) = self.waiting_at_busy.first() else { break };
-                    atoll_base::cov_mark!("a message went from a busy worker to an idle one");
-                    self.set(offset, State::Ready);
-                    continue;
-                }
-                let offset = self.cursor;
-                match take(offset)? {
-                    Taken::SkipTo(next) => self.cursor = next,
-                    Taken::Open(open) => {
-                        self.cursor += 1;
-                        self.changed_open.insert(offset);
-                        self.insert(offset, open);
-                    }
-                }
-                if rules >= FormatRules::Format3 && self.deliverable.is_empty() {
-                    *passed += 1;
-                    if *passed >= PASSED_PER_ENTRY {
-                        break;
-                    }
-                }
-                continue;
-            };
-            *fence += 1;
-            let token = Token(*fence);
-            self.set(offset, State::Held { token, place });
-            let Member { worker, progress, .. } = self.members[&place];
-            given.push(Given { offset, token, worker, is_started: token <= progress.started });
-        }
-        Ok(given)
-    }
-
-    /// Skips the removed messages before `first`. Returns whether any of them were not settled.
+    /// Skips the removed messages before `first`, none of which may be deferred. Returns whether
+    /// any of them were not settled.
     pub(super) fn skip_to(&mut self, first: u64) -> bool {
         let lost = self.lost;
         while let Some((&offset, _)) = self.open.first_key_value()
@@ -538,10 +482,13 @@ impl Consumer {
         self.lost > lost
     }
 
-    /// `kept` is the number of messages in the stream.
+    /// `kept` is the number of messages in the stream. The offsets of deferred messages are not
+    /// listed.
     pub(super) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
         // A consumer that was created later has gaps ahead of it.
-        let ahead = (next - self.cursor).min(kept.saturating_sub(self.open.len() as u64));
+        let (deferred, not_due) = (self.backlog.count(), self.backlog.delayed());
+        let ahead =
+            (next - self.cursor).min(kept.saturating_sub(self.open.len() as u64 + deferred));
         let count = |is: fn(&State) -> bool| {
             self.open.values().filter(|open| is(&open.state)).count() as u64
         };
@@ -549,10 +496,12 @@ impl Consumer {
             name: name.clone(),
             cursor: self.cursor,
             unacknowledged: self.open.keys().copied().collect(),
-            waiting: ahead + count(|state| *state == State::Ready),
+            waiting: ahead
+                + deferred.saturating_sub(not_due)
+                + count(|state| *state == State::Ready),
             held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),
             paused: count(|state| matches!(state, State::Paused { .. })),
-            delayed: self.delayed.len() as u64,
+            delayed: self.delayed.len() as u64 + not_due,
             spent: self.spent.len() as u64,
             lost: self.lost,
             failures: self.failures,

@@ -70,7 +70,7 @@ impl StreamTable {
             let record = Encoded::new(&message, stream.next_stamp(step), step.clock);
             (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
             let more = (records.len() as u64 + 1, bytes);
-            let fits = check_unused(&dead, letters, offset)
+            let fits = check_unused(Lookup::of(&dead, step), letters, offset)
                 .and_then(|()| check_space(name, stream, more))
                 .and_then(|()| added.add(stream, &message.subject, Lookup::of(name, step)))
                 .and_then(|()| evicted.make_room(name, stream, more, step));
@@ -127,7 +127,7 @@ impl StreamTable {
                 if let Ok(stream) = self.live_mut(&name)
                     && let Some(found) = stream.consumers.get_mut(&consumer)
                 {
-                    found.settle(offset);
+                    found.settle_open(&name, offset, step)?;
                     match is_pull {
                         true => stream.release(&name, offset, step)?,
                         false => stream.remove_if_settled(&name, offset, step)?,
@@ -168,8 +168,8 @@ impl StreamTable {
 }
 
 /// Refuses to redrive a letter that consumers of the dead-letter stream have, or have settled.
-fn check_unused(name: &Bytes, letters: &StreamState, offset: u64) -> Result<(), Stop> {
-    let consumers = &letters.consumers;
+fn check_unused(lookup: Lookup<'_>, letters: &StreamState, offset: u64) -> Result<(), Stop> {
+    let (name, consumers) = (lookup.name, &letters.consumers);
     for (consumer, found) in consumers {
         if found.open().get(&offset).is_some_and(|open| matches!(open.state, State::Held { .. })) {
             let (name, consumer) = (text(name), text(consumer));
@@ -177,7 +177,7 @@ fn check_unused(name: &Bytes, letters: &StreamState, offset: u64) -> Result<(), 
             return refuse(Code::PreconditionFailed, text);
         }
     }
-    if !consumers.is_empty() && consumers.values().all(|found| found.has_settled(offset)) {
+    if !consumers.is_empty() && letters.is_settled_by_all(lookup, offset)? {
         return Err(full(format!("{} is removing acknowledged messages: try again", text(name))));
     }
     Ok(())

@@ -7,29 +7,35 @@
 
 use atoll_base::Timestamp;
 
-use super::consumer::State;
-use crate::counters::FormatRules;
-
 /// The delay of one message.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Delay {
     pub(super) sent: Timestamp,
     pub(super) length_ms: u64,
 }
 
-impl Delay {
-    /// The state of the message if it begins to wait now.
-    pub(super) fn start(self, now: Timestamp, rules: FormatRules) -> State {
-        let since = self.sent.min(now);
-        let due = Timestamp(since.0.saturating_add(self.length_ms));
-        match due > now {
-            true => State::Delayed { due, since: (rules >= FormatRules::Format3).then_some(since) },
-            false => State::Ready,
-        }
+/// The wait of a deferred message for its due time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Wait {
+    pub(super) delay: Delay,
+    pub(super) since: Timestamp,
+}
+
+impl Wait {
+    pub(super) fn due(self) -> Timestamp {
+        Timestamp(self.since.0.saturating_add(self.delay.length_ms))
     }
 
-    /// The state of the message after it has waited until its due time.
-    pub(super) fn end(self, now: Timestamp, rules: FormatRules) -> State {
-        if self.sent > now { State::Ready } else { self.start(now, rules) }
+    /// The wait that follows this one, which is over or began after `now`.
+    pub(super) fn next(self, now: Timestamp) -> Option<Self> {
+        let is_over = self.due() <= now && self.delay.sent > now;
+        self.delay.wait(now).filter(|_| !is_over)
+    }
+}
+
+impl Delay {
+    /// The wait of the message if it begins now; `None` if the message is due.
+    pub(super) fn wait(self, now: Timestamp) -> Option<Wait> {
+        Some(Wait { delay: self, since: self.sent.min(now) }).filter(|wait| wait.due() > now)
     }
 }

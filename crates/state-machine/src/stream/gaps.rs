@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::record;
 use super::state::StreamState;
 use super::stored::{next_message, read_message};
+use super::subjects::Lookup;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
@@ -22,6 +23,19 @@ impl StreamState {
         step.counters.rules >= FormatRules::Format3 && self.options.retention == Retention::Work
     }
 
+    pub(super) fn is_settled_by_all(
+        &self,
+        lookup: Lookup<'_>,
+        offset: u64,
+    ) -> Result<bool, MachineError> {
+        for consumer in self.consumers.values() {
+            if !consumer.is_settled(lookup, offset)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Removes a stored message if all consumers have settled it. Those below the floor are left to
     /// the cleanup, which moves `first`.
     pub(super) fn remove_if_settled(
@@ -32,7 +46,7 @@ impl StreamState {
     ) -> Result<(), MachineError> {
         if !self.removes_settled(step)
             || self.floor().is_none_or(|floor| offset <= floor)
-            || !self.consumers.values().all(|consumer| consumer.has_settled(offset))
+            || !self.is_settled_by_all(Lookup::of(name, step), offset)?
         {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 //! ignores data that is already loaded.
 
 use atoll_api::load_op::NUMBER_MAX;
-use atoll_api::pull_load::PullLoad;
+use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
 use atoll_api::pull_op::Keep;
 use atoll_api::pull_query::PullInfo;
 use atoll_api::{
@@ -13,9 +13,11 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::configure::check_extras;
-use super::consumer::{Consumer, Open, State};
+use super::consumer::{Consumer, Open, State, order_key};
 use super::dead_letters::redriven_for;
+use super::delay::Delay;
 use super::publish::Encoded;
+use super::pull::check_count;
 use super::pull_state::PullState;
 use super::state::{Restore, StreamState};
 use super::stored::{decode, next_message};
@@ -100,7 +102,7 @@ impl StreamTable {
         load: PullLoad,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        if is_dead_letters(name) {
+        if is_dead_letters(name) && !matches!(load, PullLoad::Unacknowledged { .. }) {
             return invalid(name, "it holds dead letters");
         }
         let stream = self.live_mut(name)?;
@@ -120,6 +122,10 @@ impl StreamTable {
             }
             PullLoad::Consumer(info) => {
                 stream.make_pull_consumer(name, info, step)?;
+                stream.restore()
+            }
+            PullLoad::Unacknowledged { consumer, offsets, cursor } => {
+                stream.load_unacknowledged((name, &consumer), (&offsets, cursor), step)?;
                 stream.restore()
             }
             PullLoad::Extras(_) | PullLoad::End => return Ok(()),
@@ -175,10 +181,66 @@ impl StreamState {
     /// Whether the position has unacknowledged messages, while its consumer has none, has no
     /// workers and is not a pull consumer.
     fn awaits(&self, position: &ConsumerPosition) -> bool {
-        let is_unused =
-            |it: &Consumer| it.open().is_empty() && it.members().is_empty() && it.pull.is_none();
+        let is_unused = |it: &Consumer| {
+            let has_open = !it.open().is_empty() || it.backlog.count() > 0;
+            !has_open && it.members().is_empty() && it.pull.is_none()
+        };
         !position.unacknowledged.is_empty()
             && self.consumers.get(&position.name).is_some_and(is_unused)
+    }
+
+    /// Applies [`PullLoad::Unacknowledged`].
+    fn load_unacknowledged(
+        &mut self,
+        (name, consumer): (&Bytes, &Bytes),
+        (offsets, cursor): (&[u64], u64),
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        check_count("offsets", offsets.len(), OFFSETS_MAX)?;
+        let is_ordered = offsets.iter().chain([&cursor]).is_sorted_by(|a, b| a < b);
+        let takes_workers = |it: &&Consumer| it.pull.is_none() && self.keep() == Keep::Limits;
+        let found = self.consumers.get(consumer).filter(takes_workers);
+        let found = found.filter(|it| it.members().is_empty() && is_ordered && cursor <= self.next);
+        let Some(&Consumer { cursor: from, by_key, .. }) = found else {
+            return invalid(name, &format!("the offsets do not fit consumer {}", text(consumer)));
+        };
+        let mut opened = Vec::new();
+        for &offset in offsets.iter().filter(|offset| **offset >= from) {
+            let message = self.unacknowledged(name, (offset, by_key), step)?;
+            opened.extend(message.map(|message| (offset, message)));
+        }
+        let found = self.consumer_mut((name, consumer))?;
+        found.shorten_keys(step.counters.rules);
+        for (offset, message) in opened {
+            found.cursor = offset;
+            found.open_next(name, message, step)?;
+        }
+        found.cursor = from.max(cursor);
+        if self.removes_settled(step) {
+            self.sweep_again_from(from);
+        }
+        Ok(())
+    }
+
+    /// The ordering key and the delay of a message that a backup lists as unacknowledged; `None` if
+    /// the backup has rightly left it out.
+    fn unacknowledged(
+        &self,
+        name: &Bytes,
+        (offset, by_key): (u64, bool),
+        step: &Step<'_, '_>,
+    ) -> Result<Option<(Bytes, Delay)>, Stop> {
+        let found = next_message(step.scope, &*step.overlay, name, offset)?;
+        let Some((_, stored)) = found.filter(|(at, _)| *at == offset) else {
+            if self.extended.is_some() {
+                // A limit per subject had yet to remove it when the backup was taken.
+                return Ok(None);
+            }
+            return invalid(name, &format!("message {offset} is missing"));
+        };
+        let (message, delay) = decode(step.scope, offset, stored)?;
+        let key = if by_key { order_key(&message, step.counters.rules) } else { Bytes::new() };
+        Ok(Some((key, delay)))
     }
 
     /// Its open messages are due at once, unless they are delayed, and have all their deliveries.
@@ -197,6 +259,7 @@ impl StreamState {
         if sequence.max(floor.0) > NUMBER_MAX
             || (last_until > 0 && !has_index)
             || found.by_key
+            || found.backlog.count() > 0
             || !found.members().is_empty()
         {
             let text = format!("load refused: {} can't be a pull consumer", text(&name));
@@ -252,16 +315,9 @@ fn consumer_at(
     for &offset in open {
         let mut open = Open::without_key(State::Ready);
         if offset >= stream.first {
-            let found = next_message(step.scope, &*step.overlay, name, offset)?;
-            let Some((_, stored)) = found.filter(|(at, _)| *at == offset) else {
-                if stream.extended.is_some() {
-                    // A limit per subject had yet to remove it when the backup was taken.
-                    continue;
-                }
-                return invalid(name, &format!("message {offset} is missing"));
-            };
-            let (message, delay) = decode(step.scope, offset, stored)?;
-            open = Open::new(&message, position.by_key, delay.start(step.clock, rules));
+            let found = stream.unacknowledged(name, (offset, position.by_key), step)?;
+            let Some((key, delay)) = found else { continue };
+            open = Open { key, ..Open::without_key(delay.start(step.clock, rules)) };
         }
         consumer.insert(offset, open);
         consumer.changed_open.insert(offset);

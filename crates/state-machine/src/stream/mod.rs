@@ -26,6 +26,9 @@
 //! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
 //! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
 //!
+//! By the rules of format 5, an open message that waits for its due time or for its key is
+//! *deferred*: it is in the engine only (see `backlog.rs`).
+//!
 //! For JetStream's API, a *pull consumer* has no workers (see `pull.rs`), and a stream may have
 //! *extras*: further options, an index by subject, and removal of any message.
 //!
@@ -61,7 +64,10 @@
 //!   still needs, except by a limit or a command.
 //! - **STREAM-13** A delivery to a worker that reports fails only if its program has received it,
 //!   or has asked for it as a suspect (see `progress.rs`).
+//! - **STREAM-14** An open message is either in memory or deferred. The indexes of a backlog list
+//!   exactly its messages.
 
+mod backlog;
 mod clean;
 mod conditional;
 mod configure;
@@ -72,6 +78,7 @@ mod delay;
 mod gaps;
 mod ids;
 mod load;
+mod lookup;
 mod progress;
 mod publish;
 mod pull;
@@ -95,6 +102,7 @@ pub use atoll_api::stream_op::{
     DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
 };
 
+pub(crate) use backlog::is_backlog_key;
 pub use pull_read::NewSubjects;
 pub(crate) use stored_ids::is_id_key;
 pub(crate) use table::StreamTable;
@@ -113,15 +121,18 @@ pub const PULL_CONSUMERS_MAX: usize = 1000;
 pub const PULL_OPEN_MAX: usize = 50_000;
 // A restore takes the most open messages that a pull consumer can have.
 const _: () = assert!(3 * PULL_OPEN_MAX <= OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
+const _: () =
+    assert!(atoll_api::load_op::UNACKNOWLEDGED_MAX == OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
 /// Workers of one consumer.
 pub const WORKERS_MAX: usize = 1000;
-/// Open messages of one consumer.
+/// Open messages that one consumer has in progress.
 pub const OPEN_MAX: usize = 1024;
-/// Delayed messages of one consumer that are not due. They don't count against [`OPEN_MAX`]. At
-/// this limit the consumer opens no further messages until one is due.
+/// Delayed messages of one consumer that are not due, before format 5. They don't count against
+/// [`OPEN_MAX`]. At this limit the consumer opens no further messages until one is due.
 pub const DELAYED_MAX: usize = 50_000;
-/// Open messages of one consumer that wait for an earlier one of their key. They don't count
-/// against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one is settled.
+/// Open messages of one consumer that wait for an earlier one of their key, before format 5. They
+/// don't count against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one
+/// is settled.
 pub const BLOCKED_MAX: usize = 100_000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;

@@ -11,13 +11,14 @@ use bytes::Bytes;
 
 use super::record;
 use super::stored::{decode, offset_since, read_message};
+use super::subjects::Lookup;
 use super::table::not_joined;
 use crate::keys::{Scope, borrowed};
 use crate::limits::ITEM_BYTES;
 use crate::state_machine::{StateMachine, damaged};
 
 impl StateMachine {
-    /// Returns the state of a stream and its consumers.
+    /// Returns the state of a stream and its consumers, without the offsets of deferred messages.
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist.
@@ -43,6 +44,31 @@ impl StateMachine {
     /// As [`StateMachine::stream_info`].
     pub fn stream_status(&self, name: &Bytes) -> Result<StreamStatus, Failure> {
         Ok(StreamStatus::new(self.stream_info(name)?, self.streams.live(name)?.count()))
+    }
+
+    /// Adds the offsets of deferred messages to the consumers of `info`: at most `limit` in all.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist; `Damaged` when the engine fails.
+    pub fn list_deferred(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        info: &mut StreamInfo,
+        mut limit: usize,
+    ) -> Result<(), Failure> {
+        let stream = self.streams.live(name)?;
+        let view: &dyn ReadView = &*engine.view();
+        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        for consumer in &mut info.consumers {
+            let Some(found) = stream.consumers.get(&consumer.name) else { continue };
+            for offset in found.backlog.offsets(lookup, 0).take(limit) {
+                consumer.unacknowledged.push(offset.map_err(|e| damaged(&e))?);
+                limit -= 1;
+            }
+            consumer.unacknowledged.sort();
+        }
+        Ok(())
     }
 
     /// The names of all streams of the shard.

@@ -14,6 +14,7 @@ use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::backlog::Backlog;
 use super::consumer::{Consumer, Member, Open, State};
 use super::progress::Progress;
 use super::pull_state::PullState;
@@ -25,6 +26,7 @@ const VERSION: u8 = 1;
 const VERSION_EXTENDED: u8 = 2;
 const VERSION_WITH_EXTRAS: u8 = 3;
 const VERSION_PULL_CONSUMER: u8 = 2;
+const VERSION_CONSUMER_WITH_BACKLOG: u8 = 3;
 const VERSION_REPORTING_WORKER: u8 = 2;
 
 const READY: u8 = 0;
@@ -207,29 +209,36 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
 
 pub(super) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u8(if consumer.pull.is_some() { VERSION_PULL_CONSUMER } else { VERSION });
+    w.u8(match consumer.pull {
+        Some(_) => VERSION_PULL_CONSUMER,
+        None if consumer.backlog.count() > 0 => VERSION_CONSUMER_WITH_BACKLOG,
+        None => VERSION,
+    });
     w.u8(u8::from(consumer.by_key)).varint(consumer.tries).varint(consumer.hold_ms);
     w.varint(consumer.cursor).varint(consumer.lost).varint(consumer.failures);
     if let Some(pull) = &consumer.pull {
         w.varint(pull.version).varint(pull.sequence).varint(pull.last_until);
         pull.options.encode(w.varint(pull.active_at.0).varint(pull.lag_ms));
+    } else if consumer.backlog.count() > 0 {
+        consumer.backlog.encode(&mut w);
     }
     w.finish()
 }
 
 pub(super) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
-    let is_pull = match r.u8("consumer version")? {
-        VERSION => false,
-        VERSION_PULL_CONSUMER => true,
-        other => return Err(unknown("consumer version", other)),
-    };
+    let version = r.u8("consumer version")?;
+    if !(VERSION..=VERSION_CONSUMER_WITH_BACKLOG).contains(&version) {
+        return Err(unknown("consumer version", version));
+    }
     let by_key = r.bool("consumer flags")?;
     let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
     let mut consumer = Consumer::new(by_key, r.varint("cursor")?);
     (consumer.tries, consumer.hold_ms) = (tries, hold_ms);
     (consumer.lost, consumer.failures) = (r.varint("lost")?, r.varint("failures")?);
-    if is_pull {
+    if version == VERSION_CONSUMER_WITH_BACKLOG {
+        consumer.backlog = Backlog::decode(&mut r)?;
+    } else if version == VERSION_PULL_CONSUMER {
         consumer.pull = Some(Box::new(PullState {
             version: r.varint("version")?,
             sequence: r.varint("sequence")?,
@@ -326,7 +335,8 @@ pub(super) fn decode_open(
     let mut r = Reader::new(bytes);
     if consumer.pull.is_none() {
         let open = read_open(&mut r)?;
-        consumer.insert(at, Open { key: r.rest(), ..open });
+        // Copy the key, or it would keep a block of the engine in memory.
+        consumer.insert(at, Open { key: Bytes::copy_from_slice(&r.rest()), ..open });
         return Ok(());
     }
     while r.remaining() > 0 {

@@ -46,7 +46,7 @@ impl StreamState {
         }
         for consumer in self.consumers.values_mut() {
             let lost = consumer.lost;
-            consumer.settle(offset);
+            consumer.settle_open(name, offset, step)?;
             consumer.skip_to(self.first);
             consumer.lost = lost;
         }

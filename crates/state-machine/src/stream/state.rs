@@ -27,6 +27,8 @@ pub(crate) struct StreamState {
     /// The stream is being deleted incrementally and accepts no commands.
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
+    /// Whether deleted consumers have left deferred messages in the engine.
+    pub(super) has_dropped_backlogs: bool,
     pub(super) ids: MessageIds,
     pub(super) added: Format3Fields,
     pub(super) extended: Option<Box<Extended>>,

@@ -8,6 +8,7 @@ use atoll_base::codec::DecodeError;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
+use super::backlog;
 use super::delay::Delay;
 use super::record::{self, Place};
 use super::state::StreamState;
@@ -72,7 +73,9 @@ impl StreamTable {
                 let stamp = record::message_stamp(&message);
                 stream.oldest = Some(stamp.map_err(|e| scope.record("message", e))?);
             }
-            let first_id = Lookup { scope, reads, name: &name }.ids_from(0).next().transpose()?;
+            let lookup = Lookup { scope, reads, name: &name };
+            stream.has_dropped_backlogs = backlog::marks(lookup).next().transpose()?.is_some();
+            let first_id = lookup.ids_from(0).next().transpose()?;
             if let Some(((offset, _), id)) = &first_id {
                 // Reading all ids would delay the start. Later messages likely have similar ones.
                 let count = stream.next.saturating_sub(*offset);
@@ -174,6 +177,34 @@ impl StreamTable {
         }
         let what =
             format!("{} records of ids expected, {} others stored", wanted.len(), stored.len());
+        if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
+    }
+
+    /// Checks that the `stored` records of backlogs are those of the consumers, and those that the
+    /// cleanup has yet to delete (STREAM-14).
+    pub(crate) fn check_backlogs(
+        &self,
+        scope: &Scope,
+        reads: &impl Reads,
+        stored: &[(Bytes, Bytes)],
+    ) -> Result<(), MachineError> {
+        let mut wanted = Vec::new();
+        for (name, stream) in &self.streams {
+            let lookup = Lookup { scope, reads, name };
+            for consumer in stream.consumers.values() {
+                wanted.extend(consumer.backlog.expected(lookup)?);
+            }
+            for mark in backlog::marks(lookup).filter(|_| stream.has_dropped_backlogs) {
+                let (key, from) = mark?;
+                for record in backlog::dropped_records(lookup, &key, &from) {
+                    wanted.push(record?);
+                }
+                wanted.push((key, from));
+            }
+        }
+        wanted.sort_unstable();
+        let (expected, found) = (wanted.len(), stored.len());
+        let what = format!("{expected} records of backlogs expected, {found} others stored");
         if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
     }
 

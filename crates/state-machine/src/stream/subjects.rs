@@ -4,19 +4,19 @@
 //! has an entry for each message and a [`Summary`] for each subject.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
+pub(super) use super::lookup::Lookup;
+use super::lookup::Results;
 use super::record;
 use super::stored::read_message;
 use crate::error::MachineError;
-use crate::keys::Scope;
 use crate::lock::Step;
-use crate::overlay::Reads;
 
 // 0 and 1 are messages and dead letters, 2 is the index of expiring keys.
 const SUMMARY: u8 = 3;
@@ -141,21 +141,7 @@ pub(super) struct Found {
     pub(super) stored: Bytes,
 }
 
-type Results<'a, T> = Box<dyn Iterator<Item = Result<T, MachineError>> + 'a>;
-
-/// Reads the messages and the index of one stream.
-#[derive(Clone, Copy)]
-pub(super) struct Lookup<'a> {
-    pub(super) scope: &'a Scope,
-    pub(super) reads: &'a dyn Reads,
-    pub(super) name: &'a Bytes,
-}
-
 impl<'a> Lookup<'a> {
-    pub(super) fn of(name: &'a Bytes, step: &'a Step<'_, '_>) -> Self {
-        Self { scope: step.scope, reads: &*step.overlay, name }
-    }
-
     /// Reads a message that the stream has.
     pub(super) fn message(self, offset: u64) -> Result<Found, MachineError> {
         self.found(offset, read_message(self.scope, self.reads, self.name, offset)?)
@@ -219,15 +205,6 @@ impl<'a> Lookup<'a> {
             let summary = Summary::decode(value).map_err(|e| self.scope.record("subject", e))?;
             Ok((key.slice(head..), summary))
         }))
-    }
-
-    fn scan(self, [from, end]: [Vec<u8>; 2], direction: Direction) -> Results<'a, (Bytes, Bytes)> {
-        if from >= end {
-            return Box::new(std::iter::empty());
-        }
-        let span = (Bound::Included(&from[..]), Bound::Excluded(&end[..]));
-        let pairs = self.reads.scan(self.scope.messages(), span, direction);
-        Box::new(pairs.map(move |pair| pair.map_err(|e| self.scope.engine(e))))
     }
 }
 

@@ -10,8 +10,9 @@ use atoll_api::{
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
-use super::consumer::{Consumer, Failed, Given, Open, State, Taken};
+use super::consumer::{Consumer, Failed, Given, State, Taken, order_key};
 use super::dead_letters::redriven_for;
+use super::delay::Delay;
 use super::progress::Progress;
 use super::stored::{decode, next_message, read_message};
 use super::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
@@ -32,6 +33,10 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let Some(stream) = self.streams.get_mut(name) else { return };
         let Some(gone) = stream.consumers.remove(consumer) else { return };
+        if gone.backlog.count() > 0 {
+            gone.backlog.mark_dropped(name, step);
+            stream.has_dropped_backlogs = true;
+        }
         if stream.extended.is_none() {
             stream.added.sweep_from = Some(1);
         } else if stream.keep() == Keep::WhileWanted {
@@ -216,7 +221,7 @@ impl StreamTable {
     ) -> Result<(), Stop> {
         self.check_held(delivery)?;
         let consumer = self.consumer_mut(&delivery.stream, &delivery.consumer)?;
-        consumer.settle(delivery.offset);
+        consumer.settle_open(&delivery.stream, delivery.offset, step)?;
         if consumer.hold_ms > 0 {
             let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
             step.effects.push(Effect::Stream(over));
@@ -345,11 +350,12 @@ impl StreamTable {
             others.extend(stream.consumers.keys().filter(|other| *other != consumer).cloned());
         }
         let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
-        let (scope, overlay, rules) = (step.scope, &*step.overlay, step.counters.rules);
+        let (scope, rules) = (step.scope, step.counters.rules);
         let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.clock);
         let has_delays = stream.delayed_until > now;
         let (mut skipped, cursor) = (Vec::new(), found.cursor);
-        let take = |offset| {
+        let take = |offset: u64, step: &Step<'_, '_>| {
+            let overlay = &*step.overlay;
             let stored = if offset < added.gaps_end {
                 match next_message(scope, overlay, name, offset)? {
                     Some((at, stored)) if at == offset => stored,
@@ -358,7 +364,7 @@ impl StreamTable {
             } else if by_key || has_delays || offset < added.redriven_end {
                 read_message(scope, overlay, name, offset)?
             } else {
-                return Ok(Taken::Open(Open::without_key(State::Ready)));
+                return Ok(Taken::Message(Bytes::new(), Delay::default()));
             };
             let (message, delay) = decode(scope, offset, stored)?;
             let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
@@ -366,16 +372,17 @@ impl StreamTable {
                 skipped.push(offset);
                 return Ok(Taken::SkipTo(offset + 1));
             }
-            Ok::<_, MachineError>(Taken::Open(Open::new(&message, by_key, delay.start(now, rules))))
+            let key = if by_key { order_key(&message, rules) } else { Bytes::new() };
+            Ok::<_, MachineError>(Taken::Message(key, delay))
         };
-        let given =
-            found.deliver((end, rules), (&mut step.counters.fence, &mut self.passed), take)?;
+        let given = found.deliver((name, end), &mut self.passed, step, take)?;
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
         if rules >= FormatRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
             self.removable.insert(name.clone());
         }
+        let has_backlog = found.backlog.count() > 0;
         skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;
-        if has_delays {
+        if has_delays || has_backlog {
             self.note_age(name);
         }
         Ok(Some((given, hold_ms)))

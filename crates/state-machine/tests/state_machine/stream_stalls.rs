@@ -1,18 +1,20 @@
-//! Queues keep moving, by the rules of format 3: behind a waiting message, a busy key or a wrong
-//! clock.
+//! Queues keep moving: behind a waiting message, a busy key or a wrong clock.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod deferred;
 
 use crate::support::Replica;
 use atoll_base::{Code, Entry, EntryKind, LeaseId, Term, Timestamp};
 use atoll_state_machine::stream::OPEN_MAX;
 use atoll_state_machine::{
-    Command, DeliveryId, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply, Retention,
-    StreamOp, StreamOptions, StreamReply, StreamStatus, StreamUpdate, Token, Worker,
+    Command, DeliveryId, HistoryOp, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
+    Retention, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamUpdate, Token, Worker,
 };
 use bytes::Bytes;
 
 const JOBS: Bytes = Bytes::from_static(b"jobs");
 const WORKER: Worker = Worker { lease: LeaseId(1), number: 1 };
+const USE_FORMAT_5_RULES: Op = Op::History(HistoryOp::UseFormat5Rules);
 const DAY: u64 = 86_400_000;
 const START: u64 = 100 * DAY;
 
@@ -37,6 +39,12 @@ impl Shard {
     fn new(retention: Retention) -> Self {
         let mut shard = Self::of_format_2(retention);
         shard.entry(&[Op::UpgradeRules]);
+        shard
+    }
+
+    fn of_format_5(retention: Retention) -> Self {
+        let mut shard = Self::new(retention);
+        shard.entry(&[Op::UseFormat4Rules, USE_FORMAT_5_RULES]);
         shard
     }
 
@@ -197,7 +205,13 @@ fn key_stays_blocked_for_a_pause_after_its_last_try_timed_out() {
 
 #[test]
 fn clock_that_was_ahead_postpones_nothing() {
-    let mut shard = Shard::new(Retention::Limits);
+    [Shard::new, Shard::of_format_5]
+        .map(|new| new(Retention::Limits))
+        .into_iter()
+        .for_each(clock_was_ahead);
+}
+
+fn clock_was_ahead(mut shard: Shard) {
     shard.join("a", 9);
     shard.now = START + DAY;
     shard.publish("", 2000, 1).unwrap();
@@ -221,7 +235,13 @@ fn clock_that_was_ahead_postpones_nothing() {
 
 #[test]
 fn clock_that_was_behind_shortens_no_delay_and_no_age() {
-    let mut shard = Shard::new(Retention::Limits);
+    [Shard::new, Shard::of_format_5]
+        .map(|new| new(Retention::Limits))
+        .into_iter()
+        .for_each(clock_was_behind);
+}
+
+fn clock_was_behind(mut shard: Shard) {
     shard.update(|update| update.max_age_ms = Some(DAY)).unwrap();
     shard.join("a", 9);
     shard.publish("", 5000, 1).unwrap();

@@ -334,6 +334,10 @@ impl World {
         self.behind_ms = if choice > 4 && self.rng.chance(1, 8) { 300_000 } else { 0 };
         match choice {
             0..=4 => self.publish(),
+            20 if self.is_upgraded() && self.rng.chance(1, 3) => {
+                self.run(Op::UseFormat4Rules);
+                self.run(Op::History(atoll_state_machine::HistoryOp::UseFormat5Rules));
+            }
             20 if self.is_upgraded() => self.redrive(),
             20 if self.rng.chance(1, 4) => drop(self.run(Op::UpgradeRules)),
             5 | 6 => self.join(),
@@ -390,8 +394,10 @@ impl World {
         if !self.is_upgraded() || is_cleaning || status.info.consumers.is_empty() {
             return;
         }
+        let mut info = status.info.clone();
+        state_machine.list_deferred(&self.replica.engine, &WORK, &mut info, usize::MAX).unwrap();
         for offset in &kept {
-            let mut consumers = status.info.consumers.iter();
+            let mut consumers = info.consumers.iter();
             let is_needed =
                 consumers.any(|it| it.cursor <= *offset || it.unacknowledged.contains(offset));
             assert!(is_needed, "STREAM-8: {offset} is settled and kept");

@@ -151,7 +151,9 @@ impl<'a> KeyspaceWriter<'a> {
             writer.write(&LoadData::Messages { stream: stream.clone(), messages })?;
         }
         let (described, pull) = state.describe(stream)?;
-        let saved = SavedStream::new(state.stream_info(stream)?, described, pull);
+        let mut info = state.stream_info(stream)?;
+        state.list_deferred(&**engine, stream, &mut info, usize::MAX)?;
+        let saved = SavedStream::new(info, described, pull);
         Ok(Some((saved, DataFile::new(name, writer.finish()?))))
     }
 

@@ -183,6 +183,14 @@ fn views_of_format_4_have_not_changed() {
         (ViewOp::Open(KeyRange::ALL), "09010000"),
         (read(ViewQuery::Streams { after: STREAM }), "090205010173"),
         (read(ViewQuery::Consumers { stream: STREAM, after: "c".into() }), "0902050201730163"),
+        (
+            read(ViewQuery::ConsumersWithoutDeferred { stream: STREAM, after: "c".into() }),
+            "0902050401730163",
+        ),
+        (
+            read(ViewQuery::Deferred { stream: STREAM, consumer: "c".into(), from: 7 }),
+            "090205050173016307",
+        ),
         (read(ViewQuery::Messages { stream: STREAM, from: 7 }), "09020503017307"),
         (ViewOp::Renew, "0903"),
         (ViewOp::Close, "0904"),
@@ -212,6 +220,7 @@ fn views_of_format_4_have_not_changed() {
         (ViewResponse::Opened(opened), "0103050401"),
         (ViewResponse::Streams(vec![]), "0200"),
         (ViewResponse::Consumers(vec![(consumer, None)]), "03010163020101030405060708090a010b0c00"),
+        (ViewResponse::Offsets(vec![2, 3]), "06020203"),
         (ViewResponse::Messages(vec![]), "0400"),
         (ViewResponse::Done, "05"),
     ] {

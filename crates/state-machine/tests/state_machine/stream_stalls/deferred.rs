@@ -1,0 +1,192 @@
+//! By the rules of format 5, messages that wait for their due time or their key are on disk.
+
+use atoll_base::{Epoch, KeyspaceId, Revision};
+use atoll_state_machine::pull_load::PullLoad;
+use atoll_state_machine::stream::DELAYED_MAX;
+use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
+use atoll_state_machine::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
+use atoll_storage::Tree;
+
+use super::*;
+
+const MESSAGES: Tree = Tree::Messages(KeyspaceId::DEFAULT);
+/// The tag of the open messages that are in memory.
+const OPEN: u8 = 17;
+
+impl Shard {
+    fn consumer(&self) -> ConsumerInfo {
+        let (Replica { state_machine, engine, .. }, mut info) = (&self.steady, self.status().info);
+        state_machine.list_deferred(engine, &JOBS, &mut info, usize::MAX).unwrap();
+        info.consumers.remove(0)
+    }
+
+    fn leave(&mut self, consumer: &'static str) {
+        let consumer = consumer.into();
+        self.run(StreamOp::Leave { stream: JOBS, consumer, worker: WORKER }).unwrap();
+    }
+
+    /// Acknowledges until the worker gets no more. Returns what it got.
+    fn drain(&mut self, consumer: &'static str) -> Vec<u64> {
+        let mut all = Vec::new();
+        while !self.held(consumer).is_empty() {
+            all.extend(self.held(consumer));
+            self.settle_all(consumer, StreamOp::Ack);
+        }
+        all
+    }
+}
+
+#[test]
+fn any_number_of_reminders_blocks_nothing_and_takes_no_memory() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("a", 9);
+    let reminders = vec![NewMessage { delay_ms: DAY, ..NewMessage::default() }; 1000];
+    let batches = DELAYED_MAX / 1000 + 1;
+    for messages in std::iter::repeat_n(reminders, batches).chain([vec![NewMessage::default()]]) {
+        shard.steady.succeed(START, Op::Stream(StreamOp::Publish { stream: JOBS, messages }));
+    }
+    let count = 1000 * batches as u64;
+    assert_eq!(shard.held("a"), [count + 1]);
+    assert_eq!(shard.status().info.consumers[0].delayed, count);
+    assert_eq!(shard.steady.records_with_tag(OPEN), 1);
+}
+
+#[test]
+fn due_messages_wait_on_disk_for_room_and_come_in_order() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("a", 500);
+    shard.publish("", DAY, 1).unwrap();
+    (0..2).for_each(|_| shard.publish("", 1000, 600).unwrap());
+    shard.leave("a");
+    shard.publish("", 0, 1).unwrap();
+    shard.now += 1000;
+    shard.entry(&[]);
+    let info = shard.consumer();
+    assert_eq!((info.delayed, info.waiting, info.unacknowledged.len()), (1, 1201, 1201));
+    assert_eq!(shard.steady.records_with_tag(OPEN), OPEN_MAX);
+    shard.join("a", 500);
+    assert_eq!(shard.drain("a"), Vec::from_iter(2..=1202));
+    assert_eq!(shard.status().messages, 1);
+    assert_eq!(shard.held_at(START + DAY), [1]);
+    shard.drain("a");
+    assert_eq!(shard.steady.records_in(MESSAGES), 0);
+}
+
+#[test]
+fn keys_keep_their_order_from_memory_to_disk_and_are_cut_to_a_digest() {
+    let [long, other] = ["1", "2"].map(|end| &*("k".repeat(9999) + end).leak());
+    let mut shard = Shard::new(Retention::Work);
+    shard.join("by key", 9);
+    shard.publish(long, 0, 2).unwrap();
+    shard.entry(&[Op::UseFormat4Rules, USE_FORMAT_5_RULES]);
+    for (key, delay_ms) in [(long, 0), (long, 1000), (long, 0), (other, 0), ("b", 500), ("b", 0)] {
+        shard.publish(key, delay_ms, 1).unwrap();
+    }
+    let view = atoll_storage::Engine::view(&shard.steady.engine);
+    let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
+    let records = view.scan(Tree::Meta, all, atoll_storage::Direction::Forward);
+    assert!(records.map(|it| it.unwrap().1.len()).max() < Some(1000));
+    assert_eq!((shard.consumer().delayed, shard.consumer().waiting), (2, 4));
+    assert_eq!(shard.drain("by key"), [1, 6, 2, 3]);
+    shard.now += 1000;
+    shard.entry(&[]);
+    assert_eq!(shard.drain("by key"), [4, 7, 5, 8]);
+    assert_eq!(shard.steady.records_in(MESSAGES), 0);
+}
+
+#[test]
+fn limit_removes_deferred_messages_and_frees_their_keys() {
+    let mut shard = Shard::of_format_5(Retention::Limits);
+    shard.join("by key", 9);
+    shard.publish("a", DAY, 2).unwrap();
+    shard.publish("b", 0, 2).unwrap();
+    shard.publish("a", 0, 2).unwrap();
+    shard.update(|update| update.max_messages = Some(3)).unwrap();
+    assert_eq!((shard.consumer().lost, shard.drain("by key")), (3, vec![4, 5, 6]));
+}
+
+#[test]
+fn deleted_consumer_and_stream_leave_no_records() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("a", 9);
+    shard.publish("", DAY, 500).unwrap();
+    let before = shard.steady.records_in(MESSAGES);
+    shard.leave("a");
+    shard.run(StreamOp::DeleteConsumer { stream: JOBS, consumer: "a".into() }).unwrap();
+    assert_eq!(shard.steady.records_in(MESSAGES), 500);
+    shard.join("a", 9);
+    assert_eq!(shard.steady.records_in(MESSAGES), before);
+    shard.run(StreamOp::Delete { stream: JOBS }).unwrap();
+    assert_eq!(shard.steady.records_in(MESSAGES), 0);
+}
+
+#[test]
+fn deferred_messages_follow_a_snapshot_a_split_and_a_merge() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("by key", 9);
+    shard.publish("k", 1000, 3).unwrap();
+    shard.leave("by key");
+    let mut left = shard.steady.installed();
+    let right = left.split(START, &"j".into(), Epoch(2));
+    left.check();
+    right.check();
+    assert_eq!(right.state_machine.stream_info(&JOBS).unwrap().consumers[0].delayed, 3);
+    left.merge(START, right, Epoch(3));
+    (shard.restarted, shard.steady) = (left.installed(), left);
+    shard.now += 1000;
+    shard.join("by key", 9);
+    assert_eq!(shard.drain("by key"), [1, 2, 3]);
+}
+
+#[test]
+fn backup_lists_deferred_messages_and_a_restore_defers_them_again() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("by key", 9);
+    for (key, delay_ms) in [("a", 1000), ("b", 0), ("a", 0), ("b", 0), ("c", 0)] {
+        shard.publish(key, delay_ms, 1).unwrap();
+    }
+    shard.run(StreamOp::Ack(shard.deliveries("by key").remove(1))).unwrap();
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let view = state_machine.stream_view(engine, KeyRange::ALL).unwrap();
+    let offsets = |query| match view.read(&query).unwrap() {
+        ViewResponse::Consumers(mut all) => all.remove(0).0.unacknowledged,
+        ViewResponse::Offsets(all) => all,
+        other => panic!("{other:?}"),
+    };
+    let (consumer, after) = (Bytes::from("by key"), Bytes::new());
+    assert_eq!(offsets(ViewQuery::Consumers { stream: JOBS, after: after.clone() }), [1, 2, 3, 4]);
+    assert_eq!(offsets(ViewQuery::ConsumersWithoutDeferred { stream: JOBS, after }), [2]);
+    let query = ViewQuery::Deferred { stream: JOBS, consumer: consumer.clone(), from: 2 };
+    assert_eq!(offsets(query), [3, 4]);
+
+    let messages = state_machine.messages(engine, (&JOBS, None), 0, (9, 9999)).unwrap().messages;
+    let position =
+        ConsumerPosition { cursor: 1, unacknowledged: vec![], ..shard.consumer().into() };
+    let open = |offsets: &[u64], cursor| {
+        let (consumer, offsets) = (consumer.clone(), offsets.to_vec());
+        PullLoad::Unacknowledged { consumer, offsets, cursor }.to_data(&JOBS)
+    };
+    let options = shard.status().info.options;
+    let blocks = [
+        LoadData::Stream { stream: JOBS, options, first: 1 },
+        LoadData::Messages { stream: JOBS, messages },
+        LoadData::Stream { stream: JOBS, options, first: 6 },
+        LoadData::Consumers { stream: JOBS, consumers: vec![position] },
+        open(&[1, 2], 3),
+        open(&[3, 4], 6),
+    ];
+    let [steady, restarted] = [(); 2].map(|()| Replica::of_format_4(MachineLimits::default()));
+    let mut restored = Shard { steady, restarted, now: START };
+    for data in blocks.iter().chain(&blocks).cloned() {
+        let reply = restored.entry(&[Op::Load(LoadOp { revision: Revision(1000), data })]);
+        assert!(matches!(reply[..], [Reply::Compact { .. }]), "{reply:?}");
+    }
+    assert_eq!(restored.steady.records_with_tag(OPEN), 1);
+    let grant = LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5000, lock_delay_ms: 0 };
+    restored.entry(&[Op::Lease(grant)]);
+    restored.join("by key", 9);
+    assert_eq!(restored.drain("by key"), [2, 4]);
+    restored.now += 1000;
+    restored.entry(&[]);
+    assert_eq!(restored.drain("by key"), [1, 3]);
+}
