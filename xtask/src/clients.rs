@@ -14,7 +14,8 @@ const CONDA: &str = "kubernetes-server=1.34 kubernetes-client=1.34 postgresql=18
     traefik=3.7 nodejs=22 etcd=3.4";
 const PYPI: &str = "patroni[etcd3,psycopg2-binary]==4.1.5 etcd3gw==2.8.0 nats-py==2.17.0 \
     faststream[nats]==0.7.8 pytest==9.2.0";
-const NPM: &str = "@nats-io/transport-node@3.4.0 @nats-io/jetstream@3.4.0 @nats-io/kv@3.4.0";
+const NPM: &str = "@nats-io/transport-node@3.4.0 @nats-io/jetstream@3.4.0 @nats-io/kv@3.4.0 \
+    @nats-io/obj@3.4.0";
 const UNPACK_NATS: &str =
     "apt-get download -qq nats-server; dpkg-deb --extract nats-server_*.deb .";
 

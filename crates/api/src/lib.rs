@@ -33,6 +33,7 @@ pub mod load_op;
 mod lock_codec;
 pub mod lock_op;
 pub mod mark_op;
+pub mod message_ttl;
 mod past;
 mod pull_codec;
 pub mod pull_load;

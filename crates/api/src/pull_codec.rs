@@ -12,18 +12,29 @@ use crate::stream_op::{Appended, MESSAGES_PER_PUBLISH_MAX, NewMessage, StreamOpt
 /// The tag of [`Reply::Pull`](crate::Reply::Pull).
 pub(crate) const REPLY_PULL: u8 = 46;
 
+const ALLOWS_ROLLUP: u8 = 1;
+const ALLOWS_TTL: u8 = 2;
+const IS_SEALED: u8 = 4;
+
 impl Extras {
     #[doc(hidden)]
     pub fn encode(&self, w: &mut Writer) {
         w.u8(self.keep as u8).u8(self.discard_new.into()).varint(self.per_subject_max);
         w.u8(self.discard_new_per_subject.into()).varint(self.dedup_ms);
         w.varint(self.message_bytes_max).varint(self.consumers_max);
-        w.u8(self.allows_rollup.into()).bytes(&self.metadata);
+        let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
+        let flags = flag(self.allows_rollup, ALLOWS_ROLLUP)
+            | flag(self.allows_ttl, ALLOWS_TTL)
+            | flag(self.is_sealed, IS_SEALED);
+        w.u8(flags).bytes(&self.metadata);
+        if self.allows_ttl {
+            w.varint(self.marker_ttl_seconds);
+        }
     }
 
     #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
+        let mut extras = Self {
             keep: r.one_of("keep", &[Keep::Limits, Keep::UntilAcked, Keep::WhileWanted])?,
             discard_new: r.bool("discard new")?,
             per_subject_max: r.varint("messages per subject")?,
@@ -31,9 +42,17 @@ impl Extras {
             dedup_ms: r.varint("deduplication window")?,
             message_bytes_max: r.varint("max message bytes")?,
             consumers_max: r.varint("max consumers")?,
-            allows_rollup: r.bool("allows rollup")?,
-            metadata: owned(r, "metadata")?,
-        })
+            ..Self::default()
+        };
+        let flags = r.flags("flags of a stream", ALLOWS_ROLLUP | ALLOWS_TTL | IS_SEALED)?;
+        extras.allows_rollup = flags & ALLOWS_ROLLUP != 0;
+        extras.allows_ttl = flags & ALLOWS_TTL != 0;
+        extras.is_sealed = flags & IS_SEALED != 0;
+        extras.metadata = owned(r, "metadata")?;
+        if extras.allows_ttl {
+            extras.marker_ttl_seconds = r.varint("TTL of markers")?;
+        }
+        Ok(extras)
     }
 }
 
@@ -155,6 +174,7 @@ impl PullOp {
             Self::Report { consumer, reported } => {
                 w.u8(7).bytes(consumer).list(reported, |offset, w| _ = w.varint(*offset));
             }
+            Self::AllowTtl => _ = w.u8(8),
         }
     }
 
@@ -195,6 +215,7 @@ impl PullOp {
                 consumer: r.bytes("consumer name")?,
                 reported: r.list("offsets", |r| r.varint("offset"))?,
             },
+            8 => Self::AllowTtl,
             other => return Err(unknown("pull command", other)),
         })
     }
@@ -211,6 +232,7 @@ fn encode_result(result: &Result<Appended, Rejected>, w: &mut Writer) {
         Err(Rejected::TooLarge) => w.u8(7),
         Err(Rejected::Rollup) => w.u8(8),
         Err(Rejected::Unsupported) => w.u8(9),
+        Err(Rejected::Sealed) => w.u8(10),
     };
 }
 
@@ -225,6 +247,7 @@ fn decode_result(r: &mut Reader) -> Result<Result<Appended, Rejected>, DecodeErr
         7 => Err(Rejected::TooLarge),
         8 => Err(Rejected::Rollup),
         9 => Err(Rejected::Unsupported),
+        10 => Err(Rejected::Sealed),
         other => return Err(unknown("result of a message", other)),
     })
 }

@@ -76,7 +76,8 @@ impl PullLoad {
         let LoadData::Messages { messages, .. } = data else { return None };
         match Self::of(messages)?.ok()? {
             Self::Unacknowledged { .. } => Some("restores of so many unacknowledged messages"),
-            Self::Extras(_) | Self::Consumer(_) | Self::End => None,
+            Self::Extras(extras) => extras.feature_of_format_5(),
+            Self::Consumer(_) | Self::End => None,
         }
     }
 

@@ -11,6 +11,8 @@ use crate::stream_op::{Appended, NewMessage, StreamOptions};
 
 /// What needs format 3, as a plural for error messages.
 pub const JETSTREAM_FEATURE: &str = "streams and consumers of JetStream";
+/// What needs format 5.
+pub const TTL_FEATURE: &str = "TTLs of messages";
 /// Bytes of [`Extras::metadata`] and of [`PullOptions::metadata`].
 pub const METADATA_BYTES_MAX: usize = 4096;
 /// Filters of a consumer or a scan.
@@ -61,8 +63,24 @@ pub struct Extras {
     pub consumers_max: u64,
     /// Whether messages may have a [`Rollup`].
     pub allows_rollup: bool,
+    /// Whether messages expire by their [`MessageTtl`](crate::message_ttl::MessageTtl). Once it is
+    /// set, a `Configure` leaves it so. Since format 5.
+    pub allows_ttl: bool,
+    /// When the last message of a subject expires, a *marker* with this time to live takes its
+    /// place; 0: none does. It needs `allows_ttl`.
+    pub marker_ttl_seconds: u64,
+    /// The stream refuses new messages. Since format 5.
+    pub is_sealed: bool,
     /// Stored for the caller.
     pub metadata: Bytes,
+}
+
+impl Extras {
+    /// The option that needs format 5, if one does, as a plural for error messages.
+    #[must_use]
+    pub fn feature_of_format_5(&self) -> Option<&'static str> {
+        self.allows_ttl.then_some(TTL_FEATURE).or(self.is_sealed.then_some("sealed streams"))
+    }
 }
 
 /// The earlier messages that a new one removes.
@@ -111,6 +129,8 @@ pub enum Rejected {
     Rollup,
     /// A rollup of over 10,000 messages or 64 MiB, or `last_of_subject` without [`Extras`].
     Unsupported,
+    /// The stream is sealed.
+    Sealed,
 }
 
 /// Where a new consumer begins.
@@ -243,6 +263,8 @@ pub enum PullOp {
         /// The offsets of an earlier reply. Those that are not used up are ignored.
         reported: Vec<u64>,
     },
+    /// Sets [`Extras::allows_ttl`]. Since format 5.
+    AllowTtl,
 }
 
 /// One delivery of a message.

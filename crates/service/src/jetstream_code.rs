@@ -1,5 +1,8 @@
 //! The error codes of JetStream, for its API and for the acknowledgements of published messages.
 
+/// The description of [`JsCode::StreamSealed`].
+pub(crate) const SEALED: &str = "invalid operation on sealed stream";
+
 macro_rules! codes {
     ($($name:ident = $code:literal, $err_code:literal;)*) => {
         /// A kind of error. JetStream's clients match its numbers.
@@ -33,6 +36,7 @@ codes! {
     StreamNotFound = 404, 10059;
     SubjectsOverlap = 400, 10065;
     StreamReplicas = 500, 10074;
+    StreamSealed = 400, 10109;
     PurgeFailed = 500, 10110;
     StreamNameHasPath = 400, 10128;
 
@@ -46,6 +50,8 @@ codes! {
     WrongLastSequence = 400, 10071;
     StoreFailed = 503, 10077;
     RollupFailed = 500, 10111;
+    InvalidTtl = 400, 10165;
+    TtlDisabled = 400, 10166;
 
     // Consumers
     ConsumerCreateFailed = 500, 10012;

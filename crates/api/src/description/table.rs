@@ -17,7 +17,7 @@ use crate::lease_op::LeaseOp;
 use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
 use crate::lock_op::{AcquireOp, LockOp};
 use crate::pull_load::PullLoad;
-use crate::pull_op::{JETSTREAM_FEATURE, PullOp};
+use crate::pull_op::{JETSTREAM_FEATURE, PullOp, TTL_FEATURE};
 use crate::resource::Resource;
 use crate::stream_op::{StreamOp, StreamStep, WorkerReport, WorkerState};
 
@@ -361,11 +361,18 @@ impl<'a> Description<'a> {
     }
 
     fn pull(stream: &'a Bytes, op: &'a PullOp) -> Self {
+        let extension = if let PullOp::Configure { extras, .. } = op
+            && let Some(name) = extras.feature_of_format_5()
+        {
+            since(ClusterFormat::V5, name)
+        } else {
+            since(ClusterFormat::V3, JETSTREAM_FEATURE)
+        };
         let base = |right, space| Self {
             right,
             space,
             feature: since(ClusterFormat::V2, "streams"),
-            extension: since(ClusterFormat::V3, JETSTREAM_FEATURE),
+            extension,
             ..Self::new("streams", Target::Stream(stream))
         };
         match op {
@@ -384,6 +391,10 @@ impl<'a> Description<'a> {
             | PullOp::Remove { .. }
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
+            PullOp::AllowTtl => Self {
+                extension: since(ClusterFormat::V5, TTL_FEATURE),
+                ..base(Right::ReadWrite, Space::Frees)
+            },
             PullOp::Report { .. } => Self {
                 extension: since(ClusterFormat::V4, "reports of used-up deliveries"),
                 ..base(Right::ReadWrite, Space::Frees)

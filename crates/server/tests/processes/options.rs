@@ -13,7 +13,8 @@ async fn jetstream_headers_are_checked_or_refused() {
         ("Expected-Last-Subject-Sequence:9", "10003"),
         ("Expected-Last-Msg-Id:x", "10070"),
         ("Rollup:all", "10111"),
-        ("TTL:5s", "10003"),
+        ("TTL:5s", "10166"),
+        ("Incr:5", "10003"),
         ("Expected-Stream:orders", r#""seq":1"#),
     ] {
         expect(&cluster, &format!("request new x -H Nats-{header}"), 0, response).await;

@@ -51,7 +51,7 @@ impl StreamState {
             Retention::Work => self.floor().is_some_and(|floor| first < floor),
             Retention::Limits if self.restore() != Restore::Done => false,
             Retention::Limits => {
-                let end = self.options.max_age_ms.map(|age| stamp.0.saturating_add(age));
+                let end = self.max_age_at_head_ms().map(|age| stamp.0.saturating_add(age));
                 bytes > self.options.max_bytes
                     || self.options.max_messages.is_some_and(|max| count > max)
                     || end.is_some_and(|end| end <= now.0)
@@ -59,14 +59,17 @@ impl StreamState {
         }
     }
 
-    /// When the first message, the first id or a consumer expires, or a delayed message is due.
+    /// When a message, the first id or a consumer expires, or a delayed message is due.
     fn next_age(&self) -> Option<Timestamp> {
-        let message = self.options.max_age_ms.zip(self.oldest);
+        let message = self.max_age_at_head_ms().zip(self.oldest);
         let message = message.filter(|_| self.restore() == Restore::Done);
         let message = message.map(|(age, oldest)| Timestamp(oldest.0.saturating_add(age)));
         let consumers = self.consumers.values().take_while(|_| self.delayed_until.0 > 0);
         let due = consumers.filter_map(Consumer::next_due).min();
-        [message, self.ids.next_old(), due, self.idle_check].into_iter().flatten().min()
+        [message, self.next_expiry(), self.ids.next_old(), due, self.idle_check]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -151,6 +154,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         self.expire_consumers(name, budget, step);
+        self.expire_messages(name, budget, step)?;
         self.advance_consumers(name, budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.clock };
@@ -267,6 +271,7 @@ pub(super) fn remove_messages(
     let scope = step.scope;
     let span = Scope::messages_from(name, first);
     let (mut removed, mut indexed) = (Vec::new(), Vec::new());
+    let mut removed_entries = Vec::new();
     let mut is_empty = true;
     for pair in step.overlay.scan(scope.messages(), borrowed(&span), Direction::Forward) {
         let (key, value) = pair.map_err(|e| scope.engine(e))?;
@@ -283,6 +288,8 @@ pub(super) fn remove_messages(
         if stream.extended.is_some() {
             let subject =
                 record::message_subject(&value).map_err(|e| scope.record("message", e))?;
+            let expiry = stream.expiry_entry(name, (first, &value), step)?;
+            removed_entries.extend(expiry.map(|(_, key)| Bytes::from(key)));
             indexed.push((subject.to_vec(), first));
         }
     }
@@ -291,7 +298,7 @@ pub(super) fn remove_messages(
     stream.added.gaps = stream.added.gaps.saturating_sub(gaps);
     (stream.first, stream.bytes) = (first, bytes);
     stream.oldest = (!is_empty).then_some(oldest);
-    for key in removed {
+    for key in removed.into_iter().chain(removed_entries) {
         step.overlay.delete(scope.messages(), key);
     }
     indexed.iter().try_for_each(|(subject, offset)| stream.unindex(name, (subject, *offset), step))

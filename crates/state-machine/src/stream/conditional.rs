@@ -77,6 +77,9 @@ impl StreamState {
         (bytes, rollups_left): (u64, Amount),
         step: &Step<'_, '_>,
     ) -> Result<Option<Rejected>, MachineError> {
+        if self.extras().is_some_and(|extras| extras.is_sealed) {
+            return Ok(Some(Rejected::Sealed));
+        }
         if self.is_too_long(&one.message.subject) {
             return Ok(Some(Rejected::TooLarge));
         }

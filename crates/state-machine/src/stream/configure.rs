@@ -50,16 +50,27 @@ impl StreamTable {
         Ok(())
     }
 
+    /// Applies [`PullOp::AllowTtl`](atoll_api::pull_op::PullOp::AllowTtl).
+    pub(super) fn allow_ttl(&mut self, name: &Bytes) -> Result<(), Stop> {
+        let stream = self.live(name)?;
+        let extras = Extras { allows_ttl: true, ..stream.check_extended(name)?.clone() };
+        self.reconfigure(name, (stream.options, extras))
+    }
+
     pub(super) fn reconfigure(
         &mut self,
         name: &Bytes,
-        (options, extras): (StreamOptions, Extras),
+        (options, mut extras): (StreamOptions, Extras),
     ) -> Result<(), Stop> {
         check_extras(options, &extras)?;
         let stream = self.live_mut(name)?;
         let before = stream.check_extended(name)?;
+        extras.allows_ttl |= before.allows_ttl;
         if (stream.options, before) == (options, &extras) {
             return Ok(());
+        }
+        if before.is_sealed && !extras.is_sealed {
+            return refuse(Code::InvalidArgument, format!("stream {} is sealed", text(name)));
         }
         if before.keep != extras.keep {
             let text = format!("the retention of stream {} can't be changed", text(name));

@@ -30,7 +30,8 @@
 //! *deferred*: it is in the engine only (see `backlog.rs`).
 //!
 //! For JetStream's API, a *pull consumer* has no workers (see `pull.rs`), and a stream may have
-//! *extras*: further options, an index by subject, and removal of any message.
+//! *extras*: further options, an index by subject, removal of any message, and a time to live per
+//! message (see `expire.rs`).
 //!
 //! A shard follows the rules of cluster format 2 until it applies
 //! [`Op::UpgradeRules`](crate::Op::UpgradeRules), which its leader proposes ahead of the first
@@ -75,6 +76,7 @@ mod consumer;
 mod dead_letters;
 mod deduplication;
 mod delay;
+mod expire;
 mod gaps;
 mod ids;
 mod load;
@@ -94,6 +96,7 @@ mod stored;
 mod stored_ids;
 mod subjects;
 mod table;
+mod ttl;
 mod txn;
 mod view;
 mod work;

@@ -198,12 +198,15 @@ pub(super) fn check_messages<'m>(
 }
 
 /// Refuses messages that don't fit into a stream that keeps its old ones, or that alone exceed the
-/// size limit.
+/// size limit. A sealed stream has no space.
 pub(super) fn check_space(
     name: &Bytes,
     stream: &StreamState,
     (more, bytes): (u64, u64),
 ) -> Result<(), Stop> {
+    if more > 0 && stream.extras().is_some_and(|extras| extras.is_sealed) {
+        return refuse(Code::PreconditionFailed, format!("stream {} is sealed", text(name)));
+    }
     let limit = stream.options.max_bytes;
     if bytes > limit {
         let text = format!("{bytes} bytes do not fit into {}, its limit is {limit}", text(name));

@@ -61,6 +61,7 @@ impl StreamTable {
                 }
                 return Ok(PullReply::Done);
             }
+            PullOp::AllowTtl => return self.allow_ttl(name).map(|()| PullReply::Done),
             PullOp::Publish(all) => {
                 return self.publish_each(name, &all, step).map(PullReply::Published);
             }

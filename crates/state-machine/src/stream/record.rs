@@ -162,8 +162,13 @@ pub(super) fn encode_stream(stream: &StreamState) -> Vec<u8> {
         w.optional(newest.map(|stamp| stamp.0), Writer::varint).varint(gaps).varint(gaps_end);
         w.optional(sweep_from, Writer::varint).varint(redriven_end);
     }
-    if let Some(Extended { extras, subjects, edits, restore, .. }) = stream.extended.as_deref() {
+    if let Some(Extended { extras, subjects, edits, restore, aged_until, .. }) =
+        stream.extended.as_deref()
+    {
         extras.encode(w.varint(*subjects).varint(*edits).u8(*restore as u8));
+        if extras.allows_ttl {
+            w.varint(*aged_until);
+        }
     }
     w.finish()
 }
@@ -193,9 +198,16 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     if version == VERSION_WITH_EXTRAS {
         let (subjects, edits) = (r.varint("subjects")?, r.varint("edits")?);
         let restore = r.one_of("restore", &[Restore::Done, Restore::Loading, Restore::Sweeping])?;
-        stream.extended =
-            Some(Box::new(Extended { subjects, edits, restore, ..Extended::default() }));
-        stream.set_extras(Extras::decode(&mut r)?);
+        let extras = Extras::decode(&mut r)?;
+        let aged_until = if extras.allows_ttl { r.varint("end of the old messages")? } else { 0 };
+        stream.extended = Some(Box::new(Extended {
+            subjects,
+            edits,
+            restore,
+            aged_until,
+            ..Extended::default()
+        }));
+        stream.set_extras(extras);
     }
     r.finish("stream")?;
     if stream.first == 0 || stream.first > stream.next {

@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use atoll_api::pull_op::{Keep, PullReply};
+use atoll_base::Timestamp;
 use bytes::Bytes;
 
 use super::pull_state::is_selected;
@@ -13,6 +14,7 @@ use super::state::{Restore, StreamState};
 use super::stored::next_message;
 use super::subjects::{self, Found, Lookup};
 use super::table::StreamTable;
+use super::ttl;
 use crate::error::MachineError;
 use crate::kv::Stop;
 use crate::lock::Step;
@@ -30,6 +32,9 @@ impl StreamState {
     ) -> Result<(), MachineError> {
         step.overlay.delete(step.scope.messages(), record::message_key(name, offset));
         self.unindex(name, (&subject, offset), step)?;
+        if let Some((_, key)) = self.expiry_entry(name, (offset, &stored), step)? {
+            step.overlay.delete(step.scope.messages(), key);
+        }
         self.bytes = self.bytes.saturating_sub(stored.len() as u64);
         if offset == self.first {
             let head = match self.count() {
@@ -51,6 +56,19 @@ impl StreamState {
             consumer.lost = lost;
         }
         Ok(())
+    }
+
+    /// When a stored message expires by its own time to live, and its key in the index by expiry.
+    pub(super) fn expiry_entry(
+        &self,
+        name: &Bytes,
+        (offset, stored): (u64, &Bytes),
+        step: &Step<'_, '_>,
+    ) -> Result<Option<(Timestamp, Vec<u8>)>, MachineError> {
+        if !self.allows_ttl() {
+            return Ok(None);
+        }
+        ttl::entry_of(name, offset, stored).map_err(|e| step.scope.record("message", e))
     }
 
     /// Takes a removed message out of the index.
@@ -77,7 +95,16 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let is_unwanted = self.keep() == Keep::WhileWanted && self.is_unwanted(&message);
+        let expiry = self.expiry_entry(name, (message.offset, &message.stored), step)?;
+        let stamp = self.added.newest.unwrap_or_default();
         let Some(extended) = &mut self.extended else { return Ok(()) };
+        extended.next_to_age.get_or_insert((stamp, message.offset));
+        if let Some((at, key)) = expiry {
+            step.overlay.put(step.scope.messages(), key, Bytes::new());
+            let entry = (at, message.offset);
+            extended.next_to_expire =
+                Some(extended.next_to_expire.map_or(entry, |it| it.min(entry)));
+        }
         let summary = subjects::add(name, (&message.subject, message.offset), step)?;
         extended.subjects += u64::from(summary.count == 1);
         let follows_consumers = extended.extras.keep != Keep::Limits;

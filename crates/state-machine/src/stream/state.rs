@@ -47,6 +47,13 @@ pub(super) struct Extended {
     /// Counts the changes after which a restore can't repeat the earlier removals.
     pub(super) edits: u64,
     pub(super) restore: Restore,
+    /// With `allows_ttl`: the messages below this offset have outlived the maximum age.
+    pub(super) aged_until: u64,
+    /// Lower bounds on the stamp and offset of the next message to reach the maximum age, and on
+    /// the first entry of the index by expiry. `None` if there is none. They are not stored, and
+    /// only spare scans.
+    pub(super) next_to_age: Option<(Timestamp, u64)>,
+    pub(super) next_to_expire: Option<(Timestamp, u64)>,
 }
 
 /// How far a restore is. Limits apply only when it is done, because a backup may hold messages
@@ -92,7 +99,19 @@ impl StreamState {
 
     pub(super) fn set_extras(&mut self, extras: Extras) {
         self.ids.window_ms = (extras.dedup_ms > 0).then_some(extras.dedup_ms);
-        self.extended.get_or_insert_default().extras = extras;
+        let extended = self.extended.get_or_insert_default();
+        extended.extras = extras;
+        extended.next_to_age = Some((Timestamp(0), 0));
+        extended.next_to_expire = Some((Timestamp(0), 0));
+    }
+
+    pub(super) fn allows_ttl(&self) -> bool {
+        self.extras().is_some_and(|extras| extras.allows_ttl)
+    }
+
+    /// The maximum age, unless `expire.rs` applies it.
+    pub(super) fn max_age_at_head_ms(&self) -> Option<u64> {
+        self.options.max_age_ms.filter(|_| !self.allows_ttl())
     }
 
     pub(super) fn keep(&self) -> Keep {

@@ -1,6 +1,6 @@
 //! Streams in the engine: how they are loaded, written and checked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::Message;
 use atoll_base::Timestamp;
@@ -16,6 +16,7 @@ use super::stored_ids;
 use super::subjects;
 use super::subjects::Lookup;
 use super::table::{StreamTable, text};
+use super::ttl;
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
@@ -213,6 +214,9 @@ impl StreamTable {
     pub(crate) fn check_messages(&self, stored: &[(Bytes, Bytes)]) -> Result<(), String> {
         let (index, stored): (Vec<_>, Vec<_>) =
             stored.iter().cloned().partition(|(key, _)| subjects::is_index_key(key));
+        let (expiring, stored): (Vec<_>, Vec<_>) =
+            stored.into_iter().partition(|(key, _)| ttl::is_entry_key(key));
+        let mut expiring: BTreeSet<_> = expiring.into_iter().map(|(key, _)| key).collect();
         let (mut count, mut wanted) = (0, Vec::new());
         for (name, stream) in &self.streams {
             let from = record::message_key(name, stream.first);
@@ -233,6 +237,13 @@ impl StreamTable {
                 ));
             }
             count += length;
+            // Messages from before the stream allowed a time to live have no entry.
+            for (key, value) in own.iter().filter(|_| stream.allows_ttl()) {
+                let entry = ttl::entry_of(name, record::offset_of(key).unwrap_or_default(), value);
+                if let Some((_, key)) = entry.map_err(|e| e.to_string())? {
+                    expiring.remove(&key[..]);
+                }
+            }
             if let Some(extended) = &stream.extended {
                 let (entries, found) = subjects::expected(name, own).map_err(|e| e.to_string())?;
                 if found != extended.subjects {
@@ -241,6 +252,12 @@ impl StreamTable {
                 }
                 wanted.extend(entries);
             }
+        }
+        if !expiring.is_empty() {
+            return Err(format!(
+                "{} entries of the index by expiry have no message",
+                expiring.len()
+            ));
         }
         wanted.sort_unstable();
         if index != wanted {

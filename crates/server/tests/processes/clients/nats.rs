@@ -101,5 +101,5 @@ fn the_jetstream_tests_of_nats_py_pass() {
     let mut pytest = module("pytest -q -W ignore --tb=short tests/test_js.py");
     let said = must(pytest.current_dir(source).env("NODE_BINARY", env!("CARGO_BIN_EXE_atoll")));
     eprintln!("{}", said.lines().last().unwrap_or_default());
-    assert!(said.contains("62 passed"), "{said}");
+    assert!(said.contains("69 passed"), "{said}");
 }

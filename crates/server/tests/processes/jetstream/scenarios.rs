@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::client::{Nats, Received, bodies};
+use super::client::{Nats, Received, assert_error, bodies};
 use super::{LONG, Nodes, Peer};
 use crate::etcd::program;
 use crate::harness::eventually;
@@ -196,15 +196,65 @@ async fn consumer_starts_beyond_the_end_of_its_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_is_deleted_exactly_if_the_response_says_so() {
+async fn message_is_deleted_with_or_without_erasing() {
     on_both((2, 9), async |address| {
         let mut nats = filled(address, json!({}), 2).await;
         nats.must("STREAM.MSG.DELETE.S", json!({ "seq": 1, "no_erase": true })).await;
-        // nats-server erases it, and Atoll refuses.
-        let is_erased =
-            nats.call("STREAM.MSG.DELETE.S", json!({ "seq": 2 })).await["success"] == true;
-        let state = nats.must("STREAM.INFO.S", Value::Null).await["state"].take();
-        assert_eq!(state["messages"], u64::from(!is_erased));
+        nats.must("STREAM.MSG.DELETE.S", json!({ "seq": 2 })).await;
+        assert_eq!(nats.must("STREAM.INFO.S", Value::Null).await["state"]["messages"], 0);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_with_a_ttl_expires_and_leaves_a_marker() {
+    on_both((2, 11), async |address| {
+        let mut nats = filled(address, json!({}), 1).await;
+        assert_error(&nats.store("S.a", "Nats-TTL: 1", "x").await, 10166, "disabled");
+        let mut config = json!({ "name": "S", "subjects": ["S.>"], "allow_msg_ttl": true });
+        nats.must("STREAM.UPDATE.S", config.clone()).await;
+        assert_error(&nats.store("S.a", "Nats-TTL: 5ms", "x").await, 10165, "invalid");
+        assert_eq!(nats.store("S.a", "Nats-TTL: 1s", "x").await["seq"], 2);
+        eventually("the message expires", LONG, async || {
+            let state = nats.must("STREAM.INFO.S", Value::Null).await["state"].take();
+            if state["messages"] == 1 { Ok(()) } else { Err(state.to_string()) }
+        })
+        .await;
+        config["allow_msg_ttl"] = false.into();
+        assert_error(&nats.call("STREAM.UPDATE.S", config).await, 10052, "can not be disabled");
+
+        let config =
+            json!({ "max_msgs_per_subject": 1, "subject_delete_marker_ttl": 600_000 * MS });
+        nats.add_stream("M", config).await;
+        nats.store("M.a", "Nats-TTL: 1", "x").await;
+        nats.add_consumer("M.c", json!({})).await;
+        nats.ask("M.c", &json!({ "batch": 2 })).await;
+        let mut marker = nats.next("pull").await;
+        if marker.body == "x" {
+            marker = nats.next("pull").await;
+        }
+        let headers = "|Nats-Marker-Reason: MaxAge|Nats-TTL: 10m0s|Nats-Rollup: sub";
+        assert_eq!((&*marker.subject, &*marker.headers), ("M.a", headers));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sealed_object_store_keeps_its_messages() {
+    on_both((2, 9), async |address| {
+        let mut nats = Nats::connect(address, "").await;
+        let mut config = json!({
+            "name": "OBJ_b", "subjects": ["$O.b.C.>", "$O.b.M.>"], "allow_rollup_hdrs": true,
+        });
+        nats.must("STREAM.CREATE.OBJ_b", config.clone()).await;
+        nats.store("$O.b.C.1", "", "chunk").await;
+        config["sealed"] = true.into();
+        let sealed = nats.must("STREAM.UPDATE.OBJ_b", config.clone()).await["config"].take();
+        assert!(sealed["sealed"] == true && sealed["deny_purge"] == true, "{sealed}");
+        assert_error(&nats.store("$O.b.C.2", "", "chunk").await, 10109, "sealed");
+        assert_error(&nats.call("STREAM.PURGE.OBJ_b", Value::Null).await, 10109, "sealed");
+        config["sealed"] = false.into();
+        assert_error(&nats.call("STREAM.UPDATE.OBJ_b", config).await, 10052, "unseal");
     })
     .await;
 }

@@ -26,8 +26,6 @@ async fn unsupported_options_are_refused_by_name() {
     assert_error(&nats.try_add_stream("S", json!({ "num_replicas": 3 })).await, 10074, "replicas");
     let long = json!({ "description": "x".repeat(5000) });
     assert_error(&nats.try_add_stream("S", long).await, 10052, "4096");
-    let objects = json!({ "name": "OBJ_b", "subjects": ["$O.b.C.>"] });
-    assert_error(&nats.call("STREAM.CREATE.OBJ_b", objects).await, 10052, "object store");
     assert_eq!(nats.must("STREAM.NAMES", Value::Null).await["total"], 0);
 
     let unused = json!({ "mirror": null, "sources": [], "compression": "none", "sealed": false });
@@ -42,14 +40,12 @@ async fn unsupported_options_are_refused_by_name() {
     ] {
         assert_error(&nats.try_add_consumer("S.c", json!({ field: value })).await, 10003, field);
     }
-    nats.store("S.a", "", "x").await;
-    assert_error(&nats.call("STREAM.MSG.DELETE.S", json!({ "seq": 1 })).await, 10057, "no_erase");
     nats.add_stream("I", json!({ "retention": "interest" })).await;
     let late = json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 });
     assert_error(&nats.try_add_consumer("I.c", late).await, 10003, "at most 1");
     assert_error(&nats.call("STREAM.SNAPSHOT.S", Value::Null).await, 10003, "SNAPSHOT");
     assert_error(&nats.store("$JS.API.STREAM.CREATE.S", "", "{").await, 10025, "JSON");
-    assert_error(&nats.store("S.a", "Nats-TTL: 5", "x").await, 10003, "Nats-TTL");
+    assert_error(&nats.store("S.a", "Nats-Incr: 5", "x").await, 10003, "Nats-Incr");
     let large = nats.request("$JS.API.INFO", "", &" ".repeat(70_000)).await;
     assert!(large.status() == Some("503") && nats.errors[0].contains("limit 65536"), "{large:?}");
     nodes.cluster.check_sound();

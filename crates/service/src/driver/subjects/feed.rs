@@ -13,6 +13,7 @@ use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::quota::is_delete_marker;
 use atoll_cluster::subjects::{Headers, Message, Pattern};
+use atoll_state_machine::message_ttl::is_ttl_header;
 use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use bytes::Bytes;
@@ -20,9 +21,10 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use super::message_ttls::TtlPolicy;
 use super::{SubjectConnection, Subjects};
 use crate::diagnostics::{Record, SharedWork};
-use crate::jetstream_code::JsCode;
+use crate::jetstream_code::{JsCode, SEALED};
 use crate::mutex::lock;
 use crate::spawn::{Scope, spawn_in};
 
@@ -37,10 +39,9 @@ const ID_HEADER: &str = "Nats-Msg-Id";
 /// The header with the stream that must store the message.
 const STREAM_HEADER: &str = "Nats-Expected-Stream";
 /// How the other headers begin with which JetStream's clients ask for what streams here can't do.
-const UNSUPPORTED_HEADERS: [&str; 7] = [
+const UNSUPPORTED_HEADERS: [&str; 6] = [
     "Nats-Expected-",
     "Nats-Rollup",
-    "Nats-TTL",
     "Nats-Incr",
     "Nats-Batch-",
     "Nats-Schedule",
@@ -220,6 +221,9 @@ impl Feed {
             }
             let (work, results) = SharedWork::run(async {
                 match subjects.feeds.has_conditions.load(Relaxed) {
+                    true if messages.iter().any(has_ttl) => {
+                        publish_with_ttls(&stream, messages).await
+                    }
                     true => publish(&stream, messages).await,
                     false => publish_before_format_3(&stream, messages).await,
                 }
@@ -307,6 +311,7 @@ impl From<Rejected> for NotStored {
                 Self(JsCode::MessageTooLarge, "message size exceeds maximum allowed".into())
             }
             Rejected::Rollup => Self(JsCode::RollupFailed, "rollup not permitted".into()),
+            Rejected::Sealed => Self(JsCode::StreamSealed, SEALED.into()),
             Rejected::Unsupported => {
                 let text = "message not stored: a rollup removes at most 10000 messages and 64 MiB, \
                             and a condition on a subject needs a stream created through \
@@ -315,6 +320,33 @@ impl From<Rejected> for NotStored {
             }
         }
     }
+}
+
+fn has_ttl(it: &Conditional) -> bool {
+    it.message.headers.iter().any(is_ttl_header)
+}
+
+/// As [`publish`], but refuses the messages whose time to live the stream does not allow.
+async fn publish_with_ttls(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Vec<Result<Appended, NotStored>> {
+    let policy = TtlPolicy::prepare(stream).await;
+    let (mut refusals, mut admitted) = (Vec::new(), Vec::new());
+    for mut it in messages {
+        let refusal = match &policy {
+            Ok(policy) => {
+                let refusal = policy.apply(&mut it.message.headers).err();
+                refusal.map(|(code, text)| NotStored(code, text.into()))
+            }
+            Err(failure) => has_ttl(&it).then(|| failure.into()),
+        };
+        admitted.extend(refusal.is_none().then_some(it));
+        refusals.push(refusal);
+    }
+    let results = if admitted.is_empty() { Vec::new() } else { publish(stream, admitted).await };
+    let mut results = results.into_iter();
+    refusals.into_iter().filter_map(|it| it.map(Err).or_else(|| results.next())).collect()
 }
 
 /// Returns the result of each message. If a byte quota refuses the batch, its deletes are sent again
@@ -362,6 +394,7 @@ async fn publish_before_format_3(
         it.last.or(it.last_of_subject).is_none()
             && it.last_id.is_none()
             && it.rollup == Rollup::None
+            && !has_ttl(it)
     };
     let are_plain: Vec<_> = messages.iter().map(is_plain).collect();
     let plain: Vec<_> = messages.into_iter().filter(is_plain).map(|it| it.message).collect();
@@ -369,7 +402,7 @@ async fn publish_before_format_3(
         true => Ok(Vec::new().into_iter()),
         false => stream.publish_all(plain).await.map(Vec::into_iter),
     };
-    let text = "message not stored: conditions and rollups need cluster format 3";
+    let text = "message not stored: conditions and rollups need cluster format 3, TTLs format 5";
     let refusal = NotStored(JsCode::BadRequest, text.into());
     let result = |is_plain: bool| match &mut appended {
         _ if !is_plain => Err(refusal.clone()),

@@ -17,6 +17,7 @@ mod direct;
 mod events;
 mod feed;
 mod lookups;
+mod message_ttls;
 mod peer;
 mod subscription;
 

@@ -58,6 +58,7 @@ fn extras() -> Extras {
         consumers_max: 6,
         allows_rollup: true,
         metadata: "m".into(),
+        ..Extras::default()
     }
 }
 

@@ -7,3 +7,4 @@ mod format_4;
 mod golden;
 mod model;
 mod shard;
+mod ttl;

@@ -1,8 +1,7 @@
 """Leaves out the tests of nats-py that can't pass, and says why."""
 
 LEFT_OUT = {
-    # Options that are refused: the object store, accounts, republish, mirrors, compression, transforms.
-    "ObjectStoreTest",
+    # Options that are refused: accounts, republish, mirrors, compression, transforms.
     "AccountLimitsTest",
     "KVTest::test_kv_republish",
     "KVTest::test_kv_direct",
@@ -14,8 +13,6 @@ LEFT_OUT = {
     # Subscribers don't get copies of API calls, nor other queue groups those of a push consumer.
     "JSMTest::test_consumer_with_name",
     "SubscribeTest::test_subscribe_push_config",
-    # Erases a message, which is refused.
-    "JSMTest::test_jsm_get_delete_msg",
     # Expects the bytes of nats-server's encoding.
     "JSMTest::test_stream_management",
     # These pass with a release build; the debug build misses their deadlines.

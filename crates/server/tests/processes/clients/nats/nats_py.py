@@ -1,4 +1,4 @@
-"""Pull, push and ordered consumers and a bucket, with nats-py."""
+"""Pull, push and ordered consumers, a bucket and an object store, with nats-py."""
 
 import asyncio
 import os
@@ -33,7 +33,10 @@ async def main():
     js = connection.jetstream()
     await js.add_stream(name="ORDERS", subjects=["orders.>"], num_replicas=3)
     await fails(errors.APIError, js.add_stream(name="COPY", mirror=api.StreamSource("ORDERS")))
-    await fails(errors.APIError, js.create_object_store("files"))
+    files = await js.create_object_store("files")
+    report = os.urandom(300_000)
+    await files.put("report", b"draft")
+    await files.put("report", report)
 
     async def publish(numbers):
         for n in numbers:
@@ -85,6 +88,9 @@ async def main():
     await bucket.purge("a")
     assert [it.operation for it in await bucket.history("a")] == ["PURGE"]
     await js.delete_key_value("config")
+    assert (await files.get("report")).data == report
+    await files.delete("report")
+    await fails(errors.ObjectNotFoundError, files.get("report"))
     await connection.close()
     print("ok")
 

@@ -1,10 +1,11 @@
-// Durable and ordered consumers and a bucket, with the npm client.
+// Durable and ordered consumers, buckets and an object store, with the npm client.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { setTimeout as pause } from "node:timers/promises";
 import { jetstream, jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
+import { Objm } from "@nats-io/obj";
 import { connect, nanos } from "@nats-io/transport-node";
 
 setTimeout(() => assert.fail("not done within two minutes"), 120_000);
@@ -62,6 +63,12 @@ const watch = await bucket.watch({ key: "a" });
 })();
 await until(() => watched.length === 1);
 
+const files = await new Objm(connection).create("files");
+const report = Uint8Array.from(upTo(300_000));
+await files.putBlob({ name: "report" }, report);
+const sessions = await new Kvm(connection).create("sessions", { markerTTL: 600_000 });
+await sessions.create("anna", "1", "1s");
+
 console.log("kill");
 await once(process.stdin, "data");
 
@@ -74,6 +81,9 @@ await until(() => watched.length === 2);
 assert.deepEqual(watched, ["2", "3"]);
 assert.deepEqual((await all(bucket.history({ key: "a" }))).map((it) => it.string()), ["1", "2", "3"]);
 await bucket.destroy();
+assert.deepEqual(await files.getBlob("report"), report);
+while ((await sessions.get("anna")).operation !== "PURGE") await pause(50);
+assert.ok(await manager.streams.deleteMessage("ORDERS", 1));
 await connection.close();
 console.log("ok");
 process.exit(0);

@@ -15,11 +15,7 @@ use super::error::{ApiError, ApiResult, first_broken, unexpected_reply};
 use super::inbox::{Inbox, header_block, subject_of};
 use super::json::{Unknown, format_time};
 use super::stream_config::StreamConfig;
-use crate::jetstream_code::JsCode;
-
-const NO_ERASING: &str = "message not deleted: erasing is not supported, since its bytes stay on \
-    disk until the log and the data are compacted; set no_erase to true to delete it without \
-    erasing";
+use crate::jetstream_code::{JsCode, SEALED};
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -35,8 +31,10 @@ struct GetRequest {
 #[serde(default)]
 struct DeleteRequest {
     seq: u64,
-    /// Without it the caller asks that the message's bytes are overwritten on disk.
-    no_erase: bool,
+    /// Without it the caller asks that the message's bytes are overwritten on disk. Here they go
+    /// when the log and the data are compacted, in both cases.
+    #[serde(rename = "no_erase")]
+    _no_erase: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -140,15 +138,15 @@ fn select(filter: &Option<Bytes>) -> Select {
 
 pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
-    let DeleteRequest { seq, no_erase, mut unknown } = call.request()?;
+    let DeleteRequest { seq, mut unknown, .. } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
-    let is_denied = StreamConfig::of(name, &described)?.config.deny_delete;
+    let config = StreamConfig::of(name, &described)?.config;
     first_broken(&[
-        (is_denied, JsCode::DeleteFailed, "message delete not permitted"),
+        (config.sealed, JsCode::StreamSealed, SEALED),
+        (config.deny_delete, JsCode::DeleteFailed, "message delete not permitted"),
         (seq >= described.next, JsCode::DeleteFailed, "stream store EOF"),
         (seq < described.first, JsCode::DeleteFailed, "no message found"),
-        (!no_erase, JsCode::DeleteFailed, NO_ERASING),
     ])?;
     match remove(&stream, &None, seq, seq + 1).await? {
         0 => Err(ApiError::new(JsCode::SequenceNotFound, format!("sequence {seq} not found"))),
@@ -161,10 +159,11 @@ pub(super) async fn purge(call: &Call<'_>, name: &str) -> ApiResult {
     let PurgeRequest { filter, seq, keep, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
-    let is_denied = StreamConfig::of(name, &described)?.config.deny_purge;
+    let config = StreamConfig::of(name, &described)?.config;
     first_broken(&[
         (seq > 0 && keep > 0, JsCode::BadRequest, "bad request"),
-        (is_denied, JsCode::PurgeFailed, "stream purge not permitted"),
+        (config.sealed, JsCode::StreamSealed, SEALED),
+        (config.deny_purge, JsCode::PurgeFailed, "stream purge not permitted"),
     ])?;
     let filter = Some(Bytes::from(filter)).filter(|it| !it.is_empty());
     let (first, next) = (described.first, described.next);

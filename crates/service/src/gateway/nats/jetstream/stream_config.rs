@@ -13,6 +13,7 @@ use super::json::{NANOS_PER_MS, Stored, Unknown, is_default, limit, millis};
 use crate::jetstream_code::JsCode;
 
 const DUPLICATE_WINDOW: u64 = 120_000 * NANOS_PER_MS;
+const SECOND: u64 = 1000 * NANOS_PER_MS;
 const MAX_AGE_MIN: u64 = 100 * NANOS_PER_MS;
 
 /// Durations are nanoseconds. A limit of -1 is none.
@@ -42,9 +43,14 @@ pub(super) struct StreamConfig {
     pub(super) deny_delete: bool,
     pub(super) deny_purge: bool,
     allow_rollup_hdrs: bool,
-    /// nats-py sets it on every bucket. A message with `Nats-TTL` is refused all the same.
+    /// nats-py sets it on every bucket. So only the first message with a TTL sets
+    /// [`Extras::allows_ttl`], which older nodes and programs can't read.
     #[serde(skip_serializing_if = "is_default")]
     allow_msg_ttl: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    subject_delete_marker_ttl: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) sealed: bool,
     #[serde(skip_serializing_if = "is_default")]
     metadata: BTreeMap<String, String>,
     #[serde(flatten, skip_serializing)]
@@ -114,7 +120,6 @@ impl StreamConfig {
         if self.subjects.is_empty() {
             self.subjects.push(name.to_owned());
         }
-        let has_subject = |prefix| self.subjects.iter().any(|it| it.starts_with(prefix));
         let invalid = |is_broken, text| (is_broken, JsCode::InvalidStream, text);
         let too_many = format!("replicas > {replicas} not supported: the keyspace has no more");
         first_broken(&[
@@ -138,16 +143,16 @@ impl StreamConfig {
                 "discard new per subject requires max msgs per subject > 0",
             ),
             invalid(
+                (1..SECOND).contains(&self.subject_delete_marker_ttl),
+                "subject delete marker TTL must be at least 1 second",
+            ),
+            invalid(
                 self.allow_rollup_hdrs && self.deny_purge,
                 "roll-ups require the purge permission",
             ),
             invalid(
                 BTreeSet::from_iter(&self.subjects).len() < self.subjects.len(),
                 "duplicate subjects detected",
-            ),
-            invalid(
-                name.starts_with("OBJ_") && has_subject("$O."),
-                "the object store is not supported",
             ),
         ])?;
         let patterns = self.subjects.iter().map(|it| Pattern::new(it));
@@ -167,21 +172,32 @@ impl StreamConfig {
             }
         }
         self.num_replicas = self.num_replicas.max(1);
+        if self.subject_delete_marker_ttl > 0 {
+            (self.allow_msg_ttl, self.allow_rollup_hdrs, self.deny_purge) = (true, true, false);
+        }
+        if self.sealed {
+            (self.max_age, self.discard) = (0, Discard::New);
+            (self.deny_delete, self.deny_purge, self.allow_rollup_hdrs) = (true, true, false);
+        }
         if self.duplicate_window == 0 {
             let is_shorter = (1..DUPLICATE_WINDOW).contains(&self.max_age);
             self.duplicate_window = if is_shorter { self.max_age } else { DUPLICATE_WINDOW };
         }
     }
 
-    /// Checks that it may replace `old`.
-    pub(super) fn check_update(&self, old: &Self) -> ApiResult<()> {
+    /// Checks that it may replace `old`, the configuration of a stream with these extras.
+    pub(super) fn check_update(&self, old: &Self, extras: &Extras) -> ApiResult<()> {
         let changes = [
             (self.max_consumers != old.max_consumers, "change MaxConsumers"),
             (self.storage != old.storage, "change storage type"),
             (self.retention != old.retention, "change retention policy"),
+            (old.sealed && !self.sealed, "unseal a sealed stream"),
             (old.deny_delete && !self.deny_delete, "cancel deny message deletes"),
             (old.deny_purge && !self.deny_purge, "cancel deny purge"),
         ];
+        if old.allow_msg_ttl && !self.allow_msg_ttl && extras.allows_ttl {
+            return Err(ApiError::invalid_stream("message TTL status can not be disabled"));
+        }
         let Some((_, what)) = changes.iter().find(|(is_made, _)| *is_made) else { return Ok(()) };
         Err(ApiError::invalid_stream(format!("stream configuration update can not {what}")))
     }
@@ -219,6 +235,9 @@ impl StreamConfig {
             message_bytes_max: limit(self.max_msg_size).unwrap_or(0),
             consumers_max: limit(self.max_consumers).unwrap_or(0),
             allows_rollup: self.allow_rollup_hdrs,
+            allows_ttl: self.subject_delete_marker_ttl > 0,
+            marker_ttl_seconds: self.subject_delete_marker_ttl / SECOND,
+            is_sealed: self.sealed,
             metadata: Stored { created, config }.encode(),
         };
         (options, extras)

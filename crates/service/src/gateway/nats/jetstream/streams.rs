@@ -1,6 +1,6 @@
 //! The calls that create, describe and delete streams.
 
-use atoll_base::{Code, Failure, Timestamp};
+use atoll_base::{ClusterFormat, Code, Failure, Timestamp};
 use atoll_client::pull::{Described, Select, TAKEN_MAX};
 use atoll_client::{Action, Stream};
 use atoll_cluster::Catalog;
@@ -59,6 +59,8 @@ pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
             (streams, consumers, bytes) = (streams + 1, consumers + it.consumers, bytes + it.bytes);
         }
     }
+    // Clients ask for level 1 before they create a bucket with markers.
+    let level = u8::from(call.node.ctx.catalog.with(Catalog::format) >= ClusterFormat::V5);
     Ok(json!({
         "memory": 0, "storage": bytes, "streams": streams, "consumers": consumers,
         "limits": {
@@ -66,7 +68,7 @@ pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
             "max_ack_pending": -1, "memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1,
             "max_bytes_required": false,
         },
-        "api": { "total": 0, "errors": 0 },
+        "api": { "level": level, "total": 0, "errors": 0 },
     }))
 }
 
@@ -77,6 +79,9 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
     let patterns = config.normalize(name, call.replicas())?;
     if !is_name(name) {
         return Err(ApiError::invalid_stream("stream name is not valid"));
+    }
+    if config.sealed {
+        return Err(ApiError::invalid_stream("stream configuration for create can not be sealed"));
     }
     let catalog = call.catalog().await?;
     check_api_overlap(&catalog, &stream, &patterns)?;
@@ -119,12 +124,12 @@ pub(super) async fn update(call: &Call<'_>, name: &str) -> ApiResult {
     let mut config: StreamConfig = call.request()?;
     let patterns = config.normalize(name, call.replicas())?;
     let described = stream.describe().await?;
-    if described.extras.is_none() {
+    let Some(extras) = &described.extras else {
         let text = "the stream was not created through JetStream's API: use `atoll stream update`";
         return Err(ApiError::invalid_stream(text));
-    }
+    };
     let old = StreamConfig::of(name, &described)?;
-    config.check_update(&old.config)?;
+    config.check_update(&old.config, extras)?;
     let catalog = call.catalog().await?;
     let changes_subjects = subjects_of(&catalog, &stream) != patterns;
     if changes_subjects {
@@ -334,11 +339,9 @@ fn describe(name: &str, stream: &Described, subjects: &[Pattern]) -> ApiResult {
         },
     });
     // Clients expect these fields.
-    for (name, unused) in
-        [("sealed", json!(false)), ("mirror_direct", json!(false)), ("compression", json!("none"))]
-    {
-        info["config"][name] = unused;
-    }
+    info["config"]["sealed"] = config.sealed.into();
+    info["config"]["mirror_direct"] = false.into();
+    info["config"]["compression"] = "none".into();
     let deleted = stream.next.saturating_sub(stream.first).saturating_sub(stream.messages);
     for (name, count) in [("num_subjects", stream.subjects), ("num_deleted", deleted)] {
         if count > 0 {
