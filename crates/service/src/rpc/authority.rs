@@ -1,9 +1,13 @@
-//! Requests whose `:authority` is a URL.
+//! Requests whose `:authority` is a URL or a list of endpoints.
 //!
 //! Given endpoints with `http://`, some `etcdctl` commands send the whole URL as the authority.
 //! That is invalid (RFC 3986, 3.2) and `h2` rejects it with PROTOCOL_ERROR, but etcd accepts it.
 //! This module rewrites `http://HOST` to `http-@HOST`, whose user name is ignored. Both have the
 //! same length, also in Huffman code, so frame lengths and HPACK indexes do not change.
+//!
+//! Version 3.5.0 of etcd's Go client sends `#initially=[HOST;HOST]`. That becomes a host name of as
+//! many bytes, without Huffman code. The client uses that code only where it is shorter, so the
+//! entry in the HPACK table does not grow.
 //!
 //! If the first request has a valid authority, the rest of the connection is passed through.
 
@@ -29,8 +33,12 @@ const PRIORITY: u8 = 32;
 const FRAME_BYTES_MAX: usize = 16 << 10;
 /// The index of `:authority` in the HPACK static table (RFC 7541, appendix A).
 const AUTHORITY: usize = 1;
+/// That name as gRPC's C library spells it out, and in Huffman code.
+const AUTHORITY_NAMES: [&[u8]; 2] = [b":authority", b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f"];
+/// The bit of a string's first byte that says it is in Huffman code (RFC 7541, 5.2).
+const HUFFMAN: u8 = 0x80;
 
-/// A stream wrapper that rewrites URL authorities, and sets a flag when bytes arrive.
+/// A stream wrapper that rewrites invalid authorities, and sets a flag when bytes arrive.
 pub(super) struct Authorities<T> {
     stream: T,
     received: Arc<AtomicBool>,
@@ -40,14 +48,14 @@ pub(super) struct Authorities<T> {
     ready: usize,
     /// Offset of the next frame; `None` once scanning has stopped.
     frame: Option<usize>,
-    /// This client sends URLs.
-    sends_urls: bool,
+    /// This client sends invalid authorities.
+    needs_rewriting: bool,
 }
 
 impl<T> Authorities<T> {
     pub(super) fn new(stream: T, received: Arc<AtomicBool>) -> Self {
         let frame = Some(PREFACE_BYTES);
-        Self { stream, received, buffer: BytesMut::new(), ready: 0, frame, sends_urls: false }
+        Self { stream, received, buffer: BytesMut::new(), ready: 0, frame, needs_rewriting: false }
     }
 
     /// Scans the buffer up to the first incomplete HEADERS frame.
@@ -60,8 +68,8 @@ impl<T> Authorities<T> {
             let (kind, flags, body) = (head[3], head[4], start + HEAD_BYTES);
             if kind == HEADERS && length <= FRAME_BYTES_MAX {
                 let Some(block) = self.buffer.get_mut(body..body + length) else { return };
-                self.sends_urls |= correct_block(block, flags).unwrap_or(false);
-                if !self.sends_urls {
+                self.needs_rewriting |= correct_block(block, flags).unwrap_or(false);
+                if !self.needs_rewriting {
                     self.frame = None;
                     break;
                 }
@@ -143,7 +151,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Authorities<T> {
     }
 }
 
-/// Rewrites the authority in a HEADERS payload and returns whether it was a URL. `None` for a
+/// Rewrites the authority in a HEADERS payload and returns whether it was invalid. `None` for a
 /// malformed payload, which `h2` reports.
 fn correct_block(block: &mut [u8], flags: u8) -> Option<bool> {
     let is_padded = flags & PADDED != 0;
@@ -162,13 +170,22 @@ fn correct_block(block: &mut [u8], flags: u8) -> Option<bool> {
         if !has_text {
             continue;
         }
+        let mut is_authority = index == AUTHORITY;
         if index == 0 {
-            at = integer(block, &mut at, 7)?.checked_add(at)?;
+            let length = integer(block, &mut at, 7)?;
+            is_authority = AUTHORITY_NAMES.contains(&block.get(at..at.checked_add(length)?)?);
+            at += length;
         }
-        let is_coded = block.get(at)? & 0x80 != 0;
+        let (start, is_coded) = (at, block.get(at)? & HUFFMAN != 0);
         let length = integer(block, &mut at, 7)?;
         let text = block.get_mut(at..at.checked_add(length)?)?;
-        if index == AUTHORITY {
+        if is_authority {
+            // In Huffman code, `#` has the 12 bits 0xffa.
+            if matches!((is_coded, &*text), (false, [b'#', ..]) | (true, [0xff, 0xa0..=0xaf, ..])) {
+                text.fill(b'x');
+                block[start] &= !HUFFMAN;
+                return Some(true);
+            }
             return Some(if is_coded { correct_coded(text) } else { correct_plain(text) });
         }
         at += length;
@@ -288,6 +305,28 @@ mod tests {
                 assert_eq!(asked.uri().host(), Some(host));
             }
             drop(sending.await.unwrap());
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_to_a_list_of_endpoints_are_accepted() {
+        // "#aaaa" in Huffman code, which is added to the table, and a name that is spelled out.
+        let blocks: [&[u8]; 3] = [
+            b"\x83\x86\x84\x41\x84\xff\xa1\x8c\x63",
+            b"\x83\x86\x84\xbe",
+            b"\x83\x86\x84\x40\x0a:authority\x14#initially=[a:1;b:2]",
+        ];
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        for (stream, block) in [1, 3, 5].into_iter().zip(blocks) {
+            bytes.extend([0, 0, block.len() as u8, HEADERS, 5, 0, 0, 0, stream]);
+            bytes.extend(block);
+        }
+        let (mut far, near) = tokio::io::duplex(1 << 16);
+        far.write_all(&bytes).await.unwrap();
+        let mut http = h2::server::handshake(Authorities::new(near, Arc::default())).await.unwrap();
+        for length in [4, 4, 20] {
+            let (asked, _respond) = http.accept().await.unwrap().unwrap();
+            assert_eq!(asked.uri().host(), Some(&*"x".repeat(length)));
         }
     }
 
