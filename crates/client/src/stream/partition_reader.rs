@@ -48,7 +48,7 @@ impl PartitionReader {
             let from = resume.get(at).map_or(whole.query.from, ReadFrom::Offset);
             let name = stream.name.clone();
             let query = MessagesQuery { stream: name, birth: None, from, limit: 1, waits: false };
-            let mut cursor = ReadCursor { stream, query, skipped: 0 };
+            let mut cursor = ReadCursor::new(stream, query);
             let page = cursor.fetch().await?;
             if let Some(first) = page.and_then(|(page, _)| Some(page.messages.first()?.offset)) {
                 cursor.query.from = ReadFrom::Offset(first);

@@ -20,9 +20,16 @@ pub(super) struct ReadCursor {
     pub(super) query: MessagesQuery,
     /// Messages that were removed before they were read.
     pub(super) skipped: u64,
+    /// The time at which the reader starts, in milliseconds since 1970. If that is still to come,
+    /// the first pages have earlier messages.
+    not_before: u64,
 }
 
 impl ReadCursor {
+    pub(super) fn new(stream: Stream, query: MessagesQuery) -> Self {
+        Self { stream, query, skipped: 0, not_before: 0 }
+    }
+
     /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
     pub(super) async fn fetch(&mut self) -> Result<Option<(MessagePage, u64)>, Failure> {
         let deadline = match self.query.waits {
@@ -30,7 +37,11 @@ impl ReadCursor {
             false => self.stream.keyspace.deadline(),
         };
         match self.query_until(deadline).await {
-            Ok(StreamQueryResponse::Messages { page, resume }) => {
+            Ok(StreamQueryResponse::Messages { mut page, resume }) => {
+                if let ReadFrom::Time(time) = self.query.from {
+                    self.not_before = time;
+                }
+                page.messages.retain(|message| message.appended_at.0 >= self.not_before);
                 // Gaps in a work stream are not counted: those messages were acknowledged.
                 if let ReadFrom::Offset(from @ 1..) = self.query.from {
                     self.skipped += page.first.saturating_sub(from);

@@ -45,7 +45,7 @@ impl Stream {
             waits: false,
         };
         let reader = MessageReader {
-            cursor: ReadCursor { stream: self.clone(), query, skipped: 0 },
+            cursor: ReadCursor::new(self.clone(), query),
             resume: StreamPosition::default(),
             has_started: false,
             partitions: None,
