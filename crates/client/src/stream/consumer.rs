@@ -30,6 +30,7 @@ use super::delivery::Delivery;
 use super::membership::{AwaySince, Membership, RETRY_BACKOFF, is_transient};
 use super::position::StreamPosition;
 use super::suspects::Isolation;
+use super::turns::Turns;
 use crate::locks::{SESSION_TTL, lock_session};
 use crate::rpc::call::unexpected;
 
@@ -174,7 +175,7 @@ impl ConsumerBuilder {
             name,
             has_partitions: record.is_some(),
             members,
-            receiver,
+            receiver: Turns::new(receiver, record.as_ref().map_or(1, |it| it.count)),
             bytes: (Arc::clone(bytes), bytes_max),
             first: None,
             away_since: away_since.clone(),
@@ -260,10 +261,10 @@ impl ConsumerBuilder {
 }
 
 /// A delivery that waits for [`Consumer::next`].
-struct Received {
+pub(super) struct Received {
     given: Given,
     /// The partition; 0 without partitions.
-    at: u32,
+    pub(super) at: u32,
     membership: Arc<Membership>,
     received_at: Instant,
     /// The bytes of its response.
@@ -420,7 +421,7 @@ pub struct Consumer {
     has_partitions: bool,
     /// By partition, or the only one.
     members: Vec<Member>,
-    receiver: mpsc::Receiver<Result<Received, Failure>>,
+    receiver: Turns,
     /// The bytes of the queue that are free, and all of them.
     bytes: (Arc<Semaphore>, usize),
     /// The delivery that has left the queue, and that the program gets next.
@@ -473,7 +474,7 @@ impl Consumer {
         loop {
             let Some(First { received, waits_since, reservation }) = &mut self.first else {
                 let _asking = self.away_since.asking();
-                let Some(received) = self.receiver.recv().await.transpose()? else {
+                let Some(received) = self.receiver.next().await? else {
                     return Ok(None);
                 };
                 self.first = Some(First { received, waits_since: None, reservation: None });

@@ -16,6 +16,7 @@ mod read_cursor;
 mod reader;
 mod subjects;
 mod suspects;
+mod turns;
 
 use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{

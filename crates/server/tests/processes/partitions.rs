@@ -53,6 +53,43 @@ async fn hidden(client: &Client) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_take_turns_and_a_follower_starts_at_its_time() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let clicks = client.stream("clicks");
+    clicks.create_with_partitions(StreamOptions::default(), 4).await.unwrap();
+    let plain = client.stream("plain");
+    plain.create(StreamOptions::default()).await.unwrap();
+    let tomorrow = std::time::SystemTime::now() + Duration::from_secs(86_400);
+    for stream in [&clicks, &plain] {
+        let mut reader = stream.read().since_time(tomorrow).start();
+        assert!(reader.next().await.is_none());
+        stream.publish_all((0..40).map(message).collect()).await.unwrap();
+        assert!(reader.next().await.is_none(), "these messages are from before tomorrow");
+    }
+
+    // Each partition has at least four messages, and the worker has fetched them.
+    let mut worker = clicks.consumer("c").from(1).start().await.unwrap();
+    let (mut reader, mut counts, mut bytes) = (clicks.read().start(), [0; 4], 0);
+    while let Some(message) = reader.next().await {
+        let count = &mut counts[reader.partition().unwrap() as usize];
+        *count += 1;
+        bytes += if *count <= 4 { message.unwrap().cost() as usize } else { 0 };
+    }
+    eventually("the worker has fetched", LONG, async || {
+        (worker.read_ahead_bytes() == bytes).then_some(()).ok_or(String::new())
+    })
+    .await;
+    let mut served = BTreeSet::new();
+    for _ in 0..8 {
+        let delivery = worker.next().await.unwrap().unwrap();
+        served.insert(delivery.partition());
+        delivery.forget();
+    }
+    assert_eq!(served.len(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_keep_their_order_through_a_crash_and_transactions() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
