@@ -1,7 +1,7 @@
 //! The encoding of an update's writes.
 
-use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{Incarnation, NodeId, ReplicaId, Timestamp, VersionVector};
 use bytes::Bytes;
 
 use crate::command_codec::{decode_end, encode_end};
@@ -20,7 +20,7 @@ pub enum Write {
         /// Which versions it replaces.
         replaces: Replaces,
     },
-    /// Removes versions.
+    /// Removes versions. With [`Replaces::All`] it also deletes counters and sets.
     Delete {
         /// The first key.
         key: Bytes,
@@ -118,6 +118,45 @@ pub enum Replaces {
     These(Vec<VersionId>),
 }
 
+/// A write as an update stores it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LoggedWrite {
+    /// The write.
+    pub write: Write,
+    /// When the version of a put expires.
+    pub expires_at: Option<Timestamp>,
+    /// Set for a delete that also deletes the counters and sets of its range.
+    pub collections: Option<DeletedCollections>,
+}
+
+impl From<Write> for LoggedWrite {
+    fn from(write: Write) -> Self {
+        Self { write, expires_at: None, collections: None }
+    }
+}
+
+/// What the origin of a delete has read of its counters. Sets need nothing of this kind, because
+/// each insert is a version of its own. Since format 5.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DeletedCollections {
+    /// The updates that the origin had applied. Their additions are deleted.
+    pub observed: VersionVector,
+    /// The counters, each with the sums of those additions.
+    pub counters: Vec<(Bytes, Sums)>,
+}
+
+impl DeletedCollections {
+    /// An upper bound of its bytes in an update.
+    #[must_use]
+    pub fn cost(&self) -> usize {
+        let counters = self.counters.iter().map(|(key, sums)| key.len() + sums.len() * 40 + 8);
+        self.observed.iter().count() * 30 + counters.sum::<usize>() + 8
+    }
+}
+
+/// For each origin, the sum of all that it has ever added to a counter, unless that is zero.
+pub type Sums = Vec<(ReplicaId, i128)>;
+
 /// Opcodes of writes. Never reuse one.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -126,6 +165,8 @@ const INSERT: u8 = 4;
 const REMOVE: u8 = 5;
 /// Since format 3.
 const EXPIRING_PUT: u8 = 6;
+/// Since format 5.
+const DELETE_WITH_COLLECTIONS: u8 = 7;
 /// Set where a list of versions follows.
 const WITH_VERSIONS: u8 = 0x80;
 
@@ -168,13 +209,22 @@ impl WritesWriter {
         self.count += 1;
     }
 
-    /// Adds a write; if it is a put, its version expires at `time`.
-    pub fn push_expiring(&mut self, write: &Write, time: Option<Timestamp>) {
-        let (Write::Put { key, value, replaces }, Some(time)) = (write, time) else {
-            return self.push(write);
-        };
-        write_kind(&mut self.w, EXPIRING_PUT, replaces);
-        self.w.bytes(key).bytes(value).varint(time.0);
+    /// Adds a write with the expiry time of a put, or the counters of a delete.
+    pub fn push_logged(&mut self, logged: &LoggedWrite) {
+        let w = &mut self.w;
+        match (&logged.write, logged.expires_at, &logged.collections) {
+            (Write::Put { key, value, replaces }, Some(time), _) => {
+                write_kind(w, EXPIRING_PUT, replaces);
+                w.bytes(key).bytes(value).varint(time.0);
+            }
+            (Write::Delete { key, end, replaces }, _, Some(collections)) => {
+                write_kind(w, DELETE_WITH_COLLECTIONS, replaces);
+                encode_end(end, w.bytes(key));
+                collections.observed.write(w);
+                w.list(&collections.counters, |(key, sums), w| write_sums(w.bytes(key), sums));
+            }
+            (write, ..) => return self.push(write),
+        }
         self.count += 1;
     }
 
@@ -204,14 +254,11 @@ fn write_kind(w: &mut Writer, kind: u8, replaces: &Replaces) {
     };
 }
 
-/// A write, and the expiry time of its version.
-pub type ExpiringWrite = (Write, Option<Timestamp>);
-
 /// The stamp and the writes in the body of an update.
 ///
 /// # Errors
 /// [`DecodeError`] if the encoding is malformed or unknown to this build.
-pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError> {
+pub fn read_writes(body: Bytes) -> Result<(u64, Vec<LoggedWrite>), DecodeError> {
     let mut r = Reader::new(body);
     let stamp = r.varint("stamp of an update")?;
     let mut writes = Vec::new();
@@ -222,18 +269,51 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError
             _ => Replaces::These(r.list("versions replaced", VersionId::read)?),
         };
         let key = r.bytes("key of a write")?;
-        let write = match kind & !WITH_VERSIONS {
+        let opcode = kind & !WITH_VERSIONS;
+        let write = match opcode {
             PUT | EXPIRING_PUT => Write::Put { key, value: r.bytes("value of a put")?, replaces },
-            DELETE => Write::Delete { key, end: decode_end(&mut r, "end of a delete")?, replaces },
+            DELETE | DELETE_WITH_COLLECTIONS => {
+                Write::Delete { key, end: decode_end(&mut r, "end of a delete")?, replaces }
+            }
             ADD => Write::Add { key, amount: read_amount(&mut r)? },
             INSERT => Write::Insert { key, element: r.bytes("element")? },
             REMOVE => Write::Remove { key, element: r.bytes("element")? },
             _ => return Err(unknown("kind of a write", kind)),
         };
-        let time = (kind & !WITH_VERSIONS == EXPIRING_PUT).then(|| r.varint("expiry of a put"));
-        writes.push((write, time.transpose()?.map(Timestamp)));
+        let mut logged = LoggedWrite::from(write);
+        match opcode {
+            EXPIRING_PUT => logged.expires_at = Some(Timestamp(r.varint("expiry of a put")?)),
+            DELETE_WITH_COLLECTIONS => logged.collections = Some(read_collections(&mut r)?),
+            _ => {}
+        }
+        writes.push(logged);
     }
     Ok((stamp, writes))
+}
+
+fn read_collections(r: &mut Reader) -> Result<DeletedCollections, DecodeError> {
+    let observed = VersionVector::read(r)?;
+    let counters = r.list("deleted counters", |r| Ok((r.bytes("counter")?, read_sums(r)?)))?;
+    Ok(DeletedCollections { observed, counters })
+}
+
+/// Appends a count, then node, incarnation and amount of each sum.
+pub fn write_sums(w: &mut Writer, sums: &[(ReplicaId, i128)]) {
+    w.list(sums, |(origin, sum), w| {
+        write_amount(w.varint(origin.node.0).varint(origin.incarnation.0), *sum);
+    });
+}
+
+/// Reads what [`write_sums`] wrote.
+///
+/// # Errors
+/// [`DecodeError`] if the encoding is malformed.
+pub fn read_sums(r: &mut Reader) -> Result<Sums, DecodeError> {
+    r.list("sums of a counter", |r| {
+        let node = NodeId(r.varint("node of a sum")?);
+        let incarnation = Incarnation(r.varint("incarnation of a sum")?);
+        Ok((ReplicaId { node, incarnation }, read_amount(r)?))
+    })
 }
 
 /// Zigzag encoding; the low and the high half as varints.
@@ -250,8 +330,6 @@ pub fn read_amount(r: &mut Reader) -> Result<i128, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::{Incarnation, NodeId, ReplicaId};
-
     use super::*;
 
     #[test]
@@ -275,9 +353,15 @@ mod tests {
             Write::Remove { key: bytes("s"), element: bytes("e") },
         ];
         let mut w = WritesWriter::new(300);
-        let mut writes: Vec<_> = writes.into_iter().map(|write| (write, None)).collect();
-        writes.push((Write::put("k", "v"), Some(Timestamp(100))));
-        writes.iter().for_each(|(write, time)| w.push_expiring(write, *time));
+        let mut writes: Vec<_> = writes.into_iter().map(LoggedWrite::from).collect();
+        writes
+            .push(LoggedWrite { expires_at: Some(Timestamp(100)), ..Write::put("k", "v").into() });
+        let mut observed = VersionVector::EMPTY;
+        observed.advance(origin, 4);
+        let counters = vec![(bytes("c"), vec![(origin, -2)])];
+        let collections = Some(DeletedCollections { observed, counters });
+        writes.push(LoggedWrite { collections, ..Write::delete("c").into() });
+        writes.iter().for_each(|write| w.push_logged(write));
         let body = w.finish();
         #[rustfmt::skip]
         let expected = [
@@ -291,6 +375,7 @@ mod tests {
             4, 1, b's', 1, b'e',
             5, 1, b's', 1, b'e',
             6, 1, b'k', 1, b'v', 100,
+            7, 1, b'c', 0, 1, 3, 9, 4, 1, 1, b'c', 1, 3, 9, 3, 0,
         ];
         assert_eq!(body[..], expected);
         assert_eq!(read_writes(body.clone()), Ok((300, writes)));

@@ -10,7 +10,7 @@ use crate::pending_request::limit;
 use crate::turn::TurnContext;
 
 /// Bytes of the writes of one request: the largest value fits, and the update fits a log record.
-const REQUEST_BYTES_MAX: u64 = 9 << 20;
+pub(super) const REQUEST_BYTES_MAX: u64 = 9 << 20;
 
 /// The request and the form of its response, or why it is refused.
 pub(super) fn admit(

@@ -5,6 +5,9 @@
 //!            └─ read ──> Confirming ─> rows are read ─> Read ── on a majority ──> response
 //! ```
 //!
+//! A delete of many counters or sets returns from `appended` through `Deleting` to `queued`, until
+//! its whole range is deleted.
+//!
 //! * **LEADERLESS-9** Sessions are monotonic: a request waits until the replica has every update
 //!   that its session has seen.
 //! * **LEADERLESS-10** A quorum read contains every quorum write and every quorum read that was
@@ -15,18 +18,22 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, NodeId, VersionVector, injected_bug};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, VersionVector, injected_bug,
+};
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     ResponseBody,
 };
 use atoll_replica::SyncState;
+use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite};
 use atoll_state_machine::{MachineError, Replaces, Write, WritesWriter};
 
+use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;
-use super::state::{Caller, Stage};
+use super::state::{Caller, Stage, WriteProgress};
 use crate::error_text::text_of;
-use crate::pending_request::PendingRequest;
+use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
 /// How long a request waits for what its session has seen; then the client tries another replica.
@@ -38,7 +45,8 @@ const VERSIONS_MAX: usize = 100;
 
 enum Next {
     Wait(Stage),
-    Write(Vec<Write>),
+    /// The writes of the next update, and what is left of a delete after it.
+    Write(Vec<LoggedWrite>, Option<Write>),
     Respond(ResponseBody),
 }
 
@@ -69,7 +77,8 @@ impl Running {
             op => (op, None),
         };
         let stage = Stage::Session(op, after, turn.now.after(SESSION_WAIT));
-        self.enqueue(Caller { request, form, copies, among, expiry }, stage, turn)
+        let progress = WriteProgress::default();
+        self.enqueue(Caller { request, form, copies, among, expiry, progress }, stage, turn)
     }
 
     pub(super) fn await_members(
@@ -84,6 +93,7 @@ impl Running {
             copies: Copies::One,
             among: None,
             expiry: None,
+            progress: WriteProgress::default(),
         };
         self.enqueue(caller, Stage::Members(epoch), turn)
     }
@@ -101,13 +111,16 @@ impl Running {
     /// Advances every waiting request as far as possible.
     pub(super) fn serve_requests(&mut self, turn: &mut TurnContext) {
         let mut queued = Vec::new();
-        for (caller, stage) in std::mem::take(&mut self.requests.waiting) {
+        for (mut caller, stage) in std::mem::take(&mut self.requests.waiting) {
             match self.advance(&caller, stage, turn) {
                 Ok(Next::Wait(stage)) => match self.check_wait(&caller, &stage, turn) {
                     Ok(()) => self.requests.waiting.push((caller, stage)),
                     Err(failure) => turn.refuse(caller.request, failure),
                 },
-                Ok(Next::Write(writes)) => queued.push((caller, writes)),
+                Ok(Next::Write(writes, rest)) => {
+                    caller.progress.rest = rest;
+                    queued.push((caller, writes));
+                }
                 Ok(Next::Respond(body)) => turn.answer(caller.request, body),
                 Err(failure) => turn.refuse(caller.request, failure),
             }
@@ -165,6 +178,7 @@ impl Running {
                 let response = self.read(&op, turn)?;
                 self.advance(caller, Stage::Read(response), turn)
             }
+            Stage::Deleting(rest) => self.continue_delete(caller, rest, turn),
             Stage::Read(response)
                 if is_synced && response.seen.iter().all(|update| has_copies(update, majority))
                     || injected_bug!(ReadNotHeld) =>
@@ -254,7 +268,50 @@ impl Running {
 
     fn accept(&self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
         writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
-        Ok(Next::Write(writes))
+        if !writes.iter().any(|write| matches!(write, Write::Delete { .. })) {
+            return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
+        }
+        let (view, count) = (turn.engine.view(), writes.len());
+        let (mut logged, mut bytes) = (Vec::with_capacity(count), 0);
+        for write in writes {
+            let PreparedWrite { first, rest } =
+                self.store.prepare(view.as_ref(), write, &logged).map_err(|e| damaged(&e))?;
+            if first.collections.is_some() {
+                turn.format.require(ClusterFormat::V5, "deletes of counters and sets")?;
+            }
+            bytes += first.write.cost();
+            bytes += first.collections.as_ref().map_or(0, DeletedCollections::cost);
+            limit("request", "bytes", bytes as u64, REQUEST_BYTES_MAX, "fixed")?;
+            logged.push(first);
+            if rest.is_some() && count == 1 {
+                return Ok(Next::Write(logged, rest));
+            }
+            if rest.is_some() {
+                let text = "delete refused: its range has too many counters or elements for one \
+                            update; send it without other writes";
+                return Err(Failure::new(Code::TooLarge, text));
+            }
+        }
+        Ok(Next::Write(logged, None))
+    }
+
+    fn continue_delete(
+        &self,
+        caller: &Caller,
+        rest: Write,
+        turn: &TurnContext,
+    ) -> Result<Next, Failure> {
+        let next = if !self.is_serving() {
+            Err(self.refusal())
+        } else if caller.request.deadline <= turn.now {
+            Err(Failure::new(Code::DeadlineExceeded, "its time is over"))
+        } else {
+            self.accept(vec![rest], turn)
+        };
+        next.map_err(|failure| {
+            let text = format!("the delete has done a part of its range: {}", failure.message);
+            Failure::new(Code::Indeterminate, text)
+        })
     }
 
     fn check_versions(&self, write: &Write, turn: &TurnContext) -> Result<(), Failure> {
@@ -319,15 +376,17 @@ impl Running {
     }
 
     /// Makes updates of the queued writes, of about `entry_bytes_max` each.
-    fn append(&mut self, queued: Vec<(Caller, Vec<Write>)>, turn: &mut TurnContext) {
+    fn append(&mut self, queued: Vec<(Caller, Vec<LoggedWrite>)>, turn: &mut TurnContext) {
         let (mut queued, id) = (queued.into_iter(), self.group.id());
         while queued.len() > 0 {
             let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
             let mut callers = Vec::with_capacity(queued.len());
             for (caller, writes) in queued.by_ref() {
-                let time = caller.expiry.map(|expiry| expiry.time(turn.wall));
-                writes.iter().for_each(|write| writer.push_expiring(write, time));
+                let expires_at = caller.expiry.map(|expiry| expiry.time(turn.wall));
                 callers.push((caller, writes.len()));
+                for write in writes {
+                    writer.push_logged(&LoggedWrite { expires_at, ..write });
+                }
                 if writer.len() >= turn.config.limits.entry_bytes_max {
                     break;
                 }

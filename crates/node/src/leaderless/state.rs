@@ -7,7 +7,7 @@ use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessResp
 use atoll_raft::Role;
 use atoll_replica::leaderless::Members;
 use atoll_replica::{LeaderlessGroup, SnapshotChunk};
-use atoll_state_machine::{Expiry, VersionStore};
+use atoll_state_machine::{Expiry, VersionStore, Write};
 use atoll_storage::ReadView;
 use bytes::Bytes;
 
@@ -55,6 +55,16 @@ pub(crate) struct Caller {
     /// The voters that count as copies; `None`: all.
     pub(crate) among: Option<Vec<NodeId>>,
     pub(crate) expiry: Option<Expiry>,
+    pub(crate) progress: WriteProgress,
+}
+
+/// The progress of a write. Only a delete of many counters or sets takes more than one update.
+#[derive(Default)]
+pub(crate) struct WriteProgress {
+    /// The keys that its applied updates have replaced.
+    pub(crate) replaced: u64,
+    /// The range that is left after the update that is not applied yet.
+    pub(crate) rest: Option<Write>,
 }
 
 /// What a request waits for.
@@ -65,6 +75,8 @@ pub(crate) enum Stage {
     Confirming(LeaderlessOp, u64),
     /// Copies of what was read.
     Read(LeaderlessResponse),
+    /// The next turn, to delete the rest of a range.
+    Deleting(Write),
     /// Copies of this replica's update.
     Written { number: u64, replaced: u64 },
     /// The completion of the change to this epoch.
@@ -84,9 +96,12 @@ impl Requests {
     /// This replica's update is applied; `replaced` has a count for each of its writes.
     pub(super) fn applied(&mut self, number: u64, replaced: Vec<u64>) {
         let mut counts = replaced.into_iter();
-        while let Some((caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
-            let replaced = counts.by_ref().take(writes).sum();
-            self.waiting.push((caller, Stage::Written { number, replaced }));
+        while let Some((mut caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
+            let WriteProgress { replaced, rest } = &mut caller.progress;
+            *replaced += counts.by_ref().take(writes).sum::<u64>();
+            let written = Stage::Written { number, replaced: *replaced };
+            let stage = rest.take().map_or(written, Stage::Deleting);
+            self.waiting.push((caller, stage));
         }
     }
 

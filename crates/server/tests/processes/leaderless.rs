@@ -285,6 +285,45 @@ async fn large_sets_limits_and_grpc() {
         tonic::Code::InvalidArgument
     );
     assert_eq!(carts.counter("n").await.unwrap(), 42);
+
+    deletes_remove_counters_and_sets(&cluster).await;
+}
+
+/// Begins with the value `k`, the counter `n`, and the sets `s` and `s\0`.
+async fn deletes_remove_counters_and_sets(cluster: &Cluster) {
+    let carts = cluster.client(LONG).await.keyspace("carts");
+    carts.delete_after(&Context::default(), "n").await.unwrap();
+    assert_eq!(carts.counter("n").await.unwrap(), 42);
+    carts.insert("t", "e").await.unwrap();
+    carts.delete("s").await.unwrap();
+    for key in ["n", "t"] {
+        assert!(carts.delete(key).await.unwrap() && !carts.delete(key).await.unwrap(), "{key}");
+    }
+    carts.add("n", 6).await.unwrap();
+    carts.insert("s", "new").await.unwrap();
+    assert_eq!(carts.counter("n").await.unwrap(), 6);
+    assert_eq!(carts.elements("s").await.unwrap(), ["new"]);
+    assert_eq!(carts.elements("s\0").await.unwrap(), ["other"]);
+
+    let add = |key: &str, amount| Write::Add { key: key.to_owned().into(), amount };
+    let insert = |key: &str| Write::Insert { key: key.to_owned().into(), element: "e".into() };
+    let in_order = vec![add("o", 1), insert("o"), Write::delete("o"), add("o", 2)];
+    carts.write_all(in_order).await.unwrap();
+    assert_eq!(carts.counter("o").await.unwrap(), 2);
+    assert!(carts.elements("o").await.unwrap().is_empty());
+
+    // Each shard needs several updates for these keys.
+    let keys: Vec<String> = (0..60).map(|n| format!("{n:016000}")).collect();
+    carts.write_all(keys.iter().map(|key| add(key, 1)).collect()).await.unwrap();
+    carts.write_all(keys[10..].iter().map(|key| insert(key)).collect()).await.unwrap();
+    carts.put(keys[0].clone(), "v").await.unwrap();
+    for expected in ["65 deleted", "0 deleted"] {
+        let said = done(cluster, &["delete", "-k=carts", "--all"]).await;
+        assert!(said.starts_with(expected), "{said}");
+    }
+    for kind in ["counter", "set"] {
+        assert_eq!(done(cluster, &[kind, "list", "-k=carts"]).await, "");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -296,6 +335,8 @@ async fn partition_with_truncated_logs_merges_both_sides() {
     assert_eq!(all.put_copies("gone", "old").await.unwrap().copies, 3);
     all.insert("tags", "kept").await.unwrap();
     all.insert("tags", "removed").await.unwrap();
+    all.add("both", 6).await.unwrap();
+    all.insert("both", "old").await.unwrap();
 
     let pairs = vec![(1, 3), (3, 1), (2, 3), (3, 2)];
     links.cut(&pairs);
@@ -306,6 +347,11 @@ async fn partition_with_truncated_logs_merges_both_sides() {
     assert!(left.remove("tags", "kept").await.unwrap());
     right.insert("tags", "kept").await.unwrap();
     assert!(right.remove("tags", "removed").await.unwrap());
+    assert!(right.delete("both").await.unwrap());
+    right.add("both", 2).await.unwrap();
+    right.insert("both", "new").await.unwrap();
+    left.add("both", 100).await.unwrap();
+    assert!(left.delete("both").await.unwrap());
     right.put("alone", "3").await.unwrap();
     assert_eq!(left.get("alone").await.unwrap(), None);
     left.clone().copies(Copies::Quorum).put("majority", "1").await.unwrap();
@@ -341,6 +387,8 @@ async fn partition_with_truncated_logs_merges_both_sides() {
     cluster.ready().await;
     assert_eq!(all.counter("visits").await.unwrap(), 12);
     assert_eq!(all.elements("tags").await.unwrap(), ["kept"]);
+    assert_eq!(all.counter("both").await.unwrap(), 2);
+    assert_eq!(all.elements("both").await.unwrap(), ["new"]);
     let clients = [client_of(&cluster, 1).await, client_of(&cluster, 3).await];
     all.scan(Keys::all()).count().await.unwrap();
     assert!(equal(&clients).await.keys().eq(["alone", "majority"]));

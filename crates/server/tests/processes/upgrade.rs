@@ -125,6 +125,10 @@ async fn format_2_data_opens_and_upgrades() {
     check_format_2_contents(&cluster);
     let (code, said) = cluster.run(&["stream", "redrive", "jobs"]).await;
     assert!(code == 3 && said.contains("need cluster format 3"), "{said}");
+    for key in ["visits", "tags"] {
+        let (code, said) = cluster.run(&["delete", "-k=weak", key, "--copies=quorum"]).await;
+        assert!(code == 3 && said.contains("counters and sets need cluster format 5"), "{said}");
+    }
     let publish = atoll_client::pull::PullOp::Publish(vec![Default::default()]);
     let refusal =
         cluster.client(LONG).await.stream("jobs").pull_command(publish).await.unwrap_err();
@@ -141,6 +145,8 @@ async fn format_2_data_opens_and_upgrades() {
     // The shard has given one token to this lock and ten to deliveries.
     assert_eq!(done(&cluster, &lock).await.trim(), "holding report with token 12");
     check_format_2_consumer(&cluster);
+    done(&cluster, &["delete", "-k=weak", "visits", "--copies=quorum"]).await;
+    assert_eq!(stdout(&cluster, "counter get -k weak visits --copies quorum"), "0\n");
     cluster.check_sound();
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Every read is compared with a replay of the updates that its response lists. The replay ignores
 //! rows and arrival order: a version exists if it was written and no causally later write removed
-//! it, and a counter is the sum of its additions.
+//! it, and a counter is the sum of the additions that no delete of it has observed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -12,7 +12,7 @@ use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 use atoll_replica::leaderless::Update;
-use atoll_state_machine::versions::read_writes;
+use atoll_state_machine::versions::{DeletedCollections, read_writes};
 use atoll_state_machine::{Version, VersionId, Write};
 use bytes::Bytes;
 
@@ -24,6 +24,8 @@ struct Recorded {
     writes: Vec<Write>,
     /// The expiry time of each write.
     times: Vec<Option<Timestamp>>,
+    /// The counters that each write deletes, if it deletes counters and sets.
+    collections: Vec<Option<DeletedCollections>>,
 }
 
 /// One write with its update.
@@ -51,13 +53,16 @@ impl Versions {
         let broken = |error| Violation::new("updates", format!("{error}"));
         let Update { origin, number, before, body } = Update::decode(payload).map_err(broken)?;
         let (stamp, writes) = read_writes(body).map_err(broken)?;
-        let (writes, times): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
+        let (writes, times, collections): (Vec<_>, Vec<_>, Vec<_>) =
+            writes.into_iter().map(|it| (it.write, it.expires_at, it.collections)).collect();
         let is_same = |old: &Recorded| (old.stamp, &old.writes) == (stamp, &writes);
         if !self.updates.get(&(origin, number)).is_some_and(is_same) {
             require(node == origin.node && !self.exposed.has(origin, number), "updates", || {
                 format!("LEADERLESS-3: two updates of {origin:?} have number {number}")
             })?;
-            self.updates.insert((origin, number), Recorded { before, stamp, writes, times });
+            let update = Recorded { before, stamp, writes, times, collections };
+            self.check_deletes(&update)?;
+            self.updates.insert((origin, number), update);
         }
         if node != origin.node {
             self.exposed.advance(origin, number);
@@ -159,6 +164,23 @@ impl Versions {
         Ok(())
     }
 
+    /// A delete lists each counter of its range that is not zero after the updates it has observed.
+    fn check_deletes(&self, update: &Recorded) -> Result<(), Violation> {
+        for (write, collections) in update.writes.iter().zip(&update.collections) {
+            let Some(DeletedCollections { observed, counters: listed }) = collections else {
+                continue;
+            };
+            let is_missed = |key: &Bytes| {
+                write.end().contains(write.key(), key) && listed.iter().all(|it| it.0 != *key)
+            };
+            let misses_one = counters(self.writes_in(observed)).iter().any(|it| is_missed(&it.0));
+            require(update.before.covers(observed) && !misses_one, "replay", || {
+                format!("LEADERLESS-5: {write:?} after {:?} has {collections:?}", update.before)
+            })?;
+        }
+        Ok(())
+    }
+
     fn writes_in<'a>(&'a self, has: &'a VersionVector) -> impl Iterator<Item = Written<'a>> {
         let updates = self.updates.iter().filter(|((origin, n), _)| has.has(*origin, *n));
         updates.flat_map(|(&(origin, number), update)| {
@@ -203,6 +225,11 @@ fn removes((by, update, write): &Written<'_>, id: VersionId) -> bool {
     knew && write.context().is_none_or(|read| read.contains(&id))
 }
 
+/// Set for a delete of counters and sets.
+fn collections<'a>((id, update, _): &Written<'a>) -> Option<&'a DeletedCollections> {
+    update.collections[id.part as usize].as_ref()
+}
+
 fn versions_of<'a>(key: &[u8], all: impl Iterator<Item = Written<'a>>) -> Vec<Version> {
     let values =
         all.filter(|(.., write)| matches!(write, Write::Put { .. } | Write::Delete { .. }));
@@ -220,9 +247,23 @@ fn versions_of<'a>(key: &[u8], all: impl Iterator<Item = Written<'a>>) -> Vec<Ve
 }
 
 fn counters<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, i128)> {
+    let all: Vec<_> = all.collect();
+    let mut deletes: BTreeMap<&Bytes, Vec<(VersionId, &VersionVector)>> = BTreeMap::new();
+    for written in &all {
+        let Some(DeletedCollections { observed, counters }) = collections(written) else {
+            continue;
+        };
+        for (key, _) in counters {
+            deletes.entry(key).or_default().push((written.0, observed));
+        }
+    }
     let mut sums: BTreeMap<Bytes, i128> = BTreeMap::new();
-    for (.., write) in all {
-        if let Write::Add { key, amount } = write {
+    for (id, _, write) in &all {
+        let Write::Add { key, amount } = write else { continue };
+        let has_observed = |(by, observed): &(VersionId, &VersionVector)| {
+            id.is_in(observed) || (id.origin == by.origin && id < by)
+        };
+        if !deletes.get(key).is_some_and(|all| all.iter().rev().any(has_observed)) {
             *sums.entry(key.clone()).or_default() += amount;
         }
     }
@@ -231,12 +272,16 @@ fn counters<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, i128)> {
 
 fn elements<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, Bytes)> {
     let (removals, others): (Vec<_>, Vec<_>) =
-        all.partition(|it| matches!(it.2, Write::Remove { .. }));
+        all.partition(|it| matches!(it.2, Write::Remove { .. }) || collections(it).is_some());
     let mut present = BTreeSet::new();
     for (id, _, write) in others {
         let Write::Insert { key, element } = write else { continue };
         let removal = Write::Remove { key: key.clone(), element: element.clone() };
-        if !removals.iter().rev().any(|other| *other.2 == removal && removes(other, id)) {
+        let covers = |other: &Write| match other {
+            Write::Delete { key: start, end, .. } => end.contains(start, key),
+            other => *other == removal,
+        };
+        if !removals.iter().rev().any(|other| covers(other.2) && removes(other, id)) {
             present.insert((key.clone(), element.clone()));
         }
     }

@@ -3,14 +3,14 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::write::{ExpiringWrite, read_writes};
+use atoll_api::write::{DeletedCollections, LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Version, VersionId, Write};
 use atoll_base::{LogIndex, ReplicaId, VersionVector};
 use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
 use super::row::Row;
-use super::{Kind, SHARD_BYTES, VersionStore, bounds};
+use super::{Kind, SHARD_BYTES, VersionStore, bounds, counter, split_element};
 use crate::error::MachineError;
 
 /// The position of an update in the local log and in causal order.
@@ -49,7 +49,7 @@ impl VersionStore {
 }
 
 impl VersionBatch<'_> {
-    /// Applies an update. Returns for each of its writes how many rows lost a version.
+    /// Applies an update. Returns for each of its writes how many keys or elements lost data.
     ///
     /// # Errors
     /// Any error means that the replica can't continue: drop the batch and the store.
@@ -94,7 +94,7 @@ impl VersionBatch<'_> {
 
     fn write(
         &mut self,
-        (write, expires_at): ExpiringWrite,
+        LoggedWrite { write, expires_at, collections }: LoggedWrite,
         version: Version,
         before: &VersionVector,
     ) -> Result<u64, MachineError> {
@@ -118,13 +118,23 @@ impl VersionBatch<'_> {
                 self.row(row_key)?.add_expiring(Version { value, ..version }, expires_at);
             }
             Write::Delete { key, end, replaces } => {
-                for key in self.keys(&key, &end)? {
-                    count += self.remove_values(&key, |old| is_replaced(old, &replaces))?;
+                let mut deleted = BTreeSet::new();
+                if let Some(collections) = collections {
+                    self.delete_sets(&key, &end, is_older, &mut deleted)?;
+                    self.reset_counters(collections, &version, &mut deleted)?;
                 }
+                for key in self.keys(Kind::Value, &key, &end)? {
+                    let removed = self.remove_values(&key, |old| is_replaced(old, &replaces))?;
+                    // A key counts once, even if it has a value, a counter and a set.
+                    if !deleted.contains(&key[SHARD_BYTES + 1..]) {
+                        count += removed;
+                    }
+                }
+                count += deleted.len() as u64;
             }
             Write::Add { key, amount } => {
                 let row = self.row(self.store.row_key(Kind::Counter, &key))?;
-                row.increase(version, amount).map_err(|e| self.store.damaged(e))?;
+                counter::add(row, version, amount).map_err(|e| self.store.damaged(e))?;
             }
             Write::Insert { key, element } => {
                 let row = self.element(&key, &element)?;
@@ -154,6 +164,41 @@ impl VersionBatch<'_> {
         Ok(had_any.into())
     }
 
+    /// Removes versions of the elements of the sets in a range. Adds their keys to `deleted`.
+    fn delete_sets(
+        &mut self,
+        start: &Bytes,
+        end: &KeyEnd,
+        matches: impl Fn(&VersionId) -> bool,
+        deleted: &mut BTreeSet<Bytes>,
+    ) -> Result<(), MachineError> {
+        for row_key in self.keys(Kind::Set, start, end)? {
+            let (key, _) =
+                split_element(&row_key[SHARD_BYTES + 1..]).map_err(|e| self.store.damaged(e))?;
+            if self.row(row_key)?.remove(&matches) {
+                deleted.insert(key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a reset to each counter. Adds the keys of those that it changes to `deleted`.
+    fn reset_counters(
+        &mut self,
+        DeletedCollections { observed, counters }: DeletedCollections,
+        version: &Version,
+        deleted: &mut BTreeSet<Bytes>,
+    ) -> Result<(), MachineError> {
+        for (key, sums) in counters {
+            let row = self.row(self.store.row_key(Kind::Counter, &key))?;
+            let is_changed = counter::reset(row, version.clone(), &observed, sums);
+            if is_changed.map_err(|e| self.store.damaged(e))? {
+                deleted.insert(key);
+            }
+        }
+        Ok(())
+    }
+
     fn element(&mut self, key: &[u8], element: &[u8]) -> Result<&mut Row, MachineError> {
         let mut key = self.store.row_key(Kind::Set, key);
         key.extend_from_slice(element);
@@ -175,17 +220,25 @@ impl VersionBatch<'_> {
         })
     }
 
-    /// The engine keys of the values in a range.
-    fn keys(&self, start: &Bytes, end: &KeyEnd) -> Result<BTreeSet<Vec<u8>>, MachineError> {
-        let (from, to) = self.store.span(Kind::Value, start, end);
-        if *end == KeyEnd::Single {
+    /// The engine keys of the values or the elements in a range. Keeps the rows that it reads, which
+    /// are about to be changed.
+    fn keys(
+        &mut self,
+        kind: Kind,
+        start: &Bytes,
+        end: &KeyEnd,
+    ) -> Result<Vec<Vec<u8>>, MachineError> {
+        let (from, to) = self.store.span(kind, start, end);
+        if kind == Kind::Value && *end == KeyEnd::Single {
             return Ok([from].into());
         }
-        let changed = self.rows.range::<[u8], _>(bounds(&from, &to));
-        let mut keys: BTreeSet<Vec<u8>> = changed.map(|(key, _)| key.clone()).collect();
         for pair in self.view.scan(self.store.tree(), bounds(&from, &to), Direction::Forward) {
-            keys.insert(pair.map_err(|e| self.store.engine(e))?.0.to_vec());
+            let (key, row) = pair.map_err(|e| self.store.engine(e))?;
+            if let Entry::Vacant(entry) = self.rows.entry(key.to_vec()) {
+                self.old_bytes += (key.len() + row.len()) as u64;
+                entry.insert(self.store.decode_row(Some(row))?);
+            }
         }
-        Ok(keys)
+        Ok(self.rows.range::<[u8], _>(bounds(&from, &to)).map(|(key, _)| key.clone()).collect())
     }
 }

@@ -4,12 +4,12 @@
 //! a delete. Concurrent versions stay beside it. Plain reads return the one with the largest
 //! [stamp](VersionStore::next_stamp).
 //!
-//! Counters and sets are rows of versions, too. A counter has one version per origin: the sum of
-//! that origin's additions. A set has one row per element, so an insert survives a concurrent
-//! remove as a put survives a concurrent delete.
+//! Counters and sets are rows of versions, too. A counter has one version per origin, and one for
+//! its last delete (`counter`). A set has one row per element, so an insert survives a concurrent
+//! remove or delete as a put survives a concurrent delete.
 //!
 //! An update is applied after all updates that its origin had applied before it. So no version
-//! arrives after its deletion, and a delete needs no tombstone.
+//! arrives after its deletion, and only a deleted counter leaves a row.
 //!
 //! Invariants:
 //! - **LEADERLESS-5** The rows are a function of the set of updates applied, whatever their order,
@@ -17,6 +17,8 @@
 //! - **LEADERLESS-6** The applied index and the vector are in the same engine batch as the rows.
 
 mod batch;
+mod counter;
+mod delete;
 mod expiry;
 mod row;
 mod snapshot;
@@ -31,9 +33,10 @@ use atoll_base::{KeyspaceId, Revision, ShardId, Timestamp};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
-pub use atoll_api::write::{ExpiringWrite, read_writes};
+pub use atoll_api::write::{DeletedCollections, LoggedWrite, read_writes};
 pub use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write, WritesWriter};
 pub use batch::{UpdatePlace, VersionBatch};
+pub use delete::PreparedWrite;
 pub use row::Row;
 pub use snapshot::{Area, RowChunk};
 pub use state::{Lifecycle, VersionState};
@@ -42,6 +45,7 @@ use crate::error::MachineError;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
+use counter::Counter;
 use state::state_key;
 
 /// Stamps count parts of a millisecond, so that updates in one millisecond differ.
@@ -179,7 +183,7 @@ impl VersionStore {
         view: &dyn ReadView,
         query: &ListQuery,
     ) -> Result<ListPage<i128>, MachineError> {
-        let item = |key, row| Ok((key, Row::decode(row)?.sum(|_| true)?));
+        let item = |key, row| Ok((key, Counter::of(&Row::decode(row)?)?.value()));
         let mut page = self.list(view, Kind::Counter, query, item)?;
         page.items.retain(|(_, sum)| *sum != 0);
         Ok(page)
@@ -195,9 +199,8 @@ impl VersionStore {
         query: &ListQuery,
     ) -> Result<ListPage<Bytes>, MachineError> {
         self.list(view, Kind::Set, query, |name, _| {
-            let mut reader = KeyReader::new(&name);
-            let key = reader.string().ok_or_else(|| unknown("key of a set", 0_u8))?;
-            Ok((Bytes::from(key.into_owned()), Bytes::copy_from_slice(reader.tail())))
+            let (key, element) = split_element(&name)?;
+            Ok((key, Bytes::copy_from_slice(element)))
         })
     }
 
@@ -269,6 +272,13 @@ impl VersionStore {
     fn engine(&self, source: EngineError) -> MachineError {
         MachineError::Engine { shard: self.shard, source }
     }
+}
+
+/// The key of a set and the element, from the name of its row without the kind.
+fn split_element(name: &[u8]) -> Result<(Bytes, &[u8]), DecodeError> {
+    let mut reader = KeyReader::new(name);
+    let key = reader.string().ok_or_else(|| unknown("key of a set", 0_u8))?;
+    Ok((Bytes::from(key.into_owned()), reader.tail()))
 }
 
 fn bounds<'a>(from: &'a [u8], to: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {

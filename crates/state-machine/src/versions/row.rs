@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::write::{read_amount, write_amount};
 use atoll_api::{Version, VersionId};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{ReplicaId, Timestamp, VersionVector, injected_bug};
+use atoll_base::{Timestamp, VersionVector, injected_bug};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
@@ -89,27 +88,6 @@ impl Row {
         }
     }
 
-    /// Returns a counter's sum over the selected origins. It wraps, so that order never matters.
-    pub(super) fn sum(&self, selects: impl Fn(ReplicaId) -> bool) -> Result<i128, DecodeError> {
-        let mut selected = self.versions.iter().filter(|version| selects(version.id.origin));
-        selected.try_fold(0_i128, |sum, version| {
-            Ok(sum.wrapping_add(read_amount(&mut Reader::new(version.value.clone()))?))
-        })
-    }
-
-    /// Adds `amount` to a counter's sum for the origin of `version`.
-    pub(super) fn increase(&mut self, version: Version, amount: i128) -> Result<(), DecodeError> {
-        let own = version.id.origin;
-        let sum = self.sum(|origin| origin == own)?.wrapping_add(amount);
-        self.remove(|id| id.origin == own);
-        if sum != 0 {
-            let mut w = Writer::with_capacity(8);
-            write_amount(&mut w, sum);
-            self.add(Version { value: Bytes::from(w.finish()), ..version });
-        }
-        Ok(())
-    }
-
     /// Encodes the row; `None` if it has no versions.
     pub(super) fn encode(&self) -> Option<Bytes> {
         if self.versions.is_empty() {
@@ -155,7 +133,7 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::{Incarnation, NodeId};
+    use atoll_base::{Incarnation, NodeId, ReplicaId};
 
     use super::*;
 
@@ -177,17 +155,6 @@ mod tests {
     }
 
     #[test]
-    fn counter_sums_origins_and_wraps() {
-        let mut row = Row::default();
-        row.increase(version(1, 1, 1), i128::MAX).unwrap();
-        row.increase(version(2, 1, 1), 1).unwrap();
-        assert_eq!(row.sum(|_| true), Ok(i128::MIN));
-        row.increase(version(1, 2, 2), -i128::MAX).unwrap();
-        row.increase(version(2, 2, 2), -4).unwrap();
-        assert_eq!((row.sum(|_| true), row.versions().len()), (Ok(-3), 1));
-    }
-
-    #[test]
     fn rows_have_the_documented_bytes_whatever_the_order_of_writing() {
         let all = [version(1, 2, 300), version(2, 1, 300), version(3, 7, 5)];
         let (mut one, mut other) = (Row::default(), Row::default());
@@ -204,10 +171,5 @@ mod tests {
         assert_eq!(one.versions(), &all[2..]);
         assert!(one.remove(|_| true));
         assert_eq!(one.encode(), None);
-    }
-
-    #[test]
-    fn fuzz_row() {
-        atoll_fuzz::check(|bytes| Row::decode(bytes)?.sum(|_| true));
     }
 }

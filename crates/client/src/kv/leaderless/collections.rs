@@ -1,5 +1,5 @@
-//! Counters and sets of leaderless keyspaces. Their keys are separate from those of values, and
-//! from each other.
+//! Counters and sets of leaderless keyspaces. A key can have a value, a counter and a set, and a
+//! delete removes all three.
 
 use std::collections::VecDeque;
 
@@ -45,7 +45,7 @@ impl Keyspace {
         Ok(self.write_one(Write::Add { key: key.into(), amount: amount.into() }).await?.0)
     }
 
-    /// Reads a counter; zero if it was never changed.
+    /// Reads a counter; zero if it was never changed, or deleted.
     ///
     /// # Errors
     /// As [`Keyspace::get`].

@@ -1,0 +1,124 @@
+//! Prepares a delete at its origin: finds the counters and sets in its range.
+//!
+//! The update of a delete lists its counters, so a range with many of them is deleted in several
+//! updates, in key order.
+
+use std::collections::BTreeMap;
+
+use atoll_api::write::{DeletedCollections, LoggedWrite, Sums};
+use atoll_api::{KeyEnd, Replaces, Write};
+use atoll_base::ordkey::successor;
+use atoll_storage::{Direction, ReadView};
+use bytes::Bytes;
+
+use super::counter::Counter;
+use super::{Kind, SHARD_BYTES, VersionStore, bounds, split_element};
+use crate::error::MachineError;
+
+/// The bytes of counters, and those of sets, after which a delete continues in another update.
+const UPDATE_BYTES_MAX: usize = 256 << 10;
+
+/// A write that is ready for an update.
+pub struct PreparedWrite {
+    /// What the update stores.
+    pub first: LoggedWrite,
+    /// The rest of a delete's range, if it needs more updates.
+    pub rest: Option<Write>,
+}
+
+impl VersionStore {
+    /// Prepares a write that follows the writes `earlier` in its request. Only a delete without a
+    /// context is changed. `view` must have all that was applied.
+    ///
+    /// # Errors
+    /// [`MachineError`] when the engine can't be read.
+    pub fn prepare(
+        &self,
+        view: &dyn ReadView,
+        write: Write,
+        earlier: &[LoggedWrite],
+    ) -> Result<PreparedWrite, MachineError> {
+        let Write::Delete { key, end: whole_end, replaces: Replaces::All } = write else {
+            return Ok(PreparedWrite { first: write.into(), rest: None });
+        };
+        let mut end = whole_end.clone();
+        let mut has_sets = self.find_sets(view, &key, &mut end)?;
+        let mut counters = self.find_counters(view, &key, &mut end)?;
+        for write in earlier.iter().map(|it| &it.write).filter(|it| end.contains(&key, it.key())) {
+            has_sets |= matches!(write, Write::Insert { .. });
+            if let Write::Add { key, .. } = write {
+                let row = view.get(self.tree(), &self.row_key(Kind::Counter, key));
+                let counter = self.decode_counter(row.map_err(|e| self.engine(e))?)?;
+                counters.insert(key.clone(), counter.sums());
+            }
+        }
+        let collections = (has_sets || !counters.is_empty()).then(|| DeletedCollections {
+            observed: self.state.has.clone(),
+            counters: counters.into_iter().collect(),
+        });
+        let rest = match &end {
+            KeyEnd::Until(next) if end != whole_end => {
+                Some(Write::Delete { key: next.clone(), end: whole_end, replaces: Replaces::All })
+            }
+            _ => None,
+        };
+        let write = Write::Delete { key, end, replaces: Replaces::All };
+        Ok(PreparedWrite { first: LoggedWrite { collections, ..write.into() }, rest })
+    }
+
+    /// Whether the range has a set. Moves `end` down if it has too many elements, but never into
+    /// a set.
+    fn find_sets(
+        &self,
+        view: &dyn ReadView,
+        start: &Bytes,
+        end: &mut KeyEnd,
+    ) -> Result<bool, MachineError> {
+        let (from, to) = self.span(Kind::Set, start, end);
+        let mut bytes = 0;
+        for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
+            let (name, row) = pair.map_err(|e| self.engine(e))?;
+            if *end == KeyEnd::Single {
+                return Ok(true);
+            }
+            bytes += name.len() + row.len();
+            if bytes > UPDATE_BYTES_MAX {
+                let (key, _) =
+                    split_element(&name[SHARD_BYTES + 1..]).map_err(|e| self.damaged(e))?;
+                *end = KeyEnd::Until(successor(&key));
+                break;
+            }
+        }
+        Ok(bytes > 0)
+    }
+
+    /// The counters of the range that have additions to delete. Moves `end` down if it has too
+    /// many counters.
+    fn find_counters(
+        &self,
+        view: &dyn ReadView,
+        start: &Bytes,
+        end: &mut KeyEnd,
+    ) -> Result<BTreeMap<Bytes, Sums>, MachineError> {
+        let (from, to) = self.span(Kind::Counter, start, end);
+        let (mut counters, mut bytes) = (BTreeMap::new(), 0);
+        for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
+            let (name, row) = pair.map_err(|e| self.engine(e))?;
+            let key = name.slice(SHARD_BYTES + 1..);
+            if bytes > UPDATE_BYTES_MAX {
+                *end = KeyEnd::Until(key);
+                break;
+            }
+            bytes += name.len() + row.len();
+            let counter = self.decode_counter(Some(row))?;
+            if !counter.is_empty() {
+                counters.insert(key, counter.sums());
+            }
+        }
+        Ok(counters)
+    }
+
+    fn decode_counter(&self, row: Option<Bytes>) -> Result<Counter, MachineError> {
+        Counter::of(&self.decode_row(row)?).map_err(|e| self.damaged(e))
+    }
+}
