@@ -5,6 +5,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 
 use crate::error::invalid_data;
 use crate::head::Source;
+use crate::text::MARK;
 use crate::{Charset, Text};
 
 /// Bytes read at once.
@@ -12,7 +13,8 @@ const BUFFER_BYTES: usize = 512 << 10;
 /// The longest line.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// The lines of a source, without their ends: LF, CR LF, or CR in a text that has no LF.
+/// The lines of a source, without their ends: LF, CR LF, or CR in a text that has no LF. The
+/// byte order marks of joined files are dropped.
 pub struct Lines<'a> {
     source: BufReader<Source<'a>>,
     is_raw: bool,
@@ -58,6 +60,9 @@ impl<'a> Lines<'a> {
         }
         self.rest.read_until(b'\r', &mut line)?;
         line.pop_if(|last| *last == b'\r' && !self.is_raw);
+        if !self.is_raw && line.starts_with(MARK.as_bytes()) {
+            line.drain(..MARK.len());
+        }
         Ok(Some(line))
     }
 
@@ -71,6 +76,17 @@ impl<'a> Lines<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn marks_of_joined_files_are_dropped() {
+        let joined = "\u{feff}a\r\n\u{feff}b\r\n".as_bytes();
+        for (charset, expected) in [(Charset::Detect, "b"), (Charset::Bytes, "\u{feff}b\r")] {
+            let mut lines = Lines::new(joined, charset).unwrap();
+            lines.next_line().unwrap();
+            assert_eq!(lines.next_line().unwrap().unwrap(), expected.as_bytes());
+        }
+        assert_eq!(crate::read_to_string(joined).unwrap(), "a\nb\n");
+    }
 
     #[test]
     fn fuzz_lines() {

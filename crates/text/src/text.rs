@@ -9,6 +9,8 @@ use crate::compressed::{checked, decompressed};
 use crate::error::invalid_data;
 use crate::head::Source;
 
+/// A byte order mark. Where files were joined, it also begins later lines.
+pub(crate) const MARK: &str = "\u{feff}";
 /// The longest text that [`read_to_string`] accepts.
 const STRING_BYTES_MAX: u64 = 256 << 20;
 
@@ -69,23 +71,41 @@ pub fn read_file(path: &Path) -> io::Result<String> {
     read_to_string(File::open(path)?)
 }
 
-/// Reads all text of a source in UTF-8 or UTF-16. Lines end with LF in the result.
+/// As [`read_file`], but replaces what is not UTF-8. For keys, whose comments may have any encoding.
+///
+/// # Errors
+/// Those of the file; `InvalidData` for a known format that is not text.
+pub fn read_file_lossy(path: &Path) -> io::Result<String> {
+    Ok(plain_lines(&String::from_utf8_lossy(&read_bytes(File::open(path)?)?)))
+}
+
+/// Reads all text of a source in UTF-8 or UTF-16. Lines end with LF in the result, and begin
+/// with no byte order mark.
 ///
 /// # Errors
 /// Those of the source; `InvalidData`, with the line, for another encoding.
 pub fn read_to_string(source: impl Read + Send) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    Text::new(source, Charset::Detect)?.take(STRING_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > STRING_BYTES_MAX {
-        return Err(invalid_data(format!("the text is longer than {STRING_BYTES_MAX} bytes")));
-    }
-    let text = String::from_utf8(bytes).map_err(|error| {
+    let text = String::from_utf8(read_bytes(source)?).map_err(|error| {
         let (before, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
         let line = before.split(|byte| *byte == b'\n').count();
         let byte = rest[..1].escape_ascii();
         invalid_data(format!("line {line} is not UTF-8 (byte {byte}): save the text as UTF-8"))
     })?;
-    Ok(if text.contains('\n') { text.replace("\r\n", "\n") } else { text.replace('\r', "\n") })
+    Ok(plain_lines(&text))
+}
+
+fn read_bytes(source: impl Read + Send) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    Text::new(source, Charset::Detect)?.take(STRING_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > STRING_BYTES_MAX {
+        return Err(invalid_data(format!("the text is longer than {STRING_BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
+}
+
+fn plain_lines(text: &str) -> String {
+    let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
+    text.replace(line_end, "\n").replace(&format!("\n{MARK}"), "\n")
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ mod store;
 use std::collections::{BTreeMap, HashSet};
 use std::mem::take;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_client::{Bytes, Keyspace};
@@ -43,7 +44,7 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use self::progress::{Destination, Progress, ProgressFile, Witness};
-use self::read_ahead::{Record, Source, read_ahead};
+use self::read_ahead::{Record, Skipped, Source, read_ahead};
 use self::sorted::{Sorted, Unsorted};
 use self::store::{Results, Sent, Stored, Writer};
 use super::connect::DataArgs;
@@ -95,6 +96,9 @@ pub struct ImportArgs {
     /// Store the whole record as a JSON object
     #[arg(long)]
     whole: bool,
+    /// Maximum number of malformed records, such as footnotes, to skip and list
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    skip_bad: u32,
     /// Prefix to add to all keys
     #[arg(long, default_value = "")]
     key_prefix: String,
@@ -178,9 +182,10 @@ impl ImportArgs {
         };
         let parallel = self.parallel as usize;
         let group_records_max = if parallel == 1 { 1 } else { GROUP_RECORDS_MAX.min(2 * parallel) };
+        let skipped = Arc::new(Skipped::up_to(self.skip_bad));
         let mut import = Import {
             writer: Writer::new(keyspace.clone(), parallel),
-            records: read_ahead(source),
+            records: read_ahead(source, skipped.clone()),
             file,
             group_records_max,
             open_records_max: if parallel == 1 { 0 } else { GROUPS_OPEN * group_records_max },
@@ -206,10 +211,13 @@ impl ImportArgs {
         if let Err(failure) = keyspace.client().spread(keyspace.name()).await {
             tracing::debug!(%failure, "the balancer spreads the keyspace later");
         }
-        let text = format!("{records} records imported in {seconds:.1} s");
-        self.data
-            .format()
-            .print_or_note(json!({ "records": records, "seconds": seconds }), text)?;
+        let mut text = format!("{records} records imported in {seconds:.1} s");
+        let mut object = json!({ "records": records, "seconds": seconds });
+        if self.skip_bad > 0 {
+            text += &format!(", {} skipped", skipped.count());
+            object["skipped"] = skipped.count().into();
+        }
+        self.data.format().print_or_note(object, text)?;
         if import.expired > 0 {
             note!("{} of them had expired and were left out", import.expired);
         }
@@ -260,7 +268,7 @@ impl ImportArgs {
                 note!("{problem}; importing in the order of the file, which is slower");
                 return Ok(None);
             }
-            // The import then stores the records before a malformed one, and reports it.
+            // The import then reports a malformed record after those before it, or skips it.
             Err(Unsorted::Unsuited | Unsorted::Input(_)) => return Ok(None),
         };
         file.set_sorted(sorted.digest)?;
@@ -285,6 +293,7 @@ impl ImportArgs {
             quotes: self.quotes,
             spaces: self.spaces,
             allows_empty_keys: false,
+            refuses_lone_values: self.skip_bad > 0,
         };
         let format = (format, self.encoding.unwrap_or_default());
         if self.is_standard_input() {

@@ -1,7 +1,9 @@
 //! Reads the input on a separate thread, so that a blocked read does not delay an interruption.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
+use atoll_text::TextError;
 use atoll_text::record::{Pair, RecordReader};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -25,16 +27,53 @@ pub(super) enum Source {
     Sorted(Sorted, u64),
 }
 
+/// The malformed records that an import has skipped.
+pub(super) struct Skipped {
+    count: AtomicU32,
+    max: u32,
+}
+
+impl Skipped {
+    pub(super) fn up_to(max: u32) -> Self {
+        Self { count: AtomicU32::new(0), max }
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Lists a record as skipped, or fails with its error if that would be one too many.
+    fn add(&self, error: TextError) -> Result<(), Problem> {
+        if self.count() == self.max {
+            return Err(Problem::from(error).with(&match self.max {
+                0 => "; --skip-bad N skips up to N such records".to_owned(),
+                max => format!("; --skip-bad has skipped {max} records already"),
+            }));
+        }
+        self.count.fetch_add(1, Ordering::Relaxed);
+        note!("skipped {error}");
+        Ok(())
+    }
+}
+
 impl Source {
     /// Passes records to `send` as long as it returns true.
-    fn send_all(self, send: &dyn Fn(Pair) -> bool) -> Result<(), Problem> {
+    fn send_all(self, skipped: &Skipped, send: &dyn Fn(Pair) -> bool) -> Result<(), Problem> {
         match self {
             Self::File(mut reader) => {
                 let mut printed = reader.notes().len();
-                while let Some(pair) = reader.next_pair()? {
+                loop {
+                    let next = reader.next_pair();
                     reader.notes()[printed..].iter().for_each(|text| note!("{text}"));
                     printed = reader.notes().len();
-                    if !send(pair) {
+                    let pair = match next {
+                        Err(error @ TextError::Invalid(_)) if reader.can_continue() => {
+                            skipped.add(error)?;
+                            continue;
+                        }
+                        next => next?,
+                    };
+                    if !pair.is_some_and(send) {
                         break;
                     }
                 }
@@ -46,7 +85,10 @@ impl Source {
 }
 
 /// Yields the records of `source` up to its end or first error.
-pub(super) fn read_ahead(source: Source) -> mpsc::Receiver<Result<Record, Problem>> {
+pub(super) fn read_ahead(
+    source: Source,
+    skipped: Arc<Skipped>,
+) -> mpsc::Receiver<Result<Record, Problem>> {
     let (sender, records) = mpsc::channel(RECORDS_AHEAD);
     let (runtime, budget) = (Handle::current(), Arc::new(Semaphore::new(BYTES_MAX)));
     // The thread is not joined: it may block in a read forever.
@@ -56,7 +98,7 @@ pub(super) fn read_ahead(source: Source) -> mpsc::Receiver<Result<Record, Proble
             let permit = runtime.block_on(budget.clone().acquire_many_owned(bytes));
             permit.is_ok_and(|permit| sender.blocking_send(Ok((pair, permit))).is_ok())
         };
-        if let Err(problem) = source.send_all(&send) {
+        if let Err(problem) = source.send_all(&skipped, &send) {
             // Fails only if the import has ended.
             let _ = sender.blocking_send(Err(problem));
         }

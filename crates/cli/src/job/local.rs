@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 
 use crate::exit::{Ended, Problem};
 
-use super::work::{Summary, WorkArgs, functions, print_warnings, problem};
+use super::work::{Summary, WorkArgs, functions, print_log, print_warnings, problem};
 use crate::output::style;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,7 +63,9 @@ impl LocalArgs {
             drop(ended);
             done
         });
-        print_warnings(progress.report().log.iter().map(String::as_str), &printed);
+        let log = progress.report().log;
+        print_log(log.iter().map(String::as_str));
+        print_warnings(log.iter().map(String::as_str), &printed);
         let done = done.map_err(problem)?;
         let summary = Summary {
             maps: done.maps,

@@ -84,12 +84,13 @@ struct RecordArgs {
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
     /// Handling of quotes in CSV and TSV values [default: detect]
-    #[arg(long, value_parser = ["csv", "text", "backslash"])]
+    #[arg(long, value_parser = ["csv", "text", "backslash", "database"])]
     quotes: Option<String>,
     /// Handling of spaces around CSV and TSV values [default: keep in values, reject in keys]
     #[arg(long, value_parser = ["keep", "trim"])]
     spaces: Option<String>,
-    /// Sign before the decimals of values; the other one may separate thousands
+    /// Sign before the decimals of values; the other one, a space or an apostrophe may separate
+    /// thousands
     #[arg(long, value_parser = ["point", "comma"])]
     decimal: Option<String>,
 }
@@ -165,6 +166,12 @@ pub(super) fn print_warnings<'a>(log: impl Iterator<Item = &'a str>, printed: &[
             note!("warning: {text}");
         }
     }
+}
+
+/// Prints the other lines of a log: what commands wrote to standard error.
+pub(super) fn print_log<'a>(log: impl Iterator<Item = &'a str>) {
+    let is_warning = |line: &str| InputWarnings::of_log([line]).iter().next().is_some();
+    log.filter(|line| !is_warning(line)).for_each(|line| note!("{line}"));
 }
 
 /// The functions of a job, with access to `s3://`.

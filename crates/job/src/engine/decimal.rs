@@ -4,6 +4,8 @@ use std::fmt;
 
 /// Digits that always fit, and the most digits after the point.
 pub(crate) const DIGITS_MAX: u8 = 38;
+/// Signs that separate thousands and never mark decimals: spaces and apostrophes.
+pub(crate) const GROUP_SIGNS: [char; 6] = [' ', '\u{a0}', '\u{2009}', '\u{202f}', '\'', '\u{2019}'];
 
 /// The number `units / 10^scale`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -27,10 +29,17 @@ impl Decimal {
         let is_number = digits().next().is_some() && digits().all(|byte| byte.is_ascii_digit());
         let Some(exponent) = exponent.parse::<i32>().ok().filter(|_| is_number) else {
             let is_grouped = text.contains(',') && text.ends_with(|c: char| c.is_ascii_digit());
+            let is_digits =
+                |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_digit());
+            let mut groups = unsigned.split(|sign| sign == '.' || GROUP_SIGNS.contains(&sign));
             return Err(refuse(match is_grouped {
                 true => {
                     "has a comma, which may mark decimals or thousands: write it like 1234.5, or \
                          read a table with --decimal comma or --decimal point"
+                }
+                false if number == text && groups.all(is_digits) => {
+                    "is not a number like 12 or -1234.5: if it groups thousands, read a table with \
+                     --decimal comma or --decimal point"
                 }
                 false => "is not a number like 12 or -1234.5",
             }));

@@ -274,7 +274,10 @@ impl LocalRun<'_> {
                     JobError::Cancelled => error,
                     _ => JobError::Task { task: format!("{phase}{number}"), source: error.into() },
                 });
-                progress.finish_task();
+                // Its log would displace that of the task that has failed.
+                if !matches!(result, Err(JobError::Cancelled)) {
+                    progress.finish_task();
+                }
                 let mut results = results.lock().expect("no slot panics while it holds the lock");
                 match result {
                     Ok(result) => {

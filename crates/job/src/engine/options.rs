@@ -90,6 +90,7 @@ impl Options {
                     ("csv", Quotes::Csv),
                     ("text", Quotes::Text),
                     ("backslash", Quotes::Backslash),
+                    ("database", Quotes::Database),
                 ];
                 input.quotes = Some(either(value, choices)?)
             }

@@ -261,10 +261,28 @@ fn the_decimal_sign_of_a_table_is_an_option() {
     };
     assert_eq!(sum("de", "comma").unwrap(), "a\t1234.25\n");
     assert_eq!(sum("en", "point").unwrap(), "a\t1234\n");
-    assert_fails(sum("de", "point"), "\"1.234,5\" has a comma");
+    assert_fails(sum("de", "point"), "\"1.234,5\" does not fit --decimal");
+    let grouped = "key;value\na;1\u{202f}234,5\na;-2 000\na;1'000'000\n";
+    fs::write(dir.path().join("fr"), grouped).unwrap();
+    assert_eq!(sum("fr", "comma").unwrap(), "a\t999234.5\n");
     for value in ["0.125", "1234.567", "12.34"] {
         fs::write(dir.path().join("de"), format!("key;value\na;{value}\n")).unwrap();
         assert_fails(sum("de", "comma"), "does not fit --decimal");
+    }
+}
+
+#[test]
+fn dots_that_may_group_thousands_get_a_warning() {
+    let dir = folder(&[
+        ("de", b"key;value\na;7\na;1.234\n"),
+        ("en", b"key,value\na,1.234\n"),
+        ("plain", b"key;value\na;0.125\na;1.25\n"),
+    ]);
+    let job = |input| Job::new("sum").folder(dir.path()).input(input).option("key", "key");
+    let warnings = job("de").warnings().concat();
+    assert!(warnings.contains("line 3: the dot in 1.234"), "{warnings}");
+    for job in [job("de").option("decimal", "point"), job("en"), job("plain")] {
+        assert_eq!(job.warnings().concat(), "");
     }
 }
 

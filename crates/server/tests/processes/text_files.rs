@@ -130,4 +130,31 @@ async fn encoded_lines_are_decoded_and_doubtful_rows_reported() {
     let ran = sh.run_with(&["import", "-"], b"key,value\na,1\nkey,value\n");
     assert!(ran.code == 0 && ran.err.contains("line 3: the row repeats"), "{}", ran.err);
     sh.fails(&["import", "."], 6, &["is a folder", "part-*"]);
+
+    let table = b"key,value\nb,1\nTowns\nc,2\n,3\n";
+    let ran = sh.run_with(&["import", "-"], table);
+    assert!(ran.code != 0 && ran.err.contains("--skip-bad N"), "{}", ran.err);
+    let ran = sh.run_with(&["import", "-", "--skip-bad=1"], table);
+    assert!(ran.code != 0 && ran.err.contains("has skipped 1 records"), "{}", ran.err);
+    let lines = b"{\"key\":\"b\"}\n\nTowns\n{\"key\":\"c\"}\n{}\n";
+    for input in [&table[..], lines] {
+        let ran = sh.run_with(&["import", "-", "--skip-bad=2", "--whole"], input);
+        for words in ["skipped line 3: ", "skipped line 5: ", "2 records imported", ", 2 skipped"] {
+            let said = String::from_utf8_lossy(&ran.out) + ran.err.as_str();
+            assert!(ran.code == 0 && said.contains(words), "{said}");
+        }
+    }
+}
+
+#[test]
+fn local_job_shows_what_its_commands_print() {
+    let folder = tempfile::tempdir().expect("a folder");
+    fs::write(folder.path().join("in"), "a\n").expect("a file");
+    for (end, is_success) in [("true", true), ("false", false)] {
+        let map = format!("--map=printf 'trace%s\\nlast\\n' back >&2; {end}");
+        let ended = command(folder.path()).args(["job", "local", &map, "--input=in"]).output();
+        let ended = ended.expect("it runs");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.success() == is_success && said.contains("traceback"), "{said}");
+    }
 }

@@ -8,6 +8,7 @@
 //!
 //! Spark escapes with backslashes, which nothing in a file announces. Where that breaks the rules
 //! of CSV, the error names `--quotes backslash`. Where both readings are valid, a note does.
+//! Another note names `--quotes database` for the escapes of PostgreSQL and MySQL.
 
 use std::io::{self, Write};
 
@@ -18,7 +19,8 @@ use serde_json::{Map, Value};
 
 use super::input::TextInput;
 use super::name::find_name;
-use super::{Fields, FileFormat, Kind, Spaces};
+use super::{Fields, FileFormat, Kind, Spaces, database};
+use crate::text::MARK;
 use crate::{TextError, escaped};
 
 /// Number of rows searched for the header.
@@ -39,6 +41,8 @@ pub enum Quotes {
     Text,
     /// Quotes enclose values; inside them a backslash escapes, as Spark writes
     Backslash,
+    /// Quotes are part of the value; a backslash escapes, as in the TSV of PostgreSQL and MySQL
+    Database,
 }
 
 /// Separator and quoting rules of a file.
@@ -178,6 +182,10 @@ impl Columns {
         Ok(None)
     }
 
+    pub(super) fn separator(&self) -> u8 {
+        self.dialect.separator
+    }
+
     /// The key and the value of the next row that isn't blank.
     pub(super) fn next(
         &self,
@@ -186,6 +194,9 @@ impl Columns {
     ) -> Result<Option<(Bytes, Bytes, Kind)>, TextError> {
         let row = loop {
             input.begin();
+            if self.skip_joined_header(input)? {
+                continue;
+            }
             match read_row(input, self.dialect)? {
                 None => return Ok(None),
                 Some(row) if row.filled() == 0 => {}
@@ -196,7 +207,8 @@ impl Columns {
         let (has, wanted) = (row.ends.len(), self.names.len());
         let is_more = row.values().skip(wanted).any(|(value, _)| !value.trim_ascii().is_empty());
         let needed = self.key.max(self.value.unwrap_or(0));
-        if is_more || has <= needed {
+        let is_lone = has == 1 && self.names.iter().skip(1).any(|name| !name.is_empty());
+        if is_more || has <= needed || is_lone && fields.refuses_lone_values {
             let remedy = match fields.quotes.is_none() && has_escaped_quote(input.record()) {
                 true => BACKSLASH_REMEDY,
                 false => QUOTING_REMEDY,
@@ -217,6 +229,31 @@ impl Columns {
         Ok(Some((key, value, kind)))
     }
 
+    /// Skips the header of a file that was joined to the input. Only a byte order mark proves that
+    /// such a row is not a record.
+    fn skip_joined_header(&self, input: &mut TextInput) -> Result<bool, TextError> {
+        if !input.skip_byte_order_mark()? {
+            return Ok(false);
+        }
+        if read_header(input, self.dialect.separator)?.is_none_or(|row| self.is_header(&row)) {
+            let why = format_args!("the row repeats the header of a joined file, and is skipped");
+            input.note("joined", why);
+            return Ok(true);
+        }
+        input.back_to(0);
+        let why = format_args!(
+            "the row begins with a byte order mark, and is read as a record with it: read joined \
+             files one by one"
+        );
+        input.note("mark", why);
+        Ok(false)
+    }
+
+    fn is_header(&self, row: &Row) -> bool {
+        let mut names = row.values().zip(&self.names);
+        names.all(|((value, _), name)| value.trim_ascii() == name.as_bytes())
+    }
+
     /// Notes where the row is valid, but its writer may have meant something else.
     fn note_doubts(&self, row: &Row, input: &mut TextInput, fields: &Fields) {
         let (has, wanted) = (row.ends.len(), self.names.len());
@@ -227,13 +264,22 @@ impl Columns {
             );
             input.note("short row", why);
         }
-        let mut names = row.values().zip(&self.names);
-        if names.all(|((value, _), name)| value.trim_ascii() == name.as_bytes()) {
+        if self.is_header(row) {
             let why = "the row repeats the header, and is read as a record: read joined files \
                        one by one";
             input.note("header", format_args!("{why}"));
         }
         let separator = self.dialect.separator;
+        if separator == b'\t'
+            && matches!(self.dialect.quotes, None | Some(Quotes::Text))
+            && row.values().any(|(value, is_quoted)| !is_quoted && database::may_be_escaped(value))
+        {
+            let why = format_args!(
+                "backslashes are kept; if they are the escapes of PostgreSQL or MySQL, use \
+                 --quotes database"
+            );
+            input.note("escapes", why);
+        }
         for (value, _) in row.values().filter(|(_, quoted)| *quoted && fields.quotes.is_none()) {
             if may_have_escapes(value) {
                 let why = format_args!(
@@ -369,6 +415,9 @@ fn read_value(
     while dialect.skips_spaces && input.peek()? == Some(b' ') {
         input.advance();
     }
+    if dialect.quotes == Some(Quotes::Database) {
+        return database::read_value(input, dialect.separator, text).map(|()| false);
+    }
     let (mark, start) = (input.mark(), text.len());
     if input.peek()? == Some(b'"') && dialect.quotes != Some(Quotes::Text) {
         let quoted = read_quoted(input, dialect, text)?;
@@ -475,6 +524,7 @@ fn read_quoted(
 /// Whether a value must be quoted to round-trip.
 fn needs_quotes(value: &[u8], separator: u8) -> bool {
     value.trim_ascii().len() < value.len()
+        || value.starts_with(MARK.as_bytes())
         || value.iter().any(|byte| *byte == b'"' || is_end(*byte, separator))
 }
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 
 use crate::head::Source;
+use crate::text::MARK;
 use crate::{Charset, Text, TextError};
 
 /// Maximum size of a record.
@@ -92,6 +93,19 @@ impl TextInput {
             }
         }
         Ok(())
+    }
+
+    /// Consumes a byte order mark, if one follows.
+    pub(super) fn skip_byte_order_mark(&mut self) -> Result<bool, TextError> {
+        let start = self.mark();
+        for byte in MARK.bytes() {
+            if self.peek()? != Some(byte) {
+                self.back_to(start);
+                return Ok(false);
+            }
+            self.advance();
+        }
+        Ok(true)
     }
 
     /// Consumes the peeked byte.

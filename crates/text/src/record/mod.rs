@@ -2,6 +2,7 @@
 
 mod attributes;
 mod columns;
+mod database;
 mod input;
 mod members;
 mod name;
@@ -103,6 +104,8 @@ pub struct Fields {
     pub spaces: Option<Spaces>,
     /// Whether a record may have an empty key, or `null` as its key.
     pub allows_empty_keys: bool,
+    /// Whether a row with one value, such as a footnote, is malformed in a table of more columns.
+    pub refuses_lone_values: bool,
 }
 
 /// A key and value with their position in the input.
@@ -222,6 +225,20 @@ impl RecordReader {
     #[must_use]
     pub fn note_topics(&self) -> &[&'static str] {
         &self.input.topics
+    }
+
+    /// Adds a note about the last record, unless there is one on this topic.
+    pub fn note(&mut self, topic: &'static str, why: std::fmt::Arguments<'_>) {
+        self.input.note(topic, why);
+    }
+
+    /// The separator of a table; `None` for JSON.
+    #[must_use]
+    pub fn separator(&self) -> Option<u8> {
+        match &self.source {
+            Source::Objects(_) => None,
+            Source::Columns(columns) => Some(columns.separator()),
+        }
     }
 
     /// The next record; `None` at the end. A malformed record is an error and is never skipped.

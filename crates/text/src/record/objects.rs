@@ -53,6 +53,10 @@ impl Objects {
             }
             Some(_) => {
                 let shown = line_of(input)?;
+                if !self.is_list {
+                    input.read_field(b'\n', &mut Vec::new())?;
+                    input.is_record_read = true;
+                }
                 return Err(input.refuse(format!(
                     "a JSON object is expected, for example {{\"key\": \"a\", \"value\": \"b\"}}, \
                      one per line or all in one array; found {shown}"
@@ -110,11 +114,12 @@ fn pair_of(
     Ok((key, value, Kind::parse([&time?, &kind?])?))
 }
 
-/// Skips whitespace and `others`, and peeks at the next byte.
+/// Skips whitespace, the byte order marks of joined files and `others`, and peeks at the next byte.
 fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, TextError> {
     loop {
         match input.peek()? {
             Some(byte) if byte.is_ascii_whitespace() || others.contains(&byte) => input.advance(),
+            _ if input.skip_byte_order_mark()? => {}
             other => return Ok(other),
         }
     }

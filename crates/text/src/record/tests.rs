@@ -9,7 +9,15 @@ const TSV: FileFormat = FileFormat::Tsv;
 fn fields(value: Option<&str>) -> Fields {
     let value = value.map(str::to_owned);
     let (quotes, spaces) = (None, None);
-    Fields { key: "key".to_owned(), value, decode: None, quotes, spaces, allows_empty_keys: false }
+    Fields {
+        key: "key".to_owned(),
+        value,
+        decode: None,
+        quotes,
+        spaces,
+        allows_empty_keys: false,
+        refuses_lone_values: false,
+    }
 }
 
 /// Reads all keys and values as text, or returns the first error.
@@ -375,4 +383,35 @@ fn rows_that_may_be_misread_get_one_note() {
         assert!(said.starts_with(note) && said.lines().count() == 1, "{said}");
     }
     refused(b"a|1\nb|2\n", CSV, &["needs a header", "-header"]);
+}
+
+#[test]
+fn escapes_of_databases_are_noted_or_understood() {
+    for (written, meant) in [(r"a\nb", r"a\nb"), (r"C:\\temp", r"C:\\temp"), (r"\N", "")] {
+        let text = format!("key\tvalue\n\"k\t{written}\n");
+        let said = doubts(&text, TSV);
+        assert!(said.starts_with("line 2: ") && said.ends_with("--quotes database"), "{said}");
+        let fields = Fields { quotes: Some(Quotes::Database), ..fields(Some("value")) };
+        let found = read_with(text.as_bytes(), (TSV, Charset::Detect), fields);
+        assert_eq!(found, pairs(&[("\\\"k", meant)]));
+    }
+    let fields = Fields { quotes: Some(Quotes::Database), ..fields(Some("value")) };
+    let found = read_with(b"key\tvalue\n\\\\N\ta\\\tb\\\nc\n", (TSV, Charset::Detect), fields);
+    assert_eq!(found, pairs(&[(r"\\N", r"a\tb\nc")]));
+    assert_eq!(doubts("key\tvalue\na\tC:\\Users\\new\n", TSV), "");
+}
+
+#[test]
+fn joined_files_with_byte_order_marks_are_read() {
+    let both = pairs(&[("a", "1"), ("b", "2")]);
+    let csv = "\u{feff}key,value\r\na,1\r\n\u{feff}\"key\",\"value\"\r\nb,2\r\n";
+    assert_eq!(read(csv.as_bytes(), CSV), both);
+    assert!(doubts(csv, CSV).starts_with("line 3: the row repeats the header"));
+    let json = "\u{feff}{\"key\":\"a\",\"value\":1}\n\u{feff}{\"key\":\"b\",\"value\":2}\n";
+    assert_eq!(read(json.as_bytes(), JSONL), both);
+    assert!(doubts("key,value\na,1\n\u{feff}value,key\n", CSV).contains("byte order mark"));
+
+    let mut exported = b"key,value\n".to_vec();
+    write_row(&mut exported, CSV, ["\u{feff}key".as_bytes(), b"value"]).unwrap();
+    assert_eq!(read(&exported, CSV), pairs(&[(r"\xef\xbb\xbfkey", "value")]));
 }

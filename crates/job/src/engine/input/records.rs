@@ -7,7 +7,7 @@ use atoll_text::record::{Fields, FileFormat, Pair, RecordReader};
 
 use super::InputFile;
 use crate::JobError;
-use crate::engine::decimal::Decimal;
+use crate::engine::decimal::{Decimal, GROUP_SIGNS};
 use crate::engine::escape;
 use crate::engine::input_warnings::InputWarnings;
 use crate::engine::options::InputOptions;
@@ -47,6 +47,7 @@ impl RecordLines {
             quotes: options.quotes,
             spaces: options.spaces,
             allows_empty_keys: true,
+            refuses_lone_values: false,
         };
         let format = options.format.or_else(|| FileFormat::of(Path::new(&file.name)));
         let reader = RecordReader::of_stream(source, (format, options.charset), fields)?;
@@ -98,21 +99,42 @@ impl RecordLines {
         Ok(Some(pair.map(|pair| pair.line)))
     }
 
-    fn with_plain_number(&self, pair: Pair) -> Result<Pair, String> {
+    fn with_plain_number(&mut self, pair: Pair) -> Result<Pair, String> {
         let is_missing = |it: &&[u8]| pair.value.trim_ascii().eq_ignore_ascii_case(it);
         if self.is_summed && MISSING.iter().any(is_missing) {
             return Ok(Pair { value: "0".into(), ..pair });
         }
-        let Some(signs) = self.decimal.filter(|_| self.has_values) else { return Ok(pair) };
+        let Some(signs) = self.decimal.filter(|_| self.has_values) else {
+            self.note_thousands(&pair.value);
+            return Ok(pair);
+        };
+        let is_refused = self.is_summed && pair.value.iter().any(u8::is_ascii_digit);
         match plain_number(&pair.value, signs) {
             Some(number) => Ok(Pair { value: number.into(), ..pair }),
-            // A function would read it by another rule.
-            None if Decimal::parse(&pair.value).is_ok() => Err(format!(
+            // A function would read it by another rule, or ask for the option that was given.
+            None if is_refused || Decimal::parse(&pair.value).is_ok() => Err(format!(
                 "line {}: the value \"{}\" does not fit --decimal",
                 pair.line,
                 pair.value.escape_ascii()
             )),
             None => Ok(pair),
+        }
+    }
+
+    /// Notes a number like `1.234` in a table that may come from where commas mark decimals.
+    fn note_thousands(&mut self, value: &[u8]) {
+        if self.is_summed
+            && self.reader.separator().is_some_and(|separator| separator != b',')
+            && value.contains(&b'.')
+            && Decimal::parse(value).is_ok()
+            && plain_number(value, *b",.").is_some()
+        {
+            let why = format_args!(
+                "the dot in {} is read as a decimal point, as by --decimal point; if it separates \
+                 thousands, use --decimal comma",
+                value.trim_ascii().escape_ascii()
+            );
+            self.reader.note("thousands", why);
         }
     }
 
@@ -158,14 +180,16 @@ impl Drop for ReportedRecords<'_> {
     }
 }
 
-/// Rewrites a number like `-1.234,5` as `-1234.5`. `None` if it is no number with these signs.
+/// Rewrites a number like `-1.234,5` or `-1 234,5` as `-1234.5`. `None` if it is no number with
+/// these signs.
 fn plain_number(value: &[u8], [decimal, thousands]: [u8; 2]) -> Option<Vec<u8>> {
-    let mut parts = value.trim_ascii().splitn(2, |byte| *byte == decimal);
-    let groups: Vec<&[u8]> = parts.next()?.split(|byte| *byte == thousands).collect();
+    let mut parts = std::str::from_utf8(value).ok()?.trim().splitn(2, char::from(decimal));
+    let is_separator = |sign| sign == char::from(thousands) || GROUP_SIGNS.contains(&sign);
+    let groups: Vec<&[u8]> = parts.next()?.split(is_separator).map(str::as_bytes).collect();
     let mut number = groups.concat();
     if let Some(fraction) = parts.next() {
         number.push(b'.');
-        number.extend_from_slice(fraction);
+        number.extend_from_slice(fraction.as_bytes());
     }
     let first: Vec<u8> = groups[0].iter().copied().filter(u8::is_ascii_digit).collect();
     let is_grouped = groups.len() == 1
