@@ -188,13 +188,13 @@ pub(super) fn decrypt(identities: &[Identity], encrypted: &[u8]) -> Option<Vec<u
 fn read_keys<K: FromStr<Err = BackupError>>(path: &Path) -> Result<Vec<K>, BackupError> {
     refuse_secret(path)?;
     let name = path.display().to_string();
-    let bytes = std::fs::read(path);
-    let bytes = bytes.map_err(|error| BackupError::local(&format!("read of {name}"), &error))?;
-    parse_keys(&String::from_utf8_lossy(&bytes)).map_err(|why| refused(&format!("{name}: {why}")))
+    let text = atoll_text::read_file_lossy(path);
+    let text = text.map_err(|error| BackupError::local(&format!("read of {name}"), &error))?;
+    parse_keys(&text).map_err(|why| refused(&format!("{name}: {why}")))
 }
 
 fn parse_keys<K: FromStr<Err = BackupError>>(text: &str) -> Result<Vec<K>, String> {
-    let lines = (1_u64..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+    let lines = (1_u64..).zip(text.lines().map(str::trim));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let keys = lines.map(|(at, line)| line.parse().map_err(|why| format!("line {at}: {why}")));
     let keys = keys.collect::<Result<Vec<K>, _>>()?;
@@ -215,7 +215,16 @@ mod tests {
         let secrets = [classic.to_string(), quantum.to_string()];
         let [one, other] = secrets.each_ref().map(|it| it.expose_secret());
         let text = format!("\u{feff}# created: today\r\n{one}\r\n\r\n{other} \r\n");
-        let identities = parse_keys::<Identity>(&text).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |bytes: Vec<u8>| {
+            std::fs::write(&file, bytes).unwrap();
+            Identity::read_file(file.path()).unwrap()
+        };
+        let identities = read(text.clone().into());
+        assert_eq!(read(text.encode_utf16().flat_map(u16::to_le_bytes).collect()).len(), 2);
+        assert_eq!(read(text.replace('\n', "").into()).len(), 2);
+        assert_eq!(read(text.repeat(2).into()).len(), 4);
+        assert_eq!(read([b"# M\xfcller\n", one.as_bytes()].concat()).len(), 1);
         let public = format!("{}\n{}", classic.to_public(), quantum.to_public());
         let recipients = parse_keys::<Recipient>(&public).unwrap();
         for at in 0..2 {
@@ -224,7 +233,7 @@ mod tests {
             assert_eq!(decrypt(&identities[1 - at..=1 - at], &encrypted), None);
         }
         assert!(Recipient::check_together(&recipients).is_err());
-        let why = parse_keys::<Recipient>(&text).unwrap_err();
+        let why = parse_keys::<Recipient>(&format!("#\n{one}")).unwrap_err();
         assert!(why.starts_with("line 2: this is a private key") && !why.contains(one), "{why}");
         assert!(parse_keys::<Identity>(&public).is_err() && parse_keys::<Identity>("#").is_err());
     }
