@@ -27,6 +27,9 @@ use crate::rpc::peer_port::PeerPort;
 use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
+/// The largest request for reflection, which needs no login.
+const REFLECTION_BYTES_MAX: usize = 16 << 10;
+
 /// Service names for gRPC health checks. The empty name means the whole node.
 const SERVICES: [&str; 8] = [
     "",
@@ -58,7 +61,8 @@ pub(super) fn serve(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(atoll_transport::status::DETAILS_DESCRIPTORS)
         .build_v1()
-        .expect("the schema was compiled by this build");
+        .expect("the schema was compiled by this build")
+        .max_decoding_message_size(REFLECTION_BYTES_MAX);
     let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
     let atoll = Arc::new(Services {
         ctx: ctx.clone(),

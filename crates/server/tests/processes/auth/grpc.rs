@@ -82,6 +82,22 @@ impl Caller {
     }
 }
 
+/// Whether the caller can list the services.
+async fn reflects(caller: &Caller) -> bool {
+    #[derive(prost::Message)]
+    struct Request {
+        #[prost(string, tag = "7")]
+        list_services: String,
+    }
+    let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo".parse().expect("a path");
+    let mut grpc = tonic::client::Grpc::new(caller.channel.clone());
+    grpc.ready().await.expect("a connection");
+    let request = caller.request(Request { list_services: "*".to_owned() });
+    let codec = tonic_prost::ProstCodec::<_, ()>::default();
+    let Ok(responses) = grpc.server_streaming(request, path, codec).await else { return false };
+    matches!(responses.into_inner().message().await, Ok(Some(())))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_method_refuses_callers_without_rights() {
     use atoll_client::Code::{PermissionDenied, Unauthenticated};
@@ -94,6 +110,7 @@ async fn every_method_refuses_callers_without_rights() {
         let stranger = Caller { token: token.to_owned(), ..guest.clone() };
         assert_eq!(stranger.admitted(Unauthenticated).await, names("Auth/AuthStatus"));
     }
+    assert!(reflects(&Caller::anonymous(&cluster.client_address(1))).await);
     for (path, status) in [("/health", 200), ("/metrics", 200), ("/", 200), ("/api/cluster", 401)] {
         assert_eq!(http_get(&cluster.http_address(1), path).unwrap().0, status, "{path}");
     }

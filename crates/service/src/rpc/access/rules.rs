@@ -92,7 +92,7 @@ pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
         | "/api/streams" => HttpRule::User,
         // The service `Diagnostics` checks the user.
         "/api/activity" | "/api/close-client" => HttpRule::User,
-        "/api/usage" | "/api/prefixes" => HttpRule::User,
+        "/api/usage" | "/api/prefixes" | "/api/readable" => HttpRule::User,
         "/api/jobs" => HttpRule::Root,
         // Their handlers check the stream.
         "/api/messages" | "/api/redrive" => HttpRule::User,
@@ -124,7 +124,8 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
         ("atoll.v1.Admin", "Moves") => Stream(ROOT),
         ("atoll.v1.Admin", _) => Unary(admin(method)?),
         ("grpc.health.v1.Health", "Check" | "Watch") => Rule::Public,
-        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => Stream(USER),
+        // It serves only the published schema, which a tool needs in order to log in.
+        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => Rule::Public,
         _ => return None,
     })
 }
