@@ -147,7 +147,17 @@ fn check_next_failure(
         Some(1) if fatal.len() == 1 => ": run atoll keyspace set-replicas",
         _ => "",
     };
-    let text = format!("the loss of node {} would stop writes{remedy}", list(&fatal, " or "));
+    let what = match shard.protocol {
+        // One replica is enough for its other requests.
+        Protocol::Leaderless if usable.len() > 1 => {
+            if usable.len() < needed {
+                return None;
+            }
+            "reads and writes with --copies quorum"
+        }
+        _ => "writes",
+    };
+    let text = format!("the loss of node {} would stop {what}{remedy}", list(&fatal, " or "));
     (!fatal.is_empty()).then_some((Level::Warn, text))
 }
 

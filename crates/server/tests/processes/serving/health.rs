@@ -25,6 +25,7 @@ async fn broken_link_and_lone_node_are_named_everywhere() {
     let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
     let links = start_behind_proxies(&mut cluster).await;
     lead_all(&cluster, &cluster.client(LONG).await, 1).await;
+    done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     expect(&cluster, &[], &["ok    links: the 3 running nodes reach each other", "ok    shards"])
         .await;
 
@@ -33,6 +34,7 @@ async fn broken_link_and_lone_node_are_named_everywhere() {
     let broken = "the link between node 2 and node 3 is down";
     expect(&cluster, &[], &[broken, "warn  redundancy: the loss of node 1 would stop writes"])
         .await;
+    expect(&cluster, &[], &["node 1 would stop reads and writes with --copies quorum"]).await;
     eventually("the console names the link", LONG, async || {
         let problems = sample(&cluster.http_address(3)).await["problems"].to_string();
         if problems.contains(broken) { Ok(()) } else { Err(problems) }
