@@ -17,7 +17,7 @@ const ACTIONS = {
 };
 
 const cards = new Map();     // node: its card's elements
-const leaders = new Map();   // shard: { node, term } or, without a leader, { since }
+const leaders = new Map();   // shard: { node, seenAt } or, without a leader, { since }
 const revisions = new Map(); // shard: { revision, at, rate }
 let isDev = true;            // until /api/dev is not found
 let table = { nodes: [], shards: [] };
@@ -158,10 +158,12 @@ function follow(shard, leader) {
     if (!before || before.node) leaders.set(shard, { since: performance.now(), node: 0 });
     return null;
   }
-  leaders.set(shard, leader);
+  const now = performance.now();
+  leaders.set(shard, { node: leader.node, seenAt: now });
   if (!before || before.node === leader.node) return null;
-  const took = before.node ? '' : `, after ${Math.round(performance.now() - before.since)} ms without a leader`;
-  return `shard ${shard}: node ${leader.node} leads in term ${leader.term}${took}`;
+  // An election between two samples has only an upper bound.
+  const ms = before.node ? `at most ${Math.ceil(now - before.seenAt)}` : Math.round(now - before.since);
+  return `shard ${shard}: node ${leader.node} leads in term ${leader.term}, after ${ms} ms without a leader`;
 }
 
 function rateOf(shard, leader) {

@@ -2,7 +2,7 @@
 // changed since, the editor shows both values and the user decides.
 
 import { request } from './api.js';
-import { byId, cell, element, setText, showNext, showRows, size } from './dom.js';
+import { age, byId, cell, element, setText, showNext, showRows, size } from './dom.js';
 
 let list;            // { selection, signal, onError } of the open tab
 let revision = '0';  // of the key in the editor; 0 if it does not exist
@@ -53,7 +53,8 @@ function edit(key, stored) {
 function showStored(stored) {
   revision = stored?.mod_revision ?? '0';
   const lease = stored?.lease ? `, lease ${stored.lease}` : '';
-  setText('key-facts', stored ? `${size(stored.bytes)}, version ${stored.version}, revision ${revision}${lease}` : '');
+  const ttl = Number.isInteger(stored?.ttl_ms) ? `, expires in ${age(stored.ttl_ms)}` : '';
+  setText('key-facts', stored ? `${size(stored.bytes)}, version ${stored.version}, revision ${revision}${lease}${ttl}` : '');
   setText('delete', 'Delete');
   byId('key').readOnly = Boolean(stored);
   byId('delete').hidden = !stored;

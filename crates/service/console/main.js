@@ -25,7 +25,7 @@ function openTab() {
   tabRequests.abort();
   tabRequests = new AbortController();
   const [name, query] = location.hash.slice(1).split('?');
-  const selection = { keyspace: 'default', prefix: '', ...Object.fromEntries(new URLSearchParams(query)) };
+  const selection = { keyspace: sessionStorage.keyspace ?? 'default', prefix: '', ...Object.fromEntries(new URLSearchParams(query)) };
   tab = Object.hasOwn(TABS, name) ? name : 'cluster';
   for (const link of document.querySelectorAll('nav a')) {
     const target = link.textContent.toLowerCase();
@@ -141,11 +141,19 @@ async function logIn(event) {
   try {
     const { token } = await request('login', { user, password: byId('password').value });
     Object.assign(sessionStorage, { user, token });
+    await chooseKeyspace();
     location.reload();
   } catch (error) {
     setText('login-error', error.message);
     byId('password').select();
   }
+}
+
+// Chooses the keyspace that tabs open at first, for a user who may not read `default`.
+async function chooseKeyspace() {
+  const names = await request('readable').catch(() => []);
+  const first = names.sort().find((name) => name !== 'system' && !name.startsWith('atoll.'));
+  if (first && !names.includes('default')) sessionStorage.keyspace = first;
 }
 
 function logOut() {

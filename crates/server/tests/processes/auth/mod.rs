@@ -65,7 +65,7 @@ async fn log_in(cluster: &Cluster, user: &str) -> Client {
 }
 
 /// Gives the user `guest` a role with this permission.
-async fn grant_guest(root: &Client, permission: Permission) {
+pub(crate) async fn grant_guest(root: &Client, permission: Permission) {
     let (user, role) = ("guest".to_owned(), "guest".to_owned());
     if !root.auth().await.expect("the roles").roles.contains_key(&role) {
         root.change_auth(&AuthChange::AddRole { role: role.clone() }).await.expect("a role");

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use atoll_client::{Action, KeyEnd, KeyspaceSpec, Permission};
 use serde_json::{Value, json};
 
 use super::browser::{Browser, ENTER, TAB};
-use crate::auth::{PASSWORD, enable, revoke_shared};
+use crate::auth::{PASSWORD, enable, grant_guest, revoke_shared};
 use crate::harness::{Cluster, DevCluster, command, eventually, http_get, http_json};
 
 fn send(console: &str, token: &str, request: &str, body: &Value) -> (u16, Value) {
@@ -50,6 +51,8 @@ async fn every_route_checks_permissions() {
     assert_eq!(send(console, &app, "POST /api/keys", &before_prefix).1["rows"], json!([]));
     let statuses = |request| ["", &app, &root].map(|t| send(console, t, request, &Value::Null).0);
     assert_eq!(statuses("GET /api/cluster"), [401, 200, 200]);
+    assert_eq!(statuses("GET /api/readable"), [401, 200, 200]);
+    assert_eq!(send(console, &app, "GET /api/readable", &Value::Null).1, json!(["default"]));
     assert_eq!(statuses("GET /api/jobs"), [401, 403, 200]);
     assert_eq!(http_get(console, "/caught-up").unwrap().0, 200);
 }
@@ -77,6 +80,17 @@ async fn page_logs_in_and_loses_a_revoked_watch() {
     page.press_on("#logout", ENTER).await;
     page.shows("#login", "Log in").await;
     assert_eq!(page.script("return sessionStorage.length + document.cookie.length"), 0);
+
+    root.create_keyspace(&KeyspaceSpec::new("orders")).await.unwrap();
+    let (start, end) = ("".into(), KeyEnd::ToEnd);
+    grant_guest(&root, Permission { keyspace: "orders".into(), start, end, action: Action::Read })
+        .await;
+    root.keyspace("orders").put_with_ttl("17", "paid", Duration::from_secs(86_000)).await.unwrap();
+    page.script("history.replaceState(null, '', '#keys')");
+    page.press_on("#user", &format!("guest{TAB}{PASSWORD}{ENTER}")).await;
+    page.shows("#keys-rows", "paid").await;
+    page.press_on("#keys-rows button", ENTER).await;
+    page.shows("#key-facts", "expires in 23 h").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,8 +1,9 @@
 //! Lists, reads and edits keys, and lists their versions.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
-use atoll_client::{Action, Code, Keys, PutOp, Revision, TxnStep, rfc3339, when};
+use atoll_client::{Action, Code, Keys, PutOp, ReadOptions, Revision, TxnStep, rfc3339, when};
 use axum::extract::State;
 use axum::response::Json;
 use bytes::Bytes;
@@ -99,7 +100,9 @@ pub(super) async fn get(
     let key = unescape(&request.key)?;
     let keyspace = caller.open(&request.keyspace, Action::Read, &Keys::one(key.clone()))?;
     let _permit = live.reads.acquire().await;
-    let Some(kv) = keyspace.get(key).await? else { return Ok(Json(Value::Null)) };
+    let (found, expires_at) = keyspace.get_with_expiry(key, ReadOptions::default()).await?;
+    let Some(kv) = found.kv else { return Ok(Json(Value::Null)) };
+    let ttl = expires_at.map(|time| time.duration_since(SystemTime::now()).unwrap_or_default());
     let (form, value) = match as_plain_text(&kv.value) {
         _ if kv.value.len() > VALUE_BYTES_MAX => ("preview", preview(&kv.value)),
         Some(text) => ("text", text.to_owned()),
@@ -112,6 +115,7 @@ pub(super) async fn get(
         "version": kv.version,
         "mod_revision": kv.mod_revision.to_string(),
         "lease": kv.lease.map(|lease| lease.0.to_string()),
+        "ttl_ms": ttl.map(|ttl| ttl.as_millis() as u64),
     })))
 }
 

@@ -1,4 +1,4 @@
-//! Lists streams and jobs.
+//! Lists keyspaces, streams and jobs.
 
 use std::sync::Arc;
 
@@ -11,6 +11,12 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
 use super::{Caller, Live};
+
+/// Names the keyspaces in which the caller may read some key.
+pub(super) async fn readable(caller: Caller) -> Result<Json<Value>, ApiError> {
+    let (_, readable) = caller.readable().await?;
+    Ok(Json(readable.into_iter().map(|(name, _)| name).collect()))
+}
 
 pub(super) async fn streams(
     caller: Caller,

@@ -68,6 +68,7 @@ pub(crate) fn routes(live: Arc<Live>) -> Router {
         .route("/api/activity", get(activity::list))
         .route("/api/close-client", post(activity::close))
         .route("/api/cluster", get(cluster))
+        .route("/api/readable", get(lists::readable))
         .route("/api/keys", post(keys::list))
         .route("/api/key", post(keys::get))
         .route("/api/history", post(keys::history))
