@@ -5,6 +5,7 @@
 //! leader of shard 3"), which is resolved when the fault starts.
 
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use atoll_base::{Rng, Time};
@@ -264,6 +265,34 @@ pub enum Direction {
     Outgoing,
     /// What is sent to it.
     Incoming,
+}
+
+impl Fault {
+    /// Whether it cuts or slows links.
+    pub(crate) fn affects_links(&self) -> bool {
+        matches!(
+            self,
+            Self::Partition { .. }
+                | Self::Isolate { .. }
+                | Self::OneWay { .. }
+                | Self::Ring
+                | Self::Bridge { .. }
+                | Self::SlowLink { .. }
+        )
+    }
+
+    /// Whether the end of `other` also ends this fault.
+    pub(crate) fn ends_with(&self, other: &Self) -> bool {
+        match self {
+            Self::Storm
+            | Self::DiskStall { .. }
+            | Self::DiskFull { .. }
+            | Self::SyncFails { .. }
+            | Self::DiskHang { .. }
+            | Self::WrongClock { .. } => discriminant(self) == discriminant(other),
+            _ => self.affects_links() && other.affects_links(),
+        }
+    }
 }
 
 /// A fault with its time.

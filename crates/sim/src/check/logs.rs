@@ -435,10 +435,11 @@ impl Logs {
             return Ok(());
         }
         let nodes = counted.iter().flat_map(|m| m.nodes()).collect::<BTreeSet<NodeId>>();
-        let holders: Vec<NodeId> = nodes.into_iter().filter(|node| holds(*node)).collect();
+        let members = Vec::from_iter(nodes.iter().map(|node| node.0));
+        let holders = Vec::from_iter(nodes.iter().filter(|node| holds(**node)).map(|node| node.0));
         let what = format!(
-            "shard {shard} entry {index} term {} is called committed by {leader}, durable only on \
-            {holders:?} of {counted:?}",
+            "shard {shard} entry {index} term {} is called committed by node {leader}, but is \
+             durable only on nodes {holders:?} of {members:?}",
             mark.term
         );
         Err(Violation::new("quorum durability", what))

@@ -4,7 +4,7 @@
 //! the records as JSON, and `page.js` draws them. The page loads nothing, and puts the run's data
 //! into the document only as text.
 
-mod text;
+pub(crate) mod text;
 mod window;
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use atoll_cluster::{CallerId, ReplicaStatus, ShardRequest, ShardResponse};
 use atoll_replica::PeerMessage;
 
 use crate::check::Violation;
-use crate::faults::Fault;
+use crate::faults::{Fault, FaultKind, Planned};
 use crate::history::Stamp;
 use crate::network::Place;
 use crate::raft_text::Kind;
@@ -58,8 +58,9 @@ pub(crate) struct Timeline {
     states: Window,
     lines: Window,
     faults: Window,
-    /// The node that the fault which is being injected has chosen.
-    pub(crate) fault_target: Option<NodeId>,
+    /// The faults that the end of another one may end early, by their number in the schedule.
+    open_faults: BTreeMap<usize, Fault>,
+    fault_ends: Window,
     /// The shard of each request, because a response names none.
     shards: BTreeMap<(CallerId, u64), ShardId>,
     /// What was last recorded of each node.
@@ -86,7 +87,8 @@ impl Timeline {
             states: Window::new(STATES_MAX),
             lines: Window::new(LINES_MAX),
             faults: Window::new(FAULTS_MAX),
-            fault_target: None,
+            open_faults: BTreeMap::new(),
+            fault_ends: Window::new(FAULTS_MAX),
             shards: BTreeMap::new(),
             nodes: BTreeMap::new(),
         }
@@ -141,10 +143,21 @@ impl Timeline {
         self.lines.push(self.record(&fields), self.reached);
     }
 
-    pub(crate) fn on_fault(&mut self, fault: &Fault, until: Time) {
-        let text = text::fault(fault, self.fault_target.take());
-        let fields = format!("{},{}", micros(until), Quoted(&text));
+    pub(crate) fn on_fault(&mut self, number: usize, planned: &Planned, until: Time, text: &str) {
+        let fields = format!("{},{},{number}", micros(until), Quoted(text));
         self.faults.push(self.record(&fields), self.reached);
+        if planned.kind != FaultKind::Lasting {
+            self.open_faults.insert(number, planned.fault.clone());
+        }
+    }
+
+    /// A fault reaches its planned end. Records the end of the others that it ends too.
+    pub(crate) fn on_fault_end(&mut self, number: usize, fault: &Fault) {
+        self.open_faults.remove(&number);
+        let ended = self.open_faults.extract_if(.., |_, other| other.ends_with(fault));
+        for (number, _) in Vec::from_iter(ended) {
+            self.fault_ends.push(self.record(&number.to_string()), self.reached);
+        }
     }
 
     /// Records what has changed on a node. `turns` is `None` while it is down, and `condition` is
@@ -201,6 +214,7 @@ impl Timeline {
             ("steps", self.step.to_string()),
             ("nodes", self.nodes.len().to_string()),
             ("faults", self.faults.json()),
+            ("faultEnds", self.fault_ends.json()),
             ("states", self.states.json()),
             ("lines", self.lines.json()),
             ("messages", self.messages.json()),

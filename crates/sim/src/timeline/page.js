@@ -22,8 +22,11 @@ const ms = (time) => `${(time / 1000).toFixed(3)} ms`;
 const end = Math.max(run.end, 1000);
 
 // Every event has a time, a step, a place and a text.
-const faults = run.faults.records.map(([at, step, until, text]) => (
-  { at, step, until, where: 'fault', label: text, text: `${text}, planned until ${ms(until)}` }));
+const earlyEnds = new Map(run.faultEnds.records.map(([at, , number]) => [number, at]));
+const faults = run.faults.records.map(([at, step, planned, text, number]) => {
+  const until = earlyEnds.get(number) ?? planned;
+  return { at, step, until, where: 'fault', label: text, text: `${text}, until ${ms(until)}` };
+});
 const lines = run.lines.records.map(([at, step, text]) => ({ at, step, where: 'trace', text }));
 const states = readStates();
 const outages = states.filter((it) => it.state === 'down');

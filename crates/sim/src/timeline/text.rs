@@ -1,9 +1,9 @@
-//! Messages and faults in words, and texts as JSON.
+//! Messages, faults and replicas in words, and texts as JSON.
 
 use std::fmt::{self, Write};
 
 use atoll_base::{Failure, NodeId};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Command, Op};
 
@@ -13,7 +13,7 @@ use crate::value::decode_value;
 
 const TEXT_BYTES_MAX: usize = 240;
 
-pub(super) fn peer_message(message: &PeerMessage) -> (Kind, String) {
+pub(crate) fn peer_message(message: &PeerMessage) -> (Kind, String) {
     match &message.body {
         PeerBody::Raft(it) => {
             (Kind::of(&it.body), format!("{} (term {})", describe(&it.body), it.term))
@@ -60,7 +60,7 @@ fn pair(key: &[u8], value: &[u8]) -> String {
 }
 
 /// `target` is the node that the fault has chosen, if it chooses one.
-pub(super) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
+pub(crate) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
     let what = match fault {
         // Runs with a leaderless shard cut links themselves, and use this fault to heal them.
         Fault::Partition { side: 0 } => "random links are cut".into(),
@@ -95,6 +95,27 @@ pub(super) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
         Some(node) => format!("node {node}: {what}"),
         None => what,
     }
+}
+
+pub(crate) fn replica(status: &ReplicaStatus) -> String {
+    let ReplicaStatus { shard, state, term, epoch, shape_epoch, revision, compacted, .. } = status;
+    let ReplicaStatus { first_index, last_index, commit_index, applied_index, .. } = status;
+    let leader = status.leader.map_or("no leader".to_owned(), |node| format!("leader n{node}"));
+    let members = status.members.iter().map(|it| format!("n{} {:?}", it.node, it.role));
+    let mut text = format!(
+        "shard {shard}: {state} in term {term}, {leader}; log {first_index} to {last_index}, \
+         committed {commit_index}, applied {applied_index}, persisted {}; revisions {compacted} \
+         to {revision}; epoch {epoch}, range of epoch {shape_epoch}; {}",
+        status.persisted_index,
+        Vec::from_iter(members).join(", ").to_lowercase()
+    );
+    for follower in &status.progress {
+        text += &format!("; n{} matches {} ({})", follower.node, follower.matched, follower.state);
+    }
+    if !status.waits_for.is_empty() {
+        text += &format!("; waits for {}", status.waits_for);
+    }
+    text
 }
 
 /// Formats the beginning of a text, and stops there.

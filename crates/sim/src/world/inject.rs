@@ -88,7 +88,7 @@ impl World {
     fn inject(&mut self, i: usize, until: Time) {
         let planned = self.schedule.faults[i].clone();
         let now = self.fabric.now();
-        self.fabric.trace.line(now, format_args!("fault until {until:?}: {:?}", planned.fault));
+        self.fault_target = None;
         let extra = until.since(now);
         let is_clock_taken =
             matches!(self.lasting, Some(Lasting { fault: Fault::WrongClock { .. }, .. }));
@@ -168,8 +168,10 @@ impl World {
             Fault::Transfer { shard, to } => self.transfer_leader(shard, to),
         }
         self.fabric.queue.at(until, Event::EndFault(i));
+        let text = crate::timeline::text::fault(&planned.fault, self.fault_target);
+        self.fabric.trace.line(now, format_args!("fault until {until:?}: {text}"));
         if let Some(timeline) = &mut self.fabric.timeline {
-            timeline.on_fault(&planned.fault, until);
+            timeline.on_fault(i, &planned, until, &text);
         }
     }
 
@@ -185,13 +187,11 @@ impl World {
     /// Ends a fault. Network faults all end together: overlapping cuts would be hard to follow.
     pub(super) fn end_fault(&mut self, i: usize) {
         let planned = self.schedule.faults[i].clone();
-        match planned.fault {
-            Fault::Partition { .. }
-            | Fault::Isolate { .. }
-            | Fault::OneWay { .. }
-            | Fault::Ring
-            | Fault::Bridge { .. }
-            | Fault::SlowLink { .. } => self.fabric.network.heal(),
+        if let Some(timeline) = &mut self.fabric.timeline {
+            timeline.on_fault_end(i, &planned.fault);
+        }
+        match &planned.fault {
+            fault if fault.affects_links() => self.fabric.network.heal(),
             Fault::Storm if !self.is_healed() => {
                 self.fabric.network.use_profile(self.shell.shape.network);
             }
@@ -238,9 +238,7 @@ impl World {
                 leader.unwrap_or(any)
             }
         };
-        if let Some(timeline) = &mut self.fabric.timeline {
-            timeline.fault_target = Some(node);
-        }
+        self.fault_target = Some(node);
         node
     }
 

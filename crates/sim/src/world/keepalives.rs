@@ -79,7 +79,9 @@ impl SimNode {
         };
         if running.monitor.observe(self.clock.monotonic(now), seen) {
             let health = running.monitor.health().clone();
-            fabric.trace_line(format_args!("n{} {health:?}", self.id));
+            let (faults, time) = (&health.faults, &health.time);
+            fabric
+                .trace_line(format_args!("n{} health: time {time:?}, faults {faults:?}", self.id));
             self.give_all(|| Input::Health(health.clone()), fabric);
         }
     }

@@ -113,6 +113,8 @@ pub(crate) struct World {
     waits: BTreeMap<usize, Wait>,
     /// The node that triggered the fault being injected.
     actor: Option<NodeId>,
+    /// The node that this fault has chosen.
+    fault_target: Option<NodeId>,
     lasting: Option<Lasting>,
     /// Whether a node has had no way to know that its clock was ahead.
     is_time_unknown: bool,
@@ -184,6 +186,7 @@ impl World {
             agents,
             waits: BTreeMap::new(),
             actor: None,
+            fault_target: None,
             lasting: None,
             is_time_unknown: false,
             probes: BTreeMap::new(),
@@ -385,7 +388,9 @@ impl World {
             for lane in node.lanes() {
                 for status in lane.statuses() {
                     let trouble = lane.trouble(status.shard);
-                    self.fabric.trace_line(format_args!("n{} {status:?} {trouble:?}", node.id));
+                    let trouble = trouble.map(|text| format!("; {text}")).unwrap_or_default();
+                    let replica = crate::timeline::text::replica(&status);
+                    self.fabric.trace_line(format_args!("n{} {replica}{trouble}", node.id));
                 }
             }
         }

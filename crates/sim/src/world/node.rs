@@ -398,9 +398,11 @@ impl SimNode {
             let reported = if fabric.trace.keeps_lines() { &messages[..] } else { &[] };
             for message in reported.iter().filter(|message| is_notable(message)) {
                 fabric.trace_line(format_args!(
-                    "n{} -> n{to}: {:.300}",
+                    "n{} -> n{to} shard {} epoch {}: {}",
                     self.id,
-                    format!("{message:?}")
+                    message.shard,
+                    message.epoch,
+                    crate::timeline::text::peer_message(&message).1
                 ));
             }
             if !messages.is_empty() {
