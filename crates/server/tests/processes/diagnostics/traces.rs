@@ -61,15 +61,22 @@ async fn span_continues_the_callers_trace() {
     let mut get = caller.request(etcd::RangeRequest { key: "traced".into(), ..Default::default() });
     get.metadata_mut().insert("traceparent", parent.parse().unwrap());
     kv.range(get).await.unwrap();
+    let (header, body) =
+        (format!("traceparent: {parent}\r\n"), serde_json::json!({ "key": "dHJhY2Vk" }));
+    let address = cluster.client_address(1);
+    assert_eq!(
+        crate::harness::http_json(&address, "POST /v3/kv/put", &header, &body).unwrap().0,
+        200
+    );
 
     let mut spans = Vec::new();
-    while spans.len() < 2 {
+    while spans.len() < 3 {
         for it in within("an export", LONG, receive(&listener)).await.resource_spans {
             assert_eq!(text(&it.resource.unwrap().attributes, "service.name"), "atoll");
             spans.extend(it.scope_spans.into_iter().flat_map(|it| it.spans));
         }
     }
-    assert_eq!(Vec::from_iter(spans.iter().map(|it| &*it.name)), ["KV.Put", "KV.Range"]);
+    assert_eq!(Vec::from_iter(spans.iter().map(|it| &*it.name)), ["KV.Put", "KV.Range", "KV.Put"]);
     for span in spans {
         assert!(span.trace_id == [0xab; 16] && span.parent_span_id == [0xcd; 8], "{span:?}");
         assert!(span.start_time_unix_nano < span.end_time_unix_nano, "{span:?}");

@@ -83,7 +83,7 @@ fn method_of(route: &str) -> Option<(&'static str, MethodDescriptor)> {
 /// The headers that the gRPC call gets. `Grpc-Metadata-NAME` becomes `NAME`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let passed = |name: &HeaderName| match name.as_str() {
-        GRPC_TIMEOUT | KEYSPACE_METADATA => Some(name.clone()),
+        GRPC_TIMEOUT | KEYSPACE_METADATA | "traceparent" => Some(name.clone()),
         _ if name == AUTHORIZATION => Some(name.clone()),
         other => other.strip_prefix("grpc-metadata-")?.parse().ok(),
     };
