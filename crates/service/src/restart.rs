@@ -2,12 +2,20 @@
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 static IS_ALLOWED: AtomicBool = AtomicBool::new(false);
+/// The path of the program at the start. Once a package upgrade has replaced the file, the system
+/// reports a path that does not exist.
+static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
 /// Declares that this process runs one node, which the same command would start again.
 pub(crate) fn allow() {
+    if let Ok(program) = std::env::current_exe() {
+        PROGRAM.get_or_init(|| program);
+    }
     IS_ALLOWED.store(true, Relaxed);
 }
 
@@ -21,8 +29,10 @@ pub(crate) fn restart() -> io::Error {
     if !IS_ALLOWED.load(Relaxed) {
         return io::Error::other("only atoll serve restarts by itself, unless it is stopping");
     }
-    match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
-        Err(error) => error,
+    match PROGRAM.get() {
+        Some(program) => {
+            std::process::Command::new(program).args(std::env::args_os().skip(1)).exec()
+        }
+        None => io::Error::other("the path of the program is not known"),
     }
 }

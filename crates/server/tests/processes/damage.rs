@@ -173,8 +173,14 @@ async fn engine_bit_flip_rebuilds_the_replica() {
     for (path, at) in in_tables().into_iter().collect::<BTreeMap<_, _>>() {
         flip(&path, at);
     }
-    scene.cluster.start_node(scene.victim);
+    // A package upgrade replaces the program while it runs.
+    let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [program, upgrade] = ["atoll", "upgrade"].map(|name| installed.path().join(name));
+    std::fs::hard_link(env!("CARGO_BIN_EXE_atoll"), &program).unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_atoll"), &upgrade).unwrap();
+    scene.cluster.start_old_node(scene.victim, &program);
     scene.cluster.node_ready(scene.victim).await;
+    std::fs::rename(&upgrade, &program).unwrap();
     // As leader it reads the damaged table and restarts. The others continue.
     let to = NodeId(scene.victim as u64);
     eventually("the damage is found", LONG, async || {
