@@ -45,6 +45,7 @@ async fn deb_installs_serves_upgrades_and_purges() {
     };
     dpkg(["--install", package.trim()]);
     assert!(read(root.join("etc/passwd")).contains("atoll:x:"));
+    assert!(root.join("var/lib/atoll").is_dir());
     let unit = root.join("usr/lib/systemd/system/atoll.service");
     fs::write(unit.with_file_name("sysinit.target"), "[Unit]\n").unwrap();
     fs::create_dir(root.join("bin")).unwrap();
