@@ -402,7 +402,7 @@ impl SimNode {
                     self.id,
                     message.shard,
                     message.epoch,
-                    crate::timeline::text::peer_message(&message).1
+                    crate::timeline::text::peer_message(message).1
                 ));
             }
             if !messages.is_empty() {
