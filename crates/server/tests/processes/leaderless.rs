@@ -285,18 +285,20 @@ async fn large_sets_limits_and_grpc() {
         tonic::Code::InvalidArgument
     );
     assert_eq!(carts.counter("n").await.unwrap(), 42);
-
-    deletes_remove_counters_and_sets(&cluster).await;
 }
 
-/// Begins with the value `k`, the counter `n`, and the sets `s` and `s\0`.
-async fn deletes_remove_counters_and_sets(cluster: &Cluster) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletes_remove_counters_and_sets() {
+    let cluster = &Cluster::start(1, &[]).await;
+    done(cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=2"]).await;
     let carts = cluster.client(LONG).await.keyspace("carts");
+    carts.put("k", "v").await.unwrap();
+    carts.add("n", 42).await.unwrap();
+    carts.insert("s", "old").await.unwrap();
+    carts.insert("s\0", "other").await.unwrap();
     carts.delete_after(&Context::default(), "n").await.unwrap();
     assert_eq!(carts.counter("n").await.unwrap(), 42);
-    carts.insert("t", "e").await.unwrap();
-    carts.delete("s").await.unwrap();
-    for key in ["n", "t"] {
+    for key in ["n", "s"] {
         assert!(carts.delete(key).await.unwrap() && !carts.delete(key).await.unwrap(), "{key}");
     }
     carts.add("n", 6).await.unwrap();
