@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_row() {
+    fn fuzz_counter() {
         atoll_fuzz::check(|bytes| Counter::of(&Row::decode(bytes)?).map(|it| it.value()));
     }
 }

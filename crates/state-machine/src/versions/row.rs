@@ -172,4 +172,9 @@ mod tests {
         assert!(one.remove(|_| true));
         assert_eq!(one.encode(), None);
     }
+
+    #[test]
+    fn fuzz_row() {
+        atoll_fuzz::check(Row::decode);
+    }
 }
