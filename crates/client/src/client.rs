@@ -91,6 +91,8 @@ impl Client {
     /// failure. Then ends the sessions, which releases their locks and cancels their lock requests,
     /// and waits for committed transactions to release their locks. Call it before exiting;
     /// otherwise locks are held until their TTL expires. Takes at most two seconds.
+    ///
+    /// Cancel safe: yes; once it was polled, it continues in the background.
     pub async fn close(&self) {
         self.shared.workers.send_replace(false);
         self.end_sessions().await;
@@ -104,10 +106,12 @@ impl Client {
     }
 
     async fn end_sessions(&self) {
-        let sessions = async {
-            let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.shared.workers.closed()).await;
-            self.lease_keeper().close(self.inner()).await;
-        };
+        let client = self.clone();
+        let sessions = self.inner().runtime.spawn(async move {
+            let _ = tokio::time::timeout(LEAVE_TIMEOUT, client.shared.workers.closed()).await;
+            let revoked = client.lease_keeper().close(client.inner());
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, revoked).await;
+        });
         let all = async { tokio::join!(sessions, self.transactions_ended()) };
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, all).await;
     }

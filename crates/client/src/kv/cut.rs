@@ -144,10 +144,9 @@ impl Cut {
     }
 
     fn release(&self) {
-        let runtime = tokio::runtime::Handle::try_current().ok();
-        if let Some(runtime) = runtime.filter(|_| self.rounds.has_delayed()) {
+        if self.rounds.has_delayed() {
             let (inner, deadline) = (self.client.inner(), self.client.default_deadline());
-            runtime.spawn(delay(Arc::clone(inner), &self.shards, Duration::ZERO, deadline));
+            inner.runtime.spawn(delay(Arc::clone(inner), &self.shards, Duration::ZERO, deadline));
         }
     }
 }

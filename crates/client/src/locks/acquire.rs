@@ -9,6 +9,7 @@ use atoll_base::{Code, Failure, Happened, LeaseId};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::cleanup::ATTEMPT_TIMEOUT;
 use super::lock_session::lock_session;
 use super::locks_and_leases::WAIT_MAX;
 use super::tracked_lease::LeaseState;
@@ -19,8 +20,6 @@ use crate::rpc::clock::millis;
 
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(15);
-/// Timeout for cancelling an abandoned request.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of a lock request.
 #[derive(Clone)]
@@ -68,7 +67,7 @@ impl AcquireSpec {
                 request: lock_session.next_request(),
             };
             let timeout = deadline.map(|at| at.saturating_duration_since(Instant::now()));
-            let failure = match self.send(claim, timeout).await {
+            let failure = match self.send(&lock_session, claim, timeout).await {
                 Ok(LockReply::Acquired { token }) => {
                     if lock_session.tracked_lease.lease_state() != LeaseState::Lost {
                         return Ok(Ok((lock_session, token)));
@@ -120,6 +119,7 @@ impl AcquireSpec {
 
     async fn send(
         &self,
+        session: &LockSession,
         claim: LockRequestId,
         timeout: Option<Duration>,
     ) -> Result<LockReply, Failure> {
@@ -135,7 +135,7 @@ impl AcquireSpec {
             Wait::For(ms) => Duration::from_millis(ms),
             Wait::Forever => WAIT_MAX,
         };
-        let pending = Pending { keyspace: &self.keyspace, claim: Some(claim) };
+        let pending = Pending { keyspace: &self.keyspace, session, claim: Some(claim) };
         let reply = self.keyspace.claim(&op, timeout).await;
         match &reply {
             Ok(_) => pending.disarm(),
@@ -159,6 +159,7 @@ impl AcquireSpec {
 /// A request that may be queued. Dropping it cancels the request (HOLD-3).
 struct Pending<'a> {
     keyspace: &'a Keyspace,
+    session: &'a LockSession,
     claim: Option<LockRequestId>,
 }
 
@@ -171,16 +172,17 @@ impl Pending<'_> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let Some(claim) = self.claim.take() else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        // If this task does not finish, the request ends when the session expires.
-        let keyspace = self.keyspace.clone().with_timeout(CANCEL_TIMEOUT);
-        runtime.spawn(async move {
-            let (lock, session) = (claim.lock.clone(), claim.session);
-            let reply = match keyspace.lock_command(LockOp::Cancel(claim)).await {
+        let keyspace =
+            self.keyspace.bound_to(self.session.keyspace()).with_timeout(ATTEMPT_TIMEOUT);
+        let lease = Arc::clone(&self.session.tracked_lease);
+        self.keyspace.inner().runtime.spawn(async move {
+            let (lock, session) = (&claim.lock, claim.session);
+            let cancel = || keyspace.lock_command(LockOp::Cancel(claim.clone()));
+            let reply = match lease.withdraw(cancel).await {
                 Ok(LockReply::Acquired { token }) => {
-                    keyspace.lock_command(LockOp::Release { lock, session, token }).await
+                    lease.give_up(|| release(&keyspace, lock, session, token)).await
                 }
-                other => other,
+                other => other.map(drop),
             };
             if let Err(failure) = reply {
                 tracing::debug!(%session, %failure, "failed to cancel a lock request");

@@ -131,6 +131,8 @@ impl Leader {
 
     /// Resigns. When this returns, the next candidate is the leader.
     ///
+    /// Cancel safe: yes; the leader resigns in the background.
+    ///
     /// # Errors
     /// As [`HeldLock::release`].
     pub async fn resign(self) -> Result<(), Failure> {

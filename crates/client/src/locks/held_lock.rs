@@ -9,12 +9,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::acquire::{AcquireSpec, release};
+use super::cleanup::{ATTEMPT_TIMEOUT, is_unanswered};
 use super::tracked_lease::LeaseState;
 use super::tracked_session::LockSession;
 use crate::kv::keyspace::Keyspace;
 
-/// Timeout of the background release on drop.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A wait up to this limit may be over before the shard has responded, even for a free lock.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
@@ -43,6 +42,7 @@ pub struct HeldLock {
     mode: Mode,
     guard: Guard,
     lock_session: Arc<LockSession>,
+    /// Whether the shard has answered a release.
     is_released: bool,
 }
 
@@ -163,12 +163,16 @@ impl HeldLock {
     /// Releases the lock and waits until the next waiter can acquire it. Dropping the handle
     /// releases it in the background.
     ///
+    /// Cancel safe: yes; the release continues in the background.
+    ///
     /// # Errors
     /// `PreconditionFailed` if the lock was already lost, so that another client may have held it.
-    /// If the outcome is unknown, the lock is released at the latest when the session ends.
+    /// After a timeout or an outage, the release continues in the background.
     pub async fn release(mut self) -> Result<(), Failure> {
-        self.is_released = true;
-        release(&self.keyspace, &self.guard.lock, self.session(), self.guard.token).await
+        let Guard { lock, token, .. } = &self.guard;
+        let released = release(&self.keyspace, lock, self.session(), *token).await;
+        self.is_released = !released.as_ref().is_err_and(is_unanswered);
+        released
     }
 
     pub(crate) fn keyspace(&self) -> &Keyspace {
@@ -181,11 +185,12 @@ impl Drop for HeldLock {
         if self.is_released || self.lease_state() == LeaseState::Lost {
             return;
         }
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let keyspace = self.keyspace.clone().with_timeout(RELEASE_TIMEOUT);
+        let keyspace = self.keyspace.clone().with_timeout(ATTEMPT_TIMEOUT);
+        let lease = Arc::clone(&self.lock_session.tracked_lease);
         let (name, session, token) = (self.guard.lock.clone(), self.session(), self.guard.token);
-        runtime.spawn(async move {
-            if let Err(failure) = release(&keyspace, &name, session, token).await {
+        self.keyspace.inner().runtime.spawn(async move {
+            if let Err(failure) = lease.give_up(|| release(&keyspace, &name, session, token)).await
+            {
                 tracing::debug!(%session, %failure, "a dropped lock was not released");
             }
         });

@@ -46,6 +46,8 @@ impl Leases {
     /// Grants a lease that is kept alive until it is dropped, revoked or lost. Attach it to keys by
     /// [`PutOp::lease`](crate::PutOp); they are deleted when it ends, in one revision per shard.
     ///
+    /// Cancel safe: yes; a lease that was granted meanwhile has no keys, and expires.
+    ///
     /// # Errors
     /// `InvalidArgument` for an invalid TTL, `Overloaded` if the shard has reached its lease limit;
     /// otherwise as [`Keyspace::put`].
@@ -154,7 +156,7 @@ impl Leases {
 }
 
 /// A lease that is renewed automatically. If it came from [`Leases::grant`], dropping it revokes it
-/// in the background.
+/// in the background, also through an outage.
 #[must_use = "it is no longer kept alive when it is dropped"]
 pub struct Lease {
     keyspace: Keyspace,

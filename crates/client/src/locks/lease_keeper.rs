@@ -2,24 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use atoll_api::LeaseOp;
 use atoll_base::{Code, Failure, ShardId};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::cleanup::{ATTEMPT_TIMEOUT, until_answered};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use super::tracked_session::{LockSession, SessionKey};
 use crate::rpc::call::Inner;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_ROUNDS_MAX: u32 = 12;
-/// Timeout for revoking a lease, which otherwise expires.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
@@ -85,7 +83,7 @@ impl LeaseKeeper {
         let sessions = std::mem::take(&mut self.lock().sessions);
         let leases = sessions.into_values().map(|session| Arc::clone(&session.tracked_lease));
         let alive = leases.filter(|lease| lease.lease_state() != LeaseState::Lost);
-        join_all(alive.inspect(|lease| lease.lose()).map(|it| revoke(Arc::clone(inner), it))).await;
+        join_all(alive.map(|lease| spawn_revoke(inner, lease))).await;
     }
 
     /// Runs until it is aborted.
@@ -189,19 +187,21 @@ async fn renew(inner: &Inner, renewals: &[Arc<TrackedLease>]) -> Result<(), Fail
     Ok(())
 }
 
-/// Revokes a lease in the background.
-pub(super) fn spawn_revoke(inner: &Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
+/// Revokes a lease in the background, and repeats that for as long as the lease may last.
+pub(super) fn spawn_revoke(inner: &Arc<Inner>, tracked_lease: Arc<TrackedLease>) -> JoinHandle<()> {
     tracked_lease.lose();
-    let inner = Arc::clone(inner);
-    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-    runtime.spawn(revoke(inner, tracked_lease));
+    inner.runtime.spawn(revoke(Arc::clone(inner), tracked_lease))
 }
 
 async fn revoke(inner: Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
     let (home, id) = (&tracked_lease.home, tracked_lease.lease);
-    let deadline = Instant::now() + REVOKE_TIMEOUT;
-    let revoke = (None, LeaseOp::Revoke { id });
-    if let Err(failure) = inner.lease_command(home, revoke, deadline).await {
+    let began = Instant::now();
+    let is_client_dropped = || inner.outcome.has_changed().is_err();
+    let is_over = || began.elapsed() >= tracked_lease.ttl || is_client_dropped();
+    let revoke = || {
+        inner.lease_command(home, (None, LeaseOp::Revoke { id }), Instant::now() + ATTEMPT_TIMEOUT)
+    };
+    if let Err(failure) = until_answered(is_over, revoke).await {
         tracing::debug!(lease = %id, %failure, "a lease was left to expire");
     }
 }

@@ -4,6 +4,7 @@
 //!   lock, semaphore, election      public API
 //!   held_lock                      a granted request: token, lease state, release
 //!   acquire                        a request until it is granted or cancelled
+//!   cleanup                        repeats releases and cancellations
 //!   lock_session, tracked_session  the lease shared by the requests to one shard
 //!   lease_keeper, tracked_lease    renewal; remaining validity
 //! ```
@@ -28,8 +29,11 @@
 //!   provided that clock rates differ by less than a tenth. Writes with [`HeldLock::guard`] do not
 //!   need that assumption: the server rejects stale tokens.
 //! - HOLD-3 A cancelled request leaves the queue, and a lock granted to it meanwhile is released.
+//! - HOLD-4 What a program has given up is freed, also if that call is cancelled or fails: a task
+//!   repeats the request until the shard answers it or the session is lost.
 
 mod acquire;
+pub(crate) mod cleanup;
 mod election;
 mod held_lock;
 mod lease;

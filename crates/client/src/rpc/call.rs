@@ -17,6 +17,7 @@ use atoll_cluster::leaderless::{only_leaderless, unsupported};
 use atoll_cluster::retry::Target;
 use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -58,6 +59,8 @@ pub(crate) struct Inner {
     retries: Mutex<Retries>,
     /// The number of unfinished cross-shard transactions.
     pub(crate) transactions: watch::Sender<usize>,
+    /// The runtime of the client's tasks. A handle may be dropped on a thread that has none.
+    pub(crate) runtime: Handle,
 }
 
 /// Selects the shard of a request.
@@ -102,6 +105,7 @@ impl Inner {
             refreshes: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             transactions: watch::Sender::new(0),
+            runtime: Handle::current(),
         }
     }
 

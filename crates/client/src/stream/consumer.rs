@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Delivery as Given, JoinOp, StreamOp, StreamReply, Token, Worker};
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{ClusterFormat, Code, Failure, Happened};
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::Stream;
 use super::acks::{AckQueue, AckTask};
 use super::delivery::Delivery;
-use super::membership::{AwaySince, Membership, RETRY_BACKOFF, is_transient};
+use super::membership::{AwaySince, Joining, Membership, RETRY_BACKOFF, is_transient};
 use super::position::StreamPosition;
 use super::suspects::Isolation;
 use super::turns::Turns;
@@ -133,6 +133,8 @@ impl ConsumerBuilder {
     }
 
     /// Joins the consumer, and creates it if it does not exist.
+    ///
+    /// Cancel safe: yes; a worker that has joined meanwhile leaves in the background.
     ///
     /// # Errors
     /// `NotFound` if the stream does not exist, `PreconditionFailed` for `by_key` on a consumer
@@ -244,11 +246,16 @@ impl ConsumerBuilder {
             });
             // The tokens of its deliveries mean other messages in a later keyspace of this name.
             let stream = self.stream.bound_to(session.keyspace());
-            match stream.command(join).await {
-                Ok(StreamReply::Joined { .. }) => {
-                    let names = (stream, self.consumer.clone());
-                    return Ok(Arc::new(Membership::new(names, session, worker, reports)));
-                }
+            let names = (stream, self.consumer.clone());
+            let membership =
+                Arc::new(Membership::new(names, Arc::clone(&session), worker, reports));
+            let joining = Joining::new(&membership);
+            let joined = membership.stream.command(join).await;
+            if !joined.as_ref().is_err_and(|failure| failure.happened != Happened::No) {
+                joining.disarm();
+            }
+            match joined {
+                Ok(StreamReply::Joined { .. }) => return Ok(membership),
                 Ok(other) => return Err(unexpected("a join", &other)),
                 Err(failure) if let Some(Refusal::LeaseNotFound { .. }) = Refusal::of(&failure) => {
                     session.mark_lost();
@@ -528,9 +535,10 @@ impl Consumer {
 
     /// Leaves the consumer. On return, its unacknowledged messages are available to other workers.
     ///
+    /// Cancel safe: yes; the worker leaves in the background.
+    ///
     /// # Errors
-    /// As [`Keyspace::put`](crate::Keyspace::put); the messages then go to others when the session
-    /// ends.
+    /// As [`Keyspace::put`](crate::Keyspace::put); the worker then leaves in the background.
     pub async fn close(self) -> Result<(), Failure> {
         self.stop(drop).await
     }

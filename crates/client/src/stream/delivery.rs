@@ -171,6 +171,8 @@ impl Delivery {
     /// Acknowledges the message, so that it is not delivered to this consumer again. Concurrent
     /// calls of one worker share a request.
     ///
+    /// Cancel safe: yes; once it was polled, the acknowledgement continues in the background.
+    ///
     /// # Errors
     /// `PreconditionFailed` if the worker lost the message through session expiry or the
     /// acknowledgement timeout; otherwise as [`Keyspace::put`](crate::Keyspace::put). Unless the
@@ -191,6 +193,8 @@ impl Delivery {
     /// Reports a failure. The message is redelivered after `pause`, which defaults to one second
     /// and doubles with each failure. After the consumer's last try it goes to the dead-letter
     /// stream.
+    ///
+    /// Cancel safe: as [`Delivery::ack`].
     ///
     /// # Errors
     /// As [`Delivery::ack`].
@@ -252,7 +256,7 @@ impl Delivery {
 impl Drop for Delivery {
     fn drop(&mut self) {
         let Some(verdict) = self.settlement.lock().take().map(|it| it.verdict) else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let runtime = &self.keyspace().inner().runtime;
         let (membership, op) = (Arc::clone(&self.membership), self.op(verdict));
         runtime.spawn(async move { drop(membership.command_until_answered(op).await) });
     }

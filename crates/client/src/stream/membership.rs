@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Stream;
 use super::progress::{Progress, Report};
+use crate::locks::cleanup::{ATTEMPT_TIMEOUT, is_unanswered, until_answered};
 use crate::locks::{LeaseState, LockSession};
 
 /// Backoff after a transient error.
@@ -62,6 +63,27 @@ pub(super) struct Membership {
     has_ended: AtomicBool,
 }
 
+/// A worker that may have joined. Dropping it removes the worker (HOLD-4).
+pub(super) struct Joining(Option<Arc<Membership>>);
+
+impl Joining {
+    pub(super) fn new(membership: &Arc<Membership>) -> Self {
+        Self(Some(Arc::clone(membership)))
+    }
+
+    pub(super) fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Joining {
+    fn drop(&mut self) {
+        if let Some(membership) = self.0.take() {
+            membership.spawn_leave(membership.last_command(false));
+        }
+    }
+}
+
 impl Membership {
     pub(super) fn new(
         (stream, consumer): (Stream, Bytes),
@@ -94,14 +116,14 @@ impl Membership {
 
     /// Repeats a command until the shard answers it or the membership is over.
     pub(super) async fn command_until_answered(&self, op: StreamOp) -> Result<(), Failure> {
-        loop {
-            match self.stream.command(op.clone()).await {
-                Err(failure) if is_transient(&failure) && !self.is_over() => {
-                    sleep(RETRY_BACKOFF).await;
-                }
-                answer => return answer.map(drop),
-            }
-        }
+        let stream = self.stream_for_cleanup();
+        until_answered(|| self.is_over(), || stream.command(op.clone())).await.map(drop)
+    }
+
+    fn stream_for_cleanup(&self) -> Stream {
+        let mut stream = self.stream.clone();
+        stream.keyspace = stream.keyspace.with_timeout(ATTEMPT_TIMEOUT);
+        stream
     }
 
     fn op(&self, Report { number, started, state }: Report) -> StreamOp {
@@ -162,20 +184,23 @@ impl Membership {
 
     /// Removes the worker. After a transient error a task repeats that, since other workers may keep
     /// the session alive.
-    pub(super) async fn leave(self: &Arc<Self>, has_crashed: bool) -> Result<(), Failure> {
+    pub(super) async fn leave(&self, has_crashed: bool) -> Result<(), Failure> {
         let op = self.last_command(has_crashed);
         let left = self.stream.command(op.clone()).await.map(drop);
-        if left.as_ref().is_err_and(is_transient) {
-            let this = Arc::clone(self);
-            tokio::spawn(async move {
-                while this.session.lease_state() != LeaseState::Lost
-                    && this.stream.command(op.clone()).await.is_err_and(|it| is_transient(&it))
-                {
-                    sleep(RETRY_BACKOFF).await;
-                }
-            });
+        if left.as_ref().is_err_and(is_unanswered) {
+            self.spawn_leave(op);
         }
         left
+    }
+
+    fn spawn_leave(&self, op: StreamOp) {
+        let stream = self.stream_for_cleanup();
+        let lease = Arc::clone(&self.session.tracked_lease);
+        self.stream.keyspace.inner().runtime.spawn(async move {
+            if let Err(failure) = lease.withdraw(|| stream.command(op.clone())).await {
+                tracing::debug!(%failure, "a worker did not leave its consumer");
+            }
+        });
     }
 
     fn last_command(&self, has_crashed: bool) -> StreamOp {

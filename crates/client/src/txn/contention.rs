@@ -123,11 +123,9 @@ impl Drop for Priority {
         let (inner, seniority) = (Arc::clone(&self.inner), self.seniority);
         let mut keys = std::mem::take(&mut *self.lock());
         keys.values_mut().for_each(|(_, keys)| *keys = ReservedKeys::default());
-        // Without a runtime the reservations expire.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let deadline = Instant::now() + RESERVED_FOR;
-            runtime.spawn(async move { send(&inner, (seniority, None), keys, deadline).await });
-        }
+        let deadline = Instant::now() + RESERVED_FOR;
+        let release = async move { send(&inner, (seniority, None), keys, deadline).await };
+        self.inner.runtime.spawn(release);
     }
 }
 

@@ -3,6 +3,7 @@
 mod backup_series;
 mod fake;
 
+mod cancellation;
 mod cluster;
 mod locks;
 mod old_names;

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 #![allow(unreachable_pub, reason = "a module of test programs")]
 
+mod streams;
 mod waiters;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -195,6 +196,11 @@ impl Fake {
         self.lock().requests.get(&NodeId(node)).copied().unwrap_or(0)
     }
 
+    /// The number of watches that the nodes serve.
+    pub fn watches(&self) -> usize {
+        self.lock().shards.values().map(|shard| shard.watches.len()).sum()
+    }
+
     /// Writes a key directly, without a client.
     pub fn put(&self, shard: u64, key: &str, value: &str) -> Revision {
         let op = Op::Put(atoll_state_machine::PutOp {
@@ -382,6 +388,7 @@ impl State {
             | RequestBody::Leases { .. }
             | RequestBody::Lock { .. }
             | RequestBody::Observe { .. } => self.on_query((node, origin, id), shard_id, body),
+            RequestBody::Stream(query) => self.on_stream_query((node, origin, id), shard_id, query),
             RequestBody::Report => {
                 let held = self.shards.values().filter(|it| it.descriptor.role_of(node).is_some());
                 let replicas = held.map(|it| ReplicaReport {
@@ -488,6 +495,11 @@ impl State {
             }
             RequestBody::KeepHistory { .. } => {
                 Ok(ResponseBody::HistoryKept { from: state_machine.revision() })
+            }
+            RequestBody::History => {
+                let mut history = atoll_client::ShardHistory::default();
+                (history.is_default, history.is_undo_window_default) = (true, true);
+                Ok(ResponseBody::History(Box::new(history)))
             }
             RequestBody::DelayWrites { .. } => Ok(ResponseBody::WritesDelayed),
             RequestBody::Transfer(to) => {

@@ -1,0 +1,34 @@
+//! The queries of the fake cluster on streams.
+
+use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_cluster::{CallerId, ResponseBody, StreamQuery, StreamQueryResponse};
+
+use super::State;
+
+impl State {
+    pub(super) fn on_stream_query(
+        &mut self,
+        (node, origin, id): (NodeId, CallerId, u64),
+        shard: ShardId,
+        query: StreamQuery,
+    ) {
+        let state_machine = &self.shards[&shard].state_machine;
+        let response = match query {
+            StreamQuery::Deliveries { stream, consumer, worker, after } => {
+                let (names, limits) = ((&stream, &consumer), (after, 1 << 20));
+                match state_machine.deliveries(&self.engine, names, worker, limits) {
+                    // A real leader lets the poll wait. This makes the worker ask again.
+                    Ok(none) if none.is_empty() => {
+                        Err(Failure::new(Code::Overloaded, "no message"))
+                    }
+                    found => found.map(StreamQueryResponse::Deliveries),
+                }
+            }
+            StreamQuery::Info { stream, .. } => {
+                state_machine.stream_status(&stream).map(StreamQueryResponse::Info)
+            }
+            other => panic!("not offered by the fake: {other:?}"),
+        };
+        self.respond(node, origin, id, response.map(ResponseBody::Stream));
+    }
+}
