@@ -1,6 +1,6 @@
 //! Reading passwords: from a file or a prompt, never from an argument or a variable.
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::IsTerminal as _;
 use std::path::Path;
 
 use atoll_client::Secret;
@@ -11,14 +11,13 @@ use super::exit::Problem;
 
 /// Returns the first line of a file.
 pub(crate) fn read(path: &Path) -> Result<Secret, Problem> {
-    let text = std::fs::File::open(path)
-        .and_then(|file| atoll_text::read_to_string(file.take(4 * BYTES_MAX as u64)))
-        .map_err(|error| match path.exists() {
+    let line =
+        atoll_text::read_first_line(path, BYTES_MAX).map_err(|error| match path.exists() {
             true => Problem::file("reading", path)(error),
             // The name may be the password itself.
             false => Problem::local("reading the password file", &error),
         })?;
-    Ok(Secret::new(text.lines().next().unwrap_or_default()))
+    Ok(Secret::new(line))
 }
 
 /// Prompts without echo. `flag` is the alternative for scripts.

@@ -30,4 +30,4 @@ pub use charset::Charset;
 pub use error::TextError;
 pub use lines::Lines;
 pub use signature::is_zlib;
-pub use text::{Text, read_file, read_file_lossy, read_to_string};
+pub use text::{Text, read_file, read_file_lossy, read_first_line, read_to_string};

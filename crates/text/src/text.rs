@@ -79,6 +79,16 @@ pub fn read_file_lossy(path: &Path) -> io::Result<String> {
     Ok(plain_lines(&String::from_utf8_lossy(&read_bytes(File::open(path)?)?)))
 }
 
+/// Reads the first line of a file, such as a password, if that has at most `bytes_max` bytes.
+///
+/// # Errors
+/// As [`read_to_string`].
+pub fn read_first_line(path: &Path, bytes_max: usize) -> io::Result<String> {
+    // UTF-16 takes up to twice the bytes.
+    let text = read_to_string(File::open(path)?.take(4 * bytes_max as u64))?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
+}
+
 /// Reads all text of a source in UTF-8 or UTF-16. Lines end with LF in the result, and begin
 /// with no byte order mark.
 ///
