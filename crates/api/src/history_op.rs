@@ -77,6 +77,31 @@ pub struct ShardHistory {
     pub is_shortened: bool,
 }
 
+impl ShardHistory {
+    /// The commands that give another shard the settings which an operator has set on this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn settings(&self) -> Vec<HistoryOp> {
+        // Every field is named, so that a new setting does not compile until it is passed on.
+        let Self {
+            limits,
+            is_default,
+            undo_window,
+            is_undo_window_default,
+            oldest: _,
+            revision: _,
+            bytes: _,
+            is_collecting: _,
+            earliest_ms: _,
+            is_shortened: _,
+        } = *self;
+        let limits = (!is_default).then_some(HistoryOp::Limit(Some(limits)));
+        let window =
+            (!is_undo_window_default).then_some(HistoryOp::SetUndoWindow(Some(undo_window)));
+        limits.into_iter().chain(window).collect()
+    }
+}
+
 /// A command on the history of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HistoryOp {

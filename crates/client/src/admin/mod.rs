@@ -29,6 +29,7 @@ use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
 use atoll_cluster::descriptor::votes;
+use atoll_cluster::plan::Settings;
 use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Descriptor, ReplicaStatus};
 use futures_util::StreamExt;
@@ -155,6 +156,23 @@ impl Client {
         Ok(created)
     }
 
+    /// Creates a keyspace that will [replace](Client::replace_keyspace) the keyspace `replaced`.
+    /// Where that one has another protocol, number of replicas, minimum of in-sync replicas, region
+    /// policy or shard option than the default, it overrides `spec`.
+    ///
+    /// # Errors
+    /// `NotFound` if `replaced` does not exist; otherwise as [`Client::create_keyspace_in`].
+    pub async fn create_replacement(
+        &self,
+        spec: &KeyspaceSpec,
+        replaced: &str,
+    ) -> Result<KeyspaceInfo, Failure> {
+        let (catalog, mut spec) = (self.newest_catalog().await?, spec.clone());
+        catalog.require_keyspace(replaced)?;
+        let (min_in_sync, regions) = Settings::of(&catalog, replaced).apply_to(&mut spec);
+        self.create_keyspace_in(&spec, min_in_sync, &regions.unwrap_or_default()).await
+    }
+
     /// Waits until every shard has a leader, at most for `ELECTION_TIMEOUT`.
     async fn await_leaders(&self, created: &KeyspaceInfo) {
         let keyspace = self.keyspace(&created.keyspace.name);
@@ -173,11 +191,14 @@ impl Client {
     }
 
     /// Renames keyspaces atomically, given pairs of old and new name. An existing keyspace with a
-    /// new name is dropped with its data.
+    /// new name is dropped with its data, as by [`Client::replace_keyspace`].
     ///
     /// # Errors
     /// `NotFound`, `PreconditionFailed` for the cluster's catalog; otherwise as a put.
     pub async fn rename_keyspaces(&self, names: &[(String, String)]) -> Result<(), Failure> {
+        for (from, to) in names {
+            self.pass_on_history(from, to).await?;
+        }
         let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
         self.await_resolved(&replaced).await;
         self.change_keyspaces(Change::Rename(names.to_vec())).await

@@ -28,6 +28,7 @@ mod scope;
 mod selection;
 #[doc(hidden)]
 pub mod series;
+mod settings;
 mod stream_rounds;
 mod stream_sources;
 mod stream_views;

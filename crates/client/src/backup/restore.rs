@@ -16,7 +16,7 @@ use super::files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease};
 use super::files::merge::Part;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
-use super::{fencing, leaderless, regions};
+use super::{fencing, leaderless, regions, settings};
 use crate::kv::load::publish;
 use crate::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData,
@@ -49,7 +49,9 @@ pub(super) async fn restore(
     users: Users,
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
-    check_format(client.newest_catalog().await?.format(), manifest)?;
+    let catalog = client.newest_catalog().await?;
+    check_format(catalog.format(), manifest)?;
+    let manifest = &settings::with_those_of_replaced(manifest, &catalog);
     let prefix = hidden_prefix(manifest) + &transfer.selection_id();
     let started = hidden_keyspaces(client).await?;
     let is_own = |name: &str| name.strip_prefix(&prefix).is_some_and(|rest| !rest.contains('.'));
@@ -91,6 +93,7 @@ pub(super) async fn restore(
         }
         fill_partitioned(transfer, saved, &keyspace, revision).await?;
         restore_limits(transfer, saved, &keyspace).await?;
+        client.pass_on_history(&hidden, &saved.name).await?;
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
     }

@@ -9,12 +9,38 @@ use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::fan_out::fan_out;
 use super::keyspace::Keyspace;
+use crate::client::Client;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 
 /// With less history, watches and transactions would fail all the time.
 const BYTES_MIN: u64 = 1 << 20;
 const AGE_MIN: Duration = Duration::from_secs(1);
+
+impl Client {
+    /// Gives the keyspace `new` the settings of history of the keyspace `replaced`, whose name it
+    /// is about to get.
+    pub(crate) async fn pass_on_history(&self, new: &str, replaced: &str) -> Result<(), Failure> {
+        let catalog = self.newest_catalog().await?;
+        let has_history = |name: &str| {
+            name != "system"
+                && catalog.keyspace(name).is_some_and(|it| !it.record.protocol.is_hashed())
+        };
+        if catalog.format() < ClusterFormat::V4 || !has_history(new) || !has_history(replaced) {
+            return Ok(());
+        }
+        let shards = self.keyspace(replaced).history().await.map_err(|mut failure| {
+            failure.message = format!("read of the settings of {replaced}: {}", failure.message);
+            failure
+        })?;
+        // The shards differ only if a change of the settings was interrupted.
+        let settings = shards.iter().map(|(_, history)| history.settings()).max_by_key(Vec::len);
+        for op in settings.unwrap_or_default() {
+            self.keyspace(new).apply_to_each_shard(op).await?;
+        }
+        Ok(())
+    }
+}
 
 impl Keyspace {
     /// The history that each shard has, and its limits, in key order. Needs cluster format 4.

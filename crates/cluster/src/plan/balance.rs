@@ -67,7 +67,8 @@ pub fn update_node(catalog: &Catalog, id: NodeId, change: impl FnOnce(&mut NodeP
     update(catalog, &catalog.balance().nodes, id.0, change)
 }
 
-/// Plans the policy of a hidden keyspace, for the transaction that gives it its name.
+/// Plans the policy of a hidden keyspace, for the transaction that gives it its name. If that
+/// replaces a keyspace with a policy of its own, the rename passes that one on instead.
 ///
 /// # Errors
 /// As [`ClusterFormat::require`].
@@ -80,6 +81,9 @@ pub fn restore_keyspace(
     let Some(keyspace) = keyspace.filter(|it| super::can_split(name, it.protocol)) else {
         return Ok(None);
     };
+    if super::Settings::of(catalog, name).splits.is_some() {
+        return Ok(None);
+    }
     let policy = KeyspacePolicy { target_shards: policy.target_shards.min(SHARDS_MAX), ..policy };
     update(catalog, &catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = policy)
 }

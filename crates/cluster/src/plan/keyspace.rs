@@ -215,7 +215,7 @@ fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
 }
 
 /// Plans to rename keyspaces, all at once: from the first name of each pair to the second. A
-/// keyspace that has that name is dropped, and passes on its quota.
+/// keyspace that has that name is dropped, and passes on its quota and its policy for splits.
 ///
 /// # Errors
 /// `NotFound` for a keyspace that does not exist, `InvalidArgument` for a bad name, and
@@ -235,17 +235,16 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
         let (old, new) = (RecordKey::Keyspace(from.clone()), RecordKey::Keyspace(to.clone()));
         txn.compares.push(unchanged(&old, Some(renamed.revision)));
         txn.compares.push(unchanged(&new, replaced.map(|at| at.revision)));
-        let record = KeyspaceRecord { name: to.clone(), ..renamed.record.clone() };
+        let mut record = KeyspaceRecord { name: to.clone(), ..renamed.record.clone() };
         txn.then.push(delete(&old));
+        if replaced.is_some() {
+            super::replacement::pass_on(catalog, to, &mut record, &mut txn);
+        }
         txn.then.push(put(&Record::Keyspace(record)));
         if let Some(replaced) = replaced {
             check_replacement(catalog, &renamed.record, &replaced.record)?;
             let ids = [renamed.record.id, replaced.record.id].into_iter();
             txn.compares.extend(ids.filter_map(|id| super::txn::unchanged_policy(catalog, id)));
-            let quota = catalog.balance().quota(replaced.record.id);
-            if quota != Quota::default() {
-                super::quota::write(catalog, renamed.record.id, quota, &mut txn);
-            }
             drop_data(catalog, replaced.record.id, &mut txn);
         }
     }

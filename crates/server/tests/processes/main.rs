@@ -71,6 +71,7 @@ mod pull_consumers;
 mod quiet;
 mod quotas;
 mod readiness;
+mod replacement;
 mod restarts;
 mod s3;
 mod scan;

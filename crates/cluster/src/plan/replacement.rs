@@ -1,0 +1,124 @@
+//! What a keyspace passes on to the one that replaces it: each setting that differs from the
+//! default. The new keyspace keeps its own value of the others.
+//!
+//! [`Settings::of`] names every field of the catalog that can describe a keyspace. So a new setting
+//! does not compile until it is passed on, or listed there as something else.
+
+use atoll_api::TxnOp;
+
+use super::{KeyspaceSpec, can_split, quota, set};
+use crate::catalog::balance::{BalanceRecords, KeyspacePolicy};
+use crate::catalog::quota::Quota;
+use crate::catalog::region::RegionPolicy;
+use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
+use crate::catalog::{Catalog, KeyspaceRecord};
+use crate::descriptor::{Protocol, ShardOptions};
+
+/// The settings of a keyspace in the catalog; `None` for one that has its default. The limits of
+/// history are in the shards: see [`atoll_api::ShardHistory::settings`].
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Settings {
+    /// The replication protocol.
+    pub protocol: Option<Protocol>,
+    /// The number of replicas.
+    pub replicas: Option<u32>,
+    /// The minimum of in-sync replicas.
+    pub min_in_sync: Option<u32>,
+    /// Whether reads use a leader lease.
+    pub lease_reads: Option<bool>,
+    /// The revisions of history that it was created with.
+    pub history_revisions: Option<u64>,
+    /// Where it is stored.
+    pub regions: Option<RegionPolicy>,
+    /// How it splits.
+    pub splits: Option<KeyspacePolicy>,
+    /// Its quota.
+    pub quota: Option<Quota>,
+}
+
+impl Settings {
+    /// The settings of the keyspace `name`; none if it does not exist.
+    #[must_use]
+    pub fn of(catalog: &Catalog, name: &str) -> Self {
+        let Some(at) = catalog.keyspace(name) else { return Self::default() };
+        let KeyspaceRecord { name: _, id, protocol, replicas, options, unknown: _ } = at.record;
+        let ShardOptions { lease_reads, history_revisions } = options;
+        let BalanceRecords {
+            keyspaces,
+            placements,
+            quotas,
+            // These describe the cluster, its nodes or single shards. A schedule names keyspaces.
+            settings: _,
+            nodes: _,
+            shards: _,
+            moves: _,
+            operations: _,
+            limits: _,
+            copysets: _,
+            steps: _,
+            regions: _,
+            cleaned: _,
+            schedules: _,
+        } = catalog.balance();
+        let has_chosen_replicas = match catalog.replica_goal(id) {
+            Some(ReplicaGoal::Exactly(_)) => true,
+            // Primary-backup has another default, so its number goes with it.
+            Some(ReplicaGoal::AtLeast(count)) => {
+                count != BUILT_IN_REPLICAS || protocol == Protocol::PrimaryBackup
+            }
+            Some(ReplicaGoal::BuiltIn(_)) | None => false,
+        };
+        let in_sync = catalog.shards_in(id, b"", None).filter_map(|it| catalog.in_sync(it.shard));
+        let splits = keyspaces.get(id.0.into()).copied();
+        Self {
+            protocol: Some(protocol).filter(|it| *it != Protocol::Raft),
+            replicas: has_chosen_replicas.then_some(replicas),
+            min_in_sync: in_sync.map(|it| it.min_in_sync).max().filter(|min| *min > 1),
+            lease_reads: lease_reads.then_some(true),
+            history_revisions: Some(history_revisions).filter(|it| *it != 0),
+            regions: placements.get(id.0.into()).filter(|it| !it.is_empty()).cloned(),
+            splits: splits.filter(|it| !it.auto_split || it.target_shards != 0),
+            quota: quotas.get(id.0.into()).copied().filter(|it| *it != Quota::default()),
+        }
+    }
+
+    /// Puts the settings with which a keyspace is created into its specification. Returns its
+    /// minimum of in-sync replicas and its region policy.
+    #[must_use]
+    pub fn apply_to(self, spec: &mut KeyspaceSpec) -> (Option<u32>, Option<RegionPolicy>) {
+        let Self {
+            protocol,
+            replicas,
+            min_in_sync,
+            lease_reads,
+            history_revisions,
+            regions,
+            // The rename passes these on.
+            splits: _,
+            quota: _,
+        } = self;
+        spec.protocol = protocol.unwrap_or(spec.protocol);
+        spec.replicas = replicas.or(spec.replicas);
+        spec.options.lease_reads = lease_reads.unwrap_or(spec.options.lease_reads);
+        spec.options.history_revisions =
+            history_revisions.unwrap_or(spec.options.history_revisions);
+        (min_in_sync, regions)
+    }
+}
+
+/// Passes on the settings of the keyspace `name` that can change at any time. The caller writes
+/// the record `new`.
+pub(super) fn pass_on(catalog: &Catalog, name: &str, new: &mut KeyspaceRecord, txn: &mut TxnOp) {
+    // Unless the number is marked as the operator's, `default` would grow to three replicas.
+    let goal = catalog.keyspace(name).and_then(|at| catalog.replica_goal(at.record.id));
+    if goal == Some(ReplicaGoal::Exactly(new.replicas as usize)) {
+        *new = new.with_exact_replicas(new.replicas);
+    }
+    let Settings { splits, quota, .. } = Settings::of(catalog, name);
+    if let Some(quota) = quota {
+        quota::write(catalog, new.id, quota, txn);
+    }
+    if let Some(splits) = splits.filter(|_| can_split(name, new.protocol)) {
+        set(txn, &catalog.balance().keyspaces, new.id.0.into(), Some(&splits));
+    }
+}

@@ -1,0 +1,58 @@
+//! A keyspace that is replaced passes on its settings.
+
+use std::time::Duration;
+
+use atoll_client::{Client, KeyspaceSpec, Protocol};
+use atoll_cluster::plan::Settings;
+
+use crate::auth::expect;
+use crate::harness::Cluster;
+
+const LONG: Duration = Duration::from_secs(60);
+
+async fn settings(client: &Client) -> (Settings, Vec<atoll_state_machine::HistoryOp>) {
+    let catalog = client.newest_catalog().await.unwrap();
+    let shards = client.keyspace("totals").history().await.unwrap();
+    (Settings::of(&catalog, "totals"), shards[0].1.settings())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn load_and_restore_keep_what_the_operator_has_set() {
+    let cluster = Cluster::start(3, &["--lanes=1"]).await;
+    let client = cluster.client(LONG).await;
+    for line in [
+        "keyspace create totals",
+        "keyspace history totals --keep 1d",
+        "put -k totals k saved",
+        "backup create saved",
+        "keyspace drop totals --yes",
+    ] {
+        expect(&cluster, line, 0, "").await;
+    }
+    let mut spec = KeyspaceSpec::new("totals");
+    spec.protocol = Protocol::PrimaryBackup;
+    spec.replicas = Some(3);
+    spec.options.history_revisions = 5000;
+    client.create_keyspace_with_min_in_sync(&spec, 2).await.unwrap();
+    client.balance_keyspace("totals", |it| it.auto_split = false).await.unwrap();
+    client.keyspace("totals").set_undo_window(Some(LONG)).await.unwrap();
+    for line in ["keyspace history totals --keep 7d", "keyspace quota totals --bytes 50MiB"] {
+        expect(&cluster, line, 0, "").await;
+    }
+    let before = settings(&client).await;
+    assert!(before.0.splits.is_some() && before.0.min_in_sync.is_some() && before.1.len() == 2);
+
+    client.create_replacement(&KeyspaceSpec::new("next"), "totals").await.unwrap();
+    client.replace_keyspace("next", "totals").await.unwrap();
+    assert_eq!(settings(&client).await, before);
+
+    expect(&cluster, "backup restore saved --replace", 0, "").await;
+    assert_eq!(settings(&client).await, before);
+    expect(&cluster, "get -k totals k", 0, "saved").await;
+
+    client.set_replicas("default", 1).await.unwrap();
+    client.create_replacement(&KeyspaceSpec::new("next"), "default").await.unwrap();
+    client.replace_keyspace("next", "default").await.unwrap();
+    let catalog = client.newest_catalog().await.unwrap();
+    assert_eq!(catalog.replicas_wanted(catalog.keyspace("default").unwrap().record.id), Some(1));
+}
