@@ -25,7 +25,9 @@ pub fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     }
     for step in txn.then.iter().chain(&txn.otherwise) {
         match step {
-            TxnStep::Put(put) => each(Access::Write, &put.key, &KeyEnd::Single),
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
+                each(Access::Write, &put.key, &KeyEnd::Single)
+            }
             TxnStep::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
             // Past revisions are immutable and need no lock.
             TxnStep::Range(query) if query.at.is_some() => {}
@@ -49,7 +51,7 @@ pub fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
 /// The leases that a part's puts attach keys to.
 pub fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
     part.then.iter().filter_map(|step| match step {
-        TxnStep::Put(put) => put.lease,
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.lease,
         _ => None,
     })
 }
@@ -78,7 +80,7 @@ impl Op {
 impl TxnOp {
     fn may_return(&self, key: &[u8]) -> bool {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
-            TxnStep::Put(put) => put.prev_kv && put.key == key,
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.prev_kv && put.key == key,
             TxnStep::Delete(it) => it.prev_kv && it.end.contains(&it.key, key),
             TxnStep::Range(query) => !query.count_only && query.end.contains(&query.start, key),
             TxnStep::Txn(inner) => inner.may_return(key),

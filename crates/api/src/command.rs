@@ -159,7 +159,7 @@ impl TxnOp {
         let mut steps = self.then.iter().chain(&self.otherwise);
         compare.or_else(|| {
             steps.find_map(|step| match step {
-                TxnStep::Put(put) => Some(&put.key),
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
                 TxnStep::Delete(delete) => Some(&delete.key),
                 TxnStep::Range(query) => Some(&query.start),
                 TxnStep::Txn(inner) => inner.first_key(),
@@ -180,16 +180,20 @@ impl TxnOp {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
             TxnStep::Stream(_) => true,
             TxnStep::Txn(inner) => inner.has_stream_steps(),
-            TxnStep::Put(_) | TxnStep::Delete(_) | TxnStep::Range(_) => false,
+            TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Delete(_) | TxnStep::Range(_) => {
+                false
+            }
         })
     }
 }
 
-/// One step of a transaction.
+/// One step of a transaction. Programs build the [released](crate::released::TxnStep) type instead.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnStep {
     /// Sets a key; a transaction may set a key once.
     Put(PutOp),
+    /// Sets a key that expires; it has no lease. Since format 5.
+    ExpiringPut(PutOp, Expiry),
     /// Removes keys; not those that the same transaction sets.
     Delete(DeleteOp),
     /// Reads a range; sees the writes of earlier steps.

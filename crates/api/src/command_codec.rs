@@ -59,6 +59,8 @@ const OP_USE_FORMAT_4_RULES: u8 = 82;
 // 83 to 85 and 89 are commands on history, 86 and 87 on fencing marks.
 // 96 to 127 are stream commands.
 const STEP_RANGE: u8 = 4;
+// 5, 6 and 8 are steps on streams.
+const STEP_EXPIRING_PUT: u8 = 7;
 
 const WITH_ID: u8 = 1;
 
@@ -368,6 +370,10 @@ fn decode_compare(r: &mut Reader) -> Result<Compare, DecodeError> {
 fn encode_step(step: &TxnStep, w: &mut Writer) {
     match step {
         TxnStep::Put(put) => encode_put(put, w.u8(OP_PUT)),
+        TxnStep::ExpiringPut(put, expiry) => {
+            encode_put(put, w.u8(STEP_EXPIRING_PUT));
+            expiry.encode(w);
+        }
         TxnStep::Delete(delete) => encode_delete(delete, w.u8(OP_DELETE)),
         TxnStep::Txn(txn) => encode_txn(txn, w.u8(OP_TXN)),
         TxnStep::Stream(step) => step.encode(w),
@@ -378,6 +384,7 @@ fn encode_step(step: &TxnStep, w: &mut Writer) {
 fn decode_step(r: &mut Reader, depth: u32) -> Result<TxnStep, DecodeError> {
     match r.u8("step")? {
         OP_PUT => decode_put(r).map(TxnStep::Put),
+        STEP_EXPIRING_PUT => Ok(TxnStep::ExpiringPut(decode_put(r)?, Expiry::decode(r)?)),
         OP_DELETE => decode_delete(r).map(TxnStep::Delete),
         OP_TXN => decode_txn(r, depth).map(TxnStep::Txn),
         STEP_RANGE => RangeQuery::decode(r).map(TxnStep::Range),
@@ -431,6 +438,27 @@ impl RangeQuery {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steps_of_format_5_keep_their_bytes() {
+        let put = PutOp { key: "k".into(), value: "v".into(), ..PutOp::default() };
+        let (stream, consumer) = ("s".into(), "c".into());
+        let delivery = crate::DeliveryId { stream, consumer, offset: 2, token: crate::Token(3) };
+        let nak = StreamStep::Nak { delivery, pause_ms: Some(9) };
+        let steps: [(TxnStep, &[u8]); 2] = [
+            (TxnStep::ExpiringPut(put, Expiry::After(5)), b"\x07\x00\x01k\x01v\x00\x05"),
+            (TxnStep::Stream(nak), b"\x08\x01s\x01c\x02\x03\x01\x09"),
+        ];
+        for (step, bytes) in steps {
+            let mut w = Writer::default();
+            encode_step(&step, &mut w);
+            assert_eq!(w.finish(), bytes);
+            assert_eq!(decode_step(&mut Reader::new(bytes.into()), 1), Ok(step.clone()));
+            let nested = TxnStep::Txn(TxnOp { otherwise: vec![step], ..TxnOp::default() });
+            let op = Op::Txn(TxnOp { then: vec![nested], ..TxnOp::default() });
+            assert_eq!(op.describe().format(), atoll_base::ClusterFormat::V5);
+        }
+    }
 
     #[test]
     fn fuzz_decoded_commands_can_be_proposed() {

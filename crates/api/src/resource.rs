@@ -32,7 +32,7 @@ impl Resource {
         for step in &part.then {
             let TxnStep::Stream(step) = step else { continue };
             all.push(Self::Stream(stream_home(step.stream())));
-            if let StreamStep::Ack(delivery) = step {
+            if let Some(delivery) = step.delivery() {
                 all.push(Self::Workers(delivery.stream.clone(), delivery.consumer.clone()));
             }
         }
@@ -56,9 +56,12 @@ impl Resource {
                 TxnStep::Stream(StreamStep::Publish { stream, .. }) => {
                     all.push(Self::Tail(stream.clone()))
                 }
-                TxnStep::Stream(StreamStep::Ack(id)) => all.push(Self::Delivery(id.clone())),
+                TxnStep::Stream(step) => all.extend(step.delivery().cloned().map(Self::Delivery)),
                 TxnStep::Txn(inner) => all.extend(Self::changed_by_txn(inner)),
-                TxnStep::Put(_) | TxnStep::Delete(_) | TxnStep::Range(_) => {}
+                TxnStep::Put(_)
+                | TxnStep::ExpiringPut(..)
+                | TxnStep::Delete(_)
+                | TxnStep::Range(_) => {}
             }
         }
         all

@@ -303,6 +303,7 @@ impl StreamOp {
 const STEP_PUBLISH: u8 = 5;
 /// The tag of a transaction's ack step.
 const STEP_ACK: u8 = 6;
+const STEP_NAK: u8 = 8;
 
 impl StreamStep {
     /// Appends the step's tag and body.
@@ -310,6 +311,10 @@ impl StreamStep {
         match self {
             Self::Publish { stream, message } => message.encode(w.u8(STEP_PUBLISH).bytes(stream)),
             Self::Ack(delivery) => delivery.encode(w.u8(STEP_ACK)),
+            Self::Nak { delivery, pause_ms } => {
+                delivery.encode(w.u8(STEP_NAK));
+                w.optional(*pause_ms, Writer::varint);
+            }
         }
     }
 
@@ -319,6 +324,10 @@ impl StreamStep {
                 Self::Publish { stream: r.bytes("stream name")?, message: NewMessage::decode(r)? }
             }
             STEP_ACK => Self::Ack(DeliveryId::decode(r)?),
+            STEP_NAK => {
+                let delivery = DeliveryId::decode(r)?;
+                Self::Nak { delivery, pause_ms: r.optional("pause", Reader::varint)? }
+            }
             other => return Err(unknown("step", other)),
         })
     }

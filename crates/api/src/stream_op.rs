@@ -379,14 +379,31 @@ pub enum StreamStep {
     },
     /// Acknowledges a message.
     Ack(DeliveryId),
+    /// Gives a message back, as [`StreamOp::Nak`] does. Since format 5.
+    Nak {
+        /// The delivery.
+        delivery: DeliveryId,
+        /// The pause, milliseconds; `None`: one that doubles with each failure.
+        pause_ms: Option<u64>,
+    },
 }
 
 impl StreamStep {
+    /// Returns the delivery that the step ends.
+    #[must_use]
+    pub fn delivery(&self) -> Option<&DeliveryId> {
+        match self {
+            Self::Publish { .. } => None,
+            Self::Ack(delivery) | Self::Nak { delivery, .. } => Some(delivery),
+        }
+    }
+
     /// Returns the name of the stream.
     #[must_use]
     pub fn stream(&self) -> &Bytes {
         match self {
-            Self::Publish { stream, .. } | Self::Ack(DeliveryId { stream, .. }) => stream,
+            Self::Publish { stream, .. } => stream,
+            Self::Ack(delivery) | Self::Nak { delivery, .. } => &delivery.stream,
         }
     }
 }

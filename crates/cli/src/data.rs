@@ -120,7 +120,7 @@ async fn put_copies_with_ttl(
     }
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = quantity::time(text)?;
     if ttl.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(ttl) }
 }

@@ -48,6 +48,7 @@ mod subscribe;
 mod supervised_command;
 mod text;
 mod txn;
+mod txn_options;
 mod txn_text;
 mod watch;
 

@@ -1,11 +1,12 @@
 //! `txn`: a transaction written as text ([`super::txn_text`]) or as JSON. Both forms are
 //! described in `docs/cli.md`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use atoll_client::{
-    Appended, Bytes, Compare, CompareTarget, KeyEnd, Keys, Keyspace, NewMessage, Relation,
-    Revision, StreamReply, Txn, TxnOutcome, TxnResponse, TxnResult, TxnTicket,
+    Appended, Bytes, Compare, CompareTarget, KeyEnd, KeyValue, Keys, Keyspace, Relation, Revision,
+    StreamReply, Txn, TxnOutcome, TxnResponse, TxnResult, TxnTicket,
 };
 use clap::Args;
 use serde::Deserialize;
@@ -17,6 +18,7 @@ use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
 use super::output::{Format, kv_json, note, print_line};
 use super::text::Encoding;
+use super::txn_options::Options;
 use super::txn_text;
 
 /// `atoll txn`.
@@ -112,11 +114,23 @@ enum Step {
         key: Text,
         value: Text,
         keyspace: Option<String>,
+        ttl: Option<Text>,
+        lease: Option<Text>,
+        #[serde(default)]
+        keep_ttl: bool,
+        #[serde(default)]
+        previous: bool,
     },
     Publish {
         stream: Text,
         message: Text,
         keyspace: Option<String>,
+        id: Option<Text>,
+        key: Option<Text>,
+        subject: Option<Text>,
+        delay: Option<Text>,
+        #[serde(default)]
+        headers: BTreeMap<String, Text>,
     },
     #[serde(alias = "del")]
     Delete(Range),
@@ -131,6 +145,13 @@ struct Range {
     from: Option<Text>,
     to: Option<Text>,
     keyspace: Option<String>,
+    limit: Option<Text>,
+    #[serde(default)]
+    descending: bool,
+    #[serde(default)]
+    keys_only: bool,
+    #[serde(default)]
+    previous: bool,
 }
 
 impl TxnArgs {
@@ -161,7 +182,7 @@ impl TxnArgs {
                 && let Some(next) = &page.more
             {
                 note!(
-                    "a range exceeds one page: the keys from {} on are left out",
+                    "a range exceeds one page or its limit: the keys from {} on are left out",
                     next.escape_ascii()
                 );
             }
@@ -265,25 +286,61 @@ impl Step {
             Self::Delete(range) | Self::Get(range) => &range.keyspace,
         };
         let txn = txn.keyspace(keyspace.as_deref().unwrap_or(home));
-        Ok(match self {
-            Self::Put { key, value, .. } => txn.put(key.bytes()?, value.bytes()?),
-            Self::Publish { stream, message, .. } => {
-                let message = NewMessage { body: message.bytes()?, ..NewMessage::default() };
-                txn.publish(stream.bytes()?, message)
+        let txn = match self {
+            Self::Put { key, value, ttl, lease, keep_ttl, previous, .. } => {
+                let flags = [("keep_ttl", keep_ttl), ("previous", previous)];
+                let words = option_words([("ttl", ttl), ("lease", lease)], &flags)?;
+                Options(&words).put(txn, key.bytes()?, value.bytes()?)
             }
-            Self::Delete(range) => {
+            Self::Publish { stream, message, id, key, subject, delay, headers, .. } => {
+                let values = [("id", id), ("key", key), ("subject", subject), ("delay", delay)];
+                let mut words = option_words(values, &[])?;
+                for (name, value) in headers {
+                    words.extend(["header".into(), name.into(), value.bytes()?]);
+                }
+                Options(&words).publish(txn, stream.bytes()?, message.bytes()?)
+            }
+            Self::Delete(mut range) => {
+                let words = range.take_options()?;
                 let keys = range.keys()?;
                 let ends: Vec<Bytes> =
                     [Some(keys.start()), keys.end()].into_iter().flatten().cloned().collect();
-                txn_text::check_delete(&ends).map_err(Problem::usage)?;
-                txn.delete(keys)
+                txn_text::check_delete(&ends).and_then(|()| Options(&words).delete(txn, &keys))
             }
-            Self::Get(range) => txn.range(range.keys()?),
-        })
+            Self::Get(mut range) => {
+                let words = range.take_options()?;
+                Options(&words).get(txn, &range.keys()?)
+            }
+        };
+        txn.map_err(Problem::usage)
     }
 }
 
+/// The options that are given, as the words of the text form.
+fn option_words<const N: usize>(
+    values: [(&'static str, Option<Text>); N],
+    flags: &[(&'static str, bool)],
+) -> Result<Vec<Bytes>, Problem> {
+    let flags = flags.iter().filter(|(_, is_set)| *is_set);
+    let mut words: Vec<Bytes> = flags.map(|(name, _)| Bytes::from(*name)).collect();
+    for (name, value) in values {
+        if let Some(value) = value {
+            words.extend([name.into(), value.bytes()?]);
+        }
+    }
+    Ok(words)
+}
+
 impl Range {
+    fn take_options(&mut self) -> Result<Vec<Bytes>, Problem> {
+        let flags = [
+            ("descending", self.descending),
+            ("keys_only", self.keys_only),
+            ("previous", self.previous),
+        ];
+        option_words([("limit", self.limit.take())], &flags)
+    }
+
     fn keys(self) -> Result<Keys, Problem> {
         match self {
             Self { key: Some(key), prefix: None, from: None, to: None, .. } => {
@@ -305,18 +362,20 @@ fn print(done: &TxnResponse) -> Result<(), Problem> {
     note!("conditions {held}; revision {} of shard {}", done.revision, done.shard);
     for result in &done.results {
         match result {
-            TxnResult::Put { .. } => print_line("put")?,
-            TxnResult::Delete { deleted, .. } => print_line(format!("deleted {deleted}"))?,
-            TxnResult::Range(page) => {
-                for kv in &page.kvs {
-                    let show = |bytes: &[u8]| Encoding::Plain.show(bytes);
-                    print_line(format!("{} = {}", show(&kv.key), show(&kv.value)))?;
-                }
+            TxnResult::Put { previous } => {
+                print_line("put")?;
+                print_pairs("previous: ", previous.as_slice())?;
             }
+            TxnResult::Delete { deleted, previous } => {
+                print_line(format!("deleted {deleted}"))?;
+                print_pairs("previous: ", previous)?;
+            }
+            TxnResult::Range(page) => print_pairs("", &page.kvs)?,
             TxnResult::Txn { .. } => {}
             TxnResult::Stream(StreamReply::Published(all)) => {
-                for Appended { offset, .. } in all {
-                    print_line(format!("published at offset {offset}"))?;
+                for Appended { offset, duplicate } in all {
+                    let when = if *duplicate { "published before" } else { "published" };
+                    print_line(format!("{when} at offset {offset}"))?;
                 }
             }
             TxnResult::Stream(_) => {}
@@ -325,10 +384,26 @@ fn print(done: &TxnResponse) -> Result<(), Problem> {
     Ok(())
 }
 
+fn print_pairs(label: &str, kvs: &[KeyValue]) -> Result<(), Problem> {
+    let show = |bytes: &[u8]| Encoding::Plain.show(bytes);
+    kvs.iter()
+        .try_for_each(|kv| print_line(format!("{label}{} = {}", show(&kv.key), show(&kv.value))))
+}
+
 fn done_json(done: &TxnResponse) -> Value {
     let result = |r: &TxnResult| match r {
-        TxnResult::Put { .. } => json!({ "put": {} }),
-        TxnResult::Delete { deleted, .. } => json!({ "delete": { "deleted": deleted } }),
+        TxnResult::Put { previous: None } => json!({ "put": {} }),
+        TxnResult::Put { previous: Some(kv) } => {
+            json!({ "put": { "previous": kv_json(kv, Encoding::Plain) } })
+        }
+        TxnResult::Delete { deleted, previous } => {
+            let mut delete = json!({ "deleted": deleted });
+            if !previous.is_empty() {
+                delete["previous"] =
+                    previous.iter().map(|it| kv_json(it, Encoding::Plain)).collect();
+            }
+            json!({ "delete": delete })
+        }
         TxnResult::Range(page) => {
             let kvs: Vec<Value> = page.kvs.iter().map(|kv| kv_json(kv, Encoding::Plain)).collect();
             let mut get = json!({ "kvs": kvs });
@@ -338,7 +413,8 @@ fn done_json(done: &TxnResponse) -> Value {
         TxnResult::Txn { succeeded, .. } => json!({ "txn": { "succeeded": succeeded } }),
         TxnResult::Stream(StreamReply::Published(all)) => {
             let offsets: Vec<u64> = all.iter().map(|one| one.offset).collect();
-            json!({ "publish": { "offsets": offsets } })
+            let duplicate = all.iter().any(|one| one.duplicate);
+            json!({ "publish": { "offsets": offsets, "duplicate": duplicate } })
         }
         TxnResult::Stream(_) => json!({ "ack": {} }),
     };

@@ -18,11 +18,11 @@
 //! `\\`, `\n`, `\t` and `\xNN`. An unquoted word that starts with `#` starts a comment.
 
 use atoll_client::{
-    Bytes, Compare, CompareTarget, KeyEnd, Keys, Keyspace, NewMessage, Relation, Revision, Txn,
-    when,
+    Bytes, Compare, CompareTarget, KeyEnd, Keys, Keyspace, Relation, Revision, Txn, when,
 };
 
 use super::exit::Problem;
+use super::txn_options::Options;
 
 /// The syntax summary in `atoll txn --help`.
 pub(super) const HELP: &str = "\
@@ -47,6 +47,11 @@ Steps:
   publish STREAM MESSAGE
   get KEY                      or: get prefix KEY, get from KEY to KEY
   delete KEY                   or: delete prefix KEY, delete from KEY to KEY
+Options, at the end of a step:
+  put                          ttl TIME, keep_ttl, lease ID, previous
+  publish                      id ID, key KEY, subject SUBJECT, header NAME VALUE, delay TIME
+  get                          limit KEYS, descending, keys_only
+  delete                       previous
 Before a condition or step:
   keyspace NAME                use this keyspace for the rest of the section
 Double-quote words that contain spaces; escapes: \\\", \\\\, \\n, \\t and \\xNN; # begins a comment.
@@ -147,15 +152,20 @@ fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
 
 fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
     match (&kind[..], rest) {
-        (b"publish", [stream, body]) => {
-            let message = NewMessage { body: body.clone(), ..NewMessage::default() };
-            Ok(txn.publish(stream.clone(), message))
+        (b"publish", [stream, body, options @ ..]) => {
+            Options(options).publish(txn, stream.clone(), body.clone())
         }
-        (b"put", [key, value]) => Ok(txn.put(key.clone(), value.clone())),
-        (b"get", of) => Ok(txn.range(keys(of)?)),
-        (b"delete" | b"del", of) => {
-            check_delete(of)?;
-            Ok(txn.delete(keys(of)?))
+        (b"put", [key, value, options @ ..]) => {
+            Options(options).put(txn, key.clone(), value.clone())
+        }
+        (b"get", words) => {
+            let (keys, options) = keys(words)?;
+            Options(options).get(txn, &keys)
+        }
+        (b"delete" | b"del", words) => {
+            check_delete(words)?;
+            let (keys, options) = keys(words)?;
+            Options(options).delete(txn, &keys)
         }
         _ => Err(format!(
             "expected put KEY VALUE, publish STREAM MESSAGE, get or delete; found {:?} with {} \
@@ -175,14 +185,16 @@ pub(super) fn check_delete(range: &[Bytes]) -> Result<(), String> {
     }
 }
 
-fn keys(words: &[Bytes]) -> Result<Keys, String> {
+/// The keys that the first words name, and the words after them.
+fn keys(words: &[Bytes]) -> Result<(Keys, &[Bytes]), String> {
+    let is = |word: &Bytes, keyword: &[u8]| word.eq_ignore_ascii_case(keyword);
     match words {
-        [key] => Ok(Keys::one(key.clone())),
-        [prefix, key] if prefix.eq_ignore_ascii_case(b"prefix") => Ok(Keys::prefix(key.clone())),
-        [from, first, to, end]
-            if from.eq_ignore_ascii_case(b"from") && to.eq_ignore_ascii_case(b"to") =>
-        {
-            Ok(Keys::between(first.clone(), end.clone()))
+        [prefix, key, rest @ ..] if is(prefix, b"prefix") => Ok((Keys::prefix(key.clone()), rest)),
+        [from, first, to, end, rest @ ..] if is(from, b"from") && is(to, b"to") => {
+            Ok((Keys::between(first.clone(), end.clone()), rest))
+        }
+        [key, rest @ ..] if rest.is_empty() || !is(key, b"from") => {
+            Ok((Keys::one(key.clone()), rest))
         }
         _ => Err("get and delete take KEY, prefix KEY, or from KEY to KEY".to_owned()),
     }

@@ -74,6 +74,7 @@ pub use admin::operation::OperationInfo;
 pub use admin::prefixes::{PrefixUsage, Prefixes};
 pub use admin::regions::{Place, RoundTrips};
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
+pub use atoll_api::released::{StreamStep, TxnOp, TxnStep};
 pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_api::{
     AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
@@ -81,8 +82,7 @@ pub use atoll_api::{
     Leadership, LeaseOp, LeaseOwner, LeaseReply, ListedLock, LoadData, LockHolder, LockInfo,
     LockOp, LockReply, LockRequestId, Message, Mode, NewMessage, PutOp, RangePage, RangeQuery,
     Record, Relation, Retention, ShardHistory, StreamInfo, StreamOptions, StreamReply,
-    StreamStatus, StreamStep, StreamUpdate, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait,
-    Write,
+    StreamStatus, StreamUpdate, Token, TxnResult, Unsettled, Wait, Write,
 };
 pub use atoll_base::{
     ClusterFormat, Code, Direction, Failure, Happened, InSyncRecord, KeyspaceId, LeaseId, NodeId,
@@ -149,6 +149,8 @@ pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 #[doc(hidden)]
 pub use txn::once::OnceResponse;
+pub use txn::publication::Publication;
+pub use txn::scan::TransactionScan;
 pub use txn::ticket::{TxnOutcome, TxnTicket};
 pub use txn::transaction::Transaction;
 pub use txn::{Txn, TxnResponse, when};

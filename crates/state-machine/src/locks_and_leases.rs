@@ -257,7 +257,7 @@ fn touches<'t>(op: &'t Op, all: &mut Vec<Touched<'t>>) {
 pub(crate) fn txn_touches<'t>(txn: &'t TxnOp, all: &mut Vec<Touched<'t>>) {
     for step in txn.then.iter().chain(&txn.otherwise) {
         match step {
-            TxnStep::Put(put) => all.push(Touched::Put(&put.key)),
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => all.push(Touched::Put(&put.key)),
             TxnStep::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
             TxnStep::Txn(txn) => txn_touches(txn, all),
             TxnStep::Range(_) | TxnStep::Stream(_) => {}

@@ -236,6 +236,7 @@ impl<'a> Description<'a> {
             right: Right::Write,
             partition_right: Right::Write,
             feature,
+            extension: newer_steps(txn),
             space,
             waits,
             ..Self::internal_too("transactions", Target::Txn(txn))
@@ -265,9 +266,12 @@ impl<'a> Description<'a> {
         };
         match op {
             IntentOp::Prepare { key, part, guards, .. }
-            | IntentOp::Commit { anchor: PartKey { key, .. }, part, guards, .. } => {
-                Self { partition_right: Right::Write, guards, ..step(Target::Part(part), key) }
-            }
+            | IntentOp::Commit { anchor: PartKey { key, .. }, part, guards, .. } => Self {
+                partition_right: Right::Write,
+                guards,
+                extension: newer_steps(part),
+                ..step(Target::Part(part), key)
+            },
             IntentOp::Resolve { key, time: Some(_), .. } => Self {
                 space: Space::Frees,
                 extension: since(ClusterFormat::V4, "commit times"),
@@ -287,7 +291,8 @@ impl<'a> Description<'a> {
         let deletes = is_alone && only_deletes(&commit.part);
         Self {
             feature: CROSS_SHARD,
-            extension: since(ClusterFormat::V3, CommitOnceOp::FEATURE),
+            extension: newer_steps(&commit.part)
+                .or(since(ClusterFormat::V3, CommitOnceOp::FEATURE)),
             space: if deletes { Space::DeletesKeys } else { Space::Grows },
             // Without prepared parts, it would outrun a snapshot if it did not wait.
             waits: if is_alone { Waits::ForDelay } else { Waits::Never },
@@ -423,6 +428,19 @@ const fn since(format: ClusterFormat, name: &'static str) -> Option<Feature> {
     Some(Feature { format, name })
 }
 
+/// The feature of the first step that transactions have only since format 5.
+fn newer_steps(txn: &TxnOp) -> Option<Feature> {
+    txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
+        TxnStep::ExpiringPut(..) => since(ClusterFormat::V5, "TTLs in transactions"),
+        TxnStep::Stream(StreamStep::Nak { .. }) => since(ClusterFormat::V5, "naks in transactions"),
+        TxnStep::Txn(inner) => newer_steps(inner),
+        TxnStep::Put(_)
+        | TxnStep::Delete(_)
+        | TxnStep::Range(_)
+        | TxnStep::Stream(StreamStep::Publish { .. } | StreamStep::Ack(_)) => None,
+    })
+}
+
 /// Whether the transaction deletes keys and writes none.
 fn only_deletes(txn: &TxnOp) -> bool {
     let steps = txn.then.iter().chain(&txn.otherwise);
@@ -430,9 +448,9 @@ fn only_deletes(txn: &TxnOp) -> bool {
     writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
 }
 
-/// The number of steps of a transaction that only acknowledges messages; 0 for any other.
+/// The number of steps of a transaction that only ends deliveries; 0 for any other.
 fn ack_count(txn: &TxnOp) -> usize {
-    let is_ack = |step: &TxnStep| matches!(step, TxnStep::Stream(StreamStep::Ack(_)));
+    let is_ack = |step: &TxnStep| matches!(step, TxnStep::Stream(it) if it.delivery().is_some());
     if txn.otherwise.is_empty() && txn.then.iter().all(is_ack) { txn.then.len() } else { 0 }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::TxnOp;
 use atoll_cluster::Catalog;
 use atoll_cluster::auth::PREFIX;
 use atoll_cluster::plan::Change;
@@ -11,7 +12,7 @@ use super::files::blocks::BlockWriter;
 use super::files::folder::Folder;
 use super::files::manifest::DataFile;
 use super::transfer::{Backup, blocking};
-use crate::{Auth, AuthChange, Bytes, Failure, KeyValue, LoadData, Revision, TxnOp};
+use crate::{Auth, AuthChange, Bytes, Failure, KeyValue, LoadData, Revision};
 
 pub(super) const FILE: &str = "users";
 
@@ -66,7 +67,7 @@ impl MissingUsers {
         let import = AuthChange::Import { records };
         // This checks the cluster's format.
         Change::Users(import.clone()).plan(catalog).ok()?;
-        import.plan_within(catalog.auth(), usize::MAX).ok().map(|(txn, _)| txn)
+        import.plan_within(catalog.auth(), usize::MAX).ok().map(|(txn, _)| txn.into())
     }
 
     /// Adds those that are still missing if they are wanted, and names all.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{PartKey, StreamReply, StreamStep, TxnResult, TxnStep};
+use atoll_api::{PartKey, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::call::IdPool;
 use atoll_cluster::routing::LeaderSearch;
@@ -135,13 +135,17 @@ impl Inner {
     }
 }
 
-/// The outcome of a transaction whose response was lost. Only plain puts and acks have results that
+/// The outcome of a transaction whose response was lost. Only plain puts, acks and naks have results that
 /// are known without it.
 fn without_results(plan: &Plan, txn: TxnResponse, terms: Terms<'_>) -> Outcome {
     let TxnResponse { shard, revision, succeeded, .. } = txn;
     let result = |(_, step): &(_, TxnStep)| match step {
-        TxnStep::Put(put) if !put.prev_kv => Some(TxnResult::Put { previous: None }),
-        TxnStep::Stream(StreamStep::Ack(_)) => Some(TxnResult::Stream(StreamReply::Done)),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) if !put.prev_kv => {
+            Some(TxnResult::Put { previous: None })
+        }
+        TxnStep::Stream(step) if step.delivery().is_some() => {
+            Some(TxnResult::Stream(StreamReply::Done))
+        }
         _ => None,
     };
     let steps = if succeeded { &plan.then } else { &plan.otherwise };

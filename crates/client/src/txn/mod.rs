@@ -1,24 +1,33 @@
 //! Transactions over any keys of strict keyspaces.
 
 pub(crate) mod attempt;
+mod changes;
 mod contention;
 pub(crate) mod coordinator;
 mod delegate;
 pub(crate) mod once;
+pub(crate) mod publication;
+pub(crate) mod scan;
 mod terms;
 pub(crate) mod ticket;
 pub(crate) mod transaction;
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_api::{Compare, KeyEnd, NewMessage, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep};
-use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
+use atoll_api::released::{TxnOp, TxnStep};
+use atoll_api::{
+    Compare, Expiry, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnResult, TxnStep as Step,
+};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
 use atoll_cluster::txn::Plan;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::changes::span;
 use self::terms::Terms;
 use crate::kv::keyspace::Keyspace;
+use crate::rpc::clock::millis;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
 use crate::stream::Settlement;
@@ -53,8 +62,8 @@ pub struct Txn {
     current: usize,
     branch: Branch,
     compares: Vec<(usize, Compare)>,
-    then: Vec<(usize, TxnStep)>,
-    otherwise: Vec<(usize, TxnStep)>,
+    then: Vec<(usize, Step)>,
+    otherwise: Vec<(usize, Step)>,
     /// The deliveries acknowledged in each branch.
     acknowledged: Vec<(Branch, Arc<Settlement>)>,
     /// The keyspaces in which the acknowledged messages were delivered.
@@ -102,6 +111,15 @@ impl Keyspace {
     /// # Errors
     /// As [`Txn::commit`].
     pub async fn transact(&self, op: TxnOp) -> Result<TxnResponse, Failure> {
+        self.transact_op(op.into()).await
+    }
+
+    /// For nodes: as [`Keyspace::transact`], with all kinds of steps.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`].
+    #[doc(hidden)]
+    pub async fn transact_op(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Failure> {
         let mut txn = self.txn();
         txn.compares = op.compares.into_iter().map(|compare| (0, compare)).collect();
         txn.then = op.then.into_iter().map(|step| (0, step)).collect();
@@ -138,7 +156,11 @@ impl Txn {
 
     /// Adds any step.
     #[must_use]
-    pub fn step(mut self, step: TxnStep) -> Self {
+    pub fn step(self, step: TxnStep) -> Self {
+        self.push(step.into())
+    }
+
+    fn push(mut self, step: Step) -> Self {
         match self.branch {
             Branch::Then => self.then.push((self.current, step)),
             Branch::Otherwise => self.otherwise.push((self.current, step)),
@@ -150,6 +172,32 @@ impl Txn {
     #[must_use]
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.step(TxnStep::put(key, value))
+    }
+
+    /// Adds a put of a key that is deleted after `ttl`. Needs cluster format 5.
+    #[must_use]
+    pub fn put_with_ttl(
+        self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Self {
+        self.put_op_with_ttl(
+            PutOp { key: key.into(), value: value.into(), ..PutOp::default() },
+            ttl,
+        )
+    }
+
+    /// As [`Txn::put_with_ttl`], with the options of a put except `lease`.
+    #[must_use]
+    pub fn put_op_with_ttl(self, op: PutOp, ttl: Duration) -> Self {
+        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, Expiry::After(millis(ttl))))
+    }
+
+    /// As [`Txn::put_op_with_ttl`], for a key that expires at `time`.
+    #[must_use]
+    pub fn put_op_until(self, op: PutOp, time: SystemTime) -> Self {
+        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, expiry_at(time)))
     }
 
     /// Adds a delete.
@@ -172,20 +220,32 @@ impl Txn {
         self.step(TxnStep::Range(RangeQuery::new(start, end)))
     }
 
-    /// Adds a step that appends a message to a stream.
+    /// Adds a step that appends a message to a stream. Its result tells whether the message was left
+    /// out as a duplicate.
     #[must_use]
     pub fn publish(self, stream: impl Into<Bytes>, message: NewMessage) -> Self {
-        self.step(TxnStep::Stream(StreamStep::Publish { stream: stream.into(), message }))
+        self.push(Step::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
     /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
     /// transaction fails with `PreconditionFailed`.
     #[must_use]
-    pub fn ack(mut self, delivery: &Delivery) -> Self {
+    pub fn ack(self, delivery: &Delivery) -> Self {
+        self.settle(delivery, StreamStep::Ack(delivery.own_id()))
+    }
+
+    /// Adds a step that gives a message back until `pause` is over, as [`Delivery::nak`] does. It
+    /// fails like [`Txn::ack`]. Needs cluster format 5.
+    #[must_use]
+    pub fn nak(self, delivery: &Delivery, pause: Option<Duration>) -> Self {
+        self.settle(delivery, nak_step(delivery, pause))
+    }
+
+    fn settle(mut self, delivery: &Delivery, step: StreamStep) -> Self {
         self.acknowledged.push((self.branch, delivery.settlement()));
         self.delivered_in.push(delivery.keyspace().clone());
-        let (current, ack) = (self.current, StreamStep::Ack(delivery.own_id()));
-        Self { current, ..self.keyspace(delivery.keyspace().name()).step(TxnStep::Stream(ack)) }
+        let current = self.current;
+        Self { current, ..self.keyspace(delivery.keyspace().name()).push(Step::Stream(step)) }
     }
 
     /// Marks the deliveries of the executed branch as acknowledged.
@@ -220,7 +280,7 @@ impl Txn {
             check_deliveries(&self.delivered_in, name, id)?;
             ids.push(id);
         }
-        let steps = |steps: &[(usize, TxnStep)]| -> Vec<(KeyspaceId, TxnStep)> {
+        let steps = |steps: &[(usize, Step)]| -> Vec<(KeyspaceId, Step)> {
             steps.iter().map(|(at, step)| (ids[*at], step.clone())).collect()
         };
         Ok(Plan {
@@ -232,6 +292,14 @@ impl Txn {
     }
 }
 
+fn expiry_at(time: SystemTime) -> Expiry {
+    Expiry::At(Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())))
+}
+
+fn nak_step(delivery: &Delivery, pause: Option<Duration>) -> StreamStep {
+    StreamStep::Nak { delivery: delivery.own_id(), pause_ms: pause.map(millis) }
+}
+
 /// Refuses the acknowledgement of a message that was delivered in an earlier keyspace of this name.
 fn check_deliveries(delivered_in: &[Keyspace], name: &str, id: KeyspaceId) -> Result<(), Failure> {
     if delivered_in.iter().all(|it| it.name() != name || it.bound_id == Some(id)) {
@@ -239,14 +307,6 @@ fn check_deliveries(delivered_in: &[Keyspace], name: &str, id: KeyspaceId) -> Re
     }
     let text = format!("ack refused: keyspace {name} was replaced after the message was delivered");
     Err(Failure::new(Code::PreconditionFailed, text))
-}
-
-/// Converts a range for a step. A one-key range becomes a single key, which is cheaper to lock.
-pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
-    match *keys == Keys::one(keys.start().clone()) {
-        true => (keys.start().clone(), KeyEnd::Single),
-        false => (keys.start().clone(), keys.key_end()),
-    }
 }
 
 /// The usual conditions of transactions.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use atoll_api::{
-    Compare, CompareTarget, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp, StreamStep,
-    TxnStep,
+    Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, StreamStep,
+    TxnResult,
 };
-use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Outcome, Plan, RangeRead};
@@ -17,16 +17,19 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::changes::Changes;
 use super::contention::Contention;
+use super::publication::Publication;
 use super::terms::Terms;
 use super::ticket::without_effect;
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
+use crate::rpc::clock::millis;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
 use crate::stream::Settlement;
-use crate::txn::{check_deliveries, span};
+use crate::txn::{check_deliveries, expiry_at, nak_step};
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
 #[derive(Clone)]
@@ -46,17 +49,8 @@ struct State {
     settled: Vec<Arc<Settlement>>,
     /// The keyspaces in which those messages were delivered.
     delivered_in: Vec<Keyspace>,
-}
-
-/// Cached reads and buffered writes for one keyspace.
-#[derive(Default)]
-struct Changes {
-    /// Single keys that were read.
-    read: BTreeMap<Bytes, Option<Bytes>>,
-    /// Newer than the deletes that cover them.
-    puts: BTreeMap<Bytes, PutOp>,
-    deletes: Vec<Keys>,
-    messages: Vec<StreamStep>,
+    /// Why a write of the closure can't be committed.
+    refusal: Option<Failure>,
 }
 
 impl Client {
@@ -64,6 +58,8 @@ impl Client {
     /// atomically. On a conflict the closure runs again, so it must have no side effects. One that
     /// keeps losing gets priority over younger writers. Takes at most
     /// [`Options::timeout`](crate::Options::timeout).
+    ///
+    /// Cancel safe: a dropped transaction is applied completely or not at all.
     ///
     /// # Errors
     /// The closure's error, if its reads were consistent; `Conflict` if conflicts persist until the
@@ -95,7 +91,8 @@ impl Client {
         loop {
             let transaction = Transaction { client: self.clone(), deadline, state: Arc::default() };
             let result = run(transaction.clone()).await;
-            let state = std::mem::take(&mut *transaction.lock());
+            let mut state = std::mem::take(&mut *transaction.lock());
+            let result = result.and_then(|value| state.refusal.take().map_or(Ok(value), Err));
             let terms = Terms { priority: contention.priority(), ..Terms::until(deadline) };
             let outcome = match result.is_ok() {
                 true => self.commit(state, terms).await,
@@ -112,29 +109,37 @@ impl Client {
 
     /// Commits the transaction. Returns `Some` with the reason if it must be retried.
     async fn commit(&self, state: State, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
-        let State { keyspaces, unchanged, guards, settled, delivered_in } = state;
-        let mut then = Vec::new();
-        for (name, changes) in keyspaces {
+        let State { keyspaces, unchanged, guards, settled, delivered_in, .. } = state;
+        let (mut then, mut publications) = (Vec::new(), Vec::new());
+        for (name, mut changes) in keyspaces {
             let id = self.inner().keyspace_id(&name, terms.deadline).await?;
             check_deliveries(&delivered_in, &name, id)?;
+            publications.append(&mut changes.publications);
             then.extend(changes.into_steps().into_iter().map(|step| (id, step)));
         }
         if then.is_empty() {
             return self.check(unchanged, terms).await;
         }
         let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
-        let again = self.commit_plan(&plan, terms).await?;
-        if again.is_none() {
+        let attempt = self.commit_plan(&plan, terms).await?;
+        if let Ok(results) = &attempt {
             settled.iter().for_each(|it| it.mark_settled());
+            Publication::complete(&publications, results);
         }
-        Ok(again)
+        Ok(attempt.err())
     }
 
-    async fn commit_plan(&self, plan: &Plan, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
+    /// Returns the results of the steps, or the reason to retry.
+    async fn commit_plan(
+        &self,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<Result<Vec<TxnResult>, Failure>, Failure> {
         let terms = Terms { selected: Some(true), needs_results: false, ..terms };
         match self.inner().attempt_plan(plan, terms).await? {
-            Outcome::Done { succeeded, .. } => Ok((!succeeded).then(changed)),
-            Outcome::Repeat(failure) => Ok(Some(failure)),
+            Outcome::Done { succeeded: true, results, .. } => Ok(Ok(results)),
+            Outcome::Done { .. } => Ok(Err(changed())),
+            Outcome::Repeat(failure) => Ok(Err(failure)),
             Outcome::Failed(failure) => Err(failure),
         }
     }
@@ -169,7 +174,7 @@ impl Client {
         if first.len() > 1 || terms.priority.is_some() {
             let plan = Plan { compares: unchanged, ..Plan::default() };
             let again = self.commit_plan(&plan, terms).await;
-            return again.map_err(without_effect);
+            return again.map(Result::err).map_err(without_effect);
         }
         let holds =
             self.all_hold(first, deadline).await? && self.all_hold(second, deadline).await?;
@@ -202,43 +207,6 @@ fn changed() -> Failure {
     Failure::new(Code::Conflict, "a key that the transaction has read was changed")
 }
 
-impl Changes {
-    fn is_deleted(&self, key: &Bytes) -> bool {
-        self.deletes.iter().any(|keys| contains(keys, key))
-    }
-
-    /// The value of a key, if the transaction has written or read it.
-    fn known(&self, key: &Bytes) -> Option<Option<Bytes>> {
-        match self.puts.get(key) {
-            Some(put) => Some(Some(put.value.clone())),
-            None if self.is_deleted(key) => Some(None),
-            None => self.read.get(key).cloned(),
-        }
-    }
-
-    fn into_steps(self) -> Vec<TxnStep> {
-        // A command may not delete a key that it puts, so ranges are cut around those.
-        let mut pieces = Vec::new();
-        for mut rest in self.deletes {
-            for key in self.puts.keys() {
-                if contains(&rest, key) {
-                    pieces.push(Keys::between(rest.start().clone(), key.clone()));
-                    rest = rest.clip(&successor(key), None);
-                }
-            }
-            pieces.push(rest);
-        }
-        let deletes = pieces.iter().filter(|keys| !keys.is_empty()).map(span);
-        let deletes = deletes.map(|(key, end)| TxnStep::delete(key, end));
-        let messages = self.messages.into_iter().map(TxnStep::Stream);
-        self.puts.into_values().map(TxnStep::Put).chain(deletes).chain(messages).collect()
-    }
-}
-
-fn contains(keys: &Keys, key: &Bytes) -> bool {
-    keys.start() <= key && keys.end().is_none_or(|end| key < end)
-}
-
 impl Transaction {
     /// Reads a key, including this transaction's own writes.
     ///
@@ -253,39 +221,16 @@ impl Transaction {
         if let Some(known) = self.with(keyspace, |changes| changes.known(&key)) {
             return Ok(known);
         }
-        let value =
-            self.read(keyspace, key.clone(), KeyEnd::Single).await?.pop().map(|kv| kv.value);
+        let read = RangeRead::new(self.keyspace_id(keyspace).await?, key.clone(), KeyEnd::Single);
+        let value = self.read(read).await?.kvs.pop().map(|kv| kv.value);
         self.with(keyspace, |changes| changes.read.insert(key, value.clone()));
         Ok(value)
     }
 
-    /// All keys of a range with their values, this transaction's writes included. The closure runs
-    /// again if a key of the range is added, changed or deleted before the commit.
-    ///
-    /// # Errors
-    /// `TooLarge` beyond 100,000 keys or 64 MiB; as [`Keyspace::get`](crate::Keyspace::get).
-    pub async fn range(
-        &self,
-        keyspace: &str,
-        keys: Keys,
-    ) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
-        if keys.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let found = self.read(keyspace, keys.start().clone(), keys.key_end()).await?;
-        Ok(self.with(keyspace, |changes| {
-            let kept = found.into_iter().filter(|kv| !changes.is_deleted(&kv.key));
-            let mut all: BTreeMap<_, _> = kept.map(|kv| (kv.key, kv.value)).collect();
-            let own = changes.puts.values().filter(|put| contains(&keys, &put.key));
-            all.extend(own.map(|put| (put.key.clone(), put.value.clone())));
-            all
-        }))
-    }
-
-    /// Sets a key when the transaction is committed.
+    /// Sets a key when the transaction is committed. The key loses its lease or expiry time.
     pub fn put(&self, keyspace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let put = PutOp { key: key.into(), value: value.into(), ..PutOp::default() };
-        self.with(keyspace, |changes| changes.puts.insert(put.key.clone(), put));
+        self.put_with(keyspace, put);
     }
 
     /// As [`Transaction::put`], and attaches the key to a lease of its shard.
@@ -298,7 +243,43 @@ impl Transaction {
     ) {
         let put =
             PutOp { key: key.into(), value: value.into(), lease: Some(lease), ..PutOp::default() };
-        self.with(keyspace, |changes| changes.puts.insert(put.key.clone(), put));
+        self.put_with(keyspace, put);
+    }
+
+    /// As [`Transaction::put`], with the options of [`Keyspace::put_with`] except `prev_kv`.
+    /// `ignore_lease` keeps the key's lease or expiry time; the transaction then fails with
+    /// `NotFound` if the key does not exist.
+    pub fn put_with(&self, keyspace: &str, op: PutOp) {
+        self.buffer_put(keyspace, op, None);
+    }
+
+    /// As [`Transaction::put`], for a key that is deleted after `ttl`. Needs cluster format 5.
+    pub fn put_with_ttl(
+        &self,
+        keyspace: &str,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) {
+        let put = PutOp { key: key.into(), value: value.into(), ..PutOp::default() };
+        self.put_op_with_ttl(keyspace, put, ttl);
+    }
+
+    /// As [`Transaction::put_with_ttl`], with the options of [`Transaction::put_with`] except
+    /// `lease`.
+    pub fn put_op_with_ttl(&self, keyspace: &str, op: PutOp, ttl: Duration) {
+        self.buffer_put(keyspace, PutOp { lease: None, ..op }, Some(Expiry::After(millis(ttl))));
+    }
+
+    /// As [`Transaction::put_op_with_ttl`], for a key that expires at `time`.
+    pub fn put_op_until(&self, keyspace: &str, op: PutOp, time: SystemTime) {
+        self.buffer_put(keyspace, PutOp { lease: None, ..op }, Some(expiry_at(time)));
+    }
+
+    fn buffer_put(&self, keyspace: &str, op: PutOp, expiry: Option<Expiry>) {
+        if let Err(failure) = self.with(keyspace, |changes| changes.put(op, expiry)) {
+            self.lock().refusal.get_or_insert(failure);
+        }
     }
 
     /// Deletes a key when the transaction is committed.
@@ -308,22 +289,43 @@ impl Transaction {
 
     /// Deletes a range when the transaction is committed, except for keys that it puts later.
     pub fn delete_range(&self, keyspace: &str, keys: Keys) {
-        self.with(keyspace, |changes| {
-            changes.puts.retain(|key, _| !contains(&keys, key));
-            changes.deletes.push(keys);
-        });
+        self.with(keyspace, |changes| changes.delete(keys));
     }
 
-    /// Appends a message to a stream when the transaction is committed.
+    /// Appends a message to a stream when the transaction is committed. A message with a recent id
+    /// is left out, which [`Transaction::publish_with_result`] reports.
     pub fn publish(&self, keyspace: &str, stream: impl Into<Bytes>, message: NewMessage) {
-        let step = StreamStep::Publish { stream: stream.into(), message };
-        self.with(keyspace, |changes| changes.messages.push(step));
+        self.publish_with_result(keyspace, stream, message);
+    }
+
+    /// As [`Transaction::publish`], and returns what has the message's result after the commit.
+    pub fn publish_with_result(
+        &self,
+        keyspace: &str,
+        stream: impl Into<Bytes>,
+        message: NewMessage,
+    ) -> Publication {
+        let publication = Publication::new();
+        self.with(keyspace, |changes| {
+            changes.messages.push(StreamStep::Publish { stream: stream.into(), message });
+            changes.publications.push(publication.clone());
+        });
+        publication
     }
 
     /// Acknowledges a message when the transaction is committed. If another worker has it by then,
     /// the transaction fails with `PreconditionFailed`.
     pub fn ack(&self, delivery: &Delivery) {
-        let step = StreamStep::Ack(delivery.own_id());
+        self.settle(delivery, StreamStep::Ack(delivery.own_id()));
+    }
+
+    /// Postpones a message when the transaction is committed: it comes again after `pause`, as
+    /// after [`Delivery::nak`]. Fails like [`Transaction::ack`]. Needs cluster format 5.
+    pub fn nak(&self, delivery: &Delivery, pause: Option<Duration>) {
+        self.settle(delivery, nak_step(delivery, pause));
+    }
+
+    fn settle(&self, delivery: &Delivery, step: StreamStep) {
         self.with(delivery.keyspace().name(), |changes| changes.messages.push(step));
         let mut state = self.lock();
         state.settled.push(delivery.settlement());
@@ -336,20 +338,18 @@ impl Transaction {
         self.lock().guards.push(guard);
     }
 
-    async fn read(
-        &self,
-        keyspace: &str,
-        start: Bytes,
-        end: KeyEnd,
-    ) -> Result<Vec<KeyValue>, Failure> {
-        let inner = self.client.inner();
-        let id = inner.keyspace_id(keyspace, self.deadline).await?;
-        let read = inner.read_range(RangeRead::new(id, start, end), self.deadline).await?;
-        self.lock().unchanged.extend(read.unchanged);
-        Ok(read.kvs)
+    pub(super) async fn keyspace_id(&self, keyspace: &str) -> Result<KeyspaceId, Failure> {
+        self.client.inner().keyspace_id(keyspace, self.deadline).await
     }
 
-    fn with<T>(&self, keyspace: &str, change: impl FnOnce(&mut Changes) -> T) -> T {
+    /// Carries out a read, and adds it to the read set.
+    pub(super) async fn read(&self, read: RangeRead) -> Result<RangeRead, Failure> {
+        let mut read = self.client.inner().read_range(read, self.deadline).await?;
+        self.lock().unchanged.append(&mut read.unchanged);
+        Ok(read)
+    }
+
+    pub(super) fn with<T>(&self, keyspace: &str, change: impl FnOnce(&mut Changes) -> T) -> T {
         change(self.lock().keyspaces.entry(keyspace.to_owned()).or_default())
     }
 

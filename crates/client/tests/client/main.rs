@@ -9,4 +9,5 @@ mod locks;
 mod old_names;
 mod regions;
 mod released_api;
+mod steps;
 mod transactions;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use atoll_api::refusal::Refusal;
-use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
+use atoll_api::released::{TxnOp, TxnStep};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 

@@ -231,7 +231,7 @@ impl Check<'_> {
     fn txn_keys(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
         txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
-            TxnStep::Put(put) => self.put(put),
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.put(put),
             TxnStep::Delete(delete) => self.delete(delete),
             TxnStep::Range(query) => self.keys(Action::Read, &query.start, &query.end),
             TxnStep::Stream(step) => self.stream(Action::Write, step.stream()),

@@ -1,6 +1,7 @@
 //! Describes changes of users for the audit log, without secrets.
 
-use atoll_api::{KeyEnd, PutOp, TxnStep};
+use atoll_api::released::TxnStep;
+use atoll_api::{KeyEnd, PutOp, TxnStep as Step};
 use atoll_base::Revision;
 
 use super::{
@@ -11,11 +12,18 @@ impl Auth {
     /// Describes what the steps of a transaction change in these users; empty if they write none.
     #[must_use]
     pub fn describe(&self, steps: &[TxnStep]) -> String {
-        let change = |step: &TxnStep| match step {
-            TxnStep::Put(put) if put.key.starts_with(PREFIX.as_bytes()) => {
+        self.describe_steps(&Vec::from_iter(steps.iter().cloned().map(Step::from)))
+    }
+
+    /// As [`Auth::describe`], for the steps of a command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe_steps(&self, steps: &[Step]) -> String {
+        let change = |step: &Step| match step {
+            Step::Put(put) if put.key.starts_with(PREFIX.as_bytes()) => {
                 Some(format!("put {} ({})", put.key.escape_ascii(), self.describe_put(put)))
             }
-            TxnStep::Delete(delete) if delete.key < PREFIX_END.as_bytes() => {
+            Step::Delete(delete) if delete.key < PREFIX_END.as_bytes() => {
                 Some(format!("delete {}", delete.key.escape_ascii()))
             }
             _ => None,

@@ -112,7 +112,9 @@ impl Check<'_> {
 fn of_txn(txn: &TxnOp, leases: &mut Vec<LeaseAt>) {
     for step in txn.then.iter().chain(&txn.otherwise) {
         match step {
-            TxnStep::Put(put) => leases.extend(put.lease.map(|id| (put.key.clone(), id))),
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
+                leases.extend(put.lease.map(|id| (put.key.clone(), id)))
+            }
             TxnStep::Txn(inner) => of_txn(inner, leases),
             TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
         }

@@ -61,7 +61,7 @@ pub fn change_of(op: &Op) -> Option<&TxnOp> {
         txn.then.iter().chain(&txn.otherwise).all(|step| match step {
             TxnStep::Put(put) if put.key.starts_with(LOCATIONS.as_bytes()) => false,
             TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
-            TxnStep::Delete(_) => false,
+            TxnStep::ExpiringPut(..) | TxnStep::Delete(_) => false,
             TxnStep::Txn(inner) => is_independent(inner),
             TxnStep::Range(_) | TxnStep::Stream(_) => true,
         })
@@ -111,6 +111,9 @@ fn check_steps(txn: &TxnOp) -> Checked {
     for step in txn.then.iter().chain(&txn.otherwise) {
         let (key, end) = match step {
             TxnStep::Put(put) => (&put.key, &KeyEnd::Single),
+            TxnStep::ExpiringPut(put, _) => {
+                return Err(format!("record {} would expire", put.key.escape_ascii()));
+            }
             TxnStep::Delete(delete) => (&delete.key, &delete.end),
             TxnStep::Txn(inner) => {
                 check_steps(inner)?;
@@ -154,7 +157,7 @@ fn apply(
     let revision = catalog.revision().next();
     for step in if holds(&txn.compares)? { &txn.then } else { &txn.otherwise } {
         match step {
-            TxnStep::Put(put) => {
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 let changed = catalog.put(&put.key, &put.value, revision);
                 let changed = changed.map_err(|error| refused(error.to_string()))?;
                 // CATALOG-1: a view skips such a record, but the shard would store it.

@@ -126,16 +126,20 @@ impl Partitions {
 
     /// The same step on its partition.
     fn route(&self, step: &StreamStep, any: u64) -> StreamStep {
+        let in_partition = |id: &DeliveryId| DeliveryId {
+            stream: self.name_of(&id.stream, (id.token.0 >> TOKEN_BITS) as u32),
+            token: Token(id.token.0 & ((1 << TOKEN_BITS) - 1)),
+            ..id.clone()
+        };
         match step {
             StreamStep::Publish { stream, message } => StreamStep::Publish {
                 stream: self.name_of(stream, partition_of(message, self.count, any)),
                 message: message.clone(),
             },
-            StreamStep::Ack(id) => StreamStep::Ack(DeliveryId {
-                stream: self.name_of(&id.stream, (id.token.0 >> TOKEN_BITS) as u32),
-                token: Token(id.token.0 & ((1 << TOKEN_BITS) - 1)),
-                ..id.clone()
-            }),
+            StreamStep::Ack(id) => StreamStep::Ack(in_partition(id)),
+            StreamStep::Nak { delivery, pause_ms } => {
+                StreamStep::Nak { delivery: in_partition(delivery), pause_ms: *pause_ms }
+            }
         }
     }
 }

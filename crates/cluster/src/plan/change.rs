@@ -46,7 +46,9 @@ impl Change {
                     let text = format!("keyspace {keyspace} is leaderless, and can't have streams");
                     return Err(Failure::new(Code::Unsupported, text));
                 }
-                return change.plan(catalog.auth()).map(|(txn, remaining)| (txn, remaining > 0));
+                return change
+                    .plan(catalog.auth())
+                    .map(|(txn, remaining)| (txn.into(), remaining > 0));
             }
         };
         Ok((txn, false))

@@ -113,11 +113,13 @@ fn steps(txn: &TxnOp) -> usize {
 
 fn added_by(txn: &TxnOp) -> Adds {
     let of_step = |step: &TxnStep| match step {
-        TxnStep::Put(_) | TxnStep::Stream(StreamStep::Publish { .. }) => Adds::Data,
+        TxnStep::Put(_)
+        | TxnStep::ExpiringPut(..)
+        | TxnStep::Stream(StreamStep::Publish { .. }) => Adds::Data,
         TxnStep::Txn(inner) => added_by(inner),
-        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(StreamStep::Ack(_)) => {
-            Adds::Nothing
-        }
+        TxnStep::Delete(_)
+        | TxnStep::Range(_)
+        | TxnStep::Stream(StreamStep::Ack(_) | StreamStep::Nak { .. }) => Adds::Nothing,
     };
     let then = txn.then.iter().map(|step| match step {
         TxnStep::Put(put) if is_replacement(txn, put) => Adds::Replacements,

@@ -298,7 +298,9 @@ fn ranges_of<'s>(
     ranges: &mut Vec<(KeyspaceId, Bytes, &'s KeyEnd)>,
 ) {
     match step {
-        TxnStep::Put(put) => ranges.push((keyspace, put.key.clone(), &KeyEnd::Single)),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
+            ranges.push((keyspace, put.key.clone(), &KeyEnd::Single))
+        }
         TxnStep::Delete(delete) => ranges.push((keyspace, delete.key.clone(), &delete.end)),
         TxnStep::Range(query) => ranges.push((keyspace, query.start.clone(), &query.end)),
         TxnStep::Stream(step) => {
@@ -338,7 +340,7 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
 
 fn bytes_of(step: &TxnStep) -> usize {
     match step {
-        TxnStep::Put(put) => put.key.len() + put.value.len(),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
         TxnStep::Stream(StreamStep::Publish { message, .. }) => message.cost() as usize,
         _ => 0,
     }

@@ -406,7 +406,7 @@ impl Replica {
         }
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {
-                TxnStep::Put(put) => self.check_put(put, turn)?,
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.check_put(put, turn)?,
                 TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
                 TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
                 TxnStep::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,
@@ -414,7 +414,7 @@ impl Replica {
                     self.check_stream(stream)?;
                     message.check_key()?;
                 }
-                TxnStep::Stream(StreamStep::Ack(id)) => self.check_stream(&id.stream)?,
+                TxnStep::Stream(step) => self.check_stream(step.stream())?,
             }
         }
         Ok(())

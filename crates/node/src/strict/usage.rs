@@ -240,7 +240,7 @@ impl LoadSample {
 
 fn first_written(txn: &TxnOp) -> Option<&Bytes> {
     txn.then.iter().find_map(|step| match step {
-        TxnStep::Put(put) => Some(&put.key),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
         TxnStep::Delete(delete) => Some(&delete.key),
         _ => None,
     })

@@ -109,9 +109,14 @@ async fn grpc_sets_and_reads_expiry_or_refuses_it() {
         let refusals = [
             kv.put(v1::PutRequest { ttl_ms: 1, ..put.clone() }).await.expect_err("two times"),
             kv.put(v1::PutRequest { lease: 1, ..put }).await.expect_err("a lease too"),
-            kv.txn(txn).await.expect_err("in a step"),
         ];
-        assert_eq!(refusals.map(|status| status.code()), [tonic::Code::InvalidArgument; 3]);
+        assert_eq!(refusals.map(|status| status.code()), [tonic::Code::InvalidArgument; 2]);
+        let keyspace = cluster.client(LONG).await.keyspace(name);
+        if keyspace.protocol().await.expect("it exists") == Protocol::Raft {
+            keyspace.put("k", "permanent").await.expect("a put");
+            kv.txn(txn).await.expect("a step");
+            assert!(keyspace.ttl("k").await.expect("a read").is_some());
+        }
     }
 }
 
@@ -135,4 +140,38 @@ async fn in_format_2_equal_ttls_share_a_lease_until_it_is_revoked() {
     assert!(keyspace.ttl("c").await.expect("a read") > Some(Duration::from_hours(1)));
     let leaderless = client.keyspace("weak").put_with_ttl("k", "", LONG).await;
     assert_eq!(leaderless.expect_err("it has no leases").code, Code::PreconditionFailed);
+}
+
+#[tokio::test]
+async fn steps_of_txn_take_the_options_of_single_commands() {
+    let cluster = Cluster::start(1, &["--lanes=1"]).await;
+    done(&cluster, &["keyspace", "split", "default", "--at", "m"]).await;
+    done(&cluster, &["stream", "create", "jobs"]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    let text =
+        "then\nput a 1 ttl 1h\nput y 1 ttl 1ms\nput z 1 ttl 1h\npublish jobs hi id 7 delay 1h";
+    assert!(done(&cluster, &["txn", text]).await.contains("published at offset 1"));
+    eventually("a key of a prepared part expires", LONG, async || {
+        keyspace.get("y").await.expect("a get").map_or(Ok(()), |kv| Err(format!("{kv:?}")))
+    })
+    .await;
+    let json = r#"{"then": [
+        {"put": {"key": "z", "value": 2, "keep_ttl": true, "previous": true}},
+        {"publish": {"stream": "jobs", "message": "hi", "id": 7, "headers": {"a": "b"}}},
+        {"get": {"prefix": "", "limit": 1, "descending": true}}]}"#;
+    let said = done(&cluster, &["txn", json]).await;
+    assert!(said.contains("previous: z = 1\npublished before at offset 1\nz = 2\n"), "{said}");
+    for key in ["a", "z"] {
+        assert!(keyspace.ttl(key).await.expect("a read").is_some(), "{key}");
+    }
+    for (step, reason) in [
+        ("put a two words", "no option \"words\""),
+        ("put a 1 ttl 1h keep_ttl", "only one of"),
+        ("put a 1 ttl", "lacks a value"),
+        ("delete a b", "no option \"b\""),
+        ("keyspace system\nput a 1 ttl 1h", "would expire"),
+    ] {
+        let (code, said) = cluster.run(&["txn", &format!("then\n{step}")]).await;
+        assert!(code != 0 && said.contains(reason), "{step}: {said}");
+    }
 }

@@ -262,6 +262,12 @@ async fn confirmation_tells_whether_an_ack_was_applied() {
         assert_eq!(next().await.confirmations, [expected]);
         assert!(jobs.info().await.unwrap().consumers[0].unacknowledged.is_empty());
     }
+    jobs.publish(NewMessage::default()).await.unwrap();
+    let token = next().await.deliveries[0].token;
+    let delivery = Some(pb::StreamAck { offset: 3, token, ..ack(0) });
+    let nak = Step::Nak(pb::StreamNak { delivery, pause_ms: Some(1) });
+    KvClient::new(channel(&cluster)).txn(txn([nak])).await.unwrap();
+    assert_eq!(next().await.deliveries[0].failures, 1, "a nak in a transaction brings it back");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

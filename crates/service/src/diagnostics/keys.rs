@@ -174,7 +174,7 @@ impl Summary {
 
 fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
     let step = txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
-        TxnStep::Put(put) => Some(Keys::key(shard, &put.key)),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(Keys::key(shard, &put.key)),
         TxnStep::Delete(delete) => Some(Keys::range(shard, &delete.key, &delete.end)),
         TxnStep::Range(query) => Some(Keys::range(shard, &query.start, &query.end)),
         TxnStep::Stream(step) => Some(Keys::stream(shard, step.stream())),
@@ -185,7 +185,7 @@ fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
 
 fn txn_bytes(txn: &TxnOp) -> usize {
     let bytes = |step: &TxnStep| match step {
-        TxnStep::Put(put) => put.key.len() + put.value.len(),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
         TxnStep::Delete(delete) => delete.key.len(),
         TxnStep::Range(query) => query.start.len(),
         TxnStep::Stream(atoll_state_machine::StreamStep::Publish { message, .. }) => {

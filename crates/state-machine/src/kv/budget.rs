@@ -99,9 +99,12 @@ impl KvBatch<'_> {
             let changes = (Some(place) < last_range).then_some(&mut scratch.changes);
             match step {
                 // The engine may hold these keys for another shard, whose state differs by node.
-                TxnStep::Put(put) if !self.scope.range.contains(&put.key) => {}
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _)
+                    if !self.scope.range.contains(&put.key) => {}
                 TxnStep::Delete(delete) if !self.scope.range.covers(&delete.key, &delete.end) => {}
-                TxnStep::Put(put) => self.try_put(put, meter, &mut sizes, changes)?,
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
+                    self.try_put(put, meter, &mut sizes, changes)?
+                }
                 TxnStep::Delete(delete) => {
                     let (reads, mut changes) = (meter.on(&self.overlay), changes);
                     let keys = (&delete.key, &delete.end);
@@ -188,7 +191,7 @@ impl Sizes {
 /// Most transactions compare one key and then put or get it. They are not run twice.
 fn is_small(txn: &TxnOp) -> bool {
     let is_one_key = |steps: &[TxnStep]| match steps {
-        [] | [TxnStep::Put(_) | TxnStep::Stream(_)] => true,
+        [] | [TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Stream(_)] => true,
         [TxnStep::Delete(delete)] => delete.end == KeyEnd::Single,
         [TxnStep::Range(query)] => query.end == KeyEnd::Single,
         _ => false,

@@ -18,10 +18,10 @@ impl KvBatch<'_> {
         let mut results = Vec::with_capacity(steps.len());
         for step in steps {
             results.push(match step {
-                TxnStep::Put(put) if !has_reads && !put.prev_kv => {
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) if !has_reads && !put.prev_kv => {
                     TxnResult::Put { previous: None }
                 }
-                TxnStep::Put(put) => {
+                TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                     let old = self.current(&put.key)?.map(|found| found.record);
                     let (key, record) =
                         next_version(put.clone(), old.as_ref(), self.state.revision.next());

@@ -15,7 +15,7 @@ use atoll_storage::Direction;
 use bytes::Bytes;
 
 use super::read::{Found, read_range, scan_current};
-use super::write::{Changes, KvBatch, check_ignores};
+use super::write::{Changes, KvBatch, check_ignores, check_may_expire};
 use super::{Stop, check_covers, check_readable, refuse};
 use crate::error::MachineError;
 use crate::keys::Scope;
@@ -170,8 +170,11 @@ impl KvBatch<'_> {
     }
 
     fn check_put_step(&self, step: &TxnStep) -> Result<(), Stop> {
-        let TxnStep::Put(put) = step else { return Ok(()) };
+        let (TxnStep::Put(put) | TxnStep::ExpiringPut(put, _)) = step else { return Ok(()) };
         self.check_put(put)?;
+        if let TxnStep::ExpiringPut(..) = step {
+            check_may_expire(put)?;
+        }
         if put.ignore_value || put.ignore_lease {
             let old = self.current(&put.key)?;
             check_ignores(put, old.as_ref().map(|found| &found.record))?;
@@ -192,7 +195,7 @@ impl KvBatch<'_> {
                 check_covers(&self.scope, &query.start, &query.end)?;
                 check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
             }
-            TxnStep::Put(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
+            TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
         }
         Ok(())
     }
@@ -229,12 +232,16 @@ impl KvBatch<'_> {
             Stop::Refused(failure) => kv.scope.inconsistent(format!("late refusal: {failure}")),
         };
         Ok(match step {
-            TxnStep::Put(put) => {
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 let old = match looked_up.take(&put.key) {
                     Some(found) => found,
                     None => self.current(&put.key)?,
                 };
-                TxnResult::Put { previous: self.do_put(put.clone(), None, old, changes)? }
+                let expires_at = match step {
+                    TxnStep::ExpiringPut(_, expiry) => Some(expiry.time(self.stamp)),
+                    _ => None,
+                };
+                TxnResult::Put { previous: self.do_put(put.clone(), expires_at, old, changes)? }
             }
             TxnStep::Delete(delete) => {
                 let to_delete = self.to_delete(delete).map_err(|stop| late(stop, self))?;
@@ -312,7 +319,7 @@ fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
     for step in steps {
         let mut one = Touched::default();
         match step {
-            TxnStep::Put(put) => drop(one.puts.insert(&put.key)),
+            TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => drop(one.puts.insert(&put.key)),
             TxnStep::Delete(delete) if delete.end == KeyEnd::Single => {
                 one.deleted_keys.insert(&delete.key);
             }

@@ -57,8 +57,8 @@ pub(super) struct Changes {
 impl<'a> KvBatch<'a> {
     pub(crate) fn put(&mut self, put: PutOp, expires_at: Option<Timestamp>) -> Result<Reply, Stop> {
         self.check_put(&put)?;
-        if expires_at.is_some() && (put.lease.is_some() || put.ignore_lease) {
-            return refuse(Code::InvalidArgument, "a TTL is provided with a lease or ignore_lease");
+        if expires_at.is_some() {
+            check_may_expire(&put)?;
         }
         self.check_lease(&put)?;
         let old = self.current(&put.key)?;
@@ -376,6 +376,14 @@ fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
         }
         _ => {}
     }
+}
+
+/// Refuses a TTL for a put that also sets or keeps a lease.
+pub(super) fn check_may_expire(put: &PutOp) -> Result<(), Stop> {
+    if put.lease.is_some() || put.ignore_lease {
+        return refuse(Code::InvalidArgument, "a TTL is provided with a lease or ignore_lease");
+    }
+    Ok(())
 }
 
 /// Refuses `ignore_value` and `ignore_lease` for a missing key.

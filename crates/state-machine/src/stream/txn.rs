@@ -1,4 +1,4 @@
-//! Publish and acknowledge as steps of a transaction.
+//! Publish, ack and nak as steps of a transaction.
 //!
 //! All steps are checked before any runs, so that a refusal has no effect. Keys are written first;
 //! the stream steps that follow can't be refused.
@@ -43,7 +43,7 @@ impl ApplyBatch<'_> {
 
     /// Checks the stream steps of a part and fills in their results. Removes duplicates from the
     /// part, since their ids may expire before it is resolved. Returns the leases of the workers
-    /// that acknowledge.
+    /// whose deliveries it ends.
     pub(crate) fn prepare_stream_steps(
         &mut self,
         part: &mut TxnOp,
@@ -63,7 +63,7 @@ impl ApplyBatch<'_> {
                 replies.push(StreamReply::Published(appended.into_iter().collect()));
                 appended.is_some_and(|appended| !appended.duplicate)
             }
-            TxnStep::Stream(StreamStep::Ack(delivery)) => {
+            TxnStep::Stream(StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. }) => {
                 replies.push(StreamReply::Done);
                 workers.extend(streams.lease_of(delivery));
                 true
@@ -86,7 +86,7 @@ impl ApplyBatch<'_> {
                     streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
                     streams.deliver_all(&stream, &mut step)?;
                 }
-                TxnStep::Stream(ack) => drop(streams.do_step(ack, &mut step)?),
+                TxnStep::Stream(other) => drop(streams.do_step(other, &mut step)?),
                 _ => {}
             }
         }
@@ -122,7 +122,7 @@ impl StreamTable {
                 StreamStep::Publish { stream, message } => {
                     published.entry(stream).or_default().push(message.clone());
                 }
-                StreamStep::Ack(delivery) => {
+                StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
                     self.check_held(delivery)?;
                     if !acknowledged.insert(delivery) {
                         let text = "the transaction acknowledges a message twice";
@@ -153,13 +153,16 @@ impl StreamTable {
         one: StreamStep,
         step: &mut Step<'_, '_>,
     ) -> Result<StreamReply, MachineError> {
+        // Retention may have removed the message since the check, which settles it too.
+        if one.delivery().is_some_and(|id| self.check_held(id).is_err()) {
+            return Ok(StreamReply::Done);
+        }
         let op = match one {
             StreamStep::Publish { stream, message } => {
                 StreamOp::Publish { stream, messages: vec![message] }
             }
-            // Retention may have removed the message since the check, which settles it too.
-            StreamStep::Ack(id) if self.check_held(&id).is_err() => return Ok(StreamReply::Done),
             StreamStep::Ack(delivery) => StreamOp::Ack(delivery),
+            StreamStep::Nak { delivery, pause_ms } => StreamOp::Nak { delivery, pause_ms },
         };
         match self.apply(op, step).map_err(|stop| late(step.scope, stop))? {
             Reply::Stream(reply) => Ok(reply),

@@ -165,3 +165,25 @@ fn shard_with_an_expiring_key_and_no_history_refuses_loads() {
     let load = Op::Load(LoadOp { revision, data: LoadData::Pairs(Vec::new()) });
     assert!(matches!(replica.run(1, Command::anonymous(load)), Reply::Failed(_)));
 }
+
+#[test]
+fn step_with_a_ttl_counts_from_the_moment_of_its_write() {
+    let mut replica = new();
+    let step = |put| TxnStep::ExpiringPut(put, Expiry::After(50));
+    let txn = |step| TxnOp { then: vec![step], ..TxnOp::default() };
+    run(&mut replica, 100, Op::Txn(txn(step(put("a")))));
+    let id = TxnId { client: ClientId(5), sequence: Sequence(3) };
+    let anchor = PartKey { keyspace: KeyspaceId(9), key: "z".into() };
+    let (key, part, guards) = (Bytes::from("b"), txn(step(put("b"))), Vec::new());
+    let prepare = Op::Intent(IntentOp::Prepare { txn: id, key: key.clone(), anchor, part, guards });
+    assert!(prepare.describe().check_format(atoll_base::ClusterFormat::V4).is_err());
+    run(&mut replica, 110, prepare);
+    replica.reopen();
+    let resolve = IntentOp::Resolve { txn: id, key, decision: Decision::Commit, time: None };
+    run(&mut replica, 120, Op::Intent(resolve));
+    let wanted = [("a".into(), Some(150)), ("b".into(), Some(170))];
+    assert_eq!(times(&replica, None), BTreeMap::from(wanted));
+    let both = Op::Txn(txn(step(PutOp { ignore_lease: true, ..put("a") })));
+    assert!(matches!(replica.run(130, Command::anonymous(both)), Reply::Failed(_)));
+    assert_eq!(expire(&mut replica, 170), 2);
+}

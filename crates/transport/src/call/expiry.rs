@@ -39,20 +39,6 @@ pub(super) fn encode_expiry(expiry: Expiry) -> (u64, u64) {
     }
 }
 
-/// Refuses these fields in the step of a transaction, which can't honor them.
-pub(super) fn check_step(step: &pb::TxnStep) -> Result<(), Failure> {
-    use pb::txn_step::Step;
-    match &step.step {
-        Some(Step::Put(put)) if put.ttl_ms != 0 || put.expires_at_ms != 0 => Err(malformed(
-            "transaction refused: a step takes no ttl_ms or expires_at_ms; attach a lease",
-        )),
-        Some(Step::Range(range)) if range.with_expiry => {
-            Err(malformed("transaction refused: a step takes no with_expiry; use Range"))
-        }
-        _ => Ok(()),
-    }
-}
-
 pub(super) fn encode_expiring_page(
     page: RangePage,
     expiries: Expiries,

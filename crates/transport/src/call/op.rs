@@ -14,6 +14,7 @@ use atoll_cluster::Consistency;
 use atoll_wire::v1 as pb;
 
 use self::intent::encode_intent_reply;
+use super::expiry::{decode_expiry, encode_expiry};
 use super::lease::encode_lease_reply;
 use super::lock::encode_lock_reply;
 use super::read::{
@@ -96,7 +97,7 @@ pub fn check_steps(txn: &pb::TxnRequest, keyspace: &str) -> Result<(), Failure> 
                 check_steps(inner, keyspace)?;
                 (&inner.keyspace, inner.id)
             }
-            Step::Ack(_) => continue,
+            Step::Ack(_) | Step::Nak(_) => continue,
         };
         if !named.is_empty() && named != keyspace {
             return Err(malformed(format!(
@@ -128,25 +129,34 @@ fn decode_nested(wire: pb::TxnRequest, depth: usize) -> Result<TxnOp, Failure> {
 
 fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
     use pb::txn_step::Step;
-    super::expiry::check_step(&wire)?;
     let guards = match &wire.step {
         Some(Step::Put(put)) => &put.guards[..],
         Some(Step::Delete(delete)) => &delete.guards,
         Some(Step::Txn(txn)) => &txn.guards,
-        Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_)) | None => &[],
+        Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_) | Step::Nak(_)) | None => &[],
     };
     // Ignoring the guard would allow the write that it must prevent.
     if !guards.is_empty() {
         return Err(malformed("transaction refused: a step has guards of its own"));
     }
     match wire.step {
-        Some(Step::Put(put)) => Ok(TxnStep::Put(decode_put(put))),
+        Some(Step::Put(put)) => Ok(match decode_expiry(put.ttl_ms, put.expires_at_ms)? {
+            Some(expiry) => TxnStep::ExpiringPut(decode_put(put), expiry),
+            None => TxnStep::Put(decode_put(put)),
+        }),
         Some(Step::Delete(delete)) => Ok(TxnStep::Delete(decode_delete(delete))),
+        Some(Step::Range(range)) if range.with_expiry => {
+            Err(malformed("transaction refused: a step takes no with_expiry; use Range"))
+        }
         Some(Step::Range(range)) => Ok(TxnStep::Range(decode_range(range)?.0)),
         Some(Step::Txn(txn)) => Ok(TxnStep::Txn(decode_nested(txn, depth + 1)?)),
         Some(Step::Publish(publish)) => stream::decode_publish_step(publish).map(TxnStep::Stream),
         Some(Step::Ack(ack)) => {
             Ok(TxnStep::Stream(StreamStep::Ack(stream::decode_delivery_id(ack))))
+        }
+        Some(Step::Nak(pb::StreamNak { delivery, pause_ms })) => {
+            let delivery = stream::decode_delivery_id(delivery.unwrap_or_default());
+            Ok(TxnStep::Stream(StreamStep::Nak { delivery, pause_ms }))
         }
         None => Err(malformed("transaction refused: a step is empty or unknown")),
     }
@@ -202,6 +212,10 @@ fn encode_step(step: TxnStep) -> pb::TxnStep {
     use pb::txn_step::Step;
     let step = match step {
         TxnStep::Put(put) => Step::Put(encode_put(put)),
+        TxnStep::ExpiringPut(put, expiry) => {
+            let (ttl_ms, expires_at_ms) = encode_expiry(expiry);
+            Step::Put(pb::PutRequest { ttl_ms, expires_at_ms, ..encode_put(put) })
+        }
         TxnStep::Delete(delete) => Step::Delete(encode_delete(delete)),
         TxnStep::Range(query) => Step::Range(encode_range(query, Consistency::Linearizable)),
         TxnStep::Txn(txn) => Step::Txn(encode_txn(txn)),

@@ -290,6 +290,9 @@ pub(super) fn encode_step(step: StreamStep) -> pb::txn_step::Step {
             Step::Publish(pb::StreamPublishRequest { keyspace, stream, messages })
         }
         StreamStep::Ack(delivery) => Step::Ack(encode_delivery_id(delivery)),
+        StreamStep::Nak { delivery, pause_ms } => {
+            Step::Nak(pb::StreamNak { delivery: Some(encode_delivery_id(delivery)), pause_ms })
+        }
     }
 }
 

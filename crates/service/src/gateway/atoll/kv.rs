@@ -136,7 +136,7 @@ pub(super) async fn execute(
         }
         (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
         (None, Op::Delete(op)) => delete(keyspace, op).await,
-        (None, Op::Txn(op)) => keyspace.transact(op).await.map(|done| Reply::Txn {
+        (None, Op::Txn(op)) => keyspace.transact_op(op).await.map(|done| Reply::Txn {
             revision: done.revision,
             succeeded: done.succeeded,
             results: done.results,
@@ -172,7 +172,7 @@ async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
 /// The key by which a transaction is routed.
 fn first_key(op: &TxnOp) -> Option<Bytes> {
     let step = |step: &TxnStep| match step {
-        TxnStep::Put(put) => Some(put.key.clone()),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(put.key.clone()),
         TxnStep::Delete(delete) => Some(delete.key.clone()),
         TxnStep::Range(query) => Some(query.start.clone()),
         TxnStep::Stream(step) => Some(stream_home(step.stream())),

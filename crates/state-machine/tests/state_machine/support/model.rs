@@ -171,7 +171,10 @@ impl Model {
                     true => &txn.then,
                     false => &txn.otherwise,
                 })?,
-                TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
+                TxnStep::ExpiringPut(..)
+                | TxnStep::Delete(_)
+                | TxnStep::Range(_)
+                | TxnStep::Stream(_) => {}
             }
         }
         Ok(())
@@ -188,6 +191,7 @@ impl Model {
             results.push(match step {
                 TxnStep::Put(put) => self.put(put, pairs, events)?,
                 TxnStep::Delete(delete) => self.delete(delete, pairs, events),
+                TxnStep::ExpiringPut(..) => panic!("expiry has a model of its own"),
                 TxnStep::Stream(_) => panic!("streams have a model of their own"),
                 TxnStep::Range(query) => {
                     self.readable(query.at)?;
@@ -338,7 +342,7 @@ enum Touch<'a> {
 
 fn touches<'a>(step: &'a TxnStep, out: &mut Vec<Touch<'a>>) {
     match step {
-        TxnStep::Put(put) => out.push(Touch::Put(&put.key)),
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => out.push(Touch::Put(&put.key)),
         TxnStep::Delete(delete) => out.push(Touch::Delete(&delete.key, &delete.end)),
         TxnStep::Range(_) | TxnStep::Stream(_) => {}
         TxnStep::Txn(txn) => {

@@ -1,0 +1,120 @@
+//! What a transaction has read and written in one keyspace.
+
+use std::collections::BTreeMap;
+
+use atoll_api::refusal::Refusal;
+use atoll_api::{Expiry, KeyEnd, KeyValue, PutOp, StreamStep, TxnStep};
+use atoll_base::Failure;
+use atoll_base::ordkey::successor;
+use bytes::Bytes;
+
+use super::publication::Publication;
+use crate::rpc::keys::Keys;
+
+/// Cached reads and buffered writes for one keyspace.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// Single keys that were read.
+    pub(super) read: BTreeMap<Bytes, Option<Bytes>>,
+    /// Newer than the deletes that cover them.
+    puts: BTreeMap<Bytes, (PutOp, Option<Expiry>)>,
+    deletes: Vec<Keys>,
+    pub(super) messages: Vec<StreamStep>,
+    /// One for each publish among `messages`.
+    pub(super) publications: Vec<Publication>,
+}
+
+impl Changes {
+    fn is_deleted(&self, key: &Bytes) -> bool {
+        self.deletes.iter().any(|keys| contains(keys, key))
+    }
+
+    /// Whether a key that is stored is gone after the transaction.
+    pub(super) fn hides(&self, key: &Bytes) -> bool {
+        self.is_deleted(key) && !self.puts.contains_key(key)
+    }
+
+    /// The value of a key, if the transaction has written or read it.
+    pub(super) fn known(&self, key: &Bytes) -> Option<Option<Bytes>> {
+        match self.puts.get(key) {
+            Some((put, _)) if !put.ignore_value => Some(Some(put.value.clone())),
+            _ if self.is_deleted(key) => Some(None),
+            _ => self.read.get(key).cloned(),
+        }
+    }
+
+    /// The pairs that were `found` among `keys`, as the transaction has changed them.
+    pub(super) fn apply_to(&self, found: Vec<KeyValue>, keys: &Keys) -> BTreeMap<Bytes, Bytes> {
+        let kept = found.into_iter().filter(|kv| !self.is_deleted(&kv.key));
+        let mut all: BTreeMap<_, _> = kept.map(|kv| (kv.key, kv.value)).collect();
+        let own = self.puts.values().map(|(put, _)| put);
+        let own = own.filter(|put| !put.ignore_value && contains(keys, &put.key));
+        all.extend(own.map(|put| (put.key.clone(), put.value.clone())));
+        all
+    }
+
+    /// Buffers a put. What it keeps of the key is what an earlier put has set.
+    pub(super) fn put(
+        &mut self,
+        mut put: PutOp,
+        mut expiry: Option<Expiry>,
+    ) -> Result<(), Failure> {
+        match self.puts.get(&put.key) {
+            Some((earlier, earlier_expiry)) => {
+                if put.ignore_value && put.value.is_empty() {
+                    put.value = earlier.value.clone();
+                    put.ignore_value = earlier.ignore_value;
+                }
+                if put.ignore_lease && put.lease.is_none() && expiry.is_none() {
+                    put.lease = earlier.lease;
+                    put.ignore_lease = earlier.ignore_lease;
+                    expiry = *earlier_expiry;
+                }
+            }
+            None if (put.ignore_value || put.ignore_lease) && self.is_deleted(&put.key) => {
+                return Err(Refusal::KeyNotFound.into());
+            }
+            None => {}
+        }
+        self.puts.insert(put.key.clone(), (PutOp { prev_kv: false, ..put }, expiry));
+        Ok(())
+    }
+
+    pub(super) fn delete(&mut self, keys: Keys) {
+        self.puts.retain(|key, _| !contains(&keys, key));
+        self.deletes.push(keys);
+    }
+
+    pub(super) fn into_steps(self) -> Vec<TxnStep> {
+        // A command may not delete a key that it puts, so ranges are cut around those.
+        let mut pieces = Vec::new();
+        for mut rest in self.deletes {
+            for key in self.puts.keys() {
+                if contains(&rest, key) {
+                    pieces.push(Keys::between(rest.start().clone(), key.clone()));
+                    rest = rest.clip(&successor(key), None);
+                }
+            }
+            pieces.push(rest);
+        }
+        let puts = self.puts.into_values().map(|(put, expiry)| match expiry {
+            Some(expiry) => TxnStep::ExpiringPut(put, expiry),
+            None => TxnStep::Put(put),
+        });
+        let deletes = pieces.iter().filter(|keys| !keys.is_empty()).map(span);
+        let deletes = deletes.map(|(key, end)| TxnStep::delete(key, end));
+        puts.chain(deletes).chain(self.messages.into_iter().map(TxnStep::Stream)).collect()
+    }
+}
+
+fn contains(keys: &Keys, key: &Bytes) -> bool {
+    keys.start() <= key && keys.end().is_none_or(|end| key < end)
+}
+
+/// Converts a range for a step. A one-key range becomes a single key, which is cheaper to lock.
+pub(super) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
+    match *keys == Keys::one(keys.start().clone()) {
+        true => (keys.start().clone(), KeyEnd::Single),
+        false => (keys.start().clone(), keys.key_end()),
+    }
+}
