@@ -210,7 +210,7 @@ class Writer(DataSourceArrowWriter):
             for left in db.keyspaces():
                 if left.startswith(prefix):
                     db.drop_keyspace(left)
-            db.create_keyspace(self.hidden, shards=None if shards is None else int(shards), regions_of=replaced)
+            db.create_keyspace(self.hidden, shards=None if shards is None else int(shards), settings_of=replaced)
 
     def write(self, iterator: Iterator[pyarrow.RecordBatch]) -> WriterCommitMessage:
         with self.options.connect() as db:

@@ -27,6 +27,11 @@ pub(crate) struct Client(Owned<atoll_client::Client>);
 pub(crate) struct Snapshot(Owned<atoll_client::Snapshot>);
 
 #[pyfunction]
+pub(crate) fn read_password(path: PathBuf) -> PyResult<String> {
+    Ok(atoll_text::read_first_line(&path, atoll_client::password::BYTES_MAX)?)
+}
+
+#[pyfunction]
 pub(crate) fn connect(
     py: Python<'_>,
     endpoints: Vec<String>,
@@ -83,14 +88,18 @@ impl Client {
         replicas: Option<u32>,
         shards: Option<u32>,
         split: Vec<Data>,
-        regions_of: Option<String>,
+        models: (Option<String>, Option<String>),
     ) -> PyResult<Call> {
+        let (regions_of, settings_of) = models;
         let choices: Vec<_> = Protocol::ALL.iter().map(|it| (it.name(), *it)).collect();
         let protocol = choose("protocol", protocol, &choices)?;
         let split_keys = split.into_iter().map(Bytes::from).collect();
         let spec =
             KeyspaceSpec { protocol, replicas, shards, split_keys, ..KeyspaceSpec::new(name) };
         self.0.call(|client| async move {
+            if let Some(replaced) = settings_of {
+                return client.create_replacement(&spec, &replaced).await.map(drop);
+            }
             let (mut spec, mut policy) = (spec, atoll_client::RegionPolicy::default());
             if let Some(name) = regions_of {
                 policy = client.keyspace_placement(&name).await?.policy;

@@ -37,13 +37,14 @@ impl Delivery {
         Self(owner.with(Arc::new(Mutex::new(slot))))
     }
 
-    pub(crate) fn ack_in(
+    /// Lets `add_step` add its ack or nak to a transaction.
+    pub(crate) fn settle_in(
         &self,
-        transaction: &atoll_client::Transaction,
+        add_step: impl FnOnce(&atoll_client::Delivery),
     ) -> PyResult<Result<(), Failure>> {
         let mut slot = lock(self.0.get()?);
         slot.attempts += 1;
-        Ok(slot.delivery.as_ref().map(|it| transaction.ack(it)).map_err(Clone::clone))
+        Ok(slot.delivery.as_ref().map(add_step).map_err(Clone::clone))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Keys and values, scans, watches, counters, sets and the cache.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_client::{
     Bytes, Cached, Code, Failure, KeyValue, LeaseId, Previous, PutOp, WatchPosition,
@@ -39,6 +40,30 @@ pub(crate) fn entry(kv: KeyValue) -> (Bytes, Bytes, u64, u64, u64) {
     (kv.key, kv.value, kv.mod_revision.0, kv.create_revision.0, kv.version)
 }
 
+/// The arguments of a put: the write, and its time to live.
+pub(crate) struct Put(pub(crate) PutOp, pub(crate) Option<Duration>);
+
+impl<'py> FromPyObject<'_, 'py> for Put {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        type Arguments<'py> = (Data, Data, Option<Seconds>, Option<Bound<'py, Lease>>, bool);
+        let (key, value, ttl, lease, ignore_lease): Arguments<'py> = value.extract()?;
+        let lease: Option<LeaseId> = lease.map(|lease| lease.get().id);
+        if ttl.is_some() && lease.is_some() {
+            return Err(PyValueError::new_err("a key has a ttl or a lease, not both"));
+        }
+        if ignore_lease && (ttl.is_some() || lease.is_some()) {
+            return Err(PyValueError::new_err("keep_ttl excludes a new ttl or lease"));
+        }
+        if ttl.is_some_and(|ttl| ttl.0.is_zero()) {
+            return Err(PyValueError::new_err("the ttl is 0; None means that a key stays"));
+        }
+        let put = PutOp { key: key.0, value: value.0, lease, ignore_lease, ..PutOp::default() };
+        Ok(Self(put, ttl.map(|it| it.0)))
+    }
+}
+
 #[pymethods]
 impl Keyspace {
     fn guarded_by(&self, held: &Held) -> PyResult<Self> {
@@ -63,24 +88,11 @@ impl Keyspace {
         self.0.call(|it| async move { Ok(it.get(key).await?.map(entry)) })
     }
 
-    fn put(
-        &self,
-        key: Data,
-        value: Data,
-        ttl: Option<Seconds>,
-        lease: Option<&Lease>,
-    ) -> PyResult<Call> {
-        let lease: Option<LeaseId> = lease.map(|lease| lease.id);
-        if ttl.is_some() && lease.is_some() {
-            return Err(PyValueError::new_err("a key has a ttl or a lease, not both"));
-        }
-        if ttl.is_some_and(|ttl| ttl.0.is_zero()) {
-            return Err(PyValueError::new_err("the ttl is 0; None means that a key stays"));
-        }
+    fn put(&self, put: Put) -> PyResult<Call> {
+        let Put(put, ttl) = put;
         self.0.call(|it| async move {
-            let put = PutOp { key: key.0, value: value.0, lease, ..PutOp::default() };
             match ttl {
-                Some(ttl) => it.put_op_with_ttl(put, ttl.0).await.map(drop),
+                Some(ttl) => it.put_op_with_ttl(put, ttl).await.map(drop),
                 None => it.put_with(put).await.map(drop),
             }
         })

@@ -23,7 +23,7 @@ mod _native {
     #[pymodule_export]
     use crate::{
         call::{Call, Wakeups},
-        client::{Client, Snapshot, connect},
+        client::{Client, Snapshot, connect, read_password},
         cursor::Cursor,
         delivery::Delivery,
         jobs::Job,
@@ -31,6 +31,6 @@ mod _native {
         locks::{Held, Lease},
         process::runtime_socket,
         streams::Stream,
-        transaction::{Attempts, Transaction},
+        transaction::{Attempts, Publication, Transaction},
     };
 }

@@ -109,9 +109,10 @@ impl Held {
     }
 
     fn release(&self) -> PyResult<Call> {
-        self.holding.call(|slot| async move {
-            // A `proclaim` in progress has the last reference, and releases by dropping it.
-            let holding = lock_mutex(&slot).take().and_then(Arc::into_inner);
+        // The call owns the lock, and so releases it also if it is never polled. A `proclaim` in
+        // progress has the last reference, and releases by dropping it.
+        let holding = lock_mutex(self.holding.get()?).take().and_then(Arc::into_inner);
+        self.holding.call(|_| async move {
             match holding {
                 Some(Holding::Lock(held)) => held.release().await,
                 Some(Holding::Leader(leader)) => leader.resign().await,
@@ -148,8 +149,10 @@ impl Lease {
     }
 
     fn revoke(&self) -> PyResult<Call> {
-        self.lease.call(|(leases, slot)| async move {
-            let Some(lease) = lock_mutex(&slot).take() else { return Ok(()) };
+        // If the call fails or is cancelled, dropping the lease revokes it in the background.
+        let lease = lock_mutex(&self.lease.get()?.1).take();
+        self.lease.call(|(leases, _)| async move {
+            let Some(lease) = lease else { return Ok(()) };
             match leases.revoke(lease.id()).await {
                 Err(failure) if failure.code != Code::NotFound => Err(failure),
                 _ => Ok(()),

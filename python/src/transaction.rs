@@ -10,9 +10,10 @@ use pyo3::prelude::*;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::call::Call;
-use crate::convert::{Data, Range, exception};
+use crate::convert::{Data, Range, Seconds, exception, set};
 use crate::delivery::Delivery;
-use crate::locks::{Held, Lease};
+use crate::keyspace::Put;
+use crate::locks::Held;
 use crate::process::Owned;
 use crate::streams::Publish;
 
@@ -21,6 +22,9 @@ pub(crate) struct Attempts(Owned<Arc<Mutex<State>>>);
 
 #[pyclass(frozen)]
 pub(crate) struct Transaction(Owned<atoll_client::Transaction>);
+
+#[pyclass(frozen)]
+pub(crate) struct Publication(atoll_client::Publication);
 
 struct State {
     retries: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
@@ -83,15 +87,24 @@ impl Transaction {
         self.0.call(|it| async move { it.get(&keyspace, key).await })
     }
 
-    fn range(&self, keyspace: String, range: Range<'_>) -> PyResult<Call> {
-        let keys = range.keys()?;
-        self.0.call(|it| async move { it.range(&keyspace, keys).await })
+    fn scan(
+        &self,
+        keyspace: &str,
+        range: Range<'_>,
+        limit: Option<u64>,
+        reverse: bool,
+        keys_only: bool,
+    ) -> PyResult<Call> {
+        let scan = set(self.0.get()?.scan(keyspace, range.keys()?), limit, |it, n| it.limit(n));
+        let scan = if reverse { scan.descending() } else { scan };
+        let scan = if keys_only { scan.keys_only() } else { scan };
+        self.0.call(|_| scan.collect())
     }
 
-    fn put(&self, keyspace: &str, key: Data, value: Data, lease: Option<&Lease>) -> PyResult<()> {
-        match lease {
-            Some(lease) => self.0.get()?.put_with_lease(keyspace, key, value, lease.id),
-            None => self.0.get()?.put(keyspace, key, value),
+    fn put(&self, keyspace: &str, put: Put) -> PyResult<()> {
+        match put {
+            Put(put, Some(ttl)) => self.0.get()?.put_op_with_ttl(keyspace, put, ttl),
+            Put(put, None) => self.0.get()?.put_with(keyspace, put),
         }
         Ok(())
     }
@@ -106,17 +119,31 @@ impl Transaction {
         Ok(())
     }
 
-    fn publish(&self, keyspace: &str, stream: Data, message: Publish) -> PyResult<()> {
-        self.0.get()?.publish(keyspace, stream, message.0);
-        Ok(())
+    fn publish(&self, keyspace: &str, stream: Data, message: Publish) -> PyResult<Publication> {
+        Ok(Publication(self.0.get()?.publish_with_result(keyspace, stream, message.0)))
     }
 
     fn ack(&self, py: Python<'_>, delivery: &Delivery) -> PyResult<()> {
-        delivery.ack_in(self.0.get()?)?.map_err(|failure| exception(py, failure))
+        let transaction = self.0.get()?;
+        delivery.settle_in(|it| transaction.ack(it))?.map_err(|failure| exception(py, failure))
+    }
+
+    fn nak(&self, py: Python<'_>, delivery: &Delivery, delay: Option<Seconds>) -> PyResult<()> {
+        let (transaction, pause) = (self.0.get()?, delay.map(|it| it.0));
+        let added = delivery.settle_in(|it| transaction.nak(it, pause))?;
+        added.map_err(|failure| exception(py, failure))
     }
 
     fn guarded_by(&self, held: &Held) -> PyResult<()> {
         self.0.get()?.guarded_by(held.guard.clone());
         Ok(())
+    }
+}
+
+#[pymethods]
+impl Publication {
+    /// The fields of `atoll.Published`, after the commit.
+    fn result(&self) -> Option<(u64, bool)> {
+        self.0.appended().map(|it| (it.offset, it.duplicate))
     }
 }

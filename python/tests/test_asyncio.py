@@ -81,3 +81,57 @@ def test_client_outlives_its_event_loop(cluster, keys):
     mine = asyncio.run(connect()).keyspace(keys.name)
     asyncio.run(mine.put("key", "value"))
     assert asyncio.run(mine.get("key")) == b"value"
+
+
+@pytest.mark.parametrize("kind", ["lock", "permit", "leader", "lease", "worker"])
+def test_cancelled_close_still_ends(cluster, keys, kind):
+    keys.semaphore("permits").set_limit(1)
+    keys.stream("jobs").create(work=True)
+
+    def take(keys):
+        return {
+            "lock": lambda: keys.lock("it", wait=60, ttl=600),
+            "permit": lambda: keys.semaphore("permits").acquire(wait=60, ttl=600),
+            "leader": lambda: keys.election("it").campaign("me", wait=60, ttl=600),
+            "lease": lambda: keys.lease(ttl=600),
+            "worker": lambda: keys.stream("jobs").consume("mailer", ttl=600),
+        }[kind]()
+
+    async def main():
+        mine = (await atoll.aio.connect(cluster.endpoints)).keyspace(keys.name)
+        for turns in range(1, 6):
+            held = await take(mine)
+            if kind == "lease":
+                await mine.put("leased", "", lease=held)
+            closing = asyncio.ensure_future(held.close())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            closing.cancel()
+            async with asyncio.timeout(60):
+                while await mine.get("leased") is not None:
+                    pass
+                while any(it.workers for it in (await mine.stream("jobs").info()).consumers):
+                    pass
+            await (await take(mine)).close()
+
+    asyncio.run(main())
+
+
+def test_message_of_a_cancelled_transaction_comes_again(cluster, keys):
+    async def main():
+        db = await atoll.aio.connect(cluster.endpoints)
+        jobs = db.keyspace(keys.name).stream("jobs")
+        await jobs.create(work=True)
+        await jobs.publish("task")
+        async with jobs.consume("mailer", ttl=2) as worker:
+            job = await worker.next(60)
+
+            def cancelled(tx):
+                tx.ack(job)
+                raise asyncio.CancelledError
+
+            with pytest.raises(asyncio.CancelledError):
+                await db.transaction(cancelled)
+            assert (await worker.next(60)).body == b"task"
+
+    asyncio.run(main())

@@ -6,7 +6,7 @@ from ._keyspace import Cache, Keyspace, Scan, Snapshot, Watch
 from ._locks import Election, HeldLock, Leader, Lease, Semaphore
 from ._streams import Delivery, Reader, Stream, Worker
 from ._subjects import Subscription
-from ._transaction import Transaction
+from ._transaction import Publication, Transaction
 
 __all__ = [
     "Cache",
@@ -18,6 +18,7 @@ __all__ = [
     "Keyspace",
     "Leader",
     "Lease",
+    "Publication",
     "Reader",
     "Scan",
     "Semaphore",

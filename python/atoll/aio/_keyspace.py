@@ -53,9 +53,14 @@ class Keyspace:
         found = await run(self._native.entry(key))
         return None if found is None else Entry(*found)
 
-    async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: Lease | None = None) -> None:
-        """Sets a key. It is deleted after `ttl`, or when `lease` ends."""
-        await run(self._native.put(key, value, ttl, None if lease is None else lease._native))
+    async def put(
+        self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: Lease | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Sets a key. It is deleted after `ttl`, or when `lease` ends.
+
+        With `keep_ttl` it keeps its expiry time or lease, and the call raises NotFound if the key does not exist.
+        """
+        await run(self._native.put((key, value, ttl, None if lease is None else lease._native, keep_ttl)))
 
     async def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
         """Sets many keys with few requests. Unlike a transaction, it may fail in part.

@@ -49,7 +49,10 @@ class HeldLock(Resource):
         return self._native.valid_for()
 
     async def release(self) -> None:
-        """Lets the next waiter in. Later calls do nothing."""
+        """Lets the next waiter in. Later calls do nothing.
+
+        If the call is cancelled or times out, the release continues in the background.
+        """
         self._is_used = True
         await run(self._native.release())
 
@@ -121,5 +124,5 @@ class Lease(Resource):
         return self._native.is_lost()
 
     async def close(self) -> None:
-        """Deletes its keys."""
+        """Deletes its keys. If the call is cancelled or times out, that continues in the background."""
         await run(self._native.revoke())

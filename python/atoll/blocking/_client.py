@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
 from .. import _native
@@ -53,7 +52,7 @@ def connect(
     user, login = user or os.environ.get("ATOLL_USER"), None
     if user:
         if password is None and (path := os.environ.get("ATOLL_PASSWORD_FILE")):
-            password = Path(path).read_text(encoding="utf-8-sig").rstrip("\r\n")
+            password = _native.read_password(path)
         if password is None:
             raise ValueError(f"user {user} needs a password, or ATOLL_PASSWORD_FILE")
         login = (user, password)
@@ -117,12 +116,16 @@ class Client(Resource):
         shards: int | None = None,
         split: Sequence[Data] = (),
         regions_of: str | None = None,
+        settings_of: str | None = None,
     ) -> Keyspace:
         """Creates a keyspace with a number of `shards`, or with shards that start at the keys in `split`.
 
-        It gets the region policy of the keyspace `regions_of`.
+        It gets the region policy of the keyspace `regions_of`. To replace the keyspace `settings_of`, it gets the
+        protocol, the replicas, the regions and the options of that one, where they differ from the defaults.
         """
-        run(self._native.create_keyspace(name, protocol, replicas, shards, split, regions_of))
+        if regions_of is not None and settings_of is not None:
+            raise ValueError("settings_of includes the regions, and so excludes regions_of")
+        run(self._native.create_keyspace(name, protocol, replicas, shards, split, (regions_of, settings_of)))
         return self.keyspace(name)
 
     def drop_keyspace(self, name: str) -> None:
@@ -130,7 +133,10 @@ class Client(Resource):
         run(self._native.drop_keyspace(name))
 
     def rename_keyspace(self, old: str, new: str, *, replace: bool = False) -> None:
-        """Renames a keyspace. With `replace`, one that has the new name is dropped in the same step."""
+        """Renames a keyspace. With `replace`, one that has the new name is dropped in the same step.
+
+        That one passes on its quota and its settings for splits and history.
+        """
         run(self._native.rename_keyspace(old, new, replace))
 
     def keyspaces(self) -> list[str]:
@@ -143,16 +149,24 @@ class Client(Resource):
         After a conflict the function is called again, so it must have no other effects. If it raises, nothing is
         written. A lazy result, such as a `map`, is evaluated before the commit.
         """
+        settled: set[Delivery] = set()
+        try:
+            return self._transact(function, settled)
+        except BaseException:
+            # Also after a cancellation, so that the messages come again unless the program settles them.
+            for delivery in settled:
+                delivery._native.on_failed_transaction()
+            raise
+
+    def _transact(self, function: Callable[[Transaction], T], settled: set[Delivery]) -> T:
+        """Makes the attempts, and adds the messages that they ack or nak to `settled`."""
         attempts = self._native.transaction()
         result: T | None = None
         error: Exception | None = None
-        acked: list[Delivery] = []
         while True:
             try:
                 native = run(attempts.next(error is None, isinstance(error, Timeout) and error.happened == "no"))
             except Error as failure:
-                for delivery in acked:
-                    delivery._native.on_failed_transaction()
                 raise failure from error
             if native is None:
                 break
@@ -164,14 +178,11 @@ class Client(Resource):
                 error = raised
             finally:
                 transaction._open = None
-                acked = list(dict.fromkeys(acked + transaction._acked))
-        for delivery in acked:
-            if error is None and delivery in transaction._acked:
-                delivery._worker = None
-            elif error is not None:
-                delivery._native.on_failed_transaction()
+                settled.update(transaction._settled)
         if error is not None:
             raise error
+        for delivery in transaction._settled:
+            delivery._worker = None
         return cast(T, result)
 
     def snapshot(self, *keyspaces: str, as_of: datetime | timedelta | None = None) -> Snapshot:

@@ -54,9 +54,14 @@ class Keyspace:
         found = run(self._native.entry(key))
         return None if found is None else Entry(*found)
 
-    def put(self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: Lease | None = None) -> None:
-        """Sets a key. It is deleted after `ttl`, or when `lease` ends."""
-        run(self._native.put(key, value, ttl, None if lease is None else lease._native))
+    def put(
+        self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: Lease | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Sets a key. It is deleted after `ttl`, or when `lease` ends.
+
+        With `keep_ttl` it keeps its expiry time or lease, and the call raises NotFound if the key does not exist.
+        """
+        run(self._native.put((key, value, ttl, None if lease is None else lease._native, keep_ttl)))
 
     def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
         """Sets many keys with few requests. Unlike a transaction, it may fail in part.

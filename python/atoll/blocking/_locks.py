@@ -50,7 +50,10 @@ class HeldLock(Resource):
         return self._native.valid_for()
 
     def release(self) -> None:
-        """Lets the next waiter in. Later calls do nothing."""
+        """Lets the next waiter in. Later calls do nothing.
+
+        If the call is cancelled or times out, the release continues in the background.
+        """
         self._is_used = True
         run(self._native.release())
 
@@ -122,5 +125,5 @@ class Lease(Resource):
         return self._native.is_lost()
 
     def close(self) -> None:
-        """Deletes its keys."""
+        """Deletes its keys. If the call is cancelled or times out, that continues in the background."""
         run(self._native.revoke())

@@ -4,11 +4,33 @@
 from collections.abc import Mapping
 
 from .. import _native
-from ..values import Data, Seconds
+from ..values import Data, Published, Seconds
 from ._keyspace import Keyspace, name_of, stated_range
 from ._locks import HeldLock, Lease
 from ._run import run
 from ._streams import Delivery, Stream
+
+
+class Publication:
+    """A message of `Transaction.publish`. Return it from the function, and read it after the commit."""
+
+    def __init__(self, native: _native.Publication) -> None:
+        self._native = native
+
+    @property
+    def offset(self) -> int:
+        """The offset of the message, or of the earlier one with its id."""
+        return self._result().offset
+
+    @property
+    def duplicate(self) -> bool:
+        """Whether the message was left out, because the stream had a recent one with its id."""
+        return self._result().duplicate
+
+    def _result(self) -> Published:
+        if (result := self._native.result()) is None:
+            raise RuntimeError("the message has no result: its transaction is not committed, or the response was lost")
+        return Published(*result)
 
 
 class Transaction:
@@ -21,7 +43,7 @@ class Transaction:
     def __init__(self, native: _native.Transaction) -> None:
         self._open: _native.Transaction | None = native
         self._guards: set[HeldLock] = set()
-        self._acked: list[Delivery] = []
+        self._settled: list[Delivery] = []
 
     @property
     def _native(self) -> _native.Transaction:
@@ -45,13 +67,29 @@ class Transaction:
         *,
         start: Data | None = None,
         end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
     ) -> dict[bytes, bytes]:
-        """Returns a range of at most 100,000 keys and 64 MiB. A key that is added to it meanwhile is a conflict."""
-        return run(self._native.range(name_of(keyspace), (prefix, start, end)))
+        """Returns a range of at most 100,000 keys and 64 MiB, with the options of `Keyspace.scan`.
 
-    def put(self, keyspace: Keyspace | str, key: Data, value: Data, *, lease: Lease | None = None) -> None:
-        """Sets a key."""
-        self._native.put(self._to_write(keyspace), key, value, None if lease is None else lease._native)
+        A key that is added to it meanwhile is a conflict. With `limit`, changes beyond the last key are none.
+        """
+        return dict(run(self._native.scan(name_of(keyspace), (prefix, start, end), limit, reverse, keys_only)))
+
+    def put(
+        self,
+        keyspace: Keyspace | str,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Seconds | None = None,
+        lease: Lease | None = None,
+        keep_ttl: bool = False,
+    ) -> None:
+        """Sets a key, as `Keyspace.put` does."""
+        put = (key, value, ttl, None if lease is None else lease._native, keep_ttl)
+        self._native.put(self._to_write(keyspace), put)
 
     def delete(self, keyspace: Keyspace | str, key: Data) -> None:
         """Deletes a key."""
@@ -77,14 +115,20 @@ class Transaction:
         id: Data | None = None,
         headers: Mapping[str, Data] | None = None,
         delay: Seconds = 0,
-    ) -> None:
-        """Appends a message, as `Stream.publish` does."""
-        self._native.publish(stream.keyspace, stream.name, (body, key, id, list((headers or {}).items()), delay))
+    ) -> Publication:
+        """Appends a message, as `Stream.publish` does. After the commit, the result tells of a duplicate."""
+        message = (body, key, id, list((headers or {}).items()), delay)
+        return Publication(self._native.publish(stream.keyspace, stream.name, message))
 
     def ack(self, delivery: Delivery) -> None:
         """Acknowledges a message. If another worker has it by then, the transaction raises PreconditionFailed."""
         self._native.ack(delivery._native)
-        self._acked.append(delivery)
+        self._settled.append(delivery)
+
+    def nak(self, delivery: Delivery, delay: Seconds | None = None) -> None:
+        """Postpones a message: it comes again after `delay`, as after `Delivery.nak`. Fails like `ack`."""
+        self._native.nak(delivery._native, delay)
+        self._settled.append(delivery)
 
     def guarded_by(self, held: HeldLock) -> None:
         """Makes the writes conditional: they raise PreconditionFailed if the lock is not held at the commit."""
