@@ -5,8 +5,8 @@ from typing import Any, Generic, TypeAlias, TypeVar, final
 from .values import Data, Seconds
 
 __all__ = [
-    "Attempts", "Cache", "Call", "Client", "Cursor", "Delivery", "Held", "Job", "Keyspace", "Lease", "Scan",
-    "Snapshot", "Stream", "Transaction", "Wakeups", "connect", "runtime_socket",
+    "Attempts", "Cache", "Call", "Client", "Cursor", "Delivery", "Held", "Job", "Keyspace", "Lease", "Publication",
+    "Scan", "Snapshot", "Stream", "Transaction", "Wakeups", "connect", "read_password", "runtime_socket",
 ]
 
 _T = TypeVar("_T", covariant=True)
