@@ -159,7 +159,8 @@ async fn steps_of_txn_take_the_options_of_single_commands() {
         {"put": {"key": "z", "value": 2, "keep_ttl": true, "previous": true}},
         {"publish": {"stream": "jobs", "message": "hi", "id": 7, "headers": {"a": "b"}}},
         {"get": {"prefix": "", "limit": 1, "descending": true}}]}"#;
-    let said = done(&cluster, &["txn", json]).await;
+    std::fs::write(cluster.folder().join("txn.json"), json).expect("a file");
+    let said = done(&cluster, &["txn", "--file=txn.json"]).await;
     assert!(said.contains("previous: z = 1\npublished before at offset 1\nz = 2\n"), "{said}");
     for key in ["a", "z"] {
         assert!(keyspace.ttl(key).await.expect("a read").is_some(), "{key}");
