@@ -349,7 +349,7 @@ async fn bulk_commands_outlast_their_timeout_at_a_rate_quota() {
     expect(&cluster, &rewind, 0, "20 restored").await;
     // A batch is admitted whole, and the rate then refuses all requests for four seconds.
     for reader in ["export", "job run wordcount --input=keyspace:default"] {
-        let puts = (0..20).map(|n| TxnStep::put(format!("k{n}"), "v"));
+        let puts = (0..20).map(|n| atoll_state_machine::TxnStep::put(format!("k{n}"), "v"));
         let txn = atoll_state_machine::TxnOp { then: puts.collect(), ..Default::default() };
         default.apply(Op::Txn(txn)).await.unwrap();
         let before = refusals(&cluster, "rate");
