@@ -158,7 +158,8 @@ impl Client {
 
     /// Creates a keyspace that will [replace](Client::replace_keyspace) the keyspace `replaced`.
     /// Where that one has another protocol, number of replicas, minimum of in-sync replicas, region
-    /// policy or shard option than the default, it overrides `spec`.
+    /// policy or shard option than the default, it overrides `spec`. If only one of the two is
+    /// leaderless, only the region policy does.
     ///
     /// # Errors
     /// `NotFound` if `replaced` does not exist; otherwise as [`Client::create_keyspace_in`].
@@ -168,8 +169,13 @@ impl Client {
         replaced: &str,
     ) -> Result<KeyspaceInfo, Failure> {
         let (catalog, mut spec) = (self.newest_catalog().await?, spec.clone());
-        catalog.require_keyspace(replaced)?;
-        let (min_in_sync, regions) = Settings::of(&catalog, replaced).apply_to(&mut spec);
+        let id = catalog.require_keyspace(replaced)?.record.id;
+        let settings = Settings::passed_on(&catalog, replaced, spec.protocol.is_hashed());
+        let (min_in_sync, regions) = settings.apply_to(&mut spec);
+        // Its regions may have no nodes for three replicas.
+        let is_small = catalog.replicas_to_keep(id).is_some_and(|count| count < 3)
+            && regions.as_ref().is_some_and(|it| !it.survives_region);
+        spec.replicas = spec.replicas.or(is_small.then_some(1));
         self.create_keyspace_in(&spec, min_in_sync, &regions.unwrap_or_default()).await
     }
 
@@ -196,8 +202,12 @@ impl Client {
     /// # Errors
     /// `NotFound`, `PreconditionFailed` for the cluster's catalog; otherwise as a put.
     pub async fn rename_keyspaces(&self, names: &[(String, String)]) -> Result<(), Failure> {
-        for (from, to) in names {
-            self.pass_on_history(from, to).await?;
+        // A refused rename must change nothing. The node reports the reason.
+        let catalog = self.newest_catalog().await?;
+        if atoll_cluster::plan::rename_keyspaces(&catalog, names).is_ok() {
+            for (from, to) in names {
+                self.pass_on_history(from, to).await?;
+            }
         }
         let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
         self.await_resolved(&replaced).await;

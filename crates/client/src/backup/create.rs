@@ -9,8 +9,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use atoll_base::ordkey::successor;
 use atoll_base::{ClusterFormat, KeyspaceId};
 use atoll_cluster::Catalog;
-use atoll_cluster::catalog::replica_goal::ReplicaGoal;
-use atoll_cluster::descriptor::votes;
 
 use super::changes::{self, Interval};
 use super::destination::Destination;
@@ -330,7 +328,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         name: record.name.clone(),
         id: record.id.0,
         protocol: record.protocol.name().to_owned(),
-        replicas: replicas_to_save(info, catalog),
+        replicas: catalog.replicas_to_keep(record.id).unwrap_or(record.replicas),
         shards: info.shards.len() as u32,
         min_in_sync: in_sync.map(|record| record.min_in_sync),
         history_revisions: record.options.history_revisions,
@@ -434,14 +432,4 @@ async fn shard_revision(keyspace: &Keyspace, keys: Option<Keys>) -> Option<Revis
     // Of a key that is unlikely to have a value.
     let read = keyspace.get_with(successor(keys?.start()), ReadOptions::default()).await;
     Some(read.ok()?.revision)
-}
-
-/// The keyspace's goal, or what its shards have if an operator has added members to them all.
-fn replicas_to_save(info: &KeyspaceInfo, catalog: &Catalog) -> u32 {
-    let id = info.keyspace.id;
-    let saved = match catalog.replica_goal(id) {
-        Some(ReplicaGoal::Exactly(count)) => Some(count),
-        _ => catalog.replicas_wanted(id).max(info.shards.iter().map(votes).min()),
-    };
-    saved.map_or(info.keyspace.replicas, |count| count as u32)
 }

@@ -11,12 +11,9 @@ use crate::Protocol;
 pub(super) fn with_those_of_replaced(manifest: &Manifest, catalog: &Catalog) -> Manifest {
     let mut manifest = manifest.clone();
     for saved in &mut manifest.keyspaces {
-        // The data of a leaderless keyspace fits no strict one, and the reverse.
         let is_leaderless = saved.protocol == Protocol::Leaderless.name();
-        let replaced = catalog.keyspace(&saved.name);
-        if replaced.is_some_and(|it| it.record.protocol.is_hashed() == is_leaderless) {
-            overwrite(saved, Settings::of(catalog, &saved.name));
-        }
+        let settings = Settings::passed_on(catalog, &saved.name, is_leaderless);
+        overwrite(saved, settings);
     }
     manifest
 }
@@ -36,6 +33,11 @@ fn overwrite(saved: &mut SavedKeyspace, settings: Settings) {
     } = settings;
     if let Some(protocol) = protocol {
         protocol.name().clone_into(&mut saved.protocol);
+    }
+    // A raft keyspace has no minimum to pass on. With fewer replicas, the saved one must still let
+    // a replica fail.
+    if let Some(fewer) = replicas.filter(|it| *it < saved.replicas) {
+        saved.min_in_sync = saved.min_in_sync.min(Some(fewer.saturating_sub(1).max(1)));
     }
     saved.replicas = replicas.unwrap_or(saved.replicas);
     saved.min_in_sync = min_in_sync.or(saved.min_in_sync);

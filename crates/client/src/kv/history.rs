@@ -6,6 +6,8 @@ use std::time::Duration;
 use atoll_api::{HistoryLimits, HistoryOp, Op, ShardHistory};
 use atoll_base::{ClusterFormat, Code, Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
+use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::fan_out::fan_out;
 use super::keyspace::Keyspace;
@@ -16,10 +18,12 @@ use crate::rpc::keys::Keys;
 /// With less history, watches and transactions would fail all the time.
 const BYTES_MIN: u64 = 1 << 20;
 const AGE_MIN: Duration = Duration::from_secs(1);
+/// How long the shards of a keyspace that is replaced have to report their settings.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Gives the keyspace `new` the settings of history of the keyspace `replaced`, whose name it
-    /// is about to get.
+    /// is about to get. If no shard of that one answers, `new` keeps its own.
     pub(crate) async fn pass_on_history(&self, new: &str, replaced: &str) -> Result<(), Failure> {
         let catalog = self.newest_catalog().await?;
         let has_history = |name: &str| {
@@ -29,12 +33,27 @@ impl Client {
         if catalog.format() < ClusterFormat::V4 || !has_history(new) || !has_history(replaced) {
             return Ok(());
         }
-        let shards = self.keyspace(replaced).history().await.map_err(|mut failure| {
-            failure.message = format!("read of the settings of {replaced}: {}", failure.message);
-            failure
-        })?;
+        let id = catalog.require_keyspace(replaced)?.record.id;
+        let shards: Vec<ShardId> = catalog.shards_in(id, b"", None).map(|it| it.shard).collect();
+        let deadline = self.default_deadline().min(Instant::now() + SETTINGS_TIMEOUT);
+        let ask =
+            |shard: ShardId| self.inner().read(Where::Shard(shard), RequestBody::History, deadline);
+        let answers = join_all(shards.into_iter().map(ask)).await;
         // The shards differ only if a change of the settings was interrupted.
-        let settings = shards.iter().map(|(_, history)| history.settings()).max_by_key(Vec::len);
+        let settings = answers
+            .into_iter()
+            .filter_map(|answer| match answer {
+                Ok((_, ResponseBody::History(history))) => Some(history.settings()),
+                _ => None,
+            })
+            .max_by_key(Vec::len);
+        if settings.is_none() {
+            tracing::warn!(
+                keyspace = replaced,
+                "no shard of the replaced keyspace answered, so its limits of history and its undo \
+                 window are not passed on"
+            );
+        }
         for op in settings.unwrap_or_default() {
             self.keyspace(new).apply_to_each_shard(op).await?;
         }

@@ -57,12 +57,14 @@ impl Client {
     }
 
     /// As [`Client::rename_keyspace`], but drops a keyspace that has the new name, with its data.
-    /// That one passes on its quota and its settings for splits and history, so it must be
-    /// available. See [`Client::create_replacement`] for its other settings.
+    /// That one passes on its quota and its settings for splits and history; the latter only if
+    /// one of its shards answers. See [`Client::create_replacement`] for its other settings.
     ///
     /// # Errors
     /// As [`Client::rename_keyspaces`].
     pub async fn replace_keyspace(&self, old: &str, new: &str) -> Result<(), Failure> {
+        // A refused rename must change nothing.
+        rename(&self.newest_catalog().await?, old, new)?;
         self.pass_on_history(old, new).await?;
         self.await_resolved(&[new]).await;
         self.change_if_needed(|it| rename(it, old, new).map(Some), self.default_deadline()).await
@@ -74,6 +76,8 @@ impl Client {
     /// # Errors
     /// As [`Client::rename_keyspaces`], and `InvalidArgument` for an invalid pattern.
     pub async fn publish_keyspaces(&self, loaded: &[LoadedKeyspace]) -> Result<(), Failure> {
+        // A refused rename must change nothing.
+        publish(&self.newest_catalog().await?, loaded)?;
         for LoadedKeyspace { hidden, name, .. } in loaded {
             self.pass_on_history(hidden, name).await?;
         }

@@ -5,6 +5,7 @@
 //! does not compile until it is passed on, or listed there as something else.
 
 use atoll_api::TxnOp;
+use atoll_base::KeyspaceId;
 
 use super::{KeyspaceSpec, can_split, quota, set};
 use crate::catalog::balance::{BalanceRecords, KeyspacePolicy};
@@ -12,7 +13,23 @@ use crate::catalog::quota::Quota;
 use crate::catalog::region::RegionPolicy;
 use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
 use crate::catalog::{Catalog, KeyspaceRecord};
-use crate::descriptor::{Protocol, ShardOptions};
+use crate::descriptor::{Protocol, ShardOptions, votes};
+
+impl Catalog {
+    /// The replicas that a backup or a replacement of a keyspace keeps: its goal, or what its
+    /// shards have if an operator has added members to them all.
+    #[must_use]
+    pub fn replicas_to_keep(&self, keyspace: KeyspaceId) -> Option<u32> {
+        let count = match self.replica_goal(keyspace)? {
+            ReplicaGoal::Exactly(count) => Some(count),
+            ReplicaGoal::AtLeast(_) | ReplicaGoal::BuiltIn(_) => {
+                let fewest = self.shards_in(keyspace, b"", None).map(votes).min();
+                self.replicas_wanted(keyspace).max(fewest)
+            }
+        };
+        count.map(|count| count as u32)
+    }
+}
 
 /// The settings of a keyspace in the catalog; `None` for one that has its default. The limits of
 /// history are in the shards: see [`atoll_api::ShardHistory::settings`].
@@ -22,7 +39,7 @@ pub struct Settings {
     pub protocol: Option<Protocol>,
     /// The number of replicas.
     pub replicas: Option<u32>,
-    /// The minimum of in-sync replicas.
+    /// The minimum of in-sync replicas. With primary-backup it is always set, as `replicas` is.
     pub min_in_sync: Option<u32>,
     /// Whether reads use a leader lease.
     pub lease_reads: Option<bool>,
@@ -60,26 +77,43 @@ impl Settings {
             cleaned: _,
             schedules: _,
         } = catalog.balance();
-        let has_chosen_replicas = match catalog.replica_goal(id) {
+        // Added members can make a number that no new keyspace may have.
+        let kept = catalog.replicas_to_keep(id).unwrap_or(replicas).min(protocol.replicas_max());
+        let is_even = protocol == Protocol::Raft && kept.is_multiple_of(2);
+        let kept = kept.saturating_sub(u32::from(is_even));
+        let is_goal_chosen = match catalog.replica_goal(id) {
             Some(ReplicaGoal::Exactly(_)) => true,
-            // Primary-backup has another default, so its number goes with it.
-            Some(ReplicaGoal::AtLeast(count)) => {
-                count != BUILT_IN_REPLICAS || protocol == Protocol::PrimaryBackup
-            }
+            Some(ReplicaGoal::AtLeast(count)) => count != BUILT_IN_REPLICAS,
             Some(ReplicaGoal::BuiltIn(_)) | None => false,
         };
+        // Primary-backup has another default, so its number and its minimum always go with it.
+        let has_chosen_replicas = is_goal_chosen
+            || kept as usize > BUILT_IN_REPLICAS
+            || protocol == Protocol::PrimaryBackup;
         let in_sync = catalog.shards_in(id, b"", None).filter_map(|it| catalog.in_sync(it.shard));
         let splits = keyspaces.get(id.0.into()).copied();
         Self {
             protocol: Some(protocol).filter(|it| *it != Protocol::Raft),
-            replicas: has_chosen_replicas.then_some(replicas),
-            min_in_sync: in_sync.map(|it| it.min_in_sync).max().filter(|min| *min > 1),
+            replicas: has_chosen_replicas.then_some(kept),
+            min_in_sync: in_sync.map(|it| it.min_in_sync).max(),
             lease_reads: lease_reads.then_some(true),
             history_revisions: Some(history_revisions).filter(|it| *it != 0),
             regions: placements.get(id.0.into()).filter(|it| !it.is_empty()).cloned(),
             splits: splits.filter(|it| !it.auto_split || it.target_shards != 0),
             quota: quotas.get(id.0.into()).copied().filter(|it| *it != Quota::default()),
         }
+    }
+
+    /// The settings that the keyspace `name` passes on to a leaderless or a strict keyspace. Data
+    /// and programs of one kind don't fit the other, so the other kind keeps its own protocol,
+    /// replicas and shard options.
+    #[must_use]
+    pub fn passed_on(catalog: &Catalog, name: &str, to_leaderless: bool) -> Self {
+        let all = Self::of(catalog, name);
+        if all.protocol.is_some_and(Protocol::is_hashed) == to_leaderless {
+            return all;
+        }
+        Self { regions: all.regions, splits: all.splits, quota: all.quota, ..Self::default() }
     }
 
     /// Puts the settings with which a keyspace is created into its specification. Returns its

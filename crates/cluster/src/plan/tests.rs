@@ -476,3 +476,25 @@ fn partitions_follow_their_keyspace_through_rename_and_drop() {
     assert_eq!(catalog.descriptors().filter(|it| !it.dropped).count(), 2);
     assert_eq!(catalog.partitioned().iter().count(), 0);
 }
+
+#[test]
+fn a_replacement_keeps_members_that_were_added() {
+    let (mut catalog, mut present) = cluster(4);
+    let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::new("grown") };
+    let plan = create_keyspace(&catalog, &spec).unwrap();
+    assert!(carry_out(&mut catalog, &plan.txn, &mut present));
+    let mut descriptor = plan.shards[0].clone();
+    let first = descriptor.members[0].node;
+    // A new raft keyspace can't have an even number.
+    for (node, kept) in (1..=4).map(NodeId).filter(|it| *it != first).zip([1, 3, 3]) {
+        let incarnation = Incarnation(100 + node.0);
+        let member = crate::descriptor::ReplicaMember { node, incarnation, role: Role::Voter };
+        descriptor.members.push(member);
+        descriptor.epoch = Epoch(descriptor.epoch.0 + 1);
+        let shard =
+            crate::catalog::ShardRecord { descriptor: descriptor.clone(), unknown: Bytes::new() };
+        let txn = TxnOp { then: vec![put(&Record::Shard(shard))], ..TxnOp::default() };
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+        assert_eq!(Settings::of(&catalog, "grown").replicas, Some(kept));
+    }
+}

@@ -6,7 +6,7 @@ use atoll_client::{Client, KeyspaceSpec, Protocol};
 use atoll_cluster::plan::Settings;
 
 use crate::auth::expect;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, leader};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -18,7 +18,7 @@ async fn settings(client: &Client) -> (Settings, Vec<atoll_state_machine::Histor
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn load_and_restore_keep_what_the_operator_has_set() {
-    let cluster = Cluster::start(3, &["--lanes=1"]).await;
+    let mut cluster = Cluster::start(3, &["--lanes=1"]).await;
     let client = cluster.client(LONG).await;
     for line in [
         "keyspace create totals",
@@ -43,6 +43,10 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     assert!(before.0.splits.is_some() && before.0.min_in_sync.is_some() && before.1.len() == 2);
 
     client.create_replacement(&KeyspaceSpec::new("next"), "totals").await.unwrap();
+    let refused = [("next".into(), "totals".into()), ("missing".into(), "other".into())];
+    client.rename_keyspaces(&refused).await.unwrap_err();
+    let shards = client.keyspace("next").history().await.unwrap();
+    assert!(shards[0].1.settings().is_empty(), "a refused rename changes nothing");
     client.replace_keyspace("next", "totals").await.unwrap();
     assert_eq!(settings(&client).await, before);
 
@@ -55,4 +59,22 @@ async fn load_and_restore_keep_what_the_operator_has_set() {
     client.replace_keyspace("next", "default").await.unwrap();
     let catalog = client.newest_catalog().await.unwrap();
     assert_eq!(catalog.replicas_wanted(catalog.keyspace("default").unwrap().record.id), Some(1));
+
+    let spec = |name: &str, protocol| KeyspaceSpec { protocol, ..KeyspaceSpec::new(name) };
+    client.create_keyspace(&spec("pair", Protocol::PrimaryBackup)).await.unwrap();
+    let pair = Settings::of(&client.newest_catalog().await.unwrap(), "pair");
+    assert_eq!((pair.replicas, pair.min_in_sync), (Some(2), Some(1)));
+
+    let carts = KeyspaceSpec { shards: Some(1), ..spec("carts", Protocol::Leaderless) };
+    client.create_keyspace(&carts).await.unwrap();
+    let strict = client.create_replacement(&KeyspaceSpec::new("next"), "carts").await.unwrap();
+    assert_eq!(strict.keyspace.protocol, Protocol::Raft);
+
+    // The only replica of `default` is down.
+    let shard = client.describe_keyspace("default").await.unwrap().shards[0].shard;
+    let node = leader(&client, shard).await;
+    cluster.kill_node(node);
+    client.replace_keyspace("next", "default").await.unwrap();
+    let replaced = client.describe_keyspace("default").await.unwrap();
+    assert_eq!(replaced.keyspace.id, strict.keyspace.id);
 }
