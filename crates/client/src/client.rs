@@ -106,10 +106,11 @@ impl Client {
     }
 
     async fn end_sessions(&self) {
+        // The task may outlive this call, and must not revoke a session that begins later.
+        let revoked = self.lease_keeper().close(Arc::clone(self.inner()));
         let client = self.clone();
         let sessions = self.inner().runtime.spawn(async move {
             let _ = tokio::time::timeout(LEAVE_TIMEOUT, client.shared.workers.closed()).await;
-            let revoked = client.lease_keeper().close(client.inner());
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, revoked).await;
         });
         let all = async { tokio::join!(sessions, self.transactions_ended()) };

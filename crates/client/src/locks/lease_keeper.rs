@@ -78,12 +78,19 @@ impl LeaseKeeper {
         state.granting.remove(&key);
     }
 
-    /// Revokes all sessions, which releases their locks and cancels their requests.
-    pub(crate) async fn close(&self, inner: &Arc<Inner>) {
+    /// Takes out all sessions at once, so that later requests get new ones. They are still renewed
+    /// until the returned future revokes them, which releases their locks and cancels their requests.
+    pub(crate) fn close(&self, inner: Arc<Inner>) -> impl Future<Output = ()> + Send + use<> {
         let sessions = std::mem::take(&mut self.lock().sessions);
-        let leases = sessions.into_values().map(|session| Arc::clone(&session.tracked_lease));
-        let alive = leases.filter(|lease| lease.lease_state() != LeaseState::Lost);
-        join_all(alive.map(|lease| spawn_revoke(inner, lease))).await;
+        async move {
+            let mut revokes = Vec::new();
+            for session in sessions.into_values() {
+                if session.lease_state() != LeaseState::Lost {
+                    revokes.push(spawn_revoke(&inner, Arc::clone(&session.tracked_lease)));
+                }
+            }
+            join_all(revokes).await;
+        }
     }
 
     /// Runs until it is aborted.
