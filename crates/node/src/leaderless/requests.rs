@@ -268,7 +268,10 @@ impl Running {
 
     fn accept(&self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
         writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
-        if !writes.iter().any(|write| matches!(write, Write::Delete { .. })) {
+        // Before format 5, a delete removes only values.
+        if turn.format < ClusterFormat::V5
+            || !writes.iter().any(|write| matches!(write, Write::Delete { .. }))
+        {
             return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
         }
         let (view, count) = (turn.engine.view(), writes.len());
@@ -276,9 +279,6 @@ impl Running {
         for write in writes {
             let PreparedWrite { first, rest } =
                 self.store.prepare(view.as_ref(), write, &logged).map_err(|e| damaged(&e))?;
-            if first.collections.is_some() {
-                turn.format.require(ClusterFormat::V5, "deletes of counters and sets")?;
-            }
             bytes += first.write.cost();
             bytes += first.collections.as_ref().map_or(0, DeletedCollections::cost);
             limit("request", "bytes", bytes as u64, REQUEST_BYTES_MAX, "fixed")?;

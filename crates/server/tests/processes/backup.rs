@@ -364,9 +364,10 @@ async fn leaderless_values_counters_and_sets_are_restored_once() {
         carts.insert("k", value).await.expect("an insert");
         carts.add("k", -7).await.expect("an addition");
     }
-    let values = carts.versions("k").await.expect("a read").values;
+    let versions = carts.versions("k").await.expect("a read");
+    let values = versions.values;
     done(&cluster, &["backup", "create", &path]).await;
-    carts.delete("k").await.expect("a delete");
+    carts.delete_after(&versions.context, "k").await.expect("a delete");
     refused(&cluster, &["backup", "restore", &path], 2, "--replace").await;
     client.drop_keyspace("carts").await.expect("a drop");
     interrupt_restore(&cluster, &client, &path).await;

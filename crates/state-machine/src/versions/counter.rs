@@ -23,7 +23,8 @@ const RESET: [u8; 2] = [0, 0];
 
 /// The decoded row of a counter. Its arithmetic wraps, so that order never matters.
 pub(super) struct Counter {
-    sums: BTreeMap<ReplicaId, i128>,
+    /// The sum of each origin, and its last addition.
+    sums: BTreeMap<ReplicaId, (i128, VersionId)>,
     resets: Vec<Reset>,
 }
 
@@ -44,7 +45,7 @@ impl Counter {
                     let observed = VersionVector::read(&mut r)?;
                     counter.resets.push(Reset { id: *id, observed, sums: read_sums(&mut r)? });
                 }
-                sum => _ = counter.sums.insert(id.origin, sum),
+                sum => _ = counter.sums.insert(id.origin, (sum, *id)),
             }
         }
         Ok(counter)
@@ -55,13 +56,18 @@ impl Counter {
         self.remainders().fold(0, i128::wrapping_add)
     }
 
-    /// Whether a delete would change nothing.
+    /// Whether the row shows no addition that a delete must list. Additions that cancel each other
+    /// count too, because a concurrent delete may have observed only some of them.
     pub(super) fn is_empty(&self) -> bool {
-        self.remainders().all(|remainder| remainder == 0)
+        let is_observed = |id: &VersionId| {
+            self.resets.iter().any(|reset| reset.position(id.origin) >= (id.number, id.part))
+        };
+        self.sums.values().all(|(_, id)| is_observed(id))
+            && self.remainders().all(|remainder| remainder == 0)
     }
 
     pub(super) fn sums(&self) -> Sums {
-        self.sums.iter().map(|(origin, sum)| (*origin, *sum)).collect()
+        self.sums.iter().map(|(origin, (sum, _))| (*origin, *sum)).collect()
     }
 
     /// For each origin, the sum of its additions that no delete has observed.
@@ -71,7 +77,7 @@ impl Counter {
         origins.into_iter().map(|origin| {
             let latest = self.resets.iter().max_by_key(|reset| reset.position(origin));
             let deleted = latest.and_then(|reset| reset.sums.iter().find(|it| it.0 == origin));
-            let sum = self.sums.get(&origin).copied().unwrap_or(0);
+            let sum = self.sums.get(&origin).map_or(0, |(sum, _)| *sum);
             sum.wrapping_sub(deleted.map_or(0, |(_, sum)| *sum))
         })
     }
@@ -113,7 +119,7 @@ pub(super) fn reset(
     // The origin may have added more after it read the sums. Every replica has applied exactly
     // those additions by now.
     sums.retain(|(origin, _)| *origin != own);
-    sums.extend(before.sums.get(&own).map(|sum| (own, *sum)));
+    sums.extend(before.sums.get(&own).map(|(sum, _)| (own, *sum)));
     let is_reset = |id: &VersionId| before.resets.iter().any(|reset| reset.id == *id);
     row.remove(|id| is_reset(id) && (id.origin == own || id.is_in(observed)));
     let mut w = Writer::with_capacity(96);
@@ -167,6 +173,37 @@ mod tests {
         assert_eq!(reset(&mut row, version(2, 3), &observed, sums), Ok(false));
         add(&mut row, version(1, 2), 6).unwrap();
         assert_eq!((value(&row), row.versions().len()), (6, 2));
+    }
+
+    /// Node 1 adds `first` and 5, which a delete on node 2 observes. Concurrently node 1 adds -5
+    /// and deletes the counter. Returns the value after all of these.
+    fn value_after_concurrent_deletes(first: i128) -> i128 {
+        let delete = |row: &mut Row, by: Version, number: u64| {
+            let (counter, mut observed) = (Counter::of(row).unwrap(), VersionVector::EMPTY);
+            observed.advance(version(1, 1).id.origin, number);
+            if !counter.is_empty() {
+                reset(row, by, &observed, counter.sums()).unwrap();
+            }
+            assert!(Counter::of(row).unwrap().is_empty());
+        };
+        let mut row = Row::default();
+        add(&mut row, version(1, 1), first).unwrap();
+        delete(&mut row, version(1, 2), 1);
+        add(&mut row, version(1, 3), 5).unwrap();
+        let mut observed = VersionVector::EMPTY;
+        observed.advance(version(1, 1).id.origin, 3);
+        let sums = Counter::of(&row).unwrap().sums();
+        add(&mut row, version(1, 4), -5).unwrap();
+        delete(&mut row, version(1, 5), 4);
+        reset(&mut row, version(2, 1), &observed, sums).unwrap();
+        value(&row)
+    }
+
+    #[test]
+    fn delete_observes_additions_that_cancel_unless_their_origin_has_a_sum_of_zero() {
+        assert_eq!(value_after_concurrent_deletes(3), 0);
+        // The exception in `docs/design/leaderless.md`: a sum of zero has no version.
+        assert_eq!(value_after_concurrent_deletes(0), -5);
     }
 
     /// An addition, or else a delete that has observed all of `before`.

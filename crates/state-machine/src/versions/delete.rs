@@ -17,6 +17,8 @@ use crate::error::MachineError;
 
 /// The bytes of counters, and those of sets, after which a delete continues in another update.
 const UPDATE_BYTES_MAX: usize = 256 << 10;
+/// The same for the rows of counters that are already deleted, which an update does not list.
+const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// A write that is ready for an update.
 pub struct PreparedWrite {
@@ -101,17 +103,20 @@ impl VersionStore {
         end: &mut KeyEnd,
     ) -> Result<BTreeMap<Bytes, Sums>, MachineError> {
         let (from, to) = self.span(Kind::Counter, start, end);
-        let (mut counters, mut bytes) = (BTreeMap::new(), 0);
+        let (mut counters, mut bytes, mut skipped) = (BTreeMap::new(), 0, 0);
         for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
             let (name, row) = pair.map_err(|e| self.engine(e))?;
             let key = name.slice(SHARD_BYTES + 1..);
-            if bytes > UPDATE_BYTES_MAX {
+            if bytes > UPDATE_BYTES_MAX || skipped > SKIPPED_BYTES_MAX {
                 *end = KeyEnd::Until(key);
                 break;
             }
-            bytes += name.len() + row.len();
+            let size = name.len() + row.len();
             let counter = self.decode_counter(Some(row))?;
-            if !counter.is_empty() {
+            if counter.is_empty() {
+                skipped += size;
+            } else {
+                bytes += size;
                 counters.insert(key, counter.sums());
             }
         }
