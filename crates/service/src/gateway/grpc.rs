@@ -1,5 +1,7 @@
 //! The gRPC server of clients: sessions, health and reflection on one port.
 
+mod reflection;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,9 +29,6 @@ use crate::rpc::peer_port::PeerPort;
 use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
-/// The largest request for reflection, which needs no login.
-const REFLECTION_BYTES_MAX: usize = 16 << 10;
-
 /// Service names for gRPC health checks. The empty name means the whole node.
 const SERVICES: [&str; 8] = [
     "",
@@ -56,13 +55,6 @@ pub(super) fn serve(
     let (ctx, client) = (access.ctx.clone(), access.client.clone());
     let limits = wire_limits(&config);
     let (reporter, health) = tonic_health::server::health_reporter();
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(atoll_wire::DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(atoll_transport::status::DETAILS_DESCRIPTORS)
-        .build_v1()
-        .expect("the schema was compiled by this build")
-        .max_decoding_message_size(REFLECTION_BYTES_MAX);
     let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
     let atoll = Arc::new(Services {
         ctx: ctx.clone(),
@@ -84,10 +76,10 @@ pub(super) fn serve(
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
     let clients = ctx.health.clients.clone();
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
-    let mut routes = Routes::new(health).add_service(reflection);
+    let mut routes = Routes::new(health);
     add_atoll_services(&atoll, config.message_bytes_max, &mut routes);
     etcd.add_to(&mut routes);
-    let router = routes.into_axum_router().merge(site);
+    let router = routes.into_axum_router().merge(reflection::routes()).merge(site);
     let routes = router.fallback(super::etcd::http::not_found).into();
     let service =
         Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
