@@ -156,6 +156,13 @@ impl Job {
         self.files.iter().any(|(name, _)| name.starts_with(PREFIX))
     }
 
+    /// True if it has the option `name` with this value.
+    #[must_use]
+    pub fn has_option(&self, name: &str, value: &str) -> bool {
+        let mut files = self.files.iter();
+        files.any(|it| it.0.strip_prefix(PREFIX) == Some(name) && it.1 == value.as_bytes())
+    }
+
     /// The inputs that are keyspaces: number of the input, name of the keyspace.
     pub fn keyspace_inputs(&self) -> impl Iterator<Item = (u32, &str)> {
         let names = (0..).zip(&self.inputs);

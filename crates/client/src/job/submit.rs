@@ -54,6 +54,9 @@ fn prepare(
     if job.has_options() {
         format.require(ClusterFormat::V3, "options of jobs")?;
     }
+    if job.has_option("quotes", "database") {
+        format.require(ClusterFormat::V5, "jobs with --quotes database")?;
+    }
     job.folder =
         std::path::absolute(&job.folder).or_else(|_| std::env::current_dir()).map_err(|error| {
             Failure::new(Code::InvalidArgument, format!("the job's folder: {error}"))

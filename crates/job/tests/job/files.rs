@@ -265,6 +265,10 @@ fn the_decimal_sign_of_a_table_is_an_option() {
     let grouped = "key;value\na;1\u{202f}234,5\na;-2 000\na;1'000'000\n";
     fs::write(dir.path().join("fr"), grouped).unwrap();
     assert_eq!(sum("fr", "comma").unwrap(), "a\t999234.5\n");
+    let copy = Job::programs("cat", None).input("fr").option("key", "key").option("value", "value");
+    assert!(copy.has_option("key", "key") && !copy.has_option("key", "value"));
+    let copied = run(&dir, copy.option("decimal", "comma")).unwrap();
+    assert!(copied.contains("-2 000") && copied.contains("1'000'000"), "{copied}");
     for value in ["0.125", "1234.567", "12.34"] {
         fs::write(dir.path().join("de"), format!("key;value\na;{value}\n")).unwrap();
         assert_fails(sum("de", "comma"), "does not fit --decimal");

@@ -14,8 +14,13 @@ pub(super) fn read_value(
     text: &mut Vec<u8>,
 ) -> Result<(), TextError> {
     let (mark, start) = (input.mark(), text.len());
-    while let Some(mut byte) = input.peek()?.filter(|it| ![separator, b'\r', b'\n'].contains(it)) {
+    while let Some(mut byte) = input.peek()?.filter(|it| ![separator, b'\n'].contains(it)) {
         input.advance();
+        // MySQL does not escape a CR, so only CR LF ends a row.
+        if byte == b'\r' && input.peek()? == Some(b'\n') {
+            input.back_to(input.mark() - 1);
+            break;
+        }
         if byte == b'\\' {
             let Some(next) = input.peek()? else {
                 return Err(input.refuse("the input is truncated: it ends with a backslash"));

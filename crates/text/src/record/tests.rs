@@ -398,6 +398,10 @@ fn escapes_of_databases_are_noted_or_understood() {
     let fields = Fields { quotes: Some(Quotes::Database), ..fields(Some("value")) };
     let found = read_with(b"key\tvalue\n\\\\N\ta\\\tb\\\nc\n", (TSV, Charset::Detect), fields);
     assert_eq!(found, pairs(&[(r"\\N", r"a\tb\nc")]));
+    let fields = Fields { quotes: Some(Quotes::Database), ..self::fields(Some("value")) };
+    let text = b"key\tvalue\na\tb\rc\r\\\nd\r\ne\t\\N\r\n";
+    let found = read_with(text, (TSV, Charset::Detect), fields);
+    assert_eq!(found, pairs(&[("a", r"b\rc\r\nd"), ("e", "")]));
     assert_eq!(doubts("key\tvalue\na\tC:\\Users\\new\n", TSV), "");
 }
 

@@ -109,7 +109,7 @@ impl RecordLines {
             return Ok(pair);
         };
         let is_refused = self.is_summed && pair.value.iter().any(u8::is_ascii_digit);
-        match plain_number(&pair.value, signs) {
+        match plain_number(&pair.value, signs, self.is_summed) {
             Some(number) => Ok(Pair { value: number.into(), ..pair }),
             // A function would read it by another rule, or ask for the option that was given.
             None if is_refused || Decimal::parse(&pair.value).is_ok() => Err(format!(
@@ -127,7 +127,7 @@ impl RecordLines {
             && self.reader.separator().is_some_and(|separator| separator != b',')
             && value.contains(&b'.')
             && Decimal::parse(value).is_ok()
-            && plain_number(value, *b",.").is_some()
+            && plain_number(value, *b",.", true).is_some()
         {
             let why = format_args!(
                 "the dot in {} is read as a decimal point, as by --decimal point; if it separates \
@@ -181,10 +181,14 @@ impl Drop for ReportedRecords<'_> {
 }
 
 /// Rewrites a number like `-1.234,5` or `-1 234,5` as `-1234.5`. `None` if it is no number with
-/// these signs.
-fn plain_number(value: &[u8], [decimal, thousands]: [u8; 2]) -> Option<Vec<u8>> {
-    let mut parts = std::str::from_utf8(value).ok()?.trim().splitn(2, char::from(decimal));
-    let is_separator = |sign| sign == char::from(thousands) || GROUP_SIGNS.contains(&sign);
+/// these signs. Spaces and apostrophes separate thousands only in a value that is summed: any other
+/// may be text, such as a phone number.
+fn plain_number(value: &[u8], [decimal, thousands]: [u8; 2], is_summed: bool) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(value).ok()?;
+    let text = if is_summed { text.trim() } else { text.trim_ascii() };
+    let mut parts = text.splitn(2, char::from(decimal));
+    let is_separator =
+        |sign: char| sign == char::from(thousands) || is_summed && GROUP_SIGNS.contains(&sign);
     let groups: Vec<&[u8]> = parts.next()?.split(is_separator).map(str::as_bytes).collect();
     let mut number = groups.concat();
     if let Some(fraction) = parts.next() {
