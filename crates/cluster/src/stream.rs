@@ -27,6 +27,8 @@ pub enum StreamQuery {
         stream: Bytes,
         /// Leaves out the offsets of unacknowledged messages. Older nodes send them anyway.
         counts_only: bool,
+        /// Leaves out the offsets of deferred messages, which have never been delivered.
+        without_deferred: bool,
     },
     /// The names of the shard's streams.
     List,

@@ -292,6 +292,9 @@ impl ApplyBatch<'_> {
                 if op == HistoryOp::CorrectTime {
                     self.sessions.correct_time(self.kv.stamp);
                 }
+                if op == HistoryOp::UseFormat5Rules {
+                    self.upgrade_rules(FormatRules::Format5);
+                }
                 self.kv.history(op)
             }
             Op::Marks(op) => {

@@ -1,5 +1,6 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
+use atoll_api::resource::Resource;
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
     LockRequestState, Op, Reply, StreamOp, StreamReply, Target, Token, TxnOp, TxnStep, ValidTokens,
@@ -80,6 +81,10 @@ impl<'a> ApplyBatch<'a> {
             // The entry has no stamp.
             return Ok(());
         }
+        let intents = &self.intents;
+        self.streams.postpone_expiry(intents.has_intents(), |name| {
+            intents.find_held([Resource::Tail(name.clone())]).is_some()
+        });
         let (_, streams, mut step) = self.tables();
         streams.clean(&mut step)
     }

@@ -353,7 +353,16 @@ impl Stream {
 
     /// The status of an ordinary stream, also if a partitioned one has its name.
     pub(crate) async fn own_status(&self, counts_only: bool) -> Result<StreamStatus, Failure> {
-        match self.query(StreamQuery::Info { stream: self.name.clone(), counts_only }).await? {
+        self.query_status(counts_only, false).await
+    }
+
+    async fn query_status(
+        &self,
+        counts_only: bool,
+        without_deferred: bool,
+    ) -> Result<StreamStatus, Failure> {
+        let stream = self.name.clone();
+        match self.query(StreamQuery::Info { stream, counts_only, without_deferred }).await? {
             StreamQueryResponse::Info(status) => Ok(status),
             other => Err(unexpected("a stream query", &other)),
         }

@@ -145,7 +145,7 @@ impl Stream {
     pub async fn status_with_partitions(
         &self,
     ) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
-        self.read_status(false).await
+        self.read_status(false, false).await
     }
 
     /// As [`Stream::status_with_partitions`], but the consumers' `unacknowledged` is left empty, so
@@ -154,19 +154,30 @@ impl Stream {
     /// # Errors
     /// `NotFound` when there is no such stream, and as [`Keyspace::get`](crate::Keyspace::get).
     pub async fn counts(&self) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
-        self.read_status(true).await
+        self.read_status(true, false).await
+    }
+
+    /// As [`Stream::status_with_partitions`], but `unacknowledged` may leave out messages that have
+    /// never been delivered, so that it works with any number of them.
+    #[doc(hidden)]
+    pub async fn status_without_deferred(
+        &self,
+    ) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
+        self.read_status(false, true).await
     }
 
     async fn read_status(
         &self,
         counts_only: bool,
+        without_deferred: bool,
     ) -> Result<(StreamStatus, Vec<StreamStatus>), Failure> {
         self.routed(|record| async move {
             let Some(record) = record else {
-                return Ok((self.own_status(counts_only).await?, Vec::new()));
+                return Ok((self.query_status(counts_only, without_deferred).await?, Vec::new()));
             };
             let partitions = self.all(&record);
-            let all = try_join_all(partitions.iter().map(|it| it.own_status(counts_only))).await?;
+            let all = partitions.iter().map(|it| it.query_status(counts_only, without_deferred));
+            let all = try_join_all(all).await?;
             Ok((total(&record, &all), all))
         })
         .await

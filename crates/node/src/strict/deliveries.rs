@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::stream::NewSubjects;
-use atoll_state_machine::{KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home};
+use atoll_state_machine::stream::{NewSubjects, UNACKNOWLEDGED_MAX};
+use atoll_state_machine::{
+    ConsumerInfo, KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home,
+};
 use bytes::Bytes;
 
 use crate::pending_request::PendingRequest;
@@ -200,8 +202,23 @@ impl Deliveries {
     }
 }
 
-/// The deferred messages whose offsets one response lists. Each costs a read of the engine.
+/// The most deferred messages whose offsets one response lists. Each costs a read of the engine.
 const DEFERRED_LISTED_MAX: usize = 200_000;
+
+/// Refuses a consumer that no load would take: earlier releases save its offsets as one position.
+fn check_restorable(stream: &Bytes, consumer: &ConsumerInfo) -> Result<(), Failure> {
+    let count = consumer.unacknowledged.len();
+    if count <= UNACKNOWLEDGED_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "consumer {} of {} has {count} unacknowledged messages, at most {UNACKNOWLEDGED_MAX} can \
+         be listed: ask for counts only, or back up with a newer program",
+        consumer.name.escape_ascii(),
+        stream.escape_ascii()
+    );
+    Err(Failure::new(Code::TooLarge, text))
+}
 
 /// The empty response to a long poll. The caller polls again from its position.
 fn nothing() -> ResponseBody {
@@ -250,17 +267,18 @@ fn read(
                 state_machine.deliveries(engine, (stream, consumer), *worker, limits)?;
             StreamQueryResponse::Deliveries(deliveries)
         }
-        StreamQuery::Info { stream, counts_only } => {
+        StreamQuery::Info { stream, counts_only, without_deferred } => {
             let mut status = state_machine.stream_status(stream)?;
             if *counts_only {
                 status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());
-            } else {
+            } else if !*without_deferred {
                 state_machine.list_deferred(
                     engine,
                     stream,
                     &mut status.info,
                     DEFERRED_LISTED_MAX,
                 )?;
+                status.info.consumers.iter().try_for_each(|it| check_restorable(stream, it))?;
             }
             StreamQueryResponse::Info(status)
         }

@@ -79,8 +79,10 @@ impl SizeCount {
         let mut size = StoredSize::default();
         (size.keys, size.live_bytes) = (current.keys, current.bytes);
         size.history_bytes = history.bytes;
-        size.stream_bytes =
-            state_machine.stream_bytes().saturating_add(state_machine.message_id_bytes());
+        size.stream_bytes = state_machine
+            .stream_bytes()
+            .saturating_add(state_machine.message_id_bytes())
+            .saturating_add(state_machine.backlog_bytes());
         Some(size)
     }
 

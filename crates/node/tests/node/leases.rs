@@ -428,6 +428,7 @@ fn idle_leader_notices_that_its_clock_was_corrected() {
             .ask(&RequestBody::Stream(StreamQuery::Info {
                 stream: key("jobs"),
                 counts_only: false,
+                without_deferred: false,
             }))
             .unwrap()
         {

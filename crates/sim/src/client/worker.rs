@@ -209,7 +209,9 @@ impl StreamUsers {
                 return self.requests.set_timer(0, Duration::from_millis(20), ctx);
             }
             (false, _) => {
-                (Job::Audit, RequestBody::Stream(StreamQuery::Info { stream, counts_only: false }))
+                let query =
+                    StreamQuery::Info { stream, counts_only: false, without_deferred: false };
+                (Job::Audit, RequestBody::Stream(query))
             }
             (true, false) => (Job::Read, read(stream)),
             (true, true) => (Job::ReadDead, read(dead_letters_of(&stream))),

@@ -26,6 +26,11 @@ use crate::overlay::Reads;
 const REMOVED_PER_ENTRY: u64 = 64;
 /// What it costs of that budget when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
+/// Deferred messages whose wait one entry ends or restarts. They have their own budget, so that
+/// many that are due at once hold up no other cleanup.
+const DEFERRED_PER_ENTRY: u64 = 512;
+/// The part of that budget that one consumer may use.
+const DEFERRED_PER_CONSUMER: u64 = 64;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
 #[derive(Clone, Copy)]
@@ -130,6 +135,7 @@ impl StreamTable {
         let names: Vec<Bytes> = self.removable.iter().cloned().collect();
         // Long sweeps have their own budget, so that they hold up no limit of another stream.
         let mut sweep_budget = REMOVED_PER_ENTRY;
+        let mut deferred_budget = DEFERRED_PER_ENTRY;
         for name in names {
             if budget == 0 {
                 break;
@@ -137,7 +143,7 @@ impl StreamTable {
             if let Some(stream) = self.streams.get_mut(&name).filter(|it| it.has_dropped_backlogs) {
                 stream.has_dropped_backlogs = delete_dropped(&name, &mut sweep_budget, step)?;
             }
-            let is_clean = self.clean_stream(&name, &mut budget, step)?;
+            let is_clean = self.clean_stream(&name, &mut budget, &mut deferred_budget, step)?;
             if !self.sweep_extended(&name, &mut sweep_budget, step)? && is_clean {
                 self.removable.remove(&name);
                 self.note_age(&name);
@@ -151,11 +157,12 @@ impl StreamTable {
         &mut self,
         name: &Bytes,
         budget: &mut u64,
+        deferred_budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         self.expire_consumers(name, budget, step);
         self.expire_messages(name, budget, step)?;
-        self.advance_consumers(name, budget, step)?;
+        let has_advanced_all = self.advance_consumers(name, budget, deferred_budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.clock };
         stream.ids.delete_old(name, expired_at, budget, step)?;
@@ -172,7 +179,7 @@ impl StreamTable {
             self.changed.insert(name.clone());
             self.skip_removed(name, step)?;
         }
-        let is_done = *budget > 0 && !self.has_more_to_do(name, step);
+        let is_done = *budget > 0 && has_advanced_all && !self.has_more_to_do(name, step);
         if is_done && self.streams.get(name).is_some_and(|stream| stream.is_deleted) {
             self.streams.remove(name);
             self.changed.insert(name.clone());
@@ -192,14 +199,16 @@ impl StreamTable {
         })
     }
 
-    /// Delivers delayed messages that are due and opens further ones, as the budget allows.
+    /// Delivers delayed messages that are due and opens further ones, as the budgets allow. Returns
+    /// whether the budget for deferred messages was enough.
     fn advance_consumers(
         &mut self,
         name: &Bytes,
         budget: &mut u64,
+        deferred_budget: &mut u64,
         step: &mut Step<'_, '_>,
-    ) -> Result<(), MachineError> {
-        let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
+    ) -> Result<bool, MachineError> {
+        let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         let (now, rules) = (step.clock, step.counters.rules);
         let end = |offset, step: &Step<'_, '_>| {
             if rules == FormatRules::Format2 {
@@ -208,23 +217,27 @@ impl StreamTable {
             let stored = read_message(step.scope, &*step.overlay, name, offset)?;
             decode(step.scope, offset, stored).map(|(_, delay)| delay.end(now, rules))
         };
-        let mut changed = Vec::new();
+        let (mut changed, mut was_enough) = (Vec::new(), true);
         for (consumer, found) in &mut stream.consumers {
             let before = *budget;
-            while *budget > 0
-                && (found.advance_delay(now, |offset| end(offset, step))?
-                    || found.advance_deferred(name, step)?)
-            {
+            while *budget > 0 && found.advance_delay(now, |offset| end(offset, step))? {
                 *budget -= 1;
             }
+            let (allowed, mut advanced) = (DEFERRED_PER_CONSUMER.min(*deferred_budget), 0);
+            while advanced < allowed && found.advance_deferred(name, step)? {
+                advanced += 1;
+            }
+            *deferred_budget -= advanced;
+            was_enough &= advanced < allowed || found.backlog.count() == 0;
             if rules >= FormatRules::Format3 && found.wants_more(stream.next, rules) {
                 *budget = budget.saturating_sub(TAKING_COST);
             }
-            if *budget < before {
+            if *budget < before || advanced > 0 {
                 changed.push(consumer.clone());
             }
         }
-        changed.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
+        changed.iter().try_for_each(|consumer| self.deliver(name, consumer, step))?;
+        Ok(was_enough)
     }
 
     /// Advances consumers past removed messages.

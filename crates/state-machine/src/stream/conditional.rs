@@ -39,8 +39,9 @@ impl StreamTable {
                 results.push(Ok(Appended { offset, duplicate: true }));
                 continue;
             }
-            let stamp = stream.next_stamp(step);
-            let record = Encoded::new(&for_all_consumers(message, step), stamp, step.clock);
+            let (stamp, allows_ttl) = (stream.next_stamp(step), stream.allows_ttl());
+            let record =
+                Encoded::new(&for_all_consumers(message, step), stamp, step.clock, allows_ttl);
             let bytes = record.bytes.len() as u64;
             if let Some(cause) = stream.rejection(name, one, (bytes, rollups_left), step)? {
                 // A stream without extras fails the whole command, as it does other publishes.

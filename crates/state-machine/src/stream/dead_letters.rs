@@ -67,7 +67,8 @@ impl StreamTable {
             && offset < before
         {
             let message = redriven(decode(step.scope, offset, stored)?.0);
-            let record = Encoded::new(&message, stream.next_stamp(step), step.clock);
+            let record =
+                Encoded::new(&message, stream.next_stamp(step), step.clock, stream.allows_ttl());
             (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
             let more = (records.len() as u64 + 1, bytes);
             let fits = check_unused(Lookup::of(&dead, step), letters, offset)
@@ -118,7 +119,7 @@ impl StreamTable {
                     return Ok(());
                 }
                 let letter = dead_letter(&name, &consumer, (offset, failures), step)?;
-                let letter = Encoded::new(&letter, target.next_stamp(step), step.clock);
+                let letter = Encoded::new(&letter, target.next_stamp(step), step.clock, false);
                 count += 1;
                 bytes += letter.bytes.len();
                 if !injected_bug!(DeadLetterDropped) {

@@ -23,6 +23,26 @@ use crate::lock::Step;
 const REASON_HEADER: &str = "Nats-Marker-Reason";
 
 impl StreamTable {
+    /// Postpones expiry in the streams with markers to which an intent publishes, since a marker
+    /// would take the offset that the intent has reported. Resumes it in the others.
+    pub(crate) fn postpone_expiry(
+        &mut self,
+        has_intents: bool,
+        is_tail_locked: impl Fn(&Bytes) -> bool,
+    ) {
+        if !std::mem::take(&mut self.has_postponed_expiry) && !has_intents {
+            return;
+        }
+        for (name, stream) in &mut self.streams {
+            let has_markers = stream.extras().is_some_and(|it| it.marker_ttl_seconds > 0);
+            let is_postponed = has_markers && is_tail_locked(name);
+            if std::mem::replace(&mut stream.is_expiry_postponed, is_postponed) && !is_postponed {
+                self.removable.insert(name.clone());
+            }
+            self.has_postponed_expiry |= is_postponed;
+        }
+    }
+
     /// Removes expired messages, as the budget allows.
     pub(super) fn expire_messages(
         &mut self,
@@ -60,7 +80,10 @@ impl StreamState {
     }
 
     fn is_expiring(&self) -> bool {
-        self.allows_ttl() && !self.is_deleted && self.restore() == Restore::Done
+        self.allows_ttl()
+            && !self.is_deleted
+            && !self.is_expiry_postponed
+            && self.restore() == Restore::Done
     }
 
     /// A message whose time to live is over, or else the next one that has the maximum age.
@@ -125,7 +148,7 @@ impl StreamState {
             ("Nats-Rollup".into(), "sub".into()),
         ];
         let marker = NewMessage { subject: message.subject, headers, ..NewMessage::default() };
-        let marker = Encoded::new(&marker, self.next_stamp(step), step.clock);
+        let marker = Encoded::new(&marker, self.next_stamp(step), step.clock, self.allows_ttl());
         // In a stream that refuses messages when it is full, a marker must not displace one.
         let fits = check_space(name, self, (1, marker.bytes.len() as u64)).is_ok();
         Ok(fits.then_some(marker))

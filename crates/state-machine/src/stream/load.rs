@@ -91,7 +91,8 @@ impl StreamTable {
                 stream.added.redriven_end = offset + 1;
             }
             let message = NewMessage { subject, key, id: None, headers, body, delay_ms };
-            self.append(name, Encoded::new(&message, stamp, sent), step)?;
+            let encoded = Encoded::new(&message, stamp, sent, stream.allows_ttl());
+            self.append(name, encoded, step)?;
         }
         Ok(())
     }

@@ -101,6 +101,7 @@ mod txn;
 mod view;
 mod work;
 
+pub use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 pub use atoll_api::stream_op::{
     DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
 };
@@ -124,8 +125,7 @@ pub const PULL_CONSUMERS_MAX: usize = 1000;
 pub const PULL_OPEN_MAX: usize = 50_000;
 // A restore takes the most open messages that a pull consumer can have.
 const _: () = assert!(3 * PULL_OPEN_MAX <= OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
-const _: () =
-    assert!(atoll_api::load_op::UNACKNOWLEDGED_MAX == OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
+const _: () = assert!(UNACKNOWLEDGED_MAX == OPEN_MAX + DELAYED_MAX + BLOCKED_MAX);
 /// Workers of one consumer.
 pub const WORKERS_MAX: usize = 1000;
 /// Open messages that one consumer has in progress.

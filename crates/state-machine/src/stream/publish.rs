@@ -25,9 +25,14 @@ pub(super) struct Encoded {
 }
 
 impl Encoded {
-    /// The message's delay begins at `sent`.
-    pub(super) fn new(message: &NewMessage, stamp: Timestamp, sent: Timestamp) -> Self {
-        let bytes = record::encode_message(message, stamp, sent).into();
+    /// The message's delay begins at `sent`, and so does its time to live if the stream allows one.
+    pub(super) fn new(
+        message: &NewMessage,
+        stamp: Timestamp,
+        sent: Timestamp,
+        allows_ttl: bool,
+    ) -> Self {
+        let bytes = record::encode_message(message, stamp, sent, allows_ttl).into();
         Self { id: message.id.clone(), stamp, delay_ms: message.delay_ms, bytes }
     }
 }
@@ -80,7 +85,8 @@ impl StreamTable {
                 fresh.insert(id, next);
             }
             appended.push(Appended { offset: next, duplicate: false });
-            records.push(Encoded::new(&for_all_consumers(message, step), stamp, clock));
+            let message = for_all_consumers(message, step);
+            records.push(Encoded::new(&message, stamp, clock, stream.allows_ttl()));
             next += 1;
         }
         let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();

@@ -46,25 +46,34 @@ impl StateMachine {
         Ok(StreamStatus::new(self.stream_info(name)?, self.streams.live(name)?.count()))
     }
 
-    /// Adds the offsets of deferred messages to the consumers of `info`: at most `limit` in all.
+    /// Adds the offsets of deferred messages to the consumers of `info`.
     ///
     /// # Errors
-    /// `NotFound` if the stream does not exist; `Damaged` when the engine fails.
+    /// `NotFound` if the stream does not exist; `TooLarge` if its consumers together have more than
+    /// `limit` of them; `Damaged` when the engine fails.
     pub fn list_deferred(
         &self,
         engine: &dyn Engine,
         name: &Bytes,
         info: &mut StreamInfo,
-        mut limit: usize,
+        limit: usize,
     ) -> Result<(), Failure> {
         let stream = self.streams.live(name)?;
+        let count: u64 = stream.consumers.values().map(|it| it.backlog.count()).sum();
+        if count > limit as u64 {
+            let text = format!(
+                "the consumers of {} have {count} waiting messages, at most {limit} can be listed: \
+                 ask for counts only, or back up with a newer program",
+                name.escape_ascii()
+            );
+            return Err(Failure::new(Code::TooLarge, text));
+        }
         let view: &dyn ReadView = &*engine.view();
         let lookup = Lookup { scope: &self.scope, reads: &view, name };
         for consumer in &mut info.consumers {
             let Some(found) = stream.consumers.get(&consumer.name) else { continue };
-            for offset in found.backlog.offsets(lookup, 0).take(limit) {
+            for offset in found.backlog.offsets(lookup, 0) {
                 consumer.unacknowledged.push(offset.map_err(|e| damaged(&e))?);
-                limit -= 1;
             }
             consumer.unacknowledged.sort();
         }
@@ -87,6 +96,17 @@ impl StateMachine {
     pub fn message_id_bytes(&self) -> u64 {
         let streams = self.streams.streams.values().filter(|it| !it.is_deleted);
         streams.map(|it| it.ids.stored_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// An estimate of the bytes of the records that consumers have for their deferred messages.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> u64 {
+        let bytes = self.streams.streams.iter().map(|(name, stream)| {
+            let count: u64 = stream.consumers.values().map(|it| it.backlog.count()).sum();
+            // A message has about three records, each with the stream's name in its key.
+            count.saturating_mul(3 * (name.len() as u64 + 40))
+        });
+        bytes.fold(0, u64::saturating_add)
     }
 
     /// About the bytes of the shard's consumers and their workers, without their open messages.

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::message_ttl::MessageTtl;
 use atoll_api::pull_op::{Extras, PullOptions};
 use atoll_api::stream_codec::{decode_headers, encode_headers};
 use atoll_api::{
@@ -390,10 +391,17 @@ pub(super) fn decode_message_id(bytes: Bytes) -> Result<(Timestamp, Bytes), Deco
     Ok((Timestamp(r.varint("stamp of an id")?), r.rest()))
 }
 
-/// `at` is the message's stamp; its delay begins at `sent`, which is not later.
-pub(super) fn encode_message(message: &NewMessage, at: Timestamp, sent: Timestamp) -> Vec<u8> {
+/// `at` is the message's stamp; its delay begins at `sent`, which is not later. So does its time to
+/// live, if the stream allows one.
+pub(super) fn encode_message(
+    message: &NewMessage,
+    at: Timestamp,
+    sent: Timestamp,
+    allows_ttl: bool,
+) -> Vec<u8> {
+    let has_ttl = allows_ttl && MessageTtl::of(&message.headers).is_some();
     let mut w = Writer::with_capacity(message.body.len() + 64);
-    match message.delay_ms > 0 && sent != at {
+    match (message.delay_ms > 0 || has_ttl) && sent != at {
         true => w.u8(VERSION_EXTENDED).varint(at.0).varint(sent.0),
         false => w.u8(VERSION).varint(at.0),
     };

@@ -36,6 +36,8 @@ pub(crate) struct StreamState {
     pub(super) idle_check: Option<Timestamp>,
     /// The time for which the stream was last entered in the table's `ages`. Not stored.
     pub(super) age: Option<Timestamp>,
+    /// It has markers, and an intent publishes to it. Not stored: it is set before each cleanup.
+    pub(super) is_expiry_postponed: bool,
 }
 
 /// What a stream with extras has beyond other streams.

@@ -205,7 +205,8 @@ impl StreamTable {
         }
         wanted.sort_unstable();
         let (expected, found) = (wanted.len(), stored.len());
-        let what = format!("{expected} records of backlogs expected, {found} others stored");
+        let what =
+            format!("{expected} records of backlogs expected, {found} others stored (STREAM-14)");
         if wanted == stored { Ok(()) } else { Err(scope.inconsistent(what)) }
     }
 

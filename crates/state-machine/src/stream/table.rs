@@ -48,6 +48,8 @@ pub(crate) struct StreamTable {
     pub(super) ages: BTreeSet<(Timestamp, Bytes)>,
     /// The last entry left spent messages that can be moved.
     pub(super) has_more_spent: bool,
+    /// Whether the expiry of any stream is postponed.
+    pub(super) has_postponed_expiry: bool,
     /// The stamp of the last entry, by the rules of format 3. It only triggers checks.
     pub(super) clock: Timestamp,
 }

@@ -21,9 +21,10 @@ pub(super) fn entry_of(
     offset: u64,
     stored: &Bytes,
 ) -> Result<Option<(Timestamp, Vec<u8>)>, DecodeError> {
-    let (message, _) = decode_message(offset, stored.clone())?;
+    let (message, sent) = decode_message(offset, stored.clone())?;
     let Some(MessageTtl::Seconds(ttl)) = MessageTtl::of(&message.headers) else { return Ok(None) };
-    let at = Timestamp(message.appended_at.0.saturating_add(ttl.saturating_mul(1000)));
+    // The stamp of the message may be far ahead, since stamps never decrease.
+    let at = Timestamp(sent.0.saturating_add(ttl.saturating_mul(1000)));
     Ok(Some((at, entry_key(name, (at, offset)))))
 }
 

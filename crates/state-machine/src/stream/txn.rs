@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::consumer::State;
 use super::dead_letters::for_all_consumers;
 use super::publish::Encoded;
+use super::state::StreamState;
 use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
@@ -81,8 +82,9 @@ impl ApplyBatch<'_> {
             match one {
                 TxnStep::Stream(StreamStep::Publish { stream, message }) => {
                     let stamp = streams.live(&stream).map_or(step.clock, |it| it.next_stamp(&step));
-                    let stored =
-                        Encoded::new(&for_all_consumers(&message, &step), stamp, step.clock);
+                    let allows_ttl = streams.live(&stream).is_ok_and(StreamState::allows_ttl);
+                    let message = for_all_consumers(&message, &step);
+                    let stored = Encoded::new(&message, stamp, step.clock, allows_ttl);
                     streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
                     streams.deliver_all(&stream, &mut step)?;
                 }

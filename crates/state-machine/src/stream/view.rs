@@ -11,6 +11,7 @@ use atoll_storage::engine::Pair;
 use atoll_storage::{Engine, ReadView, Tree};
 use bytes::Bytes;
 
+use super::UNACKNOWLEDGED_MAX;
 use super::backlog::Backlog;
 use super::pull_read::pull_info;
 use super::record::{self, Place};
@@ -24,8 +25,6 @@ use crate::state_machine::{StateMachine, damaged};
 
 /// A page has about this many bytes, but at least one item.
 const PAGE_BYTES_MAX: u64 = 512 << 10;
-/// The deferred messages that [`ViewQuery::Consumers`] lists for one consumer.
-const DEFERRED_LISTED_MAX: u64 = 1_000_000;
 
 type ViewedConsumer = (ConsumerInfo, Option<PullInfo>);
 
@@ -161,17 +160,19 @@ impl StreamView {
         }))
     }
 
-    /// Completes the offsets of a consumer, for a program from before format 5.
+    /// Completes the offsets of a consumer, for a program from before format 5. It saves them as one
+    /// position, which a load must be able to take.
     fn with_deferred(
         &self,
         name: &Bytes,
         ((mut info, pull), backlog): (ViewedConsumer, Backlog),
     ) -> Result<ViewedConsumer, Stop> {
-        if backlog.count() > DEFERRED_LISTED_MAX {
-            let (consumer, name, count) = (text(&info.name), text(name), backlog.count());
+        let count = info.unacknowledged.len() as u64 + backlog.count();
+        if count > UNACKNOWLEDGED_MAX as u64 {
+            let (consumer, name) = (text(&info.name), text(name));
             let text = format!(
                 "consumer {consumer} of {name} has {count} waiting messages, this program can save \
-                 {DEFERRED_LISTED_MAX}: use a newer one"
+                 {UNACKNOWLEDGED_MAX}: use a newer one"
             );
             return refuse(Code::TooLarge, text);
         }

@@ -532,6 +532,9 @@ fn injected_bugs_are_caught() {
         });
         let (seed, text) = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
         println!("{bug:?} caught by seed {seed}: {text:.120}");
-        assert!(text.contains(invariant), "{bug:?} was caught as {text}");
+        // Two deferred messages that are both the first of their key share an entry of an index.
+        let is_in_backlog =
+            matches!(bug, InjectedBug::KeyOrderIgnored) && text.contains("STREAM-14");
+        assert!(text.contains(invariant) || is_in_backlog, "{bug:?} was caught as {text}");
     }
 }

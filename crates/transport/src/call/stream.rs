@@ -372,7 +372,7 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
             after: Token(wire.after),
         },
         Query::Info(pb::StreamInfoRequest { stream, counts_only, .. }) => {
-            StreamQuery::Info { stream, counts_only }
+            StreamQuery::Info { stream, counts_only, without_deferred: wire.without_deferred }
         }
         Query::List(_) => StreamQuery::List,
         Query::Pull(wire) => pull::decode_query(wire)?,
@@ -382,6 +382,7 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
 
 pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
     let keyspace = String::new();
+    let without_deferred = matches!(query, StreamQuery::Info { without_deferred: true, .. });
     let query = match query {
         StreamQuery::Messages(query) => Query::Messages(encode_read(query)),
         StreamQuery::Deliveries { stream, consumer, worker, after } => {
@@ -389,14 +390,14 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
             let after = after.0;
             Query::Deliveries(pb::StreamDeliveriesRequest { stream, consumer, worker, after })
         }
-        StreamQuery::Info { stream, counts_only } => {
+        StreamQuery::Info { stream, counts_only, .. } => {
             Query::Info(pb::StreamInfoRequest { keyspace, stream, counts_only })
         }
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
         StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
         StreamQuery::Targets(subjects) => Query::Targets(pb::StreamTargets { subjects }),
     };
-    pb::StreamQuery { query: Some(query) }
+    pb::StreamQuery { query: Some(query), without_deferred }
 }
 
 /// Encodes a page of messages.

@@ -5,6 +5,7 @@
 //! precede all deferred messages of their key.
 
 use atoll_api::Message;
+use atoll_base::injected_bug;
 use atoll_storage::engine::hash_128;
 use bytes::Bytes;
 
@@ -46,6 +47,7 @@ impl Consumer {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let is_blocked = self.by_key
+            && !injected_bug!(KeyOrderIgnored)
             && (self.keys.contains_key(&key)
                 || self.backlog.has_head(Lookup::of(name, step), &key)?);
         let (key, wait) = (self.by_key.then_some(key), delay.wait(step.clock));

@@ -73,6 +73,19 @@ fn marker_follows_the_last_message_of_a_subject_and_expires_too() {
 }
 
 #[test]
+fn ttl_runs_after_a_fast_clock_is_corrected() {
+    let mut shard = Shard::new(StreamOptions::default(), with_markers(60));
+    let now = shard.now;
+    shard.now += 86_400_000;
+    shard.publish(vec![message("a")]);
+    shard.now = now;
+    shard.publish(vec![with_ttl("b", "2s")]);
+    assert_eq!(after(&mut shard, 1999), [1, 2]);
+    assert_eq!(after(&mut shard, 1), [1, 3]);
+    assert_eq!(after(&mut shard, 60_000), [1]);
+}
+
+#[test]
 fn replaced_or_displaced_message_leaves_the_index() {
     let options = StreamOptions { max_messages: Some(2), ..StreamOptions::default() };
     let mut shard = Shard::new(options, Extras { per_subject_max: 1, ..with_markers(1) });

@@ -2,7 +2,7 @@
 
 use atoll_base::{Epoch, KeyspaceId, Revision};
 use atoll_state_machine::pull_load::PullLoad;
-use atoll_state_machine::stream::DELAYED_MAX;
+use atoll_state_machine::stream::{DELAYED_MAX, UNACKNOWLEDGED_MAX};
 use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
 use atoll_state_machine::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
 use atoll_storage::Tree;
@@ -49,6 +49,66 @@ fn any_number_of_reminders_blocks_nothing_and_takes_no_memory() {
     assert_eq!(shard.held("a"), [count + 1]);
     assert_eq!(shard.status().info.consumers[0].delayed, count);
     assert_eq!(shard.steady.records_with_tag(OPEN), 1);
+}
+
+#[test]
+fn upgrade_resumes_a_stalled_consumer_on_every_replica() {
+    let mut shard = Shard::new(Retention::Work);
+    shard.entry(&[Op::UseFormat4Rules]);
+    shard.join("a", 9);
+    let reminders = vec![NewMessage { delay_ms: DAY, ..NewMessage::default() }; 1000];
+    let batches = std::iter::repeat_n(reminders, DELAYED_MAX / 1000);
+    for messages in batches.chain([vec![NewMessage::default()]]) {
+        shard.steady.succeed(START, Op::Stream(StreamOp::Publish { stream: JOBS, messages }));
+    }
+    assert!(shard.held("a").is_empty());
+    assert_eq!(shard.steady.state_machine.next_stream_cleaning(), Some(Timestamp(START + DAY)));
+    shard.restarted = shard.steady.installed();
+    shard.entry(&[USE_FORMAT_5_RULES]);
+    assert_eq!(shard.held("a"), [DELAYED_MAX as u64 + 1]);
+}
+
+#[test]
+fn offsets_are_listed_whole_or_refused() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("a", 9);
+    shard.join("b", 9);
+    shard.publish("", DAY, 2).unwrap();
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let list = |limit| {
+        let mut info = shard.status().info;
+        let listed = state_machine.list_deferred(engine, &JOBS, &mut info, limit);
+        listed.map(|()| info.consumers.remove(1).unacknowledged).map_err(|it| it.code)
+    };
+    assert_eq!((list(4), list(3)), (Ok(vec![1, 2]), Err(Code::TooLarge)));
+    assert_eq!(state_machine.backlog_bytes(), 4 * 132);
+}
+
+#[test]
+fn view_refuses_a_position_that_no_load_takes() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("by key", 9);
+    let messages = vec![NewMessage { key: "k".into(), ..NewMessage::default() }; 1000];
+    let publish = [Command::anonymous(Op::Stream(StreamOp::Publish { stream: JOBS, messages }))];
+    for _ in 0..=UNACKNOWLEDGED_MAX / 1000 {
+        let entry = shard.steady.entry(START, &publish);
+        shard.steady.apply(&[entry]);
+    }
+    let Replica { state_machine, engine, .. } = &shard.steady;
+    let view = state_machine.stream_view(engine, KeyRange::ALL).unwrap();
+    let refused = view.read(&ViewQuery::Consumers { stream: JOBS, after: Bytes::new() });
+    assert_eq!(refused.unwrap_err().code, Code::TooLarge);
+    view.read(&ViewQuery::ConsumersWithoutDeferred { stream: JOBS, after: Bytes::new() }).unwrap();
+}
+
+#[test]
+fn many_due_messages_of_one_consumer_hold_up_no_other() {
+    let mut shard = Shard::of_format_5(Retention::Work);
+    shard.join("a", 9);
+    shard.join("b", 9);
+    shard.publish("", 1000, 200).unwrap();
+    shard.apply(shard.steady.entry(START + 1000, &[]));
+    assert_eq!((shard.held("a").len(), shard.held("b").len()), (9, 9));
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl Deliveries {
 
     /// Keeps the newest delivery of each message that is still unacknowledged.
     pub(super) async fn prune(&mut self) {
-        let Ok((total, partitions)) = self.stream.status_with_partitions().await else { return };
+        let Ok((total, partitions)) = self.stream.status_without_deferred().await else { return };
         let mut open = BTreeSet::new();
         for (partition, status) in (0..).map(Some).zip(partitions).chain([(None, total)]) {
             let own = status.info.consumers.into_iter().filter(|it| it.name == self.consumer);
