@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(format!("{again:?}"), format!("{outcome:?}"));
         assert!(page == draw(&options, &outcome, "atoll sim").0, "the pages differ");
         for record in [
-            r#",500000,"node 2: power loss"]"#,
+            r#",500000,"node 2: power loss","#,
             r#",0,2,"down","#,
             r#",0,3,"link cut to node 1, 2","#,
             r#","leader",1,"#,

@@ -302,8 +302,7 @@ fn cancelled_promotion_keeps_the_voter_of_the_addition_that_it_has_replaced() {
     let mut id = 0;
     for goal in [MemberGoal::Add(Role::Voter), MemberGoal::Promote] {
         id = model.submit(&members(4, Some(DEFAULT), goal));
-        let record = model.catalog.balance().operation(id).unwrap().clone();
-        model.step(&mut OperationPlanner::new(record), |_| ());
+        assert_eq!(model.operate(id, 1), None);
     }
     model.apply(|c| operation::cancel(c, id));
     assert_eq!(model.catalog.live_shard(DEFAULT).unwrap().role_of(NodeId(4)), Some(Role::Voter));

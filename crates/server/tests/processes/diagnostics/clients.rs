@@ -96,8 +96,13 @@ async fn one_user_takes_neither_all_connections_nor_all_watches() {
     let patient = app.clone().with_timeout(LONG);
     let all = (0..5000).map(|_| patient.watch(Keys::one("app/a")).start());
     let mut watches = futures_util::future::try_join_all(all).await.unwrap();
-    let Err(refusal) = watch().await else { panic!("the share is exceeded") };
-    assert!(refusal.message.contains("user app has 5000 watches"), "{refusal}");
+    // The client tries until its deadline. If that passes during an attempt, it names only that.
+    eventually("the refusal names the share", LONG, async || {
+        let Err(refusal) = watch().await else { panic!("the share is exceeded") };
+        let is_named = refusal.message.contains("user app has 5000 watches");
+        is_named.then_some(()).ok_or(refusal.message)
+    })
+    .await;
     root.keyspace("default").watch(Keys::one("other")).start().await.unwrap();
     let all = list(&cluster, "root", "clients").await;
     let counts =

@@ -105,6 +105,7 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
         return (http_rule(path)? == HttpRule::Public).then_some(Rule::Public);
     };
     Some(match (service, method) {
+        ("etcdserverpb.KV", "RangeStream") => Stream(etcd_kv("Range")?),
         ("etcdserverpb.KV", _) => Unary(etcd_kv(method)?),
         ("etcdserverpb.Lease", _) => etcd_lease(method)?,
         ("etcdserverpb.Auth", _) => etcd_auth(method)?,
@@ -270,7 +271,7 @@ fn streams(method: &str) -> Option<Rule> {
 
 fn etcd_kv(method: &str) -> Option<Need> {
     Some(match method {
-        "Range" | "RangeStream" => {
+        "Range" => {
             message!(|call, m: etcd::RangeRequest| call.etcd_read(&m.key, m.range_end))
         }
         "Put" => message!(|call, m: etcd::PutRequest| put(call.etcd, translate::put(m))),
