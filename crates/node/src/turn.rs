@@ -139,6 +139,16 @@ impl TurnContext {
         if self.is_disk_hanging() { Err(Failure::new(Code::NotLeader, text())) } else { Ok(()) }
     }
 
+    /// Refuses a request, with the advice to retry, while this node switches to the catalog's format.
+    pub(crate) fn check_format_is_current(&self) -> Result<(), Failure> {
+        if self.format >= self.catalog_format {
+            return Ok(());
+        }
+        let (node, format) = (self.config.node, self.catalog_format);
+        let text = format!("node {node} is switching to cluster format {format}");
+        Err(Failure::new(Code::Overloaded, text))
+    }
+
     /// Takes `Input::DiskFull`.
     pub(crate) fn on_disk_full(&mut self, failure: Option<Failure>) {
         match failure {

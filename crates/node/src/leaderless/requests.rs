@@ -268,10 +268,12 @@ impl Running {
 
     fn accept(&self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
         writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
+        let deletes = writes.iter().any(|write| matches!(write, Write::Delete { .. }));
+        if deletes {
+            turn.check_format_is_current()?;
+        }
         // Before format 5, a delete removes only values.
-        if turn.format < ClusterFormat::V5
-            || !writes.iter().any(|write| matches!(write, Write::Delete { .. }))
-        {
+        if !deletes || turn.format < ClusterFormat::V5 {
             return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
         }
         let (view, count) = (turn.engine.view(), writes.len());

@@ -4,7 +4,7 @@
 //! until the whole log is applied, and is then proposed before any other command. Followers check
 //! nothing, so all builds apply the log alike.
 
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{Failure, ShardId};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
 use atoll_cluster::{Catalog, job};
 use atoll_state_machine::{KeyEnd, KeyValue, Op, RangeQuery, StateMachine, TxnOp};
@@ -17,12 +17,8 @@ use crate::turn::TurnContext;
 impl Replica {
     /// The checks at admission, which need no stored records.
     pub(crate) fn check_against_catalog(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
-        if turn.format < turn.catalog_format {
-            // A check of the format would refuse for good what the cluster allows already.
-            let (node, format) = (turn.config.node, turn.catalog_format);
-            let text = format!("node {node} is switching to cluster format {format}");
-            return Err(Failure::new(Code::Overloaded, text));
-        }
+        // A check of the format would refuse for good what the cluster allows already.
+        turn.check_format_is_current()?;
         match self.shard() {
             ShardId::SYSTEM => check_form(op),
             _ if turn.jobs_keyspace == Some(self.descriptor.keyspace) => job::check_write(op),
