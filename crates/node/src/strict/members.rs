@@ -313,8 +313,11 @@ fn must_promote_first(core: &RaftCore, desired: &Membership) -> bool {
         .keys()
         .filter(|it| current.can_lead(**it) && desired.can_lead(**it))
         .count();
-    core.in_sync().is_some_and(|it| staying.max(1) < it.min_in_sync as usize)
-        && staying < voters(current).min(voters(desired))
+    let is_short = |record: &atoll_raft::InSyncRecord| {
+        let staying = record.nodes.iter().filter(|it| desired.can_lead(**it)).count();
+        staying.max(1) < record.min_in_sync as usize
+    };
+    core.in_sync().is_some_and(is_short) && staying < voters(current).min(voters(desired))
 }
 
 /// The descriptor without members that switch between witness and data replica. Those are removed

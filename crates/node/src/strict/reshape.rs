@@ -98,7 +98,8 @@ impl Replica {
         // split waits: its response reports the range.
         let is_misrouted = match body {
             RequestBody::Command(command) => {
-                self.held.range.end != *described && command.op.describe().needs_whole_range
+                (self.held.range.end != *described || self.has_inherited_entries())
+                    && command.op.describe().needs_whole_range
             }
             RequestBody::Lease { .. }
             | RequestBody::Leases { .. }
@@ -125,6 +126,14 @@ impl Replica {
         }
         let state_machine = self.state_machine().filter(|_| !injected_bug!(ClosedShardWrites));
         state_machine.map_or(Ok(()), |state_machine| state_machine.check_open())
+    }
+
+    /// Whether entries of an earlier leader are yet to be applied. One of them may be a split that
+    /// this replica's descriptor does not show yet.
+    fn has_inherited_entries(&self) -> bool {
+        let core = self.group.core();
+        self.applied < core.last_index()
+            && core.term_at(self.applied.next()).is_some_and(|term| term < core.term())
     }
 
     /// The cached response to a retried command whose keys a split has since divided.
