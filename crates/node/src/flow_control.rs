@@ -8,8 +8,8 @@
 //! takes long. Reads, locks, leases and acknowledgements are never delayed.
 //!
 //! Admitted writes still have to be applied. While the engine's write buffer is full, a replica that
-//! has lately written much leaves them in its log (`Replica::apply`), and snapshots pause. Snapshots
-//! also slow down at a smaller backlog.
+//! has lately written much leaves them in its log (`Replica::apply`), and Raft's snapshots pause.
+//! Their installation also slows down at a smaller backlog.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -85,10 +85,14 @@ impl FlowControl {
 
     /// Whether large writes to the engine should wait for a later turn.
     pub(crate) fn is_paused(&self, now: Time) -> bool {
-        self.full_since.is_some_and(|since| now.since(since) < PAUSE_MAX)
+        self.paused_since(now).is_some()
     }
 
-    /// When an incoming snapshot may write again, if not at once.
+    pub(crate) fn paused_since(&self, now: Time) -> Option<Time> {
+        self.full_since.filter(|since| now.since(*since) < PAUSE_MAX)
+    }
+
+    /// When the installation of a snapshot may write again, if not at once.
     pub(crate) fn next_snapshot_step(&self, now: Time) -> Option<Time> {
         (self.backlog() >= SNAPSHOTS_SLOWED_FROM).then(|| now.after(SNAPSHOT_PAUSE))
     }
@@ -114,9 +118,7 @@ impl FlowControl {
     /// Charges a flow for what its commands have written beyond their own size: a delete moves
     /// values to the history.
     pub(crate) fn charge(&mut self, shard: ShardId, caller: CallerId, bytes: u64, now: Time) {
-        if bytes as i64 > BURST_BYTES {
-            self.flow(shard, caller, now).credit -= bytes as i64;
-        }
+        self.flow(shard, caller, now).credit -= bytes as i64;
     }
 
     fn flow(&mut self, shard: ShardId, caller: CallerId, now: Time) -> &mut Flow {

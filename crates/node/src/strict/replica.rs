@@ -38,6 +38,8 @@ use crate::turn::TurnContext;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// What a replica may write while the engine's write buffer is full.
 const WRITTEN_WHILE_FULL_MAX: usize = 256 << 10;
+/// Its last batch counts too, if that was at most this long before the buffer became full.
+const LATELY: Duration = Duration::from_secs(1);
 
 /// What a replica can do at the moment.
 pub(crate) enum ReplicaState {
@@ -96,6 +98,7 @@ pub(crate) struct Replica {
     commit: LogIndex,
     /// The bytes of its last engine batch, and of all since the write buffer is full.
     written_lately: usize,
+    written_at: Time,
     /// When it tries to apply entries again, which it has left for lack of space in that buffer.
     apply_at: Option<Time>,
     /// The commit index at that pause. Keep-alives may wait until it is applied.
@@ -166,6 +169,7 @@ impl Replica {
             persisted: applied,
             commit: applied,
             written_lately: 0,
+            written_at: Time::ZERO,
             apply_at: None,
             paused_through: LogIndex::ZERO,
             led: None,
@@ -363,14 +367,18 @@ impl Replica {
             return false;
         }
         let mut budget = turn.config.limits.apply_bytes_per_turn;
-        if !turn.flows.is_paused(turn.now) || self.shard() == ShardId::SYSTEM {
+        let full_since =
+            turn.flows.paused_since(turn.now).filter(|_| self.shard() != ShardId::SYSTEM);
+        if full_since.is_none_or(|since| since > self.written_at.after(LATELY)) {
             self.written_lately = 0;
-        } else if self.written_lately < WRITTEN_WHILE_FULL_MAX {
-            budget = budget.min(WRITTEN_WHILE_FULL_MAX);
-        } else {
+        }
+        if self.written_lately >= WRITTEN_WHILE_FULL_MAX {
             (self.apply_at, self.paused_through) =
                 (Some(turn.now.after(POLL_INTERVAL)), self.commit);
             return false;
+        }
+        if full_since.is_some() {
+            budget = budget.min(WRITTEN_WHILE_FULL_MAX);
         }
         let mut entries = Vec::new();
         if let Err(e) = self.group.committed(self.applied.next(), self.commit, budget, &mut entries)
@@ -434,6 +442,7 @@ impl Replica {
         self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
         self.leases.hold(effects);
         self.written_lately += writes.byte_size();
+        self.written_at = turn.now;
         if !deleters.is_empty() {
             let deletes = events.iter().filter(|it| it.kind == EventKind::Delete);
             let share = deletes.map(Event::cost).sum::<u64>() / deleters.len() as u64;

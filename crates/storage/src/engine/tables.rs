@@ -208,7 +208,7 @@ impl Tables {
                 let ingested = self.ingest(runs, self.postponed_bytes_max, &mut flushes);
                 flushes.taken.clear();
                 match ingested {
-                    // The node must start, so that it can delete data.
+                    // The node starts and serves, and the flush is repeated until it fits.
                     Err(EngineError::DiskFull { .. }) => Ok(Some(memtable)),
                     ingested => ingested,
                 }
