@@ -5,7 +5,7 @@
 //! does not compile until it is passed on, or listed there as something else.
 
 use atoll_api::TxnOp;
-use atoll_base::{KeyspaceId, Role};
+use atoll_base::KeyspaceId;
 
 use super::{KeyspaceSpec, can_split, quota, set};
 use crate::catalog::balance::{BalanceRecords, KeyspacePolicy};
@@ -13,7 +13,7 @@ use crate::catalog::quota::Quota;
 use crate::catalog::region::RegionPolicy;
 use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
 use crate::catalog::{Catalog, KeyspaceRecord};
-use crate::descriptor::{Descriptor, Protocol, ShardOptions, votes};
+use crate::descriptor::{Protocol, ShardOptions, votes};
 
 impl Catalog {
     /// The replicas that a backup or a replacement of a keyspace keeps: its goal, or what its
@@ -79,11 +79,6 @@ impl Settings {
         } = catalog.balance();
         // Added members can make a number that no new keyspace may have.
         let kept = catalog.replicas_to_keep(id).unwrap_or(replicas).min(protocol.replicas_max());
-        // A witness must not become a replica with data.
-        let voters = |it: &Descriptor| it.members.iter().filter(|m| m.role == Role::Voter).count();
-        let with_data = catalog.shards_in(id, b"", None).map(voters).min();
-        let kept =
-            with_data.max(catalog.replicas_wanted(id)).map_or(kept, |it| kept.min(it as u32));
         let is_even = protocol == Protocol::Raft && kept.is_multiple_of(2);
         let kept = kept.saturating_sub(u32::from(is_even));
         let is_goal_chosen = match catalog.replica_goal(id) {
