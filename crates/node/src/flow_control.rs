@@ -9,7 +9,7 @@
 //!
 //! Admitted writes still have to be applied. While the engine's write buffer is full, a replica that
 //! has lately written much leaves them in its log (`Replica::apply`), and Raft's snapshots pause.
-//! Their installation also slows down at a smaller backlog.
+//! They also slow down at a smaller backlog.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl FlowControl {
         self.full_since.filter(|since| now.since(*since) < PAUSE_MAX)
     }
 
-    /// When the installation of a snapshot may write again, if not at once.
+    /// When an incoming snapshot may write again, if not at once.
     pub(crate) fn next_snapshot_step(&self, now: Time) -> Option<Time> {
         (self.backlog() >= SNAPSHOTS_SLOWED_FROM).then(|| now.after(SNAPSHOT_PAUSE))
     }

@@ -195,7 +195,7 @@ impl Replica {
             ready = fetching.and_then(|it| it.early.take(&it.staged_snapshot.chunks));
         }
         // Otherwise the pull is sent when it is due to be repeated.
-        if !turn.flows.is_paused(turn.now) {
+        if turn.flows.next_snapshot_step(turn.now).is_none() {
             self.pull(turn);
         }
     }
