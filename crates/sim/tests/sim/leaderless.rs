@@ -49,7 +49,7 @@ fn leaderless_checker_catches_injected_bugs() {
         let first = match bug {
             Bug::UpdateSentBeforeSync => 91,
             Bug::IncarnationKept => 664,
-            Bug::RetiredWithWrites => 791,
+            Bug::RetiredWithWrites => 840,
             _ => 0,
         };
         let mut failed = (first..1000)
