@@ -142,6 +142,15 @@ impl Record {
 mod tests {
     use super::*;
 
+    /// An engine may return only this much of a record to a read that needs no value.
+    #[test]
+    fn longest_header_has_49_bytes() {
+        let (version, lease) = (u64::MAX, Some(LeaseId(u64::MAX)));
+        let (mod_revision, create_revision) = (Revision(u64::MAX), Revision(1));
+        let record = Record { mod_revision, create_revision, version, lease, value: Bytes::new() };
+        assert_eq!(record.encode_expiring(Some(Timestamp(1)), Vec::new()).len(), 49);
+    }
+
     #[test]
     fn fuzz_record() {
         atoll_fuzz::check(Record::decode);

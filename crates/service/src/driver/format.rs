@@ -39,6 +39,9 @@ impl NodeContext {
             // Older builds would misinterpret these connections.
             self.links.carry_subjects(Arc::new(SubjectLinks(self.subjects.clone())));
         }
+        if format >= ClusterFormat::V5 {
+            self.engine.separate_values();
+        }
         self.lanes.broadcast(|| Input::Format(format));
     }
 }

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use atoll_base::{ClusterFormat, KeyspaceId};
 use atoll_node::records::RecordsCopy;
-use atoll_storage::engine::{FileVerifier, KeyRange, Scan};
+use atoll_storage::engine::{FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
 };
@@ -201,6 +201,10 @@ impl Engine for GuardedEngine {
         self.inner.backlog()
     }
 
+    fn separate_values(&self) {
+        self.inner.separate_values();
+    }
+
     fn reclaim_space(&self) {
         self.inner.reclaim_space();
     }
@@ -240,6 +244,16 @@ impl ReadView for GuardedView {
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let pairs = self.inner.scan(tree, range, direction);
         Box::new(pairs.map(|pair| self.guard.watch(pair)))
+    }
+
+    fn scan_heads<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> HeadScan<'a> {
+        let heads = self.inner.scan_heads(tree, range, direction);
+        Box::new(heads.map(|head| self.guard.watch(head)))
     }
 }
 

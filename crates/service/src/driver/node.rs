@@ -351,6 +351,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
+        separates_values: identity.format >= ClusterFormat::V5,
         ..LsmOptions::default()
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;

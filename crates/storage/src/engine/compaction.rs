@@ -6,6 +6,8 @@
 //!
 //! When a compaction does not fit on the disk, the thread deletes its partial output and rewrites
 //! single tables too.
+//!
+//! Between the compactions it collects the garbage of value files (`engine::value_collector`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,6 +27,7 @@ use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
 use super::tables::Tables;
 use super::tree::Tree;
 use super::tree_list::StoredTree;
+use super::value_collector::ValueCollector;
 
 /// How often an idle thread deletes the files that views have released.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -163,6 +166,7 @@ struct TreeProgress {
     postponed: Vec<TableId>,
     /// The last rewrite freed space.
     is_reclaiming: bool,
+    values: ValueCollector,
 }
 
 pub(super) struct Compactor<'a> {
@@ -175,7 +179,7 @@ impl Compactor<'_> {
     /// Works until it is stopped or fails. The next flush reports a failure.
     pub(super) fn run(&self) {
         let failure = match catch_unwind(AssertUnwindSafe(|| self.work())) {
-            Ok(ended) => ended.err().map(|e| match error("compaction", e) {
+            Ok(ended) => ended.err().map(|e| match e {
                 // Only a restart can tell which of its files belong to the tree.
                 full @ EngineError::DiskFull { .. } => failed("compaction", full),
                 other => other,
@@ -190,7 +194,8 @@ impl Compactor<'_> {
         self.tables.compactions.complete_defragmentations(u64::MAX, true);
     }
 
-    fn work(&self) -> Result<()> {
+    fn work(&self) -> std::result::Result<(), EngineError> {
+        let failed = |e| error("compaction", e);
         let (compactions, mut progress) =
             (&self.tables.compactions, BTreeMap::<Tree, TreeProgress>::new());
         while compactions.wait() {
@@ -198,24 +203,33 @@ impl Compactor<'_> {
                 (self.tables.trees(), compactions.state().defragmentations);
             progress.retain(|tree, _| trees.contains_key(tree));
             for (tree, handle) in &*trees {
+                let progress = progress.entry(*tree).or_default();
+                let mut has_more =
+                    progress.values.step(self.tables, self.flushing, handle, requested)?;
                 // Even a step that writes no table writes a manifest.
-                if self.tables.space.has(0)
-                    && self.step(handle, progress.entry(*tree).or_default(), requested)?
-                {
+                if self.tables.space.has(0) {
+                    has_more |= self.step(handle, progress, requested).map_err(failed)?;
+                }
+                if has_more {
                     compactions.wake();
                 }
-                self.tables.delete_unused_files(handle)?;
+                self.tables.delete_unused_files(handle).map_err(failed)?;
             }
             self.tables.measure_backlog();
             if requested > complete {
                 let is_full = !self.tables.space.has(0);
                 let is_open = |it: &TreeProgress| {
-                    it.retry_from.is_none()
-                        && (it.defragmented < Some(requested) || !it.rewrites.is_empty())
+                    let has_work = it.defragmented < Some(requested)
+                        || !it.rewrites.is_empty()
+                        || it.values.is_defragmenting(requested);
+                    has_work && it.retry_from.is_none()
                 };
                 let is_short = !self.tables.space.can_spare(2 * TABLE_BYTES);
-                let lacks_space =
-                    |it: &TreeProgress| it.retry_from.is_some() || it.has_skipped && is_short;
+                let lacks_space = |it: &TreeProgress| {
+                    it.retry_from.is_some()
+                        || it.values.is_defragmentation_partial
+                        || it.has_skipped && is_short
+                };
                 if is_full || !progress.values().any(is_open) {
                     let is_partial = is_full || progress.values().any(lacks_space);
                     compactions.complete_defragmentations(requested, is_partial);

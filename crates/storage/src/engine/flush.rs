@@ -27,7 +27,8 @@ use super::backlog::{self, Backlog};
 use super::compaction::Compactor;
 use super::error::EngineError;
 use super::memtable::{BatchNumber, Memtable, NEWEST};
-use super::tables::{Tables, TablesView};
+use super::tables::Tables;
+use super::tables_view::TablesView;
 use super::tree::Tree;
 
 /// How long after a full disk the flush is tried again.

@@ -16,7 +16,7 @@ use super::error::{EngineError, Scan};
 use super::flush::MemtableView;
 use super::memtable::NEWEST;
 use super::merged::merge_scans;
-use super::tables::{TablesView, until_error};
+use super::tables_view::{TablesView, until_error};
 use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::tree_list::StoredTree;
 
@@ -33,7 +33,7 @@ pub(super) struct LongView {
 /// Scans one version of a tree. The library does not export the type of a version.
 type ScanVersion = Box<dyn Fn(KeyRange<'_>, Direction) -> Scan<'static> + Send>;
 
-/// The table files of a tree at one moment. Those that a compaction replaces are deleted when this
+/// The tables and value files of a tree at one moment. Those that a compaction replaces are deleted when this
 /// is dropped.
 struct PinnedTables {
     scan: ScanVersion,
@@ -72,16 +72,17 @@ impl Drop for LongView {
 impl PinnedTables {
     fn new((tree, seqno): (&Arc<StoredTree>, SeqNo)) -> Self {
         let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+        let values = tree.values.files();
         let scan: ScanVersion = Box::new(move |(from, to), direction| {
             let range = (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec));
             let found = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
             let found = found.map(|item| item.map(|it| (it.key.user_key, it.value)));
             match direction {
-                Direction::Forward => until_error(found),
-                Direction::Backward => until_error(found.rev()),
+                Direction::Forward => until_error(found, Some(values.clone())),
+                Direction::Backward => until_error(found.rev(), Some(values.clone())),
             }
         });
-        Self { scan, bytes: tree.disk_space(), _tree: Arc::clone(tree) }
+        Self { scan, bytes: tree.disk_bytes(), _tree: Arc::clone(tree) }
     }
 }
 

@@ -5,9 +5,10 @@
 //! flushes a full memtable to tables atomically (`engine::flush`, `engine::tables`,
 //! `engine::redo`). So a hot key reaches the disk once per memtable, and a crash leaves the state
 //! of some flush: a prefix of the batches (ENGINE-2). Another thread merges the tables
-//! (`engine::compaction`, `engine::policy`).
+//! (`engine::compaction`, `engine::policy`). Large values are in files of their own
+//! (`engine::value_files`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 
@@ -17,13 +18,17 @@ use lsm_tree::AbstractTree;
 
 use super::error::{EngineError, Scan};
 use super::flush::{LsmStore, MemtableView};
+use super::head::{Head, HeadScan};
 use super::long_view::LongView;
 use super::lsm_errors::error;
 use super::merged::merge_scans;
-use super::tables::{LsmOptions, Tables, TablesView};
+use super::options::LsmOptions;
+use super::reference::Reference;
+use super::tables::Tables;
+use super::tables_view::TablesView;
 use super::tree::{KeyRange, Tree, can_exist};
 use super::verify::{FileVerifier, TableVerifier};
-use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_keys};
+use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
 
 /// Ordered keys on disk.
 pub struct LsmEngine {
@@ -50,13 +55,16 @@ impl LsmEngine {
         Ok(Self { store })
     }
 
-    /// Frees the space of all tables of keyspaces that have no key in `kept`. Reads outside `kept`
-    /// may then return outdated values, so this is only for an engine that is being replaced.
+    /// Frees the space of all files of keyspaces that have no key in `kept`. Reads outside `kept`
+    /// may then fail or return outdated values, so this is only for an engine that is being replaced.
     ///
     /// # Errors
     /// When the list of tables can't be written.
     pub fn drop_tables_outside(&self, kept: &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> {
         let tables = self.store.tables();
+        // A collection of values would take the files that are deleted here for lost.
+        tables.compactions.stop();
+        tables.compactions.wait_until_idle();
         for (tree, handle) in tables.trees().iter().filter(|(tree, _)| **tree != Tree::Meta) {
             let is_kept = |keys: &lsm_tree::KeyRange| {
                 kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
@@ -72,8 +80,33 @@ impl LsmEngine {
                 .try_for_each(|keys| handle.drop_range(keys.min().clone()..=keys.max().clone()))
                 .and_then(|()| tables.delete_unused_files(handle))
                 .map_err(|e| error("drop", e))?;
+            // If a kept range is damaged, any value file may have its values.
+            if let Ok(unused) = self.value_files_outside(*tree, kept) {
+                tables.retire_value_files(handle, unused);
+            }
         }
         Ok(())
+    }
+
+    fn value_files_outside(
+        &self,
+        tree: Tree,
+        kept: &[(Tree, KeyRange<'_>)],
+    ) -> Result<BTreeSet<u64>, EngineError> {
+        let handle = &self.store.tables().trees()[&tree];
+        let all: BTreeSet<u64> = handle.values.files().in_use().map(|(number, _)| number).collect();
+        let mut unused = &all - &self.store.tables().files_of_flush();
+        // Only now do the tables have all references to these files.
+        let (_, view) = self.store.view();
+        let ranges = kept.iter().filter(|(of, _)| *of == tree);
+        let scans =
+            ranges.filter_map(|(_, range)| view.scan_stored(tree, *range, Direction::Forward));
+        for pair in scans.flatten() {
+            if let Some(reference) = Reference::of(&pair?.1)? {
+                unused.remove(&reference.file);
+            }
+        }
+        Ok(unused)
     }
 
     /// Blocks until the compactions that follow the flushes so far are done. For measurements.
@@ -143,7 +176,7 @@ impl Engine for LsmEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        check_keys(&batch)?;
+        check_batch(&batch)?;
         let batch = if batch.has_ranges() { self.without_ranges(batch)? } else { batch };
         self.store.write(batch)
     }
@@ -157,7 +190,7 @@ impl Engine for LsmEngine {
     }
 
     fn disk_bytes(&self) -> Result<u64, EngineError> {
-        Ok(self.store.tables().trees().values().map(|tree| tree.disk_space()).sum())
+        Ok(self.store.tables().trees().values().map(|tree| tree.disk_bytes()).sum())
     }
 
     fn table_count(&self) -> u64 {
@@ -174,6 +207,10 @@ impl Engine for LsmEngine {
 
     fn backlog(&self) -> Backlog {
         self.store.backlog()
+    }
+
+    fn separate_values(&self) {
+        self.store.tables().separate_values();
     }
 
     fn reclaim_space(&self) {
@@ -202,6 +239,22 @@ struct LsmView {
     tables: TablesView,
 }
 
+impl LsmView {
+    fn under_memtables<'a>(
+        &'a self,
+        tables: Option<Scan<'a>>,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> Scan<'a> {
+        let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
+        // The newest memtable goes on top.
+        self.memtables.iter().rev().fold(tables, |below, held| {
+            merge_scans(held.memtable.scan(tree, range, direction, held.number), below, direction)
+        })
+    }
+}
+
 impl ReadView for LsmView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let above =
@@ -215,10 +268,26 @@ impl ReadView for LsmView {
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let tables = self.tables.scan(tree, range, direction);
-        let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
-        // The newest memtable goes on top.
-        self.memtables.iter().rev().fold(tables, |below, held| {
-            merge_scans(held.memtable.scan(tree, range, direction, held.number), below, direction)
-        })
+        self.under_memtables(tables, tree, range, direction)
+    }
+
+    fn scan_heads<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> HeadScan<'a> {
+        let stored: Option<Scan<'a>> = self.tables.scan_stored(tree, range, direction);
+        let tables = stored.or_else(|| self.tables.scan(tree, range, direction));
+        Box::new(self.under_memtables(tables, tree, range, direction).map(|pair| {
+            let (key, stored) = pair?;
+            let head = match Reference::of(&stored)? {
+                Some(reference) => {
+                    Head { bytes: reference.head, value_len: reference.len as usize }
+                }
+                None => Head::whole(stored),
+            };
+            Ok((key, head))
+        }))
     }
 }

@@ -16,7 +16,7 @@ use super::chunked::scan_in_chunks;
 use super::digest::{self, Digest};
 use super::error::{EngineError, Scan};
 use super::tree::{KeyRange, Pair, Tree, is_empty_range};
-use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_keys};
+use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
 const SCAN_CHUNK_MIN: usize = 4;
@@ -136,7 +136,7 @@ impl Engine for MemEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        check_keys(&batch)?;
+        check_batch(&batch)?;
         let mut state = self.lock();
         if state.is_full {
             return Err(EngineError::DiskFull { during: "write" });

@@ -13,6 +13,7 @@
 //! - ENGINE-4 A view never changes; a dropped keyspace may vanish from it.
 //! - ENGINE-5 Bytes that fail their checksum are an error, never a missing key.
 //! - ENGINE-6 A key or value that a read returns keeps no large value in memory but itself.
+//! - ENGINE-7 No value begins like a reference to a value file (`engine::reference`).
 
 #[cfg(test)]
 mod age_tests;
@@ -23,30 +24,39 @@ mod chunked;
 mod compaction;
 mod digest;
 mod error;
+mod estimates;
 mod flush;
 mod free_space;
+mod head;
 mod long_view;
 pub mod lsm;
 mod lsm_errors;
 pub mod mem;
 mod memtable;
 mod merged;
+mod options;
 mod persisted;
 mod policy;
 mod postponed;
 mod range_cache;
 mod reclaim;
 mod redo;
+mod reference;
 mod row_cache;
 #[cfg(test)]
 mod size_tests;
 mod sorted;
 mod table_scan;
 mod tables;
+mod tables_view;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod tree_list;
+mod value_collector;
+mod value_files;
+#[cfg(test)]
+mod value_tests;
 mod verify;
 mod watermark;
 
@@ -58,10 +68,12 @@ pub use backlog::Backlog;
 pub use batch::{EngineOp, WriteBatch};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
+pub use head::{HEAD_BYTES, Head, HeadScan};
 pub use lsm::LsmEngine;
 pub use mem::MemEngine;
 pub use merged::merge_scans;
-pub use tables::{Compression, LsmOptions, cached_files_max};
+pub use options::{Compression, LsmOptions};
+pub use tables::cached_files_max;
 pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree, borrowed, is_empty_range};
 pub use verify::{FileVerifier, Verified};
 pub use xxhash_rust::xxh3::xxh3_128 as hash_128;
@@ -78,6 +90,18 @@ pub trait ReadView: Send {
     ///
     /// The items fail as [`ReadView::get`] does.
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a>;
+
+    /// As [`ReadView::scan`], for a reader that needs only the beginning or the length of each value.
+    /// It need not read the rest of a large one.
+    fn scan_heads<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> HeadScan<'a> {
+        let pairs = self.scan(tree, range, direction);
+        Box::new(pairs.map(|pair| pair.map(|(key, value)| (key, Head::whole(value)))))
+    }
 
     /// A hash of the pairs in `range`, equal on all engines with the same pairs. Reads all of them.
     ///
@@ -164,13 +188,17 @@ pub trait Engine: Send + Sync {
         Backlog::default()
     }
 
+    /// From now on, keeps large values apart from their keys. Builds before cluster format 5 can't
+    /// read these.
+    fn separate_values(&self) {}
+
     /// Starts to free the disk space of deleted keys, in the background. Meant to be repeated every
     /// few seconds while the disk is full.
     fn reclaim_space(&self) {}
 
     /// Persists, and returns once the disk space of deleted keys is free. The engine does that by
     /// itself when they are a quarter of a tree. Space that a view still reads stays in use,
-    /// and a tree of over 4 GiB keeps the tables that are mostly live.
+    /// and a tree of over 4 GiB keeps the files that are mostly live.
     ///
     /// # Errors
     /// As [`Engine::write`]; [`EngineError::DiskFull`] also if a compaction does not fit.
@@ -190,13 +218,16 @@ pub trait Engine: Send + Sync {
     }
 }
 
-/// Refuses a batch with a key that is empty or too long.
-pub(crate) fn check_keys(batch: &WriteBatch) -> Result<(), EngineError> {
+/// Refuses a batch with a key that is empty or too long, or with a value against ENGINE-7.
+pub(crate) fn check_batch(batch: &WriteBatch) -> Result<(), EngineError> {
     for op in batch.ops() {
         if let EngineOp::Put { key, .. } | EngineOp::Delete { key, .. } = op
             && !(1..=KEY_BYTES_MAX).contains(&key.len())
         {
             return Err(EngineError::BadKey { bytes: key.len() });
+        }
+        if matches!(op, EngineOp::Put { value, .. } if reference::Reference::is_one(value)) {
+            return Err(lsm_errors::failed("write", "a value begins like a reference"));
         }
     }
     Ok(())

@@ -13,26 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use lsm_tree::{AbstractTree, AnyTree, KeyRange, Result, SeqNo, Table, TableId, UserKey};
 
 use super::free_space::item_bytes;
-use super::memtable::Run;
 use super::tree::KEY_BYTES_MAX;
 
 /// Bytes that one rewrite copies at most. Flushes wait for it.
 const REWRITE_BYTES_MAX: u64 = 96 << 20;
 /// Bytes per new table, well below the size at which the library starts a second one.
 const TABLE_BYTES: usize = 32 << 20;
-
-/// Estimates the bytes that the tombstones of `run` make garbage, before it is added to `tree`.
-pub(super) fn estimate_deleted_bytes(tree: &AnyTree, run: &Run) -> Result<u64> {
-    const SAMPLES_MAX: usize = 16;
-    let tombstones = || run.iter().filter(|(_, value)| value.is_none());
-    let count = tombstones().count();
-    let (mut samples, mut bytes) = (0_usize, 0);
-    for (key, _) in tombstones().step_by(count.div_ceil(SAMPLES_MAX).max(1)) {
-        samples += 1;
-        bytes += item_bytes(key, &tree.get(key, SeqNo::MAX)?.unwrap_or_else(UserKey::empty));
-    }
-    Ok((bytes / samples.max(1) * count) as u64)
-}
 
 /// The key ranges of the tables that have or lie under tombstones, the oldest table last.
 pub(super) fn ranges_with_garbage(tree: &AnyTree) -> Vec<KeyRange> {

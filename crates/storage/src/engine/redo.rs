@@ -7,6 +7,7 @@
 //!
 //! The format is in `docs/formats/engine.md`.
 
+use std::borrow::Borrow;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -60,7 +61,7 @@ impl RedoFile {
 
     /// Durably writes the runs of a memtable as flush `number`. On failure the previous file stays
     /// and the temporary one is removed.
-    pub(super) fn write(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
+    pub(super) fn write(&self, number: u64, runs: &[(Tree, impl Borrow<Run>)]) -> io::Result<()> {
         let written = self.write_and_rename(number, runs);
         if written.is_err() {
             // The disk is probably full, so free the space.
@@ -69,7 +70,7 @@ impl RedoFile {
         written
     }
 
-    fn write_and_rename(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
+    fn write_and_rename(&self, number: u64, runs: &[(Tree, impl Borrow<Run>)]) -> io::Result<()> {
         let unfinished = self.dir.join(UNFINISHED_NAME);
         let file = File::create(&unfinished)?;
         let mut blocks =
@@ -80,7 +81,7 @@ impl RedoFile {
         for (tree, run) in runs {
             let tree = *tree;
             let mut w = start_of_block(tree);
-            for (key, value) in run {
+            for (key, value) in run.borrow() {
                 w.bytes(key).optional(value.as_deref(), Writer::bytes);
                 if w.len() >= BLOCK_BYTES {
                     blocks.write(&std::mem::replace(&mut w, start_of_block(tree)).finish())?;

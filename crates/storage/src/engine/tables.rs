@@ -2,41 +2,43 @@
 //! flush.
 //!
 //! A memtable is ingested as one sorted run per tree ([`Tables::flush`]). The library's memtables
-//! stay empty. The redo file makes a flush atomic across trees.
+//! stay empty. The redo file makes a flush atomic across trees. Large values are written before
+//! both, to value files (`engine::value_files`).
 
-use std::collections::BTreeSet;
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use atoll_base::ordkey::successor;
-use atoll_base::{Direction, KeyspaceId};
+use atoll_base::KeyspaceId;
 use bytes::Bytes;
 use lsm_tree::config::{CompressionPolicy, FilterPolicy, PinningPolicy};
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, Guard, KvPair, SeqNo,
-    SequenceNumberCounter,
+    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, SeqNo, SequenceNumberCounter,
 };
 use rustix::process::{Resource, getrlimit};
 
 use super::backlog;
+use super::batch::WriteBatch;
 use super::compaction::Compactions;
-use super::error::{EngineError, Scan};
+use super::error::EngineError;
+use super::estimates::{estimate_deleted_bytes, estimate_garbage};
 use super::free_space::FreeSpace;
 use super::lsm_errors::{error, failed, io_error};
-use super::memtable::Memtable;
+use super::memtable::{Memtable, Run};
+use super::options::{Compression, LsmOptions};
 use super::persisted::PersistedMark;
 use super::policy::LEVELS;
 use super::postponed::{Rotation, Runs, runs_of};
 use super::range_cache::{self, RangeCache};
-use super::reclaim::estimate_deleted_bytes;
 use super::redo::{RedoError, RedoFile};
+use super::reference::Reference;
 use super::row_cache::{FlushStamp, RowCache};
-use super::table_scan::TableScan;
-use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
+use super::tables_view::TablesView;
+use super::tree::Tree;
 use super::tree_list::{Configure, StoredTree, TreeList, Trees};
+use super::value_files::{SEPARATED_BYTES_MIN, ValueStore, missing};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
 
@@ -48,42 +50,6 @@ const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
 const RUNS_POLL: Duration = Duration::from_millis(20);
 /// The library's manifest counts the runs of a level in one byte.
 const RUNS_LIMIT: usize = 240;
-/// A table's block ends with the first pair that brings it to this size.
-const BLOCK_BYTES: usize = 4 << 10;
-
-/// How table blocks are stored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Compression {
-    /// Uncompressed.
-    None,
-    /// LZ4, except in the tables that flushes and the first leveled compactions write.
-    Lz4,
-}
-
-/// Settings of a [`LsmEngine`](super::LsmEngine).
-#[derive(Clone, Debug)]
-pub struct LsmOptions {
-    /// Total cache size in bytes: an eighth for the row cache, a quarter for the range cache, the
-    /// rest for the block cache.
-    pub cache_bytes: u64,
-    /// The size at which a memtable is flushed. The next one may outgrow it during the flush.
-    pub memtable_bytes: u64,
-    /// How new tables store their blocks.
-    pub compression: Compression,
-    /// A compaction is abandoned when less than this is free on the disk.
-    pub compaction_free_bytes_min: u64,
-}
-
-impl Default for LsmOptions {
-    fn default() -> Self {
-        Self {
-            cache_bytes: 64 << 20,
-            memtable_bytes: 32 << 20,
-            compression: Compression::Lz4,
-            compaction_free_bytes_min: 0,
-        }
-    }
-}
 
 /// The count of completed flushes and the progress of the next, which resumes after a full disk.
 struct Flushes {
@@ -94,6 +60,10 @@ struct Flushes {
     taken: BTreeSet<Tree>,
     /// The trees that the redo file may have changes of.
     redo_trees: BTreeSet<Tree>,
+    /// The runs of the next flush that have a value file: its number, and the run with references.
+    separated: BTreeMap<Tree, (u64, Run)>,
+    /// The value files that these runs or the redo file may refer to (VALUES-1).
+    value_files: BTreeSet<u64>,
     rotation: Rotation,
 }
 
@@ -110,7 +80,14 @@ impl Flushes {
         }
         self.has_redo = false;
         self.taken.clear();
+        self.separated.clear();
         Ok(())
+    }
+
+    /// The runs of the next flush as the tables get them.
+    fn stored<'a>(&'a self, runs: impl Iterator<Item = &'a (Tree, Run)>) -> Vec<(Tree, &'a Run)> {
+        let separated = |tree| self.separated.get(tree).map(|(_, stored)| stored);
+        runs.map(|(tree, run)| (*tree, separated(tree).unwrap_or(run))).collect()
     }
 }
 
@@ -153,13 +130,17 @@ impl Tables {
             return lost("the list of trees is missing");
         }
         let visible_seqno = SequenceNumberCounter::default();
-        let configure = configure(options.compression, space.clone(), Arc::clone(&blocks));
-        let (list, trees) = TreeList::open(&root, visible_seqno.clone(), configure)
+        // Tables and value files each get half of the open files.
+        let files_max = cached_files_max(getrlimit(Resource::Nofile).current) / 2;
+        let configure =
+            configure(options.compression, space.clone(), Arc::clone(&blocks), files_max);
+        let values = Arc::new(ValueStore::new(options, files_max));
+        let (list, trees) = TreeList::open(&root, visible_seqno.clone(), configure, values)
             .map_err(|e| error("open", e))?;
         if meta_version(&trees) < persisted.meta_version() {
             return lost("the tables are in an earlier state");
         }
-        let (taken, redo_trees, rotation) = Default::default();
+        let (taken, redo_trees, separated, value_files, rotation) = Default::default();
         Ok(Self {
             space,
             compactions: Compactions::default(),
@@ -175,6 +156,8 @@ impl Tables {
                 has_redo: false,
                 taken,
                 redo_trees,
+                separated,
+                value_files,
                 rotation,
             }),
             redo: RedoFile::new(dir),
@@ -203,10 +186,13 @@ impl Tables {
                 self.redo.remove().map(|()| None).map_err(|e| io_error("open", e))
             }
             Some(1) => {
-                let runs = memtable.runs();
+                let memtable = self.with_values(&memtable, &mut flushes)?;
+                let mut runs = memtable.runs();
                 flushes.redo_trees = trees_of(&runs);
-                let ingested = self.ingest(runs, self.postponed_bytes_max, &mut flushes);
+                let later = flushes.rotation.postpone(&mut runs, self.postponed_bytes_max);
+                let ingested = self.ingest(runs, later, &mut flushes);
                 flushes.taken.clear();
+                flushes.separated.clear();
                 match ingested {
                     // The node starts and serves, and the flush is repeated until it fits.
                     Err(EngineError::DiskFull { .. }) => Ok(Some(memtable)),
@@ -221,6 +207,26 @@ impl Tables {
         }
     }
 
+    /// The changes of a redo file, with the values that its references stand for.
+    fn with_values(&self, redo: &Memtable, flushes: &mut Flushes) -> Result<Memtable, EngineError> {
+        let (trees, mut batch) = (self.trees(), WriteBatch::new());
+        for (tree, run) in redo.runs() {
+            let files = trees.get(&tree).map(|it| it.values.files()).unwrap_or_default();
+            for (key, stored) in &run {
+                let mut value = stored.clone();
+                if let Some(reference) = stored.as_ref().map_or(Ok(None), Reference::of)? {
+                    value = Some(files.read(&reference)?);
+                    flushes.value_files.insert(reference.file);
+                    flushes.separated.entry(tree).or_insert_with(|| (reference.file, run.clone()));
+                }
+                batch.set(tree, key.clone(), value);
+            }
+        }
+        let memtable = Memtable::default();
+        memtable.write(batch);
+        Ok(memtable)
+    }
+
     /// Makes a memtable durable, atomically. Writes it and what the last flush has `postponed` to the
     /// tables, except for the changes that it returns, of at most `postponed_bytes_max`. After an
     /// error it must be retried with the same memtables.
@@ -231,29 +237,59 @@ impl Tables {
         postponed_bytes_max: u64,
     ) -> Result<Option<Memtable>, EngineError> {
         let mut flushes = self.flushes();
-        let runs = runs_of(postponed.into_iter().chain([memtable]));
+        let mut runs = runs_of(postponed.into_iter().chain([memtable]));
+        let later = flushes.rotation.postpone(&mut runs, postponed_bytes_max);
+        runs.iter().try_for_each(|(tree, run)| self.separate(*tree, run, &mut flushes))?;
         // Postponed changes are in the redo file already.
         if !flushes.has_redo && memtable.bytes() > 0 {
-            self.write_redo(&runs, &mut flushes).map_err(|e| io_error("flush", e))?;
+            let later_runs = runs_of(&later);
+            let all_runs = || runs.iter().chain(&later_runs);
+            // After an error the file may be the old or the new one.
+            flushes.redo_trees.extend(trees_of(all_runs()));
+            let written = self.redo.write(flushes.next(), &flushes.stored(all_runs()));
+            written.map_err(|e| io_error("flush", e))?;
             flushes.has_redo = true;
+            flushes.redo_trees = trees_of(all_runs());
+            flushes.value_files = flushes.separated.values().map(|(number, _)| *number).collect();
         }
-        self.ingest(runs, postponed_bytes_max, &mut flushes)
+        self.ingest(runs, later, &mut flushes)
     }
 
+    /// Writes the value file of a run, if it needs one.
+    fn separate(&self, tree: Tree, run: &Run, flushes: &mut Flushes) -> Result<(), EngineError> {
+        let is_done = flushes.separated.contains_key(&tree) || flushes.taken.contains(&tree);
+        let mut values = run.iter().filter_map(|(_, value)| value.as_ref());
+        let is_needed = tree != Tree::Meta
+            && self.list.values.is_enabled.load(Relaxed)
+            && values.any(|value| value.len() >= SEPARATED_BYTES_MIN);
+        if is_done || !is_needed {
+            return Ok(());
+        }
+        if !self.space.fits(run) {
+            return Err(EngineError::DiskFull { during: "flush" });
+        }
+        let separated = self.tree_for_write(tree)?.values.separate(run);
+        let (number, stored) = separated.map_err(|e| io_error("flush", e))?;
+        flushes.value_files.insert(number);
+        flushes.separated.insert(tree, (number, stored));
+        Ok(())
+    }
+
+    /// Adds `runs` to the tables and ends the flush. Returns `postponed`.
     fn ingest(
         &self,
-        mut runs: Runs,
-        postponed_bytes_max: u64,
+        runs: Runs,
+        postponed: Option<Memtable>,
         flushes: &mut Flushes,
     ) -> Result<Option<Memtable>, EngineError> {
         self.compactions.check()?;
-        let postponed = flushes.rotation.postpone(&mut runs, postponed_bytes_max);
         self.range_cache.flush_begins();
         for (tree, run) in runs {
             if flushes.taken.contains(&tree) {
                 continue;
             }
-            if !self.space.fits(&run)
+            let separated = flushes.separated.get(&tree).map(|(_, stored)| stored);
+            if !self.space.fits(separated.unwrap_or(&run))
                 || self.trees().get(&tree).is_some_and(|it| !self.has_room(it))
             {
                 return Err(EngineError::DiskFull { during: "flush" });
@@ -261,16 +297,13 @@ impl Tables {
             self.rows.renew(tree, &run);
             self.range_cache.renew(tree, &run);
             let handle = self.tree_for_write(tree)?;
-            let deleted = estimate_deleted_bytes(&handle, &run).map_err(|e| error("flush", e))?;
-            let mut table = handle.ingestion().map_err(|e| error("flush", e))?;
-            run.into_iter()
-                .try_for_each(|(key, value)| match value {
-                    Some(value) => table.write(key, value),
-                    None => table.write_tombstone(key),
-                })
-                .and_then(|()| table.finish())
-                .map_err(|e| error("flush", e))?;
+            let stored = separated.cloned().unwrap_or(run);
+            let deleted =
+                estimate_deleted_bytes(&handle, &stored).map_err(|e| error("flush", e))?;
+            let garbage = estimate_garbage(&handle, &stored)?;
+            handle.ingest(stored).map_err(|e| error("flush", e))?;
             handle.deleted_bytes.fetch_add(deleted, Relaxed);
+            handle.values.new_garbage_bytes.fetch_add(garbage, Relaxed);
             flushes.taken.insert(tree);
         }
         self.range_cache.flush_ended();
@@ -278,6 +311,7 @@ impl Tables {
         flushes.end(&self.trees(), postponed.is_some()).map_err(|e| io_error("flush", e))?;
         if postponed.is_none() {
             flushes.redo_trees.clear();
+            flushes.value_files.clear();
             self.redo.remove().map_err(|e| io_error("flush", e))?;
         }
         Ok(postponed)
@@ -316,9 +350,30 @@ impl Tables {
         self.watermark.advance(self.visible_seqno.get())
     }
 
-    /// Deletes the replaced tables of a tree that no view reads.
+    /// Lets flushes write value files.
+    pub(super) fn separate_values(&self) {
+        self.list.values.is_enabled.store(true, Relaxed);
+    }
+
+    /// The value files that a flush or the redo file needs. Waits for a flush in progress.
+    pub(super) fn files_of_flush(&self) -> BTreeSet<u64> {
+        self.flushes().value_files.clone()
+    }
+
+    /// Retires value files that the newest entries of a tree don't refer to.
+    pub(super) fn retire_value_files(
+        &self,
+        handle: &StoredTree,
+        numbers: impl IntoIterator<Item = u64>,
+    ) {
+        handle.values.retire(numbers, self.visible_seqno.get());
+        handle.values.delete_unused(self.oldest_in_use());
+    }
+
+    /// Deletes the replaced tables and the retired value files of a tree that no view reads.
     pub(super) fn delete_unused_files(&self, handle: &StoredTree) -> lsm_tree::Result<()> {
         let oldest = self.oldest_in_use();
+        handle.values.delete_unused(oldest);
         handle.get_version_history_lock().maintenance(handle.path(), oldest)
     }
 
@@ -369,9 +424,7 @@ impl Tables {
         }
         let trees = self.trees();
         let Some(handle) = trees.get(&tree) else { return Ok(None) };
-        let value = handle.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
-        let Some(value) = value else { return Ok(None) };
-        let value = Bytes::copy_from_slice(&value);
+        let Some(value) = newest_value(handle, key)? else { return Ok(None) };
         self.rows.keep(tree, key, &value, stamp);
         Ok(Some(value))
     }
@@ -417,19 +470,18 @@ impl Tables {
         sealed: Option<&Memtable>,
     ) -> Result<(), EngineError> {
         let mut flushes = self.flushes();
+        flushes.separated.retain(|tree, _| !Tree::of_keyspace(dropped).contains(tree));
         if !Tree::of_keyspace(dropped).iter().any(|tree| flushes.redo_trees.contains(tree)) {
             return Ok(());
         }
         // The disk may have had no space for a file with the sealed memtable.
         let runs = runs_of(postponed.into_iter().chain(sealed.filter(|_| flushes.has_redo)));
-        self.write_redo(&runs, &mut flushes).map_err(|e| io_error("drop", e))
-    }
-
-    fn write_redo(&self, runs: &Runs, flushes: &mut Flushes) -> std::io::Result<()> {
-        // After an error the file may be the old or the new one.
-        flushes.redo_trees.extend(trees_of(runs));
-        self.redo.write(flushes.next(), runs)?;
-        flushes.redo_trees = trees_of(runs);
+        let stored = match flushes.has_redo {
+            true => flushes.stored(runs.iter()),
+            false => runs.iter().map(|(tree, run)| (*tree, run)).collect(),
+        };
+        self.redo.write(flushes.next(), &stored).map_err(|e| io_error("drop", e))?;
+        flushes.redo_trees = trees_of(&runs);
         Ok(())
     }
 
@@ -444,109 +496,25 @@ impl Tables {
     }
 }
 
-/// A consistent view of the tables.
-pub(super) struct TablesView {
-    seqno: SeqNo,
-    _hold: Arc<SeqNo>,
-    trees: Arc<Trees>,
-    range_cache: Arc<RangeCache>,
-    stamp: range_cache::FlushStamp,
-}
-
-impl TablesView {
-    pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
-        let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
-        Ok(value.map(unshared))
-    }
-
-    /// `None` when nothing of the tree was ever flushed.
-    pub(super) fn scan<'a>(
-        &'a self,
-        tree: Tree,
-        range: KeyRange<'_>,
-        direction: Direction,
-    ) -> Option<Scan<'a>> {
-        let handle = self.trees.get(&tree)?;
-        if is_empty_range(&range) {
-            return None;
-        }
-        let (Tree::Current(keyspace), Direction::Forward) = (tree, direction) else {
-            return Some(self.read(handle, range, direction));
-        };
-        let from = match range.0 {
-            Bound::Included(key) => Bytes::copy_from_slice(key),
-            Bound::Excluded(key) => successor(key),
-            Bound::Unbounded => Bytes::new(),
-        };
-        let to = match range.1 {
-            Bound::Included(key) => Some(successor(key)),
-            Bound::Excluded(key) => Some(Bytes::copy_from_slice(key)),
-            Bound::Unbounded => None,
-        };
-        let below = move |range: KeyRange<'_>| self.read(handle, range, Direction::Forward);
-        let range_cache = (&*self.range_cache, &self.stamp);
-        Some(Box::new(TableScan::new(below, range_cache, keyspace, (from, to))))
-    }
-
-    /// A tree and the number at which this view reads it; `None` if it was never flushed.
-    pub(super) fn tree(&self, tree: Tree) -> Option<(&Arc<StoredTree>, SeqNo)> {
-        Some((self.trees.get(&tree)?, self.seqno))
-    }
-
-    /// Reads every pair of every tree from the tables themselves.
-    pub(super) fn check(&self) -> Result<(), EngineError> {
-        let everything = (Bound::Unbounded, Bound::Unbounded);
-        let trees = self.trees.values();
-        trees
-            .flat_map(|handle| self.read(handle, everything, Direction::Forward))
-            .try_for_each(|pair| pair.map(drop))
-    }
-
-    fn read<'a>(
-        &'a self,
-        handle: &'a AnyTree,
-        range: KeyRange<'_>,
-        direction: Direction,
-    ) -> Scan<'a> {
-        let range = with_short_bounds(range);
-        if is_empty_range(&range) {
-            return Box::new(std::iter::empty());
-        }
-        let found = handle.range::<&[u8], _>(range, self.seqno, None).map(Guard::into_inner);
-        match direction {
-            Direction::Forward => until_error(found),
-            Direction::Backward => until_error(found.rev()),
+/// The newest value of `key` in the tables.
+fn newest_value(handle: &StoredTree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let mut missing_file = None;
+    loop {
+        let stored = handle.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
+        let Some(stored) = stored.map(|it| Bytes::copy_from_slice(&it)) else { return Ok(None) };
+        let Some(reference) = Reference::of(&stored)? else { return Ok(Some(stored)) };
+        let files = handle.values.files();
+        // No view keeps the file. If it was deleted just now, the key has a newer entry.
+        if files.contains(reference.file) {
+            return files.read(&reference).map(Some);
+        } else if missing_file.replace(reference.file) == Some(reference.file) {
+            return Err(missing(reference.file));
         }
     }
 }
 
-/// The pairs of `found`, ending after the first error.
-pub(super) fn until_error<'a>(
-    found: impl Iterator<Item = lsm_tree::Result<KvPair>> + 'a,
-) -> Scan<'a> {
-    let mut rest = Some(found);
-    Box::new(std::iter::from_fn(move || {
-        let pair = rest.as_mut()?.next();
-        if matches!(pair, None | Some(Err(_))) {
-            rest = None;
-        }
-        Some(
-            pair?
-                .map(|(key, value)| (Bytes::copy_from_slice(&key), unshared(value)))
-                .map_err(|e| error("scan", e)),
-        )
-    }))
-}
-
-fn trees_of(runs: &Runs) -> BTreeSet<Tree> {
-    runs.iter().map(|(tree, _)| *tree).collect()
-}
-
-/// A value that keeps little else in memory (ENGINE-6). A small one may share its block with a large
-/// one, but a large one is most of its block.
-fn unshared(value: lsm_tree::UserValue) -> Bytes {
-    if value.len() < BLOCK_BYTES { Bytes::copy_from_slice(&value) } else { value.into() }
+fn trees_of<'a>(runs: impl IntoIterator<Item = &'a (Tree, Run)>) -> BTreeSet<Tree> {
+    runs.into_iter().map(|(tree, _)| *tree).collect()
 }
 
 /// The number of the newest manifest of the tree `Meta`. It never goes down.
@@ -554,14 +522,18 @@ fn meta_version(trees: &Trees) -> u64 {
     trees.get(&Tree::Meta).map_or(0, |tree| tree.current_version().id())
 }
 
-/// How many table files an engine keeps open in a process with this limit of open files.
+/// How many tables and value files an engine keeps open in a process with this limit of open files.
 #[must_use]
 pub fn cached_files_max(limit: Option<u64>) -> u64 {
-    limit.map_or(u64::MAX, |limit| limit / 8).clamp(10, 900)
+    limit.map_or(u64::MAX, |limit| limit / 8).clamp(20, 900)
 }
 
-fn configure(compression: Compression, space: FreeSpace, blocks: Arc<Cache>) -> Configure {
-    let files_max = cached_files_max(getrlimit(Resource::Nofile).current);
+fn configure(
+    compression: Compression,
+    space: FreeSpace,
+    blocks: Arc<Cache>,
+    files_max: u64,
+) -> Configure {
     let files = Arc::new(DescriptorTable::new(files_max as usize));
     // The leveled strategy counts levels from its base, as 1. Merges of whole levels count as 6.
     let compression: [_; LEVELS] = std::array::from_fn(|level| match compression {

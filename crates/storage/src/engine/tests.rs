@@ -35,7 +35,12 @@ struct LsmBench {
 }
 
 fn tiny() -> LsmOptions {
-    LsmOptions { cache_bytes: 1 << 20, memtable_bytes: 16 << 10, ..LsmOptions::default() }
+    LsmOptions {
+        cache_bytes: 1 << 20,
+        memtable_bytes: 16 << 10,
+        separates_values: true,
+        ..LsmOptions::default()
+    }
 }
 
 impl LsmBench {
@@ -191,6 +196,9 @@ fn random_batch(rng: &mut Rng) -> WriteBatch {
             1..=3 => {
                 batch.delete(tree, key);
             }
+            4 => {
+                batch.put(tree, key, vec![rng.below(256) as u8; rng.range(900, 1500) as usize]);
+            }
             _ => {
                 batch.put(tree, key, vec![rng.below(256) as u8; rng.below(200) as usize]);
             }
@@ -233,6 +241,14 @@ fn same(view: &dyn ReadView, model: &Model, rng: &mut Rng, what: &str) {
         assert_eq!(found, digest.finish(), "{what}: {tree:?} {from:?}..={to:?}");
         let found = all(view, tree).into_iter().map(|(k, v)| (k.to_vec(), v.to_vec()));
         assert!(found.eq(expected.clone()), "{what}: {tree:?}");
+        let heads = view.scan_heads(tree, range, Direction::Forward).map(Result::unwrap);
+        let first_bytes = |value: &[u8]| value[..value.len().min(HEAD_BYTES)].to_vec();
+        let found =
+            heads.map(|(key, head)| (key.to_vec(), first_bytes(&head.bytes), head.value_len));
+        let pairs = expected.iter().filter(|(key, _)| inside(key));
+        let expected_heads =
+            pairs.map(|(key, value)| (key.clone(), first_bytes(value), value.len()));
+        assert!(found.eq(expected_heads), "{what}: {tree:?} {from:?}..={to:?}");
         let key = random_key(rng);
         let found = view.get(tree, &key).unwrap().map(|v| v.to_vec());
         assert_eq!(found.as_ref(), expected.get(&key), "{what}: {tree:?} {key:?}");
@@ -267,6 +283,7 @@ fn live(bench: &mut dyn Bench, seed: u64, steps: usize) {
                 model.retain(|tree, _| matches!(tree, Tree::Meta | Tree::Current(KeyspaceId(2))));
             }
             5..=9 => views.push((bench.engine().view(), model.clone())),
+            13 => bench.engine().defragment().unwrap(),
             10..=12 if !views.is_empty() => {
                 views.remove(0);
             }

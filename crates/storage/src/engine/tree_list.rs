@@ -18,7 +18,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use atoll_base::KeyspaceId;
 use lsm_tree::{AbstractTree, AnyTree, Config, Guard, Result, SeqNo, SequenceNumberCounter};
 
+use super::error::EngineError;
+use super::lsm_errors::error;
+use super::memtable::Run;
+use super::reference::Reference;
 use super::tree::Tree;
+use super::value_files::{ValueFiles, ValueStore};
 use crate::disk::own_entries;
 
 const LIST_NUMBER: u64 = 0;
@@ -67,6 +72,7 @@ pub(super) struct StoredTree {
     number: u64,
     /// An estimate of the bytes that tombstones have made garbage, since that was last removed.
     pub(super) deleted_bytes: AtomicU64,
+    pub(super) values: ValueFiles,
     folder: TreeFolder,
 }
 
@@ -78,6 +84,32 @@ struct TreeFolder {
 impl StoredTree {
     pub(super) fn path(&self) -> &Path {
         &self.folder.path
+    }
+
+    /// Durably adds a run to level 0.
+    pub(super) fn ingest(&self, run: Run) -> Result<()> {
+        let mut table = self.ingestion()?;
+        for (key, value) in run {
+            match value {
+                Some(value) => table.write(key, value)?,
+                None => table.write_tombstone(key)?,
+            }
+        }
+        table.finish()
+    }
+
+    /// The reference that is the newest entry of `key`, if it is one.
+    pub(super) fn newest_reference(
+        &self,
+        key: &[u8],
+    ) -> std::result::Result<Option<Reference>, EngineError> {
+        let stored = self.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
+        stored.map_or(Ok(None), |stored| Reference::of(&stored.into()))
+    }
+
+    /// The size of its tables and its value files.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.disk_space() + self.values.files().bytes()
     }
 }
 
@@ -117,6 +149,7 @@ pub(super) struct TreeList {
     next_seqno: SequenceNumberCounter,
     visible_seqno: SequenceNumberCounter,
     configure: Configure,
+    pub(super) values: Arc<ValueStore>,
 }
 
 impl TreeList {
@@ -130,13 +163,14 @@ impl TreeList {
         root: &Path,
         visible_seqno: SequenceNumberCounter,
         configure: Configure,
+        values: Arc<ValueStore>,
     ) -> Result<(Self, Trees)> {
         fs::create_dir_all(root)?;
         let next_seqno = SequenceNumberCounter::default();
         let list =
             Config::new(folder_of(root, LIST_NUMBER), next_seqno.clone(), visible_seqno.clone());
         let (root, list, next_number) = (root.to_owned(), list.open()?, AtomicU64::new(1));
-        let this = Self { root, list, next_number, next_seqno, visible_seqno, configure };
+        let this = Self { root, list, next_number, next_seqno, visible_seqno, configure, values };
         this.skip_seqnos_of(&this.list);
 
         let journals = this.journals()?;
@@ -237,8 +271,9 @@ impl TreeList {
         // Without a better estimate, each tombstone hides a value of the average size.
         let (tombstones, items) = (tree.tombstone_count(), tree.approximate_len() as u64);
         let deleted_bytes = tree.disk_space() / (items - tombstones).max(1) * tombstones;
+        let values = ValueFiles::open(&path, Arc::clone(&self.values))?;
         let folder = TreeFolder { path, is_dropped: false.into() };
-        Ok(StoredTree { tree, number, deleted_bytes: deleted_bytes.into(), folder })
+        Ok(StoredTree { tree, number, deleted_bytes: deleted_bytes.into(), values, folder })
     }
 
     fn skip_seqnos_of(&self, tree: &AnyTree) {

@@ -1,4 +1,4 @@
-//! Compares table files with the checksums that the library recorded when it wrote them.
+//! Compares tables and value files with the checksums that were recorded when they were written.
 //!
 //! A scan would not do: it is served from the caches, and skips filters and indexes.
 
@@ -7,13 +7,13 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use lsm_tree::{AbstractTree, AnyTree};
+use lsm_tree::AbstractTree;
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::EngineError;
 use super::tree::Tree;
-use super::tree_list::Trees;
+use super::tree_list::{StoredTree, Trees};
 
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -29,7 +29,7 @@ pub enum Verified {
     Damaged(Tree, String),
 }
 
-/// The path and checksum of a table.
+/// The path and checksum of a table or a value file.
 type TableFile = (PathBuf, u128);
 
 pub(super) struct TableVerifier {
@@ -84,9 +84,10 @@ impl Iterator for TableVerifier {
     }
 }
 
-fn files(tree: &AnyTree) -> Vec<TableFile> {
-    let version = tree.current_version();
-    version.iter_tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128())).collect()
+fn files(tree: &StoredTree) -> Vec<TableFile> {
+    let (version, values) = (tree.current_version(), tree.values.files());
+    let tables = version.iter_tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128()));
+    tables.chain(values.in_use().map(|(_, it)| (it.path.clone(), it.checksum))).collect()
 }
 
 #[cfg(test)]

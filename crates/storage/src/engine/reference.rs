@@ -1,0 +1,85 @@
+//! What a table holds in place of a value that is in a value file.
+//!
+//! The library has one kind of value, so a reference is recognized by its prefix and its length. No
+//! record of that length begins with the prefix: it is neither a version, nor a varint, nor an escaped
+//! string (ENGINE-7). The format is in `docs/formats/engine.md`.
+
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use bytes::Bytes;
+
+use super::error::EngineError;
+use super::head::HEAD_BYTES;
+
+const PREFIX: &[u8; 8] = b"\x80\0ATOLLV";
+
+/// The place of a value.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Reference {
+    /// The number of the value file.
+    pub(super) file: u64,
+    pub(super) offset: u64,
+    /// The length in the file. It is less than `len` if the value is compressed.
+    pub(super) stored_len: u32,
+    pub(super) len: u32,
+    /// The CRC32C of the bytes in the file.
+    pub(super) checksum: u32,
+    /// A copy of the value's first bytes.
+    pub(super) head: Bytes,
+}
+
+impl Reference {
+    /// Whether a table's value is a reference.
+    pub(super) fn is_one(stored: &[u8]) -> bool {
+        // A shorter record may be a number that a client has chosen.
+        stored.len() > PREFIX.len() + HEAD_BYTES && stored.starts_with(PREFIX)
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut w = Writer::with_capacity(HEAD_BYTES + 32);
+        w.raw(PREFIX).varint(self.file).varint(self.offset);
+        w.varint(self.stored_len.into()).varint(self.len.into()).u32_fixed(self.checksum);
+        w.raw(&self.head);
+        w.finish().into()
+    }
+
+    /// The reference that a table's value is; `None` if it is the value itself.
+    pub(super) fn of(stored: &Bytes) -> Result<Option<Self>, EngineError> {
+        let decoded = Self::is_one(stored).then(|| Self::decode(stored.slice(PREFIX.len()..)));
+        decoded
+            .transpose()
+            .map_err(|error| EngineError::Damaged { during: "read", reason: error.to_string() })
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let mut r = Reader::new(bytes);
+        Ok(Self {
+            file: r.varint("number of a value file")?,
+            offset: r.varint("offset of a value")?,
+            stored_len: r.varint_u32("stored length of a value")?,
+            len: r.varint_u32("length of a value")?,
+            checksum: r.u32_fixed("checksum of a value")?,
+            head: r.rest(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reference_has_golden_bytes() {
+        let head = Bytes::from_static(&[9; HEAD_BYTES]);
+        let reference =
+            Reference { file: 3, offset: 128, stored_len: 5, len: 1000, checksum: 7, head };
+        let bytes = b"\x80\0ATOLLV\x03\x80\x01\x05\xe8\x07\x07\0\0\0";
+        let bytes = Bytes::from([&bytes[..], &reference.head].concat());
+        assert_eq!(reference.encode(), bytes);
+        assert_eq!(Reference::of(&bytes).unwrap(), Some(reference));
+    }
+
+    #[test]
+    fn fuzz_reference() {
+        atoll_fuzz::check(Reference::decode);
+    }
+}

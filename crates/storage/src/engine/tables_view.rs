@@ -1,0 +1,140 @@
+//! Reads of the tables and their value files at one moment.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use atoll_base::Direction;
+use atoll_base::ordkey::successor;
+use bytes::Bytes;
+use lsm_tree::{AbstractTree, AnyTree, Guard, KvPair, SeqNo};
+
+use super::error::{EngineError, Scan};
+use super::lsm_errors::error;
+use super::range_cache::{self, RangeCache};
+use super::table_scan::TableScan;
+use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
+use super::tree_list::{StoredTree, Trees};
+use super::value_files::FileSet;
+
+/// A table's block ends with the first pair that brings it to this size.
+const BLOCK_BYTES: usize = 4 << 10;
+
+/// A consistent view of the tables.
+pub(super) struct TablesView {
+    pub(super) seqno: SeqNo,
+    pub(super) _hold: Arc<SeqNo>,
+    pub(super) trees: Arc<Trees>,
+    pub(super) range_cache: Arc<RangeCache>,
+    pub(super) stamp: range_cache::FlushStamp,
+}
+
+impl TablesView {
+    pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
+        let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
+        value.map(|stored| handle.values.files().resolve(unshared(stored))).transpose()
+    }
+
+    /// `None` when nothing of the tree was ever flushed.
+    pub(super) fn scan<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> Option<Scan<'a>> {
+        let handle = self.trees.get(&tree)?;
+        if is_empty_range(&range) {
+            return None;
+        }
+        let below = move |range: KeyRange<'_>| -> Scan<'a> {
+            self.read(handle, Some(handle.values.files()), range, direction)
+        };
+        let (Tree::Current(keyspace), Direction::Forward) = (tree, direction) else {
+            return Some(below(range));
+        };
+        let from = match range.0 {
+            Bound::Included(key) => Bytes::copy_from_slice(key),
+            Bound::Excluded(key) => successor(key),
+            Bound::Unbounded => Bytes::new(),
+        };
+        let to = match range.1 {
+            Bound::Included(key) => Some(successor(key)),
+            Bound::Excluded(key) => Some(Bytes::copy_from_slice(key)),
+            Bound::Unbounded => None,
+        };
+        let range_cache = (&*self.range_cache, &self.stamp);
+        Some(Box::new(TableScan::new(below, range_cache, keyspace, (from, to))))
+    }
+
+    /// A tree and the number at which this view reads it; `None` if it was never flushed.
+    pub(super) fn tree(&self, tree: Tree) -> Option<(&Arc<StoredTree>, SeqNo)> {
+        Some((self.trees.get(&tree)?, self.seqno))
+    }
+
+    /// As [`Self::scan`], with references in place of the values that are in value files. `None` if
+    /// the tree has no such values.
+    pub(super) fn scan_stored(
+        &self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> Option<Scan<'static>> {
+        let handle = self.trees.get(&tree).filter(|it| !it.values.files().is_empty())?;
+        Some(self.read(handle, None, range, direction))
+    }
+
+    /// Reads every pair of every tree from the files themselves.
+    pub(super) fn check(&self) -> Result<(), EngineError> {
+        let everything = (Bound::Unbounded, Bound::Unbounded);
+        let trees = self.trees.values();
+        trees
+            .flat_map(|it| self.read(it, Some(it.values.files()), everything, Direction::Forward))
+            .try_for_each(|pair| pair.map(drop))
+    }
+
+    fn read(
+        &self,
+        handle: &AnyTree,
+        values: Option<Arc<FileSet>>,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> Scan<'static> {
+        let range = with_short_bounds(range);
+        if is_empty_range(&range) {
+            return Box::new(std::iter::empty());
+        }
+        let found = handle.range::<&[u8], _>(range, self.seqno, None).map(Guard::into_inner);
+        match direction {
+            Direction::Forward => until_error(found, values),
+            Direction::Backward => until_error(found.rev(), values),
+        }
+    }
+}
+
+/// The pairs of `found`, ending after the first error. With `values`, references are resolved.
+pub(super) fn until_error<'a>(
+    found: impl Iterator<Item = lsm_tree::Result<KvPair>> + 'a,
+    values: Option<Arc<FileSet>>,
+) -> Scan<'a> {
+    let mut rest = Some(found);
+    Box::new(std::iter::from_fn(move || {
+        let pair = rest.as_mut()?.next().map(|pair| {
+            let (key, stored) = pair.map_err(|e| error("scan", e))?;
+            let value = match &values {
+                Some(values) => values.resolve(unshared(stored))?,
+                None => unshared(stored),
+            };
+            Ok((Bytes::copy_from_slice(&key), value))
+        });
+        if matches!(pair, None | Some(Err(_))) {
+            rest = None;
+        }
+        pair
+    }))
+}
+
+/// A value that keeps little else in memory (ENGINE-6). A small one may share its block with a large
+/// one, but a large one is most of its block.
+fn unshared(value: lsm_tree::UserValue) -> Bytes {
+    if value.len() < BLOCK_BYTES { Bytes::copy_from_slice(&value) } else { value.into() }
+}
