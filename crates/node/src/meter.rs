@@ -75,10 +75,10 @@ impl SpanCount {
     pub(crate) fn count_page(&mut self, engine: &dyn Engine) -> Option<u64> {
         let ((tree, span), view) = (self.left.take()?, engine.view());
         let mut cost = PAGE_COST;
-        for pair in view.scan(tree, borrowed(&span), Direction::Forward) {
-            let (key, value) = pair.ok()?;
-            let bytes = (key.len() + value.len()) as u64;
-            (self.bytes, cost) = (self.bytes + bytes, cost + bytes + KEY_COST);
+        for pair in view.scan_heads(tree, borrowed(&span), Direction::Forward) {
+            let (key, head) = pair.ok()?;
+            self.bytes += (key.len() + head.value_len) as u64;
+            cost += (key.len() + head.bytes.len()) as u64 + KEY_COST;
             if cost >= COUNT_BYTES {
                 self.left = Some((tree, (Bound::Excluded(key), span.1.clone())));
                 break;

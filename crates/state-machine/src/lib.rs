@@ -57,7 +57,7 @@ pub use atoll_api::*;
 pub use apply::{Applied, ApplyBatch};
 pub use effect::{Effect, LeaveReason, StreamEffect};
 pub use error::MachineError;
-pub use kv::{TIME_AHEAD_MAX_MS, replacement_bytes};
+pub use kv::{KeySize, TIME_AHEAD_MAX_MS, replacement_bytes};
 pub use lease::Lease;
 pub use limits::MachineLimits;
 pub use shape::AppliedSplit;

@@ -110,6 +110,21 @@ impl Reads for &dyn ReadView {
     }
 }
 
+/// A view whose scans may cut values short after their header, for reads that return no value.
+/// Replicas differ in what they cut, so no command may read it.
+pub(crate) struct HeadReads<'v>(pub(crate) &'v dyn ReadView);
+
+impl Reads for HeadReads<'_> {
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(tree, key)
+    }
+
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        let heads = self.0.scan_heads(tree, range, direction);
+        Box::new(heads.map(|pair| pair.map(|(key, head)| (key, head.bytes))))
+    }
+}
+
 /// A batch's writes over an engine.
 pub(crate) struct Overlay<'e> {
     engine: &'e dyn Engine,

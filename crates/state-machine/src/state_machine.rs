@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use atoll_api::{Expiries, KeyEnd, KeyRange, KeyValue, RangePage, RangeQuery};
 use atoll_base::codec::DecodeError;
+use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree};
@@ -26,7 +27,7 @@ use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
 use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
-use crate::overlay::Reads;
+use crate::overlay::{HeadReads, Reads};
 use crate::session::SessionTable;
 use crate::shape::Shape;
 use crate::state::State;
@@ -252,8 +253,10 @@ impl StateMachine {
         view: &dyn ReadView,
         query: &RangeQuery,
     ) -> (Result<(RangePage, Expiries), Failure>, u64) {
-        let meter = Meter::new(PAGE_VISITED_BYTES_MAX);
-        (self.read_page(&meter.on(&view), query), meter.bytes())
+        match self.check_range(query) {
+            Ok(()) => self.metered_range_before_compaction(view, query),
+            Err(failure) => (Err(failure), 0),
+        }
     }
 
     /// As [`StateMachine::metered_range`], for a `view` from before a compaction, in which this
@@ -264,20 +267,44 @@ impl StateMachine {
         query: &RangeQuery,
     ) -> (Result<(RangePage, Expiries), Failure>, u64) {
         let meter = Meter::new(PAGE_VISITED_BYTES_MAX);
-        (self.read_any_page(&meter.on(&view), query), meter.bytes())
+        (self.read_page(view, &meter, query), meter.bytes())
     }
 
+    fn check_range(&self, query: &RangeQuery) -> Result<(), Failure> {
+        kv::check_covers(&self.scope, &query.start, &query.end)?;
+        kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)
+    }
+
+    /// Reads only the values that the page returns.
     fn read_page(
         &self,
-        reads: &impl Reads,
+        view: &dyn ReadView,
+        meter: &Meter,
         query: &RangeQuery,
     ) -> Result<(RangePage, Expiries), Failure> {
-        kv::check_covers(&self.scope, &query.start, &query.end)?;
-        kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
-        self.read_any_page(reads, query)
+        let heads = HeadReads(view);
+        if query.keys_only || query.count_only {
+            return self.read_from(&meter.on(&heads), query);
+        }
+        if !query.count_total {
+            return self.read_from(&meter.on(&view), query);
+        }
+        let values = RangeQuery { count_total: false, ..query.clone() };
+        let (mut page, expiries) = self.read_from(&meter.on(&view), &values)?;
+        if let Some(key) = page.uncounted.take() {
+            let mut rest = RangeQuery { count_only: true, ..query.clone() };
+            match query.direction {
+                Direction::Forward => rest.start = key,
+                Direction::Backward => rest.end = KeyEnd::Until(successor(&key)),
+            }
+            let (counted, _) = self.read_from(&meter.on(&heads), &rest)?;
+            page.count += counted.count;
+            page.uncounted = counted.uncounted;
+        }
+        Ok((page, expiries))
     }
 
-    fn read_any_page(
+    fn read_from(
         &self,
         reads: &impl Reads,
         query: &RangeQuery,

@@ -8,12 +8,13 @@
 
 use std::collections::VecDeque;
 
+use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, Rng};
 use atoll_cluster::balance::ShardSize;
 use atoll_cluster::usage::StoredSize;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{
-    Event, EventKind, KeyRange, RangeQuery, StateMachine, Target, TxnOp, TxnStep,
+    Event, EventKind, KeyRange, KeySize, StateMachine, Target, TxnOp, TxnStep,
 };
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
@@ -112,7 +113,7 @@ impl SizeCount {
                 continue;
             }
             if let EventKind::Put(new) = &event.kind {
-                self.add(&event.key, &new.value);
+                self.add(&event.key, new.value.len());
             }
             if let Some(old) = &event.previous {
                 let bytes = (event.key.len() + old.value.len()) as u64;
@@ -133,21 +134,24 @@ impl SizeCount {
         engine: &dyn Engine,
     ) -> Result<u64, Failure> {
         let Some(start) = self.next.clone() else { return Ok(0) };
-        let mut query = RangeQuery::new(start, self.range.key_end());
-        query.bytes_max = Some(COUNT_BYTES);
-        let page = state_machine.range(engine.view().as_ref(), &query)?;
-        let before = self.size.bytes;
-        for kv in &page.kvs {
-            self.add(&kv.key, &kv.value);
+        let (view, mut cost) = (engine.view(), PAGE_COST);
+        for found in state_machine.key_sizes(view.as_ref(), &start) {
+            let KeySize { key, value_len, read_bytes } = found?;
+            self.add(&key, value_len);
+            self.next = Some(successor(&key));
+            cost += KEY_COST + read_bytes;
+            if cost >= COUNT_BYTES {
+                return Ok(cost);
+            }
         }
-        self.next = page.more;
-        Ok(PAGE_COST + KEY_COST * page.count + self.size.bytes - before)
+        self.next = None;
+        Ok(cost)
     }
 
-    fn add(&mut self, key: &[u8], value: &[u8]) {
+    fn add(&mut self, key: &[u8], value_len: usize) {
         self.size.keys += 1;
         self.key_bytes += key.len() as u64;
-        self.size.bytes += (key.len() + value.len()) as u64;
+        self.size.bytes += (key.len() + value_len) as u64;
     }
 }
 

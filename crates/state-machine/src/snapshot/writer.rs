@@ -73,7 +73,7 @@ impl SnapshotWriter {
         while let Some((tree, span)) = self.to_clear.last_mut() {
             let mut last = None;
             let space = CLEAR_STEP - batch.len();
-            for pair in view.scan(*tree, borrowed(span), Direction::Forward).take(space) {
+            for pair in view.scan_heads(*tree, borrowed(span), Direction::Forward).take(space) {
                 let (key, _) = pair.map_err(|e| self.scope.engine(e))?;
                 batch.delete(*tree, key.clone());
                 last = Some(key);
