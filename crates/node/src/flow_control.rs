@@ -8,7 +8,7 @@
 //! takes long. Reads, locks, leases and acknowledgements are never delayed.
 //!
 //! Admitted writes still have to be applied. While the engine's write buffer is full, a replica that
-//! has lately written much leaves them in its log (`Replica::apply`), and Raft's snapshots pause.
+//! has lately written much leaves them in its log (`Replica::apply`), and snapshots pause.
 //! They also slow down at a smaller backlog.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -98,7 +98,10 @@ impl Running {
         while let Some(chunk) = ready {
             ready = self.stage(chunk, turn)?;
         }
-        self.pull(turn);
+        // Otherwise the pull is sent when it is due to be repeated.
+        if turn.flows.next_snapshot_step(turn.now).is_none() {
+            self.pull(turn);
+        }
         Ok(())
     }
 
@@ -142,6 +145,15 @@ impl Running {
     pub(super) fn advance_snapshot(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let now = turn.now;
         self.snapshots.outgoing.retain(|_, outgoing| now < outgoing.expires);
+        if matches!(self.snapshots.incoming, Incoming::Discarding(_) | Incoming::Merging) {
+            if now < self.snapshots.write_at {
+                return Ok(());
+            }
+            self.snapshots.write_at = turn.flows.next_snapshot_step(now).unwrap_or(Time::ZERO);
+            if turn.flows.is_paused(now) {
+                return Ok(());
+            }
+        }
         self.snapshots.incoming = match &mut self.snapshots.incoming {
             Incoming::Idle => self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching),
             Incoming::Fetching(fetch) if fetch.expires <= now => {
@@ -203,7 +215,7 @@ impl Running {
     pub(super) fn snapshot_deadline(&self, now: Time) -> Option<Time> {
         let incoming = match &self.snapshots.incoming {
             Incoming::Fetching(fetch) => Some(fetch.pull_at),
-            Incoming::Discarding(_) | Incoming::Merging => Some(now),
+            Incoming::Discarding(_) | Incoming::Merging => Some(now.max(self.snapshots.write_at)),
             Incoming::Draining(..) => self.group.log.is_applied().then_some(now),
             Incoming::Idle | Incoming::Merged => None,
         };

@@ -122,6 +122,8 @@ pub(super) struct Snapshots {
     pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
     /// Fetches that have timed out since the last complete one.
     pub(crate) timeouts: u32,
+    /// When staged rows may next be merged or discarded.
+    pub(crate) write_at: Time,
 }
 
 pub(crate) enum Incoming {
@@ -166,7 +168,8 @@ impl Snapshots {
             group.pause();
             incoming = Incoming::Merging;
         }
-        Self { incoming, outgoing: BTreeMap::new(), log_holds: BTreeMap::new(), timeouts: 0 }
+        let (outgoing, log_holds) = Default::default();
+        Self { incoming, outgoing, log_holds, timeouts: 0, write_at: Time::ZERO }
     }
 
     /// Receivers of this replica's snapshots will need the entries from this one on. Ends the holds
