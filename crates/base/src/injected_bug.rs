@@ -215,6 +215,8 @@ bugs! {
     BlockedChangeKept,
     /// A leader whose disk hangs keeps leading.
     HangingLeaderStays,
+    /// A write that flow control has refused is admitted too.
+    SlowedWriteAdmitted,
     /// A node dates changes by its own clock, whatever the other clocks say.
     OwnClockTrusted,
 }

@@ -69,6 +69,9 @@ pub struct Limits {
     pub apply_bytes_per_turn: usize,
     /// Target size of a snapshot chunk, in bytes.
     pub snapshot_chunk_bytes: usize,
+    /// How many bytes flow control counts for each one that is written. The simulator raises it,
+    /// because its writes are small.
+    pub write_weight: usize,
     /// Watches on one shard.
     pub watches_per_shard_max: usize,
 }
@@ -119,6 +122,7 @@ impl Default for Limits {
             requests_per_shard_max: 16_384,
             apply_bytes_per_turn: 4 << 20,
             snapshot_chunk_bytes: 256 << 10,
+            write_weight: 1,
             watches_per_shard_max: 10_000,
         }
     }

@@ -103,13 +103,20 @@ impl FlowControl {
     }
 
     /// Returns the request unless it has to wait. Its shard has or has just had a backlog.
-    pub(crate) fn admit(&mut self, request: ShardRequest, now: Time) -> Option<ShardRequest> {
+    pub(crate) fn admit(
+        &mut self,
+        request: ShardRequest,
+        weight: usize,
+        now: Time,
+    ) -> Option<ShardRequest> {
         let Some(bytes) = written_bytes(&request.body) else { return Some(request) };
-        let (flow, bytes) = (self.flow(request.shard, request.origin, now), bytes as i64);
+        let (flow, bytes) =
+            (self.flow(request.shard, request.origin, now), (bytes * weight) as i64);
         if flow.waiting.is_empty() && flow.credit >= bytes {
             flow.credit -= bytes;
             return Some(request);
         }
+        atoll_base::cov_mark!("a write waited for the backlog of an engine");
         let until = now.after(WAIT_MAX.min(request.deadline.since(now) / 2));
         flow.waiting.push_back(Waiting { request, bytes, until });
         None

@@ -12,6 +12,9 @@ use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
+const BACKLOGS_SEED: u64 = 0x51ee_b11f_0000_0049;
+/// With this weight, about a dozen of the simulator's writes use up the burst of a flow.
+const HEAVY_WRITE_WEIGHT: usize = 128;
 
 /// What a run concentrates on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -46,6 +49,8 @@ pub(crate) struct Mix {
     /// Whether disks hang, clocks are wrong and a fault lasts, while the operator gives any command.
     /// A shard may then be left with one replica, so no log is damaged.
     pub(crate) has_half_failures: bool,
+    /// Whether the engine of a node with slow syncs reports a backlog, and all writes are heavy.
+    pub(crate) has_backlogs: bool,
     /// The longest pause of the operator.
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
@@ -72,6 +77,9 @@ impl Mix {
             }
             (None, Focus::Any | Focus::Scale) => mix.draw(options, shape, &mut rng),
             (None, Focus::Leaderless) => mix.concentrate(options, shape, settings, &mut rng),
+        }
+        if mix.has_backlogs {
+            settings.1.write_weight = HEAVY_WRITE_WEIGHT;
         }
         if shape.reshapes {
             // Its clients repeat a command until they have its result.
@@ -104,6 +112,7 @@ impl Mix {
         self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
+        self.has_backlogs = wants_backlogs(options);
         if self.has_half_failures {
             (self.reactions, self.operator_pause) = (Vec::new(), Duration::from_millis(200));
         } else if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
@@ -170,6 +179,15 @@ fn wants_half_failures(options: &Options) -> bool {
     match options.faults == FaultKind::ALL {
         true => is_plain && Rng::new(options.seed ^ HALF_FAILURES_SEED).chance(1, 3),
         false => options.faults.iter().any(|kind| kind.is_half_failure()),
+    }
+}
+
+/// One run in four with all faults has backlogs, and every run that has only slow syncs.
+fn wants_backlogs(options: &Options) -> bool {
+    let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
+    match options.faults == FaultKind::ALL {
+        true => is_plain && Rng::new(options.seed ^ BACKLOGS_SEED).chance(1, 4),
+        false => options.faults == [FaultKind::DiskStall],
     }
 }
 

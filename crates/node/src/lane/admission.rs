@@ -1,6 +1,6 @@
 //! Passes a lane's requests through [`FlowControl`](crate::flow_control::FlowControl).
 
-use atoll_base::{Role, ShardId};
+use atoll_base::{Role, ShardId, injected_bug};
 use atoll_cluster::ShardRequest;
 
 use crate::flow_control::ShardBacklog;
@@ -21,19 +21,24 @@ impl Lane {
         self.turn.flows = flows;
         for (request, refusal) in released {
             match refusal {
-                Some(failure) => self.turn.refuse(PendingRequest::of(&request), failure),
+                Some(failure) => {
+                    self.turn.refuse(PendingRequest::of(&request), failure);
+                    if injected_bug!(SlowedWriteAdmitted) {
+                        self.on_request(request);
+                    }
+                }
                 None => self.on_request(request),
             }
         }
     }
 
     pub(super) fn on_requests(&mut self, requests: Vec<ShardRequest>) {
-        let own = self.turn.flows.backlog();
+        let (own, weight) = (self.turn.flows.backlog(), self.turn.config.limits.write_weight);
         for request in requests {
             let may_wait = self.backlog_of(request.shard, own).is_some()
                 || self.turn.flows.is_behind_others(&request);
             let admitted = match may_wait {
-                true => self.turn.flows.admit(request, self.turn.now),
+                true => self.turn.flows.admit(request, weight, self.turn.now),
                 false => Some(request),
             };
             if let Some(request) = admitted {

@@ -373,6 +373,7 @@ impl Replica {
             self.written_lately = 0;
         }
         if self.written_lately >= WRITTEN_WHILE_FULL_MAX {
+            atoll_base::cov_mark!("a replica waited for space in the write buffer");
             (self.apply_at, self.paused_through) =
                 (Some(turn.now.after(POLL_INTERVAL)), self.commit);
             return false;
@@ -441,7 +442,7 @@ impl Replica {
         let is_reshaped = state_machine.shape_index() > self.applied;
         self.reads.paged.on_compacted(&(oldest..state_machine.compact_revision()), &*engine);
         self.leases.hold(effects);
-        self.written_lately += writes.byte_size();
+        self.written_lately += writes.byte_size() * turn.config.limits.write_weight;
         self.written_at = turn.now;
         if !deleters.is_empty() {
             let deletes = events.iter().filter(|it| it.kind == EventKind::Delete);

@@ -15,6 +15,7 @@ use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target,
 use crate::mix::Focus;
 use crate::moment::Moment;
 use crate::network::{LinkOrder, NetworkProfile, Place};
+use atoll_storage::engine::Backlog;
 
 /// Bytes that a full disk has left.
 const FREE_BYTES: u64 = 1_000;
@@ -159,7 +160,7 @@ impl World {
             }
             Fault::Pause { target } => self.node(target).paused_until = until,
             Fault::WallJump { target, by_ms } => self.node(target).clock.jump(by_ms),
-            Fault::DiskStall { target, extra } => self.node(target).disk_stall = extra,
+            Fault::DiskStall { target, extra } => self.stall_disk(target, extra),
             Fault::DiskFull { target, short_writes } => {
                 let node = self.resolve(target);
                 self.fill_disk(node, short_writes);
@@ -184,6 +185,17 @@ impl World {
         disk.cut_writes_short(short_writes);
     }
 
+    fn stall_disk(&mut self, target: Target, extra: Duration) {
+        let mut backlog = Backlog::default();
+        if self.shell.mix.has_backlogs {
+            backlog.flushes = if self.rng.chance(1, 2) { 100 } else { 0 };
+            backlog.compactions = self.rng.range(25, 100) as u8;
+        }
+        let node = self.node(target);
+        node.disk_stall = extra;
+        node.engine.set_backlog(backlog);
+    }
+
     /// Ends a fault. Network faults all end together: overlapping cuts would be hard to follow.
     pub(super) fn end_fault(&mut self, i: usize) {
         let planned = self.schedule.faults[i].clone();
@@ -196,7 +208,7 @@ impl World {
                 self.fabric.network.use_profile(self.shell.shape.network);
             }
             Fault::DiskStall { .. } => {
-                self.nodes.iter_mut().for_each(|node| node.disk_stall = Duration::ZERO);
+                self.nodes.iter_mut().for_each(SimNode::end_disk_stall);
             }
             Fault::DiskFull { .. } => {
                 for node in &self.nodes {

@@ -113,6 +113,11 @@ impl SimNode {
         }
     }
 
+    pub(crate) fn end_disk_stall(&mut self) {
+        self.disk_stall = Duration::ZERO;
+        self.engine.set_backlog(atoll_storage::engine::Backlog::default());
+    }
+
     /// Starts the node from what its disk and engine hold.
     pub(crate) fn boot(
         &mut self,

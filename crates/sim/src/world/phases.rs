@@ -28,7 +28,7 @@ impl World {
         for i in 0..self.nodes.len() {
             let it = &mut self.nodes[i];
             it.paused_until = now;
-            it.disk_stall = std::time::Duration::ZERO;
+            it.end_disk_stall();
             it.is_disk_hanging = false;
             it.disk.limit_capacity(u64::MAX);
             it.disk.cut_writes_short(0);

@@ -116,6 +116,11 @@ fn leading_with_a_hanging_disk_is_caught() {
 }
 
 #[test]
+fn admitting_a_write_that_flow_control_has_refused_is_caught() {
+    is_caught_among(&[FaultKind::DiskStall], InjectedBug::SlowedWriteAdmitted, &["no lies"]);
+}
+
+#[test]
 fn trusting_a_wrong_clock_is_caught() {
     is_caught_among(&[FaultKind::WrongClock], InjectedBug::OwnClockTrusted, &["time"]);
 }
