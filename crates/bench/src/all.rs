@@ -31,6 +31,7 @@ const ON_ALL_NODES: &Cells = &[
     (Watch, 1000),
     (Lock, 64),
 ];
+const WITH_OWN_CONNECTIONS: &Cells = &[(Put, 64), (Put, 1000), (Get, 64), (Get, 1000)];
 const PUTS_AND_GETS: &Cells = &[(Put, 1), (Put, 64), (Put, 1000), (Get, 1), (Get, 64), (Get, 1000)];
 /// In the order that YCSB recommends: the workloads that insert come last.
 const YCSB: &Cells =
@@ -61,7 +62,7 @@ pub(crate) struct AllArgs {
     /// How often the comparisons are repeated, except for YCSB.
     #[arg(long, default_value_t = 3)]
     runs: u32,
-    /// Keys of YCSB, import, backup and recovery. YCSB and import also run with ten times as many.
+    /// Keys of YCSB, import, backup and recovery.
     #[arg(long, default_value_t = 1_000_000)]
     many_keys: u64,
     /// A file for the plot of the comparisons, as SVG.
@@ -73,7 +74,7 @@ impl AllArgs {
     pub(crate) async fn run(&self, plan: &PlanArgs) -> Result<()> {
         let binary = self.binary.as_deref();
         let text = jobs::Text::generate(&plan.folder)?;
-        let (many, most) = (plan.with_keys(self.many_keys), plan.with_keys(10 * self.many_keys));
+        let many = plan.with_keys(self.many_keys);
         let mut all = Vec::new();
         for _ in 0..self.runs {
             all.extend(self.beside_etcd(plan).await?);
@@ -89,10 +90,7 @@ impl AllArgs {
         if let Some(path) = &self.plot {
             std::fs::write(path, comparison::svg(&all)?)?;
         }
-        let alone = plan::measure(&mut AtollEtcd(Atoll::new(binary)?), YCSB, &most).await?;
-        println!("{}", alone.table());
         import::measure(binary, &many).await?;
-        import::measure(binary, &most).await?;
         rows::run(background::measure(binary, &text, &many)).await?;
         rows::run(layouts::measure(binary, plan)).await?;
         rows::run(transactions::measure(binary, &self.etcd, plan)).await?;
@@ -106,16 +104,20 @@ impl AllArgs {
 
     async fn beside_etcd(&self, plan: &PlanArgs) -> Result<Vec<Comparison>> {
         let atoll = || Atoll::new(self.binary.as_deref());
-        let (mut all, mut plan) = (Vec::new(), plan.clone());
-        for (route, cells, remark) in
-            [(Route::All, ON_ALL_NODES, ""), (Route::Leader, PUTS_AND_GETS, ", on the leader")]
-        {
-            plan.route = route;
-            let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, cells, &plan).await?;
-            let ours = plan::measure(&mut AtollEtcd(atoll()?), cells, &plan).await?;
+        let (mut own_connections, mut on_leader) = (plan.clone(), plan.clone());
+        own_connections.own_connections = true;
+        on_leader.route = Route::Leader;
+        let mut all = Vec::new();
+        for (plan, cells, remark) in [
+            (plan, ON_ALL_NODES, ""),
+            (&own_connections, WITH_OWN_CONNECTIONS, ", a connection each"),
+            (&on_leader, PUTS_AND_GETS, ", on the leader"),
+        ] {
+            let theirs = plan::measure(&mut Etcd::new(&self.etcd)?, cells, plan).await?;
+            let ours = plan::measure(&mut AtollEtcd(atoll()?), cells, plan).await?;
             all.extend(compare(&ours, &theirs, remark));
-            if route == Route::Leader {
-                let ours = plan::measure(&mut atoll()?, cells, &plan).await?;
+            if plan.route == Route::Leader {
+                let ours = plan::measure(&mut atoll()?, cells, plan).await?;
                 all.extend(compare(&ours, &theirs, ", Rust library"));
             }
         }

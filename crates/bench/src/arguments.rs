@@ -36,8 +36,11 @@ pub(crate) struct PlanArgs {
     #[arg(long, global = true, default_value_t = 256)]
     pub(crate) value_bytes: usize,
     /// Connections, shared by the clients.
-    #[arg(long, global = true, default_value_t = 6)]
+    #[arg(long, global = true, default_value_t = 16)]
     pub(crate) connections: usize,
+    /// Gives each client of the measured operations a connection of its own.
+    #[arg(long, global = true)]
+    pub(crate) own_connections: bool,
     /// Which servers the clients connect to.
     #[arg(long, global = true, value_enum, default_value_t = target::Route::All)]
     pub(crate) route: target::Route,

@@ -1,17 +1,23 @@
-//! etcd: three processes with its defaults, and a client of its gRPC surface.
+//! etcd: three processes with its defaults and its largest advised quota, and a client of its API.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::rc::Rc;
 
 use anyhow::{Context, Result, bail, ensure};
+use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
+use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
+use atoll_transport::stub::etcdserverpb::maintenance_client::MaintenanceClient;
+use atoll_transport::stub::etcdserverpb::watch_client::WatchClient;
+use atoll_transport::stub::v3lockpb::lock_client::LockClient;
 use atoll_wire::etcd::etcdserverpb::request_op::Request;
 use atoll_wire::etcd::{etcdserverpb as proto, v3lockpb};
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tokio_stream::StreamExt;
+use tonic::Streaming;
+use tonic::transport::Channel;
 
-use crate::grpc::{Call, Connection, Responses};
 use crate::process::{self, Server};
 use crate::target::{self, Route, SERVERS, Swap, Target};
 
@@ -61,10 +67,8 @@ pub(crate) async fn leader(ports: &[u16]) -> Result<usize> {
 async fn ask_leader(ports: &[u16]) -> Result<usize> {
     let mut leader = None;
     for (member, port) in ports.iter().enumerate() {
-        let call = Call::new(*port, "/etcdserverpb.Maintenance/Status")?;
-        let connection = Connection::open(*port).await?;
-        let status: proto::StatusResponse =
-            connection.unary(&call, &proto::StatusRequest::default()).await?;
+        let mut maintenance = MaintenanceClient::new(Client::connect(*port).await?.channel);
+        let status = maintenance.status(proto::StatusRequest::default()).await?.into_inner();
         ensure!(status.leader != 0, "member {member} knows no leader");
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             leader = Some(member);
@@ -94,6 +98,7 @@ impl Target for Etcd {
             .arg(format!("--listen-peer-urls={peer}"))
             .arg(format!("--initial-advertise-peer-urls={peer}"))
             .arg(format!("--initial-cluster={}", all.join(",")))
+            .arg(format!("--quota-backend-bytes={}", 8_u64 << 30))
             .args(["--initial-cluster-state=new", "--logger=zap", "--log-level=error"]);
         command
     }
@@ -132,82 +137,53 @@ pub(crate) async fn connect(ports: &[u16], count: usize, route: Route) -> Result
     Ok(clients)
 }
 
-/// One connection to a member.
+/// One connection to a member, through tonic's generated clients with their default settings.
 #[derive(Clone)]
 pub(crate) struct Client {
-    connection: Connection,
-    calls: Rc<Calls>,
+    channel: Channel,
+    pub(crate) kv: KvClient<Channel>,
     /// The lease of its locks.
     lease: i64,
-}
-
-/// The gRPC methods used.
-struct Calls {
-    put: Call,
-    range: Call,
-    txn: Call,
-    grant: Call,
-    revoke: Call,
-    lock: Call,
-    unlock: Call,
-    watch: Call,
 }
 
 impl Client {
     /// A connection to a server on this machine.
     pub(crate) async fn connect(port: u16) -> Result<Self> {
-        let call = |path| Call::new(port, path);
-        let calls = Calls {
-            put: call("/etcdserverpb.KV/Put")?,
-            range: call("/etcdserverpb.KV/Range")?,
-            txn: call("/etcdserverpb.KV/Txn")?,
-            grant: call("/etcdserverpb.Lease/LeaseGrant")?,
-            revoke: call("/etcdserverpb.Lease/LeaseRevoke")?,
-            lock: call("/v3lockpb.Lock/Lock")?,
-            unlock: call("/v3lockpb.Lock/Unlock")?,
-            watch: call("/etcdserverpb.Watch/Watch")?,
-        };
-        Ok(Self { connection: Connection::open(port).await?, calls: Rc::new(calls), lease: 0 })
+        let channel = Channel::from_shared(url(port))?.connect().await?;
+        // As in etcd's own client, the size of a response has no limit.
+        let kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        Ok(Self { channel, kv, lease: 0 })
     }
 
     /// How many pairs a range holds.
-    async fn count(&self, request: &proto::RangeRequest) -> Result<usize> {
-        let found: Pairs = self.connection.unary(&self.calls.range, request).await?;
-        Ok(found.kvs.len())
+    async fn count(&mut self, request: proto::RangeRequest) -> Result<usize> {
+        Ok(self.kv.range(request).await?.into_inner().kvs.len())
     }
-}
-
-/// The needed part of a `RangeResponse`, with the pairs left encoded.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Pairs {
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    kvs: Vec<Bytes>,
 }
 
 impl target::Client for Client {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
-        let request = put_request((key, value));
-        let _: proto::PutResponse = self.connection.unary(&self.calls.put, &request).await?;
+        self.kv.put(put_request((key, value))).await?;
         Ok(())
     }
 
     async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
         let success = pairs.into_iter().map(put_op).collect();
         let request = proto::TxnRequest { success, ..Default::default() };
-        let done: proto::TxnResponse = self.connection.unary(&self.calls.txn, &request).await?;
+        let done = self.kv.txn(request).await?.into_inner();
         ensure!(done.succeeded, "a transaction without conditions did not succeed");
         Ok(())
     }
 
     async fn get(&mut self, key: Bytes) -> Result<bool> {
         let request = proto::RangeRequest { key, ..Default::default() };
-        Ok(self.count(&request).await? > 0)
+        Ok(self.count(request).await? > 0)
     }
 
     async fn range(&mut self, keys: Range<Bytes>) -> Result<usize> {
         let request =
             proto::RangeRequest { key: keys.start, range_end: keys.end, ..Default::default() };
-        self.count(&request).await
+        self.count(request).await
     }
 
     async fn page(&mut self, from: Bytes, count: u64) -> Result<usize> {
@@ -217,13 +193,13 @@ impl target::Client for Client {
             limit: i64::try_from(count)?,
             ..Default::default()
         };
-        self.count(&request).await
+        self.count(request).await
     }
 
     async fn cas(&mut self, key: Bytes, expected: u64, value: Bytes) -> Result<Swap> {
         let mut request = proto::TxnRequest::default();
         add_swap(&mut request, key, i64::try_from(expected)?, value);
-        let answer: proto::TxnResponse = self.connection.unary(&self.calls.txn, &request).await?;
+        let answer = self.kv.txn(request).await?.into_inner();
         let revision = match answer.responses.into_iter().next().and_then(|op| op.response) {
             Some(proto::response_op::Response::ResponseRange(read)) => {
                 read.kvs.first().map_or(0, |kv| kv.mod_revision)
@@ -237,29 +213,26 @@ impl target::Client for Client {
 
     async fn contender(&mut self) -> Result<Self> {
         let request = proto::LeaseGrantRequest { ttl: LEASE_TTL_S, id: 0 };
-        let granted: proto::LeaseGrantResponse =
-            self.connection.unary(&self.calls.grant, &request).await?;
+        let granted =
+            LeaseClient::new(self.channel.clone()).lease_grant(request).await?.into_inner();
         Ok(Self { lease: granted.id, ..self.clone() })
     }
 
     async fn lock(&mut self, name: &'static str) -> Result<Bytes> {
         let request = v3lockpb::LockRequest { name: Bytes::from(name), lease: self.lease };
-        let held: v3lockpb::LockResponse =
-            self.connection.unary(&self.calls.lock, &request).await?;
+        let held = LockClient::new(self.channel.clone()).lock(request).await?.into_inner();
         Ok(held.key)
     }
 
     async fn unlock(&mut self, key: Bytes) -> Result<()> {
         let request = v3lockpb::UnlockRequest { key };
-        let _: v3lockpb::UnlockResponse =
-            self.connection.unary(&self.calls.unlock, &request).await?;
+        LockClient::new(self.channel.clone()).unlock(request).await?;
         Ok(())
     }
 
     async fn leave(&mut self) -> Result<()> {
         let request = proto::LeaseRevokeRequest { id: self.lease };
-        let _: proto::LeaseRevokeResponse =
-            self.connection.unary(&self.calls.revoke, &request).await?;
+        LeaseClient::new(self.channel.clone()).lease_revoke(request).await?;
         Ok(())
     }
 
@@ -274,22 +247,22 @@ impl target::Client for Client {
         let create = proto::WatchRequest {
             request_union: Some(proto::watch_request::RequestUnion::CreateRequest(create)),
         };
-        let creates = std::iter::repeat_n(create, count);
-        let responses = self.connection.stream(&self.calls.watch, creates).await?;
+        let creates = tokio_stream::iter(vec![create; count]).chain(tokio_stream::pending());
+        let responses = WatchClient::new(self.channel.clone()).watch(creates).await?.into_inner();
         follow(responses, count, all_created, seen).await
     }
 }
 
 /// Receives the events of one watch stream until it ends.
 async fn follow(
-    mut responses: Responses,
+    mut responses: Streaming<proto::WatchResponse>,
     count: usize,
     all_created: oneshot::Sender<()>,
     mut seen: impl FnMut(&[u8]),
 ) -> Result<()> {
     let mut created = 0;
     let mut all_created = Some(all_created);
-    while let Some(answer) = responses.next::<proto::WatchResponse>().await? {
+    while let Some(answer) = responses.message().await? {
         ensure!(!answer.canceled, "a watch was cancelled: {}", answer.cancel_reason);
         created += usize::from(answer.created);
         if created == count

@@ -2,8 +2,8 @@
 //!
 //! Every target is measured the same way. [`plan`] starts three servers, loads data, restarts them
 //! and measures each cell of the result table with [`load`], or [`fanout`] for watches. [`target`]
-//! is the interface that [`mod@etcd`] and [`mod@atoll`] implement, and [`mod@grpc`] the client for
-//! etcd's API. [`process`] runs the servers and reads their resource use, [`seen`] collects
+//! is the interface that [`mod@etcd`] and [`mod@atoll`] implement.
+//! [`process`] runs the servers and reads their resource use, [`seen`] collects
 //! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
 //! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones. [`all`]
 //! runs the measurements of the performance page.
@@ -20,7 +20,6 @@ mod background;
 mod comparison;
 mod etcd;
 mod fanout;
-mod grpc;
 mod import;
 mod jobs;
 mod kubernetes;

@@ -42,9 +42,12 @@ pub(crate) async fn measure<T: Target>(
     memory.restarted = memory_of(target.servers())?;
     tokio::time::sleep(Duration::from_secs(args.settle)).await;
 
-    let connections = target.connect(args.connections, args.route).await?;
+    let mut connections = target.connect(args.connections, args.route).await?;
     let mut cells = Vec::new();
     for (operation, clients) in list {
+        if args.own_connections {
+            connections = target.connect(*clients, args.route).await?;
+        }
         eprintln!("{name}: {operation} with {clients} clients");
         let cell = cell(target, &connections, *operation, *clients, &workload, args).await;
         cells.push(cell.with_context(|| format!("{operation} with {clients} clients"))?);

@@ -13,8 +13,7 @@ use tokio::task::spawn_local;
 
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
-use crate::etcd::{Etcd, add_swap};
-use crate::grpc::{Call, Connection};
+use crate::etcd::{self, Etcd, add_swap};
 use crate::rows::{Did, Rows};
 use crate::target::Target;
 
@@ -118,12 +117,9 @@ async fn closures(
 /// The requests of `concurrency.NewSTM` of etcd's Go client at its default isolation: the first
 /// read fixes the revision, later ones are local, and a failed commit returns the new values.
 async fn stm(port: u16, rows: Rows<'_>) -> Result<()> {
-    let connection = Connection::open(port).await?;
-    let calls =
-        (Call::new(port, "/etcdserverpb.KV/Range")?, Call::new(port, "/etcdserverpb.KV/Txn")?);
-    let calls = std::rc::Rc::new(calls);
+    let kv = etcd::Client::connect(port).await?.kv;
     let trader = |n| {
-        let (connection, calls, mut rng) = (connection.clone(), calls.clone(), Rng::new(n));
+        let (mut kv, mut rng) = (kv.clone(), Rng::new(n));
         async move || {
             let (changes, mut read) = (transfer(&mut rng), Vec::<proto::RangeResponse>::new());
             for (key, _) in changes.clone() {
@@ -135,11 +131,10 @@ async fn stm(port: u16, rows: Rows<'_>) -> Result<()> {
                     serializable: revision > 0,
                     ..Default::default()
                 };
-                read.push(connection.unary(&calls.0, &get).await?);
+                read.push(kv.range(get).await?.into_inner());
             }
             loop {
-                let done: proto::TxnResponse =
-                    connection.unary(&calls.1, &stm_commit(&changes, &read)).await?;
+                let done = kv.txn(stm_commit(&changes, &read)).await?.into_inner();
                 if done.succeeded {
                     return Ok(Did::One);
                 }
