@@ -93,7 +93,7 @@ fn run_released_build(dir: &Path, had: usize, added: std::ops::Range<u32>) {
 }
 
 #[test]
-fn released_builds_and_this_one_take_turns() {
+fn released_builds_and_this_reference_take_turns() {
     let dir = tempfile::tempdir().unwrap();
     for round in 0..3 {
         let engine = open(dir.path());

@@ -30,7 +30,8 @@ pub(super) fn estimate_garbage(tree: &StoredTree, stored: &Run) -> Result<u64, E
     let mut garbage = 0;
     // Deletes, large puts and small puts are sampled apart, so that many of one kind hide no other.
     for kind in [None, Some(true), Some(false)] {
-        let changes = || stored.iter().filter(|it| it.1.as_deref().map(Reference::is_one) == kind);
+        let changes =
+            || stored.iter().filter(|it| it.1.as_deref().map(Reference::is_reference) == kind);
         let gap = changes().count().div_ceil(SAMPLES_MAX).max(1);
         // Successive flushes of the same keys take different samples.
         let first = tree.next_table_id() as usize % gap;

@@ -42,6 +42,11 @@ impl FreeSpace {
         self.has(bytes.saturating_add(self.compaction_free_bytes_min))
     }
 
+    /// The free bytes beyond those that compactions leave.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.bytes().saturating_sub(self.compaction_free_bytes_min)
+    }
+
     pub(super) fn has(&self, bytes: u64) -> bool {
         self.bytes() >= bytes.saturating_add(MARGIN_BYTES)
     }

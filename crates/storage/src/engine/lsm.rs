@@ -56,15 +56,17 @@ impl LsmEngine {
     }
 
     /// Frees the space of all files of keyspaces that have no key in `kept`. Reads outside `kept`
-    /// may then fail or return outdated values, so this is only for an engine that is being replaced.
+    /// may then fail or return outdated values, and compactions stop. So this is only for an engine
+    /// that is being replaced.
     ///
     /// # Errors
     /// When the list of tables can't be written.
     pub fn drop_tables_outside(&self, kept: &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> {
         let tables = self.store.tables();
-        // A collection of values would take the files that are deleted here for lost.
+        // A collection of values would report the files that are deleted here as missing.
         tables.compactions.stop();
         tables.compactions.wait_until_idle();
+        let is_short = !tables.space.can_spare(self.disk_bytes()?);
         for (tree, handle) in tables.trees().iter().filter(|(tree, _)| **tree != Tree::Meta) {
             let is_kept = |keys: &lsm_tree::KeyRange| {
                 kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
@@ -80,8 +82,8 @@ impl LsmEngine {
                 .try_for_each(|keys| handle.drop_range(keys.min().clone()..=keys.max().clone()))
                 .and_then(|()| tables.delete_unused_files(handle))
                 .map_err(|e| error("drop", e))?;
-            // If a kept range is damaged, any value file may have its values.
-            if let Ok(unused) = self.value_files_outside(*tree, kept) {
+            // This scans the kept keys. If some are damaged, any value file may have their values.
+            if is_short && let Ok(unused) = self.value_files_outside(*tree, kept) {
                 tables.retire_value_files(handle, unused);
             }
         }

@@ -13,7 +13,7 @@
 //! - ENGINE-4 A view never changes; a dropped keyspace may vanish from it.
 //! - ENGINE-5 Bytes that fail their checksum are an error, never a missing key.
 //! - ENGINE-6 A key or value that a read returns keeps no large value in memory but itself.
-//! - ENGINE-7 No value begins like a reference to a value file (`engine::reference`).
+//! - ENGINE-7 No value has the prefix and the length of a reference (`engine::reference`).
 
 #[cfg(test)]
 mod age_tests;
@@ -226,7 +226,7 @@ pub(crate) fn check_batch(batch: &WriteBatch) -> Result<(), EngineError> {
         {
             return Err(EngineError::BadKey { bytes: key.len() });
         }
-        if matches!(op, EngineOp::Put { value, .. } if reference::Reference::is_one(value)) {
+        if matches!(op, EngineOp::Put { value, .. } if reference::Reference::is_reference(value)) {
             return Err(lsm_errors::failed("write", "a value begins like a reference"));
         }
     }

@@ -1,7 +1,7 @@
 //! What a table holds in place of a value that is in a value file.
 //!
 //! The library has one kind of value, so a reference is recognized by its prefix and its length. No
-//! record of that length begins with the prefix: it is neither a version, nor a varint, nor an escaped
+//! record of over 57 bytes begins with the prefix: it is neither a version, nor a varint, nor an escaped
 //! string (ENGINE-7). The format is in `docs/formats/engine.md`.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -29,7 +29,7 @@ pub(super) struct Reference {
 
 impl Reference {
     /// Whether a table's value is a reference.
-    pub(super) fn is_one(stored: &[u8]) -> bool {
+    pub(super) fn is_reference(stored: &[u8]) -> bool {
         // A shorter record may be a number that a client has chosen.
         stored.len() > PREFIX.len() + HEAD_BYTES && stored.starts_with(PREFIX)
     }
@@ -44,7 +44,8 @@ impl Reference {
 
     /// The reference that a table's value is; `None` if it is the value itself.
     pub(super) fn of(stored: &Bytes) -> Result<Option<Self>, EngineError> {
-        let decoded = Self::is_one(stored).then(|| Self::decode(stored.slice(PREFIX.len()..)));
+        let decoded =
+            Self::is_reference(stored).then(|| Self::decode(stored.slice(PREFIX.len()..)));
         decoded
             .transpose()
             .map_err(|error| EngineError::Damaged { during: "read", reason: error.to_string() })

@@ -47,14 +47,14 @@ const DEFRAGMENTED_BYTES_MAX: u64 = 4 << 30;
 /// A collection that has lacked disk space is tried again after this long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// How much garbage a collection removes.
+/// How much garbage a collection removes, from the weakest goal to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Goal {
-    /// If a quarter of the bytes is garbage, as much as leaves an eighth.
+    /// If a quarter of the bytes is garbage, it copies files until an eighth is left.
     Ordinary,
-    /// The disk is full: that of all files that would shrink by a tenth.
+    /// The disk is full, so it copies all files that would shrink by a tenth.
     Space,
-    /// All of it.
+    /// It copies all files that have garbage.
     Defragmentation,
 }
 
@@ -71,8 +71,12 @@ struct Usage {
 /// The scan that a collection is in.
 enum Phase {
     Counting(BTreeMap<u64, Usage>),
-    /// The files whose values this scan copies, and those for later scans, the emptiest one last.
-    Copying(BTreeSet<u64>, Vec<Usage>),
+    Copying {
+        /// The files whose values this scan copies.
+        files: BTreeSet<u64>,
+        /// The files for later scans, the emptiest one last.
+        later: Vec<Usage>,
+    },
 }
 
 struct Collection {
@@ -82,10 +86,12 @@ struct Collection {
     after: Option<Bytes>,
 }
 
-/// What the last collection has begun with.
-struct Begun {
+/// What decides when the next collection is due.
+struct LastCollection {
     goal: Goal,
+    /// The time of its last step.
     at: Instant,
+    /// The version of the tree when it began.
     tree_version: u64,
 }
 
@@ -93,14 +99,15 @@ struct Begun {
 #[derive(Default)]
 pub(super) struct ValueCollector {
     current: Option<Collection>,
-    /// `None` before the first, which finds the garbage of earlier runs.
-    last: Option<Begun>,
-    /// The small files that the last one has left.
-    small_files: u64,
-    /// The last one has lacked disk space.
-    is_partial: bool,
-    /// The number of the last defragmentation that was begun, and whether it has lacked disk space.
-    defragmented: u64,
+    /// `None` before the first collection, which finds the garbage of earlier runs.
+    last: Option<LastCollection>,
+    /// The number of small files after the last collection.
+    small_files_left: u64,
+    /// The last collection has ended early, because the disk is too full.
+    has_lacked_space: bool,
+    /// The number of the last defragmentation that was begun.
+    last_defragmentation: u64,
+    /// That defragmentation has lacked disk space.
     pub(super) is_defragmentation_partial: bool,
 }
 
@@ -108,7 +115,7 @@ impl ValueCollector {
     /// Whether the defragmentation with this number has work left.
     pub(super) fn is_defragmenting(&self, requested: u64) -> bool {
         let goal = self.current.as_ref().map(|it| it.goal);
-        self.defragmented < requested || goal == Some(Goal::Defragmentation)
+        self.last_defragmentation < requested || goal == Some(Goal::Defragmentation)
     }
 
     /// Runs one step, if a collection is due. `flushing` excludes flushes. Returns whether there may
@@ -131,21 +138,26 @@ impl ValueCollector {
             tree.l0_run_count() >= RUNS_LAGGING && !tables.compactions.is_space_requested();
         let is_complete = match &mut collection.phase {
             Phase::Counting(usage) => count(tree, usage, &mut collection.after),
-            Phase::Copying(..) if must_wait => {
+            Phase::Copying { .. } if must_wait => {
                 self.current = Some(collection);
                 return Ok(false);
             }
-            Phase::Copying(files, _) => copy(tables, flushing, tree, files, &mut collection.after),
+            Phase::Copying { files, .. } => {
+                copy(tables, flushing, tree, files, &mut collection.after)
+            }
         };
         let next = match is_complete {
             Ok(true) => end_scan(tables, tree, collection),
             Ok(false) => Ok(Some(collection)),
             Err(error) => Err(error),
         };
-        self.is_partial = matches!(next, Err(EngineError::DiskFull { .. }));
-        self.is_defragmentation_partial |= self.is_partial && goal == Goal::Defragmentation;
-        self.current = if self.is_partial { None } else { next? };
-        self.small_files = small_files(tree);
+        self.has_lacked_space = matches!(next, Err(EngineError::DiskFull { .. }));
+        self.is_defragmentation_partial |= self.has_lacked_space && goal == Goal::Defragmentation;
+        self.current = if self.has_lacked_space { None } else { next? };
+        self.small_files_left = small_files(tree);
+        if let Some(last) = &mut self.last {
+            last.at = Instant::now();
+        }
         Ok(true)
     }
 
@@ -155,21 +167,23 @@ impl ValueCollector {
         tree: &StoredTree,
         defragmentations: u64,
     ) -> Option<Collection> {
-        let goal = match tables.compactions.is_space_requested() {
-            _ if self.defragmented < defragmentations => Goal::Defragmentation,
-            true => Goal::Space,
-            false => Goal::Ordinary,
-        };
-        if goal == Goal::Defragmentation {
-            (self.defragmented, self.is_defragmentation_partial) = (defragmentations, false);
+        let is_full = tables.compactions.is_space_requested();
+        let mut goal = if is_full { Goal::Space } else { Goal::Ordinary };
+        if self.last_defragmentation < defragmentations {
+            goal = Goal::Defragmentation;
+            (self.last_defragmentation, self.is_defragmentation_partial) =
+                (defragmentations, false);
         } else if !self.is_due(tree, goal) {
             return None;
         }
         let tree_version = tree.current_version().id();
-        self.last = Some(Begun { goal, at: Instant::now(), tree_version });
+        self.last = Some(LastCollection { goal, at: Instant::now(), tree_version });
         let files = tree.values.files();
-        files.in_use().next()?;
-        // This waits for a flush that has written one of the files.
+        if files.is_empty() {
+            return None;
+        }
+        // The order matters: this waits for a flush that has written one of `files`, so the tables
+        // then have all references to the files that it leaves out (VALUES-1).
         let in_flush = tables.files_of_flush();
         tree.values.new_garbage_bytes.store(0, Relaxed);
         let complete = files.in_use().filter(|(number, _)| !in_flush.contains(number));
@@ -180,19 +194,18 @@ impl ValueCollector {
     }
 
     fn is_due(&self, tree: &StoredTree, goal: Goal) -> bool {
+        // A stronger goal begins at once.
         let Some(last) = self.last.as_ref().filter(|last| last.goal >= goal) else { return true };
-        let garbage_max = match goal {
-            Goal::Ordinary => GARBAGE_BYTES_MIN.max(tree.disk_bytes() / 8),
-            Goal::Space | Goal::Defragmentation => GARBAGE_BYTES_MIN,
-        };
+        let tolerated = if goal == Goal::Space { 0 } else { tree.disk_bytes() / 8 };
+        let garbage_max = GARBAGE_BYTES_MIN.max(tolerated);
         let has_garbage = tree.values.new_garbage_bytes.load(Relaxed) >= garbage_max;
         let small_files_max = (tree.disk_space() >> 20).clamp(SMALL_FILES_MIN, SMALL_FILES_MAX);
-        let has_small_files = small_files(tree) >= self.small_files + small_files_max;
+        let has_small_files = small_files(tree) >= self.small_files_left + small_files_max;
         // The estimate may miss a few large values, which a full disk can't afford.
         let may_have_garbage =
             goal == Goal::Space && last.tree_version != tree.current_version().id();
         let is_retry_due =
-            (self.is_partial || may_have_garbage) && last.at.elapsed() >= RETRY_AFTER;
+            (self.has_lacked_space || may_have_garbage) && last.at.elapsed() >= RETRY_AFTER;
         has_garbage || has_small_files || is_retry_due
     }
 }
@@ -215,13 +228,14 @@ fn end_scan(
             tables.retire_value_files(tree, dead.iter().map(|it| it.number));
             choose(live, goal)
         }
-        Phase::Copying(files, later) => {
+        Phase::Copying { files, later } => {
             tables.retire_value_files(tree, files);
             later
         }
     };
     let Some(first) = chosen.pop() else { return Ok(None) };
-    let bytes_max = SCAN_BYTES_MIN.max(2 * tree.disk_space()).min(tables.space.bytes() / 4);
+    let free = if goal == Goal::Space { tables.space.bytes() } else { tables.space.spare_bytes() };
+    let bytes_max = SCAN_BYTES_MIN.max(2 * tree.disk_space()).min(free / 4);
     let (mut files, mut bytes) = (BTreeSet::from([first.number]), first.live_bytes);
     while let Some(next) = chosen.pop_if(|it| bytes + it.live_bytes <= bytes_max) {
         files.insert(next.number);
@@ -234,7 +248,7 @@ fn end_scan(
     if !fits {
         return Err(EngineError::DiskFull { during: DURING });
     }
-    Ok(Some(Collection { goal, phase: Phase::Copying(files, chosen), after: None }))
+    Ok(Some(Collection { goal, phase: Phase::Copying { files, later: chosen }, after: None }))
 }
 
 /// The files whose live values are copied, the emptiest one last.
@@ -246,6 +260,8 @@ fn choose(mut files: Vec<Usage>, goal: Goal) -> Vec<Usage> {
     let has_much_garbage = total - total / 4 > live;
     let is_small = |it: &Usage| it.bytes.max(it.live_len) < SMALL_FILE_BYTES;
     let small_files = files.iter().filter(|it| is_small(it)).count() as u64;
+    // Merging frees no space.
+    let merges = goal != Goal::Space && small_files >= SMALL_FILES_MIN / 2;
     files.retain(|it| {
         let is_wasteful = match goal {
             Goal::Ordinary => has_much_garbage && total - total / 8 > live,
@@ -256,7 +272,7 @@ fn choose(mut files: Vec<Usage>, goal: Goal) -> Vec<Usage> {
         if is_wasteful {
             total -= it.bytes.saturating_sub(it.live_bytes);
         }
-        is_wasteful || is_small(it) && small_files >= SMALL_FILES_MIN / 2
+        is_wasteful || merges && is_small(it)
     });
     files.reverse();
     files

@@ -279,7 +279,8 @@ fn collections_beside_writes_and_reads_bring_no_old_value_back() {
 #[test]
 fn engine_that_is_replaced_frees_the_values_outside_the_kept_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(dir.path());
+    let short_disk = LsmOptions { compaction_free_bytes_min: 1 << 60, ..options() };
+    let engine = LsmEngine::open(dir.path(), short_disk).unwrap();
     flush(&engine, changes((0..8).step_by(2), Some(1)));
     flush(&engine, changes([1, 7].into_iter(), Some(1)));
     let kept = (Bound::Included(&[0, 0, 0, 7][..]), Bound::Unbounded);
