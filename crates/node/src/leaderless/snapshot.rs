@@ -29,6 +29,8 @@ use crate::turn::TurnContext;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the receiver's timeout doubles, since the link may only be slow.
 const DOUBLINGS_MAX: u32 = 4;
+/// The chunks that a merge writes between two pauses, while the engine has a backlog.
+const CHUNKS_PER_PAUSE: usize = 4;
 
 impl Running {
     pub(super) fn on_pull(
@@ -98,7 +100,7 @@ impl Running {
         while let Some(chunk) = ready {
             ready = self.stage(chunk, turn)?;
         }
-        // Otherwise the pull is sent when it is due to be repeated.
+        // Under a backlog, the next pull waits for `PULL_INTERVAL`.
         if turn.flows.next_snapshot_step(turn.now).is_none() {
             self.pull(turn);
         }
@@ -145,7 +147,7 @@ impl Running {
     pub(super) fn advance_snapshot(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let now = turn.now;
         self.snapshots.outgoing.retain(|_, outgoing| now < outgoing.expires);
-        if matches!(self.snapshots.incoming, Incoming::Discarding(_) | Incoming::Merging) {
+        if matches!(self.snapshots.incoming, Incoming::Merging) {
             if now < self.snapshots.write_at {
                 return Ok(());
             }
@@ -172,8 +174,9 @@ impl Running {
                 Incoming::Merging
             }
             Incoming::Merging => {
+                let chunks = if self.snapshots.write_at > now { CHUNKS_PER_PAUSE } else { 1 };
                 let (view, bytes_max) =
-                    (turn.engine.view(), turn.config.limits.snapshot_chunk_bytes);
+                    (turn.engine.view(), chunks * turn.config.limits.snapshot_chunk_bytes);
                 let merged = self.store.merge_some(view.as_ref(), bytes_max, &mut turn.applied);
                 if merged.map_err(|e| text_of(&e))? { Incoming::Merged } else { Incoming::Merging }
             }
@@ -215,7 +218,8 @@ impl Running {
     pub(super) fn snapshot_deadline(&self, now: Time) -> Option<Time> {
         let incoming = match &self.snapshots.incoming {
             Incoming::Fetching(fetch) => Some(fetch.pull_at),
-            Incoming::Discarding(_) | Incoming::Merging => Some(now.max(self.snapshots.write_at)),
+            Incoming::Discarding(_) => Some(now),
+            Incoming::Merging => Some(now.max(self.snapshots.write_at)),
             Incoming::Draining(..) => self.group.log.is_applied().then_some(now),
             Incoming::Idle | Incoming::Merged => None,
         };

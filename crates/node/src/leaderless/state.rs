@@ -122,7 +122,7 @@ pub(super) struct Snapshots {
     pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
     /// Fetches that have timed out since the last complete one.
     pub(crate) timeouts: u32,
-    /// When staged rows may next be merged or discarded.
+    /// When staged rows may next be merged.
     pub(crate) write_at: Time,
 }
 
