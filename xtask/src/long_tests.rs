@@ -88,6 +88,18 @@ pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
     Ok(())
 }
 
+pub(crate) fn build_benchmark(root: &Path) -> Result<()> {
+    require(&mut cargo(root, &format!("build --quiet --profile test {TEST_BUILD} --bins")))
+}
+
+/// Runs `atoll-bench size` with a tenth of its data, on the disk. It fails if a node takes too much
+/// memory, if a call of the light client fails, or if data is missing at the end.
+pub(crate) fn bulk_work(_root: &Path) -> Result<()> {
+    let mut bench = Command::new(target_folder()?.join("debug/atoll-bench"));
+    bench.args("size --megabytes 100,1000 --peer-megabytes 0 --folder".split(' '));
+    require(bench.arg(target_folder()?))
+}
+
 /// Walks the same seeds each time, since a gate must not fail by chance. The soak walks new ones.
 pub(crate) fn walk_fixed_seeds(_root: &Path) -> Result<()> {
     require(walk()?.args(["--steps", "10000000"]))

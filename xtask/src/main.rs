@@ -53,6 +53,7 @@ parts of `soak`:
   clients  applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
   spark    the Python package's data source in a local Spark cluster; needs Java 17
   aging    ages an engine by 100,000 flushes, and compares it with a young one
+  size     runs `atoll-bench size` with a tenth of its data
   default-build
            README's example against a binary with default features; needs Python
   upgrade-older
@@ -109,6 +110,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
         "clients" => &[INSTALL_CLIENTS, CLIENTS],
         "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
+        "size" => &[BUILD_BENCHMARK, SIZE],
         "aging" => &[BUILD_LONG_TESTS, AGING],
         "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
         "help" | "--help" | "-h" => {

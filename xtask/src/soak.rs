@@ -16,6 +16,7 @@ use crate::{flags, long_tests, quick_tests, torture};
 const PREPARATION: &[Step] = &[
     gate::BUILD_LONG_TESTS,
     ("build of the unit tests", |root| require(&mut decoder_tests(root, "--no-run"))),
+    gate::BUILD_BENCHMARK,
     gate::BUILD_WHEEL,
     gate::BUILD_OLDER_RELEASES,
     gate::INSTALL_CLIENTS,
@@ -28,6 +29,7 @@ const SUITES: &[(Step, &str)] = &[
     (gate::SPARK, "spark"),
     (gate::DEFAULT_BUILD, "default-build"),
     (gate::AGING, "aging"),
+    (gate::SIZE, "size"),
 ];
 
 /// Tries new seeds for some time. The error of a failure is the command that replays it.

@@ -104,12 +104,14 @@ impl AllArgs {
 
     async fn beside_etcd(&self, plan: &PlanArgs) -> Result<Vec<Comparison>> {
         let atoll = || Atoll::new(self.binary.as_deref());
-        let (mut own_connections, mut on_leader) = (plan.clone(), plan.clone());
+        let mut on_all_nodes = plan.clone();
+        on_all_nodes.route = Route::All;
+        let (mut own_connections, mut on_leader) = (on_all_nodes.clone(), plan.clone());
         own_connections.own_connections = true;
         on_leader.route = Route::Leader;
         let mut all = Vec::new();
         for (plan, cells, remark) in [
-            (plan, ON_ALL_NODES, ""),
+            (&on_all_nodes, ON_ALL_NODES, ""),
             (&own_connections, WITH_OWN_CONNECTIONS, ", a connection each"),
             (&on_leader, PUTS_AND_GETS, ", on the leader"),
         ] {

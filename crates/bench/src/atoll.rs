@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::process::Command;
 use std::task::Poll;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use atoll_client::{EventKind, HeldLock, Keys, Keyspace, Revision, TxnResult, when};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -67,6 +67,18 @@ impl Atoll {
         let mut command = Command::new(&self.binary);
         command.env("ATOLL_ENDPOINTS", addresses(&self.client_ports()).join(","));
         command
+    }
+
+    /// Starts a fourth node, which joins the cluster.
+    pub(crate) async fn join_node(&mut self, folder: &Path) -> Result<()> {
+        let (node, ports) = (self.servers.len(), process::free_ports(PORTS)?);
+        let [client, peer, http] = ports[..] else { bail!("too few ports") };
+        let own = format!("{}=127.0.0.1:{client}/{peer}/{http}", node + 1);
+        let mut command = serve(&self.binary, node, [client, peer, http], folder, &own);
+        command.arg(format!("--join=127.0.0.1:{}", self.ports[0][0])).args(&self.flags);
+        self.servers.push(Server::start(&mut command, &target::log_file(folder, node))?);
+        let probe = async || target::probe(connect(&[client]).await?).await;
+        target::wait_until_ready(&mut self.servers, probe).await
     }
 
     /// A client of the whole cluster.

@@ -5,8 +5,8 @@
 //! is the interface that [`mod@etcd`] and [`mod@atoll`] implement.
 //! [`process`] runs the servers and reads their resource use, [`seen`] collects
 //! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
-//! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones. [`all`]
-//! runs the measurements of the performance page.
+//! and measures the time to recover; [`scale`] runs larger clusters, [`regions`] distant ones, and
+//! [`size`] gigabytes of data. [`all`] runs the measurements of the performance page.
 //!
 //! Servers and load generator share the host, so the generator is kept cheap: one thread, closed
 //! loops, few connections. The report shows the CPU use of the generator, the servers and other
@@ -35,6 +35,7 @@ mod rows;
 mod scale;
 mod security;
 mod seen;
+mod size;
 mod target;
 mod transactions;
 mod versus;
@@ -65,7 +66,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Measures everything for docs/performance.md; takes over half an hour.
+    /// Measures most of docs/performance.md; takes half an hour.
     All(all::AllArgs),
     /// Measures `atoll import` of `--keys` random keys.
     Import {
@@ -160,6 +161,8 @@ enum Task {
     },
     /// Measures how capacity, idle cost and balance change with the numbers of nodes and shards.
     Scale(scale::ScaleArgs),
+    /// Measures bulk work on gigabytes beside a light client, and a load and a list beside etcd.
+    Size(size::SizeArgs),
     /// Measures latencies, moves, backups and the loss of a region in `atoll dev --regions`.
     Regions(regions::RegionsArgs),
     /// Measures the cost of connections to a running node, and of a permission check.
@@ -233,6 +236,7 @@ async fn main() -> Result<()> {
             Ok(())
         }
         Task::Scale(args) => args.run(&cli.plan).await,
+        Task::Size(args) => args.run(&cli.plan).await,
         Task::Regions(args) => args.run(&cli.plan).await,
         Task::Security(args) => args.run().await,
         Task::Compare { base, other } => {

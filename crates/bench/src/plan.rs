@@ -53,13 +53,14 @@ pub(crate) async fn measure<T: Target>(
         cells.push(cell.with_context(|| format!("{operation} with {clients} clients"))?);
     }
     memory.end = memory_of(target.servers())?;
+    let connection_count = connections.len();
     drop(connections);
     eprintln!("{name}: stopping");
     target.stop().await?;
     Ok(Report {
         target: name,
         route: args.route,
-        connections: args.connections,
+        connections: connection_count,
         keys: args.keys,
         value_bytes: args.value_bytes,
         rate: args.rate,

@@ -15,6 +15,9 @@ const TICKS_PER_SECOND: u64 = 100;
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// The poll interval for a stopping server.
 const STOP_POLL: Duration = Duration::from_millis(20);
+/// A disk is quiet when three seconds write less than this. The syncs of a light client write
+/// up to half as much.
+const QUIET_BYTES_MAX: u64 = 12 << 20;
 
 /// A running server. Killed when dropped.
 pub(crate) struct Server {
@@ -79,6 +82,16 @@ impl Server {
     pub(crate) fn memory_bytes(&self) -> Result<u64> {
         memory_bytes_of(self.child.id())
     }
+
+    /// The most resident memory that it has had, in bytes.
+    pub(crate) fn peak_memory_bytes(&self) -> Result<u64> {
+        Ok(number_in(self.child.id(), "status", "VmHWM:")? << 10)
+    }
+
+    /// Bytes that it has read from files, also from the page cache.
+    pub(crate) fn read_bytes(&self) -> Result<u64> {
+        number_in(self.child.id(), "io", "rchar:")
+    }
 }
 
 fn switches_in(status: &str) -> u64 {
@@ -112,7 +125,7 @@ pub(crate) async fn await_quiet_disk() -> Result<()> {
     for _ in 0..40 {
         let before = written_bytes()?;
         tokio::time::sleep(Duration::from_secs(3)).await;
-        if written_bytes()? - before < 1 << 20 {
+        if written_bytes()? - before < QUIET_BYTES_MAX {
             return Ok(());
         }
     }
@@ -129,11 +142,16 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 
 /// Resident memory of a process in bytes.
 pub(crate) fn memory_bytes_of(process: u32) -> Result<u64> {
-    let path = format!("/proc/{process}/status");
+    Ok(number_in(process, "status", "VmRSS:")? << 10)
+}
+
+/// The number after `label` in a file of a process in `/proc`.
+fn number_in(process: u32, file: &str, label: &str) -> Result<u64> {
+    let path = format!("/proc/{process}/{file}");
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    Ok(kib.with_context(|| format!("{path} has no VmRSS"))? * 1024)
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
+    let number = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    number.with_context(|| format!("{path} has no {label}"))
 }
 
 /// Stops all servers and waits for them. One that times out is killed, which is an error.
@@ -207,7 +225,8 @@ pub(crate) fn disk_bytes(folder: &Path) -> Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let meta = entry.metadata()?;
+        // A running server deletes files.
+        let Ok(meta) = entry.metadata() else { continue };
         sum += if meta.is_dir() { disk_bytes(&entry.path())? } else { meta.len() };
     }
     Ok(sum)
