@@ -5,18 +5,7 @@
 //! nodes of two builds work together during an upgrade, and it can be undone until
 //! `atoll cluster upgrade` raises the format.
 //!
-//! To check whether a new feature may be written:
-//!
-//! ```
-//! # use atoll_base::ClusterFormat;
-//! # let format = ClusterFormat::V1;
-//! // In a gateway or client: `let format = catalog.format();`, in a replica: `turn.format`.
-//! let refused = format.require(ClusterFormat::V2, "streams").unwrap_err();
-//! assert_eq!(
-//!     refused.message,
-//!     "streams need cluster format 2, this cluster has 1: run atoll cluster upgrade"
-//! );
-//! ```
+//! [`Feature`](crate::Feature) lists what is new in each format.
 
 use std::fmt;
 
@@ -37,6 +26,9 @@ impl ClusterFormat {
     pub const V4: Self = Self(4);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V5: Self = Self(5);
+    /// The format of a cluster, node or data folder that has not named one yet.
+    #[doc(hidden)]
+    pub const FIRST: Self = Self::V1;
     /// The newest that this build reads and writes. New clusters begin with it.
     pub const NEWEST: Self = Self::V5;
 

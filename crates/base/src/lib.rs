@@ -5,7 +5,7 @@
 //! - [`entry`]: the entry of every replicated log.
 //! - [`member`]: the members of a group and their roles.
 //! - [`failure`]: the error that clients see.
-//! - [`format`](mod@format): the format version that a cluster writes.
+//! - [`format`](mod@format), [`feature`]: the format version that a cluster writes, and what it has.
 //! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
@@ -17,6 +17,7 @@ pub mod codec;
 pub mod cov_mark;
 pub mod entry;
 pub mod failure;
+pub mod feature;
 pub mod format;
 pub mod histogram;
 pub mod id;
@@ -30,6 +31,7 @@ pub mod version_vector;
 
 pub use entry::{Entry, EntryKind};
 pub use failure::{Code, Failure, Happened, Retry};
+pub use feature::Feature;
 pub use format::ClusterFormat;
 pub use histogram::Histogram;
 pub use id::{
