@@ -437,26 +437,32 @@ impl RangeQuery {
 
 #[cfg(test)]
 mod tests {
+    use atoll_base::Feature;
+
     use super::*;
 
     #[test]
-    fn steps_of_format_5_keep_their_bytes() {
+    fn ttls_and_naks_in_transactions_keep_their_bytes() {
         let put = PutOp { key: "k".into(), value: "v".into(), ..PutOp::default() };
         let (stream, consumer) = ("s".into(), "c".into());
         let delivery = crate::DeliveryId { stream, consumer, offset: 2, token: crate::Token(3) };
         let nak = StreamStep::Nak { delivery, pause_ms: Some(9) };
-        let steps: [(TxnStep, &[u8]); 2] = [
-            (TxnStep::ExpiringPut(put, Expiry::After(5)), b"\x07\x00\x01k\x01v\x00\x05"),
-            (TxnStep::Stream(nak), b"\x08\x01s\x01c\x02\x03\x01\x09"),
+        let steps: [(TxnStep, &[u8], Feature); 2] = [
+            (
+                TxnStep::ExpiringPut(put, Expiry::After(5)),
+                b"\x07\x00\x01k\x01v\x00\x05",
+                Feature::TtlsInTransactions,
+            ),
+            (TxnStep::Stream(nak), b"\x08\x01s\x01c\x02\x03\x01\x09", Feature::NaksInTransactions),
         ];
-        for (step, bytes) in steps {
+        for (step, bytes, feature) in steps {
             let mut w = Writer::default();
             encode_step(&step, &mut w);
             assert_eq!(w.finish(), bytes);
             assert_eq!(decode_step(&mut Reader::new(bytes.into()), 1), Ok(step.clone()));
             let nested = TxnStep::Txn(TxnOp { otherwise: vec![step], ..TxnOp::default() });
             let op = Op::Txn(TxnOp { then: vec![nested], ..TxnOp::default() });
-            assert_eq!(op.describe().format(), atoll_base::ClusterFormat::V5);
+            assert_eq!(op.describe().format(), feature.format());
         }
     }
 

@@ -6,7 +6,7 @@
 
 mod table;
 
-use atoll_base::{ClusterFormat, Failure, LeaseId};
+use atoll_base::{ClusterFormat, Failure, Feature, LeaseId};
 use bytes::Bytes;
 
 use crate::command::{DeleteOp, PutOp, TxnOp};
@@ -104,16 +104,6 @@ pub enum Right<'a> {
     DeleteStream(&'a Bytes),
 }
 
-/// Something that a cluster may use only from some format on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Feature {
-    /// The first format that has the feature.
-    pub format: ClusterFormat,
-    /// The name of the feature in a refusal, as a plural.
-    pub name: &'static str,
-}
-
 /// Who may propose a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Proposer {
@@ -149,14 +139,14 @@ impl Description<'_> {
     /// Returns the oldest cluster format that has the command.
     #[must_use]
     pub fn format(&self) -> ClusterFormat {
-        self.features().map(|feature| feature.format).max().unwrap_or(ClusterFormat::V1)
+        self.features().map(Feature::format).max().unwrap_or(ClusterFormat::FIRST)
     }
 
     /// Whether a client sends the command in the log's encoding. Only the commands of formats 1
     /// to 3 have protobuf messages.
     #[must_use]
     pub fn is_sent_encoded(&self) -> bool {
-        self.format() > ClusterFormat::V3
+        self.format().has(Feature::EncodedCommands)
     }
 
     /// Checks that a cluster of this format may write the command.
@@ -164,7 +154,7 @@ impl Description<'_> {
     /// # Errors
     /// `PreconditionFailed`, naming the first feature that the format lacks.
     pub fn check_format(&self, format: ClusterFormat) -> Result<(), Failure> {
-        self.features().try_for_each(|feature| format.require(feature.format, feature.name))
+        self.features().try_for_each(|feature| format.require_feature(feature))
     }
 
     fn features(&self) -> impl Iterator<Item = Feature> {

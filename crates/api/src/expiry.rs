@@ -20,9 +20,6 @@ pub enum Expiry {
 pub type Expiries = Vec<(Bytes, Timestamp)>;
 
 impl Expiry {
-    /// The name of the feature in messages.
-    pub const FEATURE: &str = "stored expiry times";
-
     /// The time for a write that happens at `now`; never zero.
     #[must_use]
     pub fn time(self, now: Timestamp) -> Timestamp {

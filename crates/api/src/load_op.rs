@@ -110,9 +110,6 @@ impl LoadOp {
 }
 
 impl LoadLeaseOp {
-    /// Its name in a refusal before format 3.
-    pub const FEATURE: &str = "restores of leases";
-
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.varint(self.revision.0).varint(self.id.0).varint(self.ttl_ms);
         w.list(&self.keys, |key, w| _ = w.bytes(key));

@@ -4,8 +4,8 @@
 //! [`LoadData`] is public and can't get a variant. So each item is the body of a lone message at
 //! offset 0, which no stream has.
 
-use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
 use crate::load_op::LoadData;
@@ -70,13 +70,13 @@ impl PullLoad {
         Some(Self::decode(&mut r).and_then(|load| r.finish("pull load").map(|()| load)))
     }
 
-    /// What needs format 5 in load data, if anything does, as a plural for error messages.
+    /// The later addition to [`Feature::JetStream`] that load data uses, if it uses one.
     #[must_use]
-    pub fn feature_of_format_5(data: &LoadData) -> Option<&'static str> {
+    pub fn extension(data: &LoadData) -> Option<Feature> {
         let LoadData::Messages { messages, .. } = data else { return None };
         match Self::of(messages)?.ok()? {
-            Self::Unacknowledged { .. } => Some("restores of so many unacknowledged messages"),
-            Self::Extras(extras) => extras.feature_of_format_5(),
+            Self::Unacknowledged { .. } => Some(Feature::LargeConsumerRestores),
+            Self::Extras(extras) => extras.extension(),
             Self::Consumer(_) | Self::End => None,
         }
     }

@@ -5,14 +5,11 @@
 //! [`PullQuery::Scan`](crate::pull_query::PullQuery::Scan), claims them with [`PullOp::Take`] and
 //! reports the outcome with [`PullOp::Settle`].
 
+use atoll_base::Feature;
 use bytes::Bytes;
 
 use crate::stream_op::{Appended, NewMessage, StreamOptions};
 
-/// What needs format 3, as a plural for error messages.
-pub const JETSTREAM_FEATURE: &str = "streams and consumers of JetStream";
-/// What needs format 5.
-pub const TTL_FEATURE: &str = "TTLs of messages";
 /// Bytes of [`Extras::metadata`] and of [`PullOptions::metadata`].
 pub const METADATA_BYTES_MAX: usize = 4096;
 /// Filters of a consumer or a scan.
@@ -76,10 +73,11 @@ pub struct Extras {
 }
 
 impl Extras {
-    /// The option that needs format 5, if one does, as a plural for error messages.
+    /// The later addition to [`Feature::JetStream`] that the options use, if they use one.
     #[must_use]
-    pub fn feature_of_format_5(&self) -> Option<&'static str> {
-        self.allows_ttl.then_some(TTL_FEATURE).or(self.is_sealed.then_some("sealed streams"))
+    pub fn extension(&self) -> Option<Feature> {
+        let ttls = self.allows_ttl.then_some(Feature::MessageTtls);
+        ttls.or(self.is_sealed.then_some(Feature::SealedStreams))
     }
 }
 

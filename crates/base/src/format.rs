@@ -26,7 +26,7 @@ impl ClusterFormat {
     pub const V4: Self = Self(4);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V5: Self = Self(5);
-    /// The format of a cluster, node or data folder that has not named one yet.
+    /// The oldest. It is assumed of a cluster, node or data folder that has not named its format.
     #[doc(hidden)]
     pub const FIRST: Self = Self::V1;
     /// The newest that this build reads and writes. New clusters begin with it.

@@ -5,7 +5,7 @@
 //! - [`entry`]: the entry of every replicated log.
 //! - [`member`]: the members of a group and their roles.
 //! - [`failure`]: the error that clients see.
-//! - [`format`](mod@format), [`feature`]: the format version that a cluster writes, and what it has.
+//! - [`format`](mod@format), [`feature`]: the format that a cluster writes, and its features.
 //! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.

@@ -1,9 +1,10 @@
 //! `keyspace`.
 
+use atoll_base::Feature;
 use atoll_client::json::{placement_json, quota_json};
 use atoll_client::{
-    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol, Quota,
-    ReplicaMember, Role, ShardId, ShardOptions,
+    Client, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Placement, Protocol, Quota, ReplicaMember,
+    Role, ShardId, ShardOptions,
 };
 use atoll_cluster::Catalog;
 use atoll_cluster::balance::SPREAD_KEYS_MIN;
@@ -277,7 +278,7 @@ impl CreateArgs {
         let follows_data = self.split.is_empty()
             && !self.split_evenly
             && can_split(name, spec.protocol)
-            && catalog.format() >= ClusterFormat::V2;
+            && catalog.format().has(Feature::Splits);
         let target =
             spec.shards.take_if(|shards| follows_data && (2..=SHARDS_MAX).contains(shards));
         let policy = self.regions.policy();

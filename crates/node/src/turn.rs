@@ -113,8 +113,8 @@ impl TurnContext {
             peers: BTreeMap::new(),
             health: Health::default(),
             sizes_wanted: BTreeSet::new(),
-            format: ClusterFormat::V1,
-            catalog_format: ClusterFormat::V1,
+            format: ClusterFormat::FIRST,
+            catalog_format: ClusterFormat::FIRST,
             jobs_keyspace: None,
             disk_full: None,
         }

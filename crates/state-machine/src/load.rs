@@ -26,9 +26,7 @@ use crate::lease::attached_cost;
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
         self.check_loadable(revision)?;
-        if self.kv.counters.rules < FormatRules::Format5
-            && PullLoad::feature_of_format_5(&data).is_some()
-        {
+        if self.kv.counters.rules < FormatRules::Format5 && PullLoad::extension(&data).is_some() {
             self.require_format_4_rules();
             self.upgrade_rules(FormatRules::Format5);
         }

@@ -59,11 +59,6 @@ pub struct CommitOnceOp {
     pub after: Option<Timestamp>,
 }
 
-impl CommitOnceOp {
-    /// Its name in errors.
-    pub const FEATURE: &str = "transactions over several shards with the caller's id";
-}
-
 /// One step of a transaction over several shards. Parts have no `otherwise` and no nested
 /// transactions.
 #[derive(Clone, PartialEq, Eq, Debug)]

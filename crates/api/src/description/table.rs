@@ -6,24 +6,22 @@
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
-use atoll_base::ClusterFormat;
+use atoll_base::Feature;
 use bytes::Bytes;
 
-use super::{Description, Feature, Proposer, Right, Space, Target, Waits};
+use super::{Description, Proposer, Right, Space, Target, Waits};
 use crate::command::{CommitOnceOp, GuardedOp, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
-use crate::expiry::Expiry;
 use crate::history_op::HistoryOp;
 use crate::lease_op::LeaseOp;
-use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
+use crate::load_op::{LoadData, LoadOp};
 use crate::lock_op::{AcquireOp, LockOp};
 use crate::pull_load::PullLoad;
-use crate::pull_op::{JETSTREAM_FEATURE, PullOp, TTL_FEATURE};
+use crate::pull_op::PullOp;
 use crate::resource::Resource;
 use crate::stream_op::{StreamOp, StreamStep, WorkerReport, WorkerState};
 
 const LEADER_EXPIRES: Proposer = Proposer::Leader("proposes expiries");
 const LEADER_RESHAPES: Proposer = Proposer::Leader("proposes splits and merges");
-const CROSS_SHARD: Option<Feature> = since(ClusterFormat::V2, "transactions over several shards");
 
 impl Op {
     /// Returns the properties of the command. The time is linear in the steps of a transaction.
@@ -32,7 +30,7 @@ impl Op {
         match self {
             Self::Put(put) => Description { is_allowed_in_jobs: true, ..Description::put(put) },
             Self::ExpiringPut(put, expiry) => Description {
-                feature: since(ClusterFormat::V3, Expiry::FEATURE),
+                feature: Some(Feature::ExpiryTimes),
                 expiry: Some(*expiry),
                 ..Description::put(put)
             },
@@ -48,15 +46,15 @@ impl Op {
             Self::CommitOnce(commit) => Description::commit_once(commit),
             Self::Lease(op) => Description::lease(op),
             Self::OwnedGrant(owned) => Description {
-                extension: since(ClusterFormat::V4, "owners of leases"),
+                extension: Some(Feature::LeaseOwners),
                 ..Description::lease(&owned.grant)
             },
             Self::Lock(op) => Description::lock(op),
             Self::Stream(op) => op.describe(),
             Self::Load(load) => Description::load(load),
             Self::LoadLease(_) => Description {
-                feature: since(ClusterFormat::V2, "bulk loads"),
-                extension: since(ClusterFormat::V3, LoadLeaseOp::FEATURE),
+                feature: Some(Feature::BulkLoads),
+                extension: Some(Feature::LeaseRestores),
                 ..Description::new("bulk loads", Target::Shard)
             },
             Self::Compact { .. } => Description {
@@ -70,25 +68,19 @@ impl Op {
             },
             Self::ExpireKeys => Description {
                 space: Space::DeletesKeys,
-                ..Description::by_leader("expiry by a leader", ClusterFormat::V3, LEADER_EXPIRES)
+                ..Description::by_leader(Feature::ExpiryByLeader, LEADER_EXPIRES)
             },
-            Self::DropHistory => {
-                Description::by_leader("expiry by a leader", ClusterFormat::V3, LEADER_EXPIRES)
-            }
-            Self::UpgradeRules => {
-                Description::by_leader("upgrades by a leader", ClusterFormat::V3, LEADER_EXPIRES)
-            }
-            Self::UseFormat4Rules => {
-                Description::by_leader("upgrades by a leader", ClusterFormat::V4, LEADER_EXPIRES)
-            }
+            Self::DropHistory => Description::by_leader(Feature::HistoryDrops, LEADER_EXPIRES),
+            Self::UpgradeRules => Description::by_leader(Feature::Format3Rules, LEADER_EXPIRES),
+            Self::UseFormat4Rules => Description::by_leader(Feature::Format4Rules, LEADER_EXPIRES),
             Self::History(op) => op.describe(),
             Self::Marks(_) => Description {
-                feature: since(ClusterFormat::V4, "sweeps of fencing marks"),
+                feature: Some(Feature::MarkSweeps),
                 space: Space::Frees,
                 ..Description::internal_too("guards", Target::Shard)
             },
-            Self::Split(_) => Description::by_leader("splits", ClusterFormat::V2, LEADER_RESHAPES),
-            Self::Merge(_) => Description::by_leader("merges", ClusterFormat::V2, LEADER_RESHAPES),
+            Self::Split(_) => Description::by_leader(Feature::Splits, LEADER_RESHAPES),
+            Self::Merge(_) => Description::by_leader(Feature::Merges, LEADER_RESHAPES),
         }
     }
 }
@@ -101,7 +93,7 @@ impl StreamOp {
             right,
             partition_right,
             space,
-            feature: since(ClusterFormat::V2, "streams"),
+            feature: Some(Feature::Streams),
             is_allowed_in_catalog: true,
             ..Description::new("streams", Target::Stream(self.stream()))
         };
@@ -111,7 +103,6 @@ impl StreamOp {
             proposer: LEADER_EXPIRES,
             ..base(Right::Write, Right::Root, Space::Grows)
         };
-        let reports = since(ClusterFormat::V4, "reports of workers");
         match self {
             Self::Create { .. } => Description {
                 creates_stream: true,
@@ -131,12 +122,12 @@ impl StreamOp {
             Self::Join(join) => Description {
                 lease: Some(join.worker.lease),
                 attaches_to_lease: true,
-                extension: reports.filter(|_| join.reports),
+                extension: join.reports.then_some(Feature::WorkerReports),
                 takes_memory: true,
                 ..read_write(Space::Grows)
             },
             Self::Report(WorkerReport { stream, consumer, worker, state, .. }) => Description {
-                extension: reports,
+                extension: Some(Feature::WorkerReports),
                 lease: Some(worker.lease),
                 resource: (*state == WorkerState::Crashed)
                     .then(|| Resource::Workers(stream.clone(), consumer.clone())),
@@ -156,12 +147,11 @@ impl StreamOp {
                 Description { resource: Some(Resource::Delivery(delivery.clone())), ..timer() }
             }
             Self::DeleteConsumer { .. } => read_write(Space::Frees),
-            Self::Update { .. } => Description {
-                extension: since(ClusterFormat::V3, "updates of streams"),
-                ..read_write(Space::Frees)
-            },
+            Self::Update { .. } => {
+                Description { extension: Some(Feature::StreamUpdates), ..read_write(Space::Frees) }
+            }
             Self::Redrive { stream, .. } => Description {
-                extension: since(ClusterFormat::V3, "redrives of dead letters"),
+                extension: Some(Feature::Redrives),
                 resource: Some(Resource::Tail(stream.clone())),
                 ..read_write(Space::Grows)
             },
@@ -205,8 +195,8 @@ impl<'a> Description<'a> {
         Self { is_allowed_in_catalog: true, is_allowed_in_jobs: true, ..Self::new(family, target) }
     }
 
-    fn by_leader(family: &'static str, format: ClusterFormat, proposer: Proposer) -> Self {
-        Self { feature: since(format, family), proposer, ..Self::new(family, Target::Shard) }
+    fn by_leader(feature: Feature, proposer: Proposer) -> Self {
+        Self { feature: Some(feature), proposer, ..Self::new(feature.name(), Target::Shard) }
     }
 
     fn put(put: &'a PutOp) -> Self {
@@ -221,9 +211,9 @@ impl<'a> Description<'a> {
 
     fn txn(txn: &'a TxnOp) -> Self {
         let feature = if txn.counts_keys() {
-            since(ClusterFormat::V2, "comparisons of the number of keys")
+            Some(Feature::KeyCountCompares)
         } else {
-            since(ClusterFormat::V2, "messages in transactions").filter(|_| txn.has_stream_steps())
+            txn.has_stream_steps().then_some(Feature::MessagesInTransactions)
         };
         let (space, waits) = match ack_count(txn) {
             0 if only_deletes(txn) => (Space::DeletesKeys, Waits::ForDelayAndLocks),
@@ -260,7 +250,7 @@ impl<'a> Description<'a> {
         let step = |target, key| Self {
             right: Right::Part(key),
             partition_right: Right::Part(key),
-            feature: CROSS_SHARD,
+            feature: Some(Feature::CrossShardTransactions),
             waits: Waits::Never,
             ..Self::internal_too("transactions", target)
         };
@@ -274,7 +264,7 @@ impl<'a> Description<'a> {
             },
             IntentOp::Resolve { key, time: Some(_), .. } => Self {
                 space: Space::Frees,
-                extension: since(ClusterFormat::V4, "commit times"),
+                extension: Some(Feature::CommitTimes),
                 ..step(Target::Shard, key)
             },
             IntentOp::Resolve { key, .. }
@@ -290,9 +280,8 @@ impl<'a> Description<'a> {
         let is_alone = commit.intents.is_empty();
         let deletes = is_alone && only_deletes(&commit.part);
         Self {
-            feature: CROSS_SHARD,
-            extension: newer_steps(&commit.part)
-                .or(since(ClusterFormat::V3, CommitOnceOp::FEATURE)),
+            feature: Some(Feature::CrossShardTransactions),
+            extension: newer_steps(&commit.part).or(Some(Feature::CommitOnce)),
             space: if deletes { Space::DeletesKeys } else { Space::Grows },
             // Without prepared parts, it would outrun a snapshot if it did not wait.
             waits: if is_alone { Waits::ForDelay } else { Waits::Never },
@@ -315,7 +304,7 @@ impl<'a> Description<'a> {
             }
             LeaseOp::GrantCopy { id, start, .. } => Self {
                 target: Target::Name(start),
-                feature: since(ClusterFormat::V2, "leases over several shards"),
+                feature: Some(Feature::LeaseCopies),
                 ..base(*id, Right::Member)
             },
             LeaseOp::Revoke { id } => Self {
@@ -367,16 +356,16 @@ impl<'a> Description<'a> {
 
     fn pull(stream: &'a Bytes, op: &'a PullOp) -> Self {
         let extension = if let PullOp::Configure { extras, .. } = op
-            && let Some(name) = extras.feature_of_format_5()
+            && let Some(feature) = extras.extension()
         {
-            since(ClusterFormat::V5, name)
+            Some(feature)
         } else {
-            since(ClusterFormat::V3, JETSTREAM_FEATURE)
+            Some(Feature::JetStream)
         };
         let base = |right, space| Self {
             right,
             space,
-            feature: since(ClusterFormat::V2, "streams"),
+            feature: Some(Feature::Streams),
             extension,
             ..Self::new("streams", Target::Stream(stream))
         };
@@ -397,11 +386,11 @@ impl<'a> Description<'a> {
             | PullOp::Take { .. }
             | PullOp::Settle { .. } => base(Right::ReadWrite, Space::Frees),
             PullOp::AllowTtl => Self {
-                extension: since(ClusterFormat::V5, TTL_FEATURE),
+                extension: Some(Feature::MessageTtls),
                 ..base(Right::ReadWrite, Space::Frees)
             },
             PullOp::Report { .. } => Self {
-                extension: since(ClusterFormat::V4, "reports of used-up deliveries"),
+                extension: Some(Feature::UsedUpReports),
                 ..base(Right::ReadWrite, Space::Frees)
             },
         }
@@ -412,27 +401,21 @@ impl<'a> Description<'a> {
             &load.data,
             LoadData::Messages { messages, .. } if PullLoad::of(messages).is_some()
         );
-        let extension = match PullLoad::feature_of_format_5(&load.data) {
-            Some(name) => since(ClusterFormat::V5, name),
-            None => since(ClusterFormat::V3, JETSTREAM_FEATURE).filter(|_| is_for_jetstream),
-        };
+        let extension =
+            PullLoad::extension(&load.data).or(is_for_jetstream.then_some(Feature::JetStream));
         Self {
-            feature: since(ClusterFormat::V2, "bulk loads"),
+            feature: Some(Feature::BulkLoads),
             extension,
             ..Self::new("bulk loads", Target::Shard)
         }
     }
 }
 
-const fn since(format: ClusterFormat, name: &'static str) -> Option<Feature> {
-    Some(Feature { format, name })
-}
-
-/// The feature of the first step that transactions have only since format 5.
+/// The feature of the first step that has one of its own.
 fn newer_steps(txn: &TxnOp) -> Option<Feature> {
     txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
-        TxnStep::ExpiringPut(..) => since(ClusterFormat::V5, "TTLs in transactions"),
-        TxnStep::Stream(StreamStep::Nak { .. }) => since(ClusterFormat::V5, "naks in transactions"),
+        TxnStep::ExpiringPut(..) => Some(Feature::TtlsInTransactions),
+        TxnStep::Stream(StreamStep::Nak { .. }) => Some(Feature::NaksInTransactions),
         TxnStep::Txn(inner) => newer_steps(inner),
         TxnStep::Put(_)
         | TxnStep::Delete(_)
@@ -456,34 +439,28 @@ fn ack_count(txn: &TxnOp) -> usize {
 
 impl HistoryOp {
     fn describe(&self) -> Description<'_> {
-        let frees = |format, feature| Description {
-            feature: since(format, feature),
+        let frees = |feature| Description {
+            feature: Some(feature),
             space: Space::Frees,
             ..Description::new("history", Target::Shard)
         };
         match self {
-            Self::Limit(_) => frees(ClusterFormat::V4, "limits of history"),
-            Self::SetUndoWindow(_) => frees(ClusterFormat::V5, "undo windows"),
-            Self::CompactForEtcd(_) => Description {
-                right: Right::Write,
-                ..frees(ClusterFormat::V5, "compactions that keep history")
-            },
-            Self::NoteHolds(_) => Description::by_leader(
-                "history",
-                ClusterFormat::V4,
-                Proposer::Leader("notes holds"),
-            ),
+            Self::Limit(_) => frees(Feature::HistoryLimits),
+            Self::SetUndoWindow(_) => frees(Feature::UndoWindows),
+            Self::CompactForEtcd(_) => {
+                Description { right: Right::Write, ..frees(Feature::EtcdCompactions) }
+            }
+            Self::NoteHolds(_) => {
+                Description::by_leader(Feature::HoldNotes, Proposer::Leader("notes holds"))
+            }
             Self::MoveChanges { .. } => {
-                Description::by_leader("splits", ClusterFormat::V4, LEADER_RESHAPES)
+                Description::by_leader(Feature::ChangeSegments, LEADER_RESHAPES)
             }
             Self::CorrectTime => Description::by_leader(
-                "corrections of time",
-                ClusterFormat::V5,
+                Feature::TimeCorrections,
                 Proposer::Leader("corrects its time"),
             ),
-            Self::UseFormat5Rules => {
-                Description::by_leader("upgrades by a leader", ClusterFormat::V5, LEADER_EXPIRES)
-            }
+            Self::UseFormat5Rules => Description::by_leader(Feature::Format5Rules, LEADER_EXPIRES),
         }
     }
 }
@@ -507,9 +484,10 @@ mod tests {
     fn refusal_names_the_first_feature_that_the_format_lacks() {
         let op = StreamOp::Update { stream: "s".into(), update: StreamUpdate::default() };
         let check = |format| op.describe().check_format(format).map_err(|it| it.message);
-        assert!(check(ClusterFormat::V1).unwrap_err().starts_with("streams need cluster format 2"));
-        assert!(check(ClusterFormat::V2).unwrap_err().starts_with("updates of streams need"));
-        assert_eq!(check(ClusterFormat::V3), Ok(()));
-        assert_eq!(op.describe().format(), ClusterFormat::V3);
+        let refusal_without = |feature: Feature| check(feature.format_before()).unwrap_err();
+        assert!(refusal_without(Feature::Streams).starts_with("streams need cluster format 2"));
+        assert!(refusal_without(Feature::StreamUpdates).starts_with("updates of streams need"));
+        assert_eq!(check(Feature::StreamUpdates.format()), Ok(()));
+        assert_eq!(op.describe().format(), Feature::StreamUpdates.format());
     }
 }

@@ -1,9 +1,8 @@
-use atoll_base::ClusterFormat;
 use atoll_base::Code::*;
+use atoll_base::{ClusterFormat, Feature};
 
 use super::Refusal::*;
 use super::*;
-use crate::Expiry;
 
 /// Every refusal with the code and text that the releases have. `name` is its first name, which is
 /// `NAME` in the text.
@@ -178,7 +177,7 @@ fn a_name_does_not_turn_another_failure_into_a_refusal() {
 #[test]
 fn the_format_check_writes_the_refusal_of_an_expiry() {
     for format in [1, 2] {
-        let checked = ClusterFormat(format).require(ClusterFormat::V3, Expiry::FEATURE);
+        let checked = ClusterFormat(format).require_feature(Feature::ExpiryTimes);
         assert_eq!(checked, Err(ExpiryNeedsUpgrade { format }.into()));
     }
 }

@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 
-use atoll_client::{Action, AuthChange, Bytes, ClusterFormat, KeyEnd, Permission, ROOT};
+use atoll_base::Feature;
+use atoll_client::{Action, AuthChange, Bytes, KeyEnd, Permission, ROOT};
 use atoll_cluster::subjects::Pattern;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -101,10 +102,7 @@ impl RoleArgs {
                 let client = connect.client().await?;
                 let before = client.auth().await?;
                 if permission.subjects().is_some() {
-                    client
-                        .catalog()
-                        .format()
-                        .require(ClusterFormat::V3, "permissions on subjects")?;
+                    client.catalog().format().require_feature(Feature::SubjectPermissions)?;
                 }
                 if !before.roles.contains_key(&role) {
                     client.change_auth(&AuthChange::AddRole { role: role.clone() }).await?;

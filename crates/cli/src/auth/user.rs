@@ -1,6 +1,7 @@
 //! `user`: users, their passwords and their roles.
 
-use atoll_client::{AuthChange, ClusterFormat, Code};
+use atoll_base::Feature;
+use atoll_client::{AuthChange, Code};
 use atoll_cluster::auth::{Check, JETSTREAM_DEFAULT};
 use clap::{Args, Subcommand};
 
@@ -125,7 +126,7 @@ async fn set_jetstream_keyspace(
 ) -> Result<Ended, Problem> {
     let client = connect.client().await?;
     let auth = client.auth().await?;
-    client.catalog().format().require(ClusterFormat::V4, "JetStream keyspaces of users")?;
+    client.catalog().format().require_feature(Feature::UserJetStreamKeyspaces)?;
     let rights = auth.rights_of(auth.user(&user)?);
     let done = format!("JetStream of {user} is in keyspace {keyspace}");
     let change = AuthChange::SetJetStreamKeyspace { user: user.clone(), keyspace: keyspace.into() };

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
+use atoll_base::Feature;
 use atoll_client::{
-    Bytes, ClusterFormat, Code, Copies, Failure, Happened, Keyspace, PutOp, ReadOptions, Revision,
-    Write, when,
+    Bytes, Code, Copies, Failure, Happened, Keyspace, PutOp, ReadOptions, Revision, Write, when,
 };
 use atoll_text::record::{Kind, Pair};
 use futures_util::future::join_all;
@@ -57,13 +57,13 @@ impl Writer {
     ///
     /// A batch has one revision, and history is kept for a number of revisions. Batches of
     /// overwrites would thus keep many times more old values than puts do. So only records that
-    /// seem new are batched; the first one is the sample. Before format 3 each change has a record
-    /// of its own, and a split would have to move millions.
+    /// seem new are batched; the first one is the sample. Without [`Feature::PackedChanges`] each
+    /// change has a record of its own, and a split would have to move millions.
     pub(super) async fn store_all(&self, pairs: &[Pair], sent: Sent) -> Results {
         let may_batch = pairs.len() >= BATCH_RECORDS_MIN
             && pairs.iter().all(|pair| pair.kind == Kind::Value)
             && self.may_read.load(Ordering::Relaxed)
-            && self.keyspace.client().catalog().format() >= ClusterFormat::V3;
+            && self.keyspace.client().catalog().format().has(Feature::PackedChanges);
         if !may_batch {
             return self.store_each(pairs, sent).await;
         }

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use atoll_api::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{
-    ClientId, ClusterFormat, Code, Failure, Happened, KeyspaceId, Retry, Revision, Sequence,
-    ShardId,
+    ClientId, Code, Failure, Feature, Happened, KeyspaceId, Retry, Revision, Sequence, ShardId,
 };
 use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
@@ -152,7 +151,7 @@ impl Client {
         let inner = self.inner();
         inner.locate(SYSTEM, deadline).await?;
         if inner.links.credentials().is_node()
-            || inner.map.load().catalog.format() < ClusterFormat::V3
+            || !inner.map.load().catalog.format().has(Feature::PlanningByLeader)
         {
             return Ok(None);
         }

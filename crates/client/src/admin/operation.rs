@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, ShardId, Time};
+use atoll_base::{Code, Failure, Feature, Happened, ShardId, Time};
 use atoll_cluster::Catalog;
 use atoll_cluster::operation::{
     self, Goal, Operation, OperationPlanner, Query, Request, Response, Step, Submission,
@@ -107,7 +107,7 @@ impl Client {
         tell: Tell<'_>,
     ) -> Result<(), Failure> {
         let (catalog, mut it) = (self.newest_catalog().await?, Operation::new(goal, wait));
-        if catalog.format() < ClusterFormat::V3 {
+        if !catalog.format().has(Feature::Operations) {
             return self.drive(OperationPlanner::new(it), Runner::ThisClient, wait, tell).await;
         }
         // What is done already, or can never be done, needs no record.

@@ -83,7 +83,7 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
         }
     }
     let newest = supported.iter().map(|(format, ..)| *format).max();
-    let newest = newest.unwrap_or(ClusterFormat::V1);
+    let newest = newest.unwrap_or(ClusterFormat::FIRST);
     match supported.iter().find(|(format, ..)| *format < newest) {
         None => Ok(newest),
         Some((format, node, version)) => refuse(format!(

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use atoll_base::ordkey::successor;
-use atoll_base::{ClusterFormat, KeyspaceId};
+use atoll_base::{Feature, KeyspaceId};
 use atoll_cluster::Catalog;
 
 use super::changes::{self, Interval};
@@ -63,7 +63,7 @@ pub(super) async fn create(
     let mut transfer = transfer.clone();
     let catalog = client.newest_catalog().await?;
     // Until the cluster is upgraded, it may return to a release that reads no compressed backups.
-    if catalog.format() >= ClusterFormat::V4 || transfer.previous.is_some() {
+    if catalog.format().has(Feature::CompressedBackups) || transfer.previous.is_some() {
         transfer.folder = transfer.folder.compressed();
     }
     for name in transfer.excluded.iter().filter(|name| catalog.keyspace(name).is_none()) {
@@ -274,7 +274,7 @@ async fn begin(
     manifest.cluster = client.catalog().unique_id();
     for info in keyspaces {
         let mut saved = describe(streams.catalog(), info);
-        if strict.contains(&saved.name) && client.catalog().format() >= ClusterFormat::V4 {
+        if strict.contains(&saved.name) && client.catalog().format().has(Feature::HistoryLimits) {
             let shards = client.keyspace(&saved.name).history().await?;
             let set = shards.iter().find(|(_, history)| !history.is_default);
             saved.history = set.map(|(_, history)| history.limits.into());

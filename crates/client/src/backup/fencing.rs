@@ -4,12 +4,13 @@
 //! restored shard learns the smallest tokens that are still valid, as in a sweep of fencing marks.
 
 use atoll_api::{KeyRange, MarkOp, Token, ValidTokens};
+use atoll_base::Feature;
 use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::error::BackupError;
 use super::transfer::{Backup, concurrently};
 use crate::kv::keyspace::is_internal;
-use crate::{ClusterFormat, KeyspaceId, KeyspaceInfo, LoadedKeyspace};
+use crate::{KeyspaceId, KeyspaceInfo, LoadedKeyspace};
 
 const REQUESTS_AT_ONCE: usize = 128;
 /// Each restored shard needs a command for each range of locks.
@@ -22,7 +23,7 @@ pub(super) async fn refuse_old_tokens(
 ) -> Result<(), BackupError> {
     let client = &transfer.client;
     let mut all = client.keyspaces().await?;
-    if client.catalog().format() < ClusterFormat::V4 {
+    if !client.catalog().format().has(Feature::MarkSweeps) {
         return Ok(());
     }
     all.retain(|it| !it.keyspace.protocol.is_hashed());

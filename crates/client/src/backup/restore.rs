@@ -6,8 +6,8 @@
 
 use std::time::SystemTime;
 
-use atoll_api::pull_op::JETSTREAM_FEATURE;
-use atoll_api::{Expiry, LoadLeaseOp, TxnOp};
+use atoll_api::TxnOp;
+use atoll_base::Feature;
 use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
@@ -151,43 +151,43 @@ async fn restore_limits(
     keyspace: &Keyspace,
 ) -> Result<(), Failure> {
     match saved.history {
-        Some(limits) if transfer.client.catalog().format() >= ClusterFormat::V4 => {
+        Some(limits) if transfer.client.catalog().format().has(Feature::HistoryLimits) => {
             keyspace.limit_history(Some(limits.into())).await?;
         }
         Some(_) => transfer.note(format!("{}: limits of history need format 4", saved.name)),
         None => {}
     }
     match saved.undo_window_ms.map(std::time::Duration::from_millis) {
-        Some(window) if transfer.client.catalog().format() >= ClusterFormat::V5 => {
+        Some(window) if transfer.client.catalog().format().has(Feature::UndoWindows) => {
             keyspace.set_undo_window(Some(window)).await?;
         }
         Some(_) => transfer.note(format!("{}: an undo window needs format 5", saved.name)),
         None => {}
     }
     if saved.quota_bytes.or(saved.quota_rate).is_some()
-        && transfer.client.catalog().format() < ClusterFormat::V4
+        && !transfer.client.catalog().format().has(Feature::Quotas)
     {
         transfer.note(format!("{}: quotas need format 4", saved.name));
     }
     Ok(())
 }
 
-/// Before format 3 only strict keyspaces can let keys expire, by leases.
+/// Without [`Feature::ExpiryTimes`] only strict keyspaces can let keys expire, by leases.
 fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failure> {
     let mut expiring = manifest.keyspaces.iter().filter(|saved| saved.expiring() > 0);
     if expiring.any(|saved| saved.protocol == Protocol::Leaderless.name()) {
-        format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+        format.require_feature(Feature::ExpiryTimes)?;
     }
     if manifest.keyspaces.iter().any(|saved| !saved.leases.is_empty()) {
-        format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE)?;
+        format.require_feature(Feature::LeaseRestores)?;
     }
     if manifest.has_jetstream() {
-        format.require(ClusterFormat::V3, JETSTREAM_FEATURE)?;
+        format.require_feature(Feature::JetStream)?;
     }
     if manifest.has_partitions() {
-        format.require(ClusterFormat::V3, plan::partitions::FEATURE)?;
+        format.require_feature(Feature::PartitionedStreams)?;
     }
-    format.require(ClusterFormat::V2, "restores")
+    format.require_feature(Feature::Restores)
 }
 
 fn hidden_prefix(manifest: &Manifest) -> String {
@@ -310,7 +310,7 @@ fn with_saved_goal(
             .note(format!("{}: restored with 1 replica, as it was saved; {remedy}", saved.name));
     }
     let Some(first) = spec.replicas.filter(|first| *first < goal) else { return spec };
-    let grows = policy.is_empty() && transfer.client.catalog().format() >= ClusterFormat::V4;
+    let grows = policy.is_empty() && transfer.client.catalog().format().has(Feature::ReplicaGoals);
     let then = if grows { "it grows when nodes join" } else { "add nodes and replicas" };
     transfer.note(format!("{}: restored with {first} of {goal} replicas; {then}", saved.name));
     KeyspaceSpec { replicas: Some(if grows { goal } else { first }), ..spec }

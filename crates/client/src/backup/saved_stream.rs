@@ -1,5 +1,7 @@
 //! The positions of a stream and its consumers, and how two reads of them are compared.
 
+use atoll_base::Feature;
+
 use crate::pull::{Acks, Described, Extras, Keep, PullInfo, PullOptions};
 use crate::{Bytes, ClusterFormat, ConsumerInfo, Failure, Retention, Stream, StreamInfo};
 
@@ -36,7 +38,7 @@ impl SavedStream {
         format: ClusterFormat,
         expected: u64,
     ) -> Result<Self, Failure> {
-        if format < ClusterFormat::V3 {
+        if !format.has(Feature::JetStream) {
             let (info, pull) = (stream.own_status(false).await?.info, Vec::new());
             return Ok(Self {
                 info,

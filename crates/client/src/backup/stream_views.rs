@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use atoll_api::stream_view::{
     OpenedView, VIEW_KEPT_FOR, ViewOp, ViewQuery, ViewRequest, ViewResponse,
 };
-use atoll_base::{LogIndex, Retry};
+use atoll_base::{Feature, LogIndex, Retry};
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -33,8 +33,7 @@ use crate::pull::Described;
 use crate::rpc::call::unexpected;
 use crate::rpc::ids::random;
 use crate::{
-    Bytes, Client, ClusterFormat, Code, ConsumerInfo, Failure, KeyspaceId, NodeId, ShardId,
-    Snapshot, StreamInfo,
+    Bytes, Client, Code, ConsumerInfo, Failure, KeyspaceId, NodeId, ShardId, Snapshot, StreamInfo,
 };
 
 /// How often the copy starts over because a node has lost a view or can't be reached.
@@ -267,7 +266,7 @@ impl View {
         let Described { options, birth, first, next, bytes, oldest, .. } = described;
         let (consumers, mut pull) = (Vec::new(), Vec::new());
         let mut info = StreamInfo { options, birth, first, next, bytes, oldest, consumers };
-        let may_defer = self.transfer.client.catalog().format() >= ClusterFormat::V5;
+        let may_defer = self.transfer.client.catalog().format().has(Feature::DeferredMessages);
         loop {
             let stream = name.clone();
             let after = info.consumers.last().map(|it| it.name.clone()).unwrap_or_default();

@@ -1,10 +1,11 @@
 //! Saves streams as they are at the moment of the snapshot of keys. `stream_views` copies them, or
-//! `stream_rounds` before cluster format 4.
+//! `stream_rounds` in a cluster without [`Feature::StreamViews`].
 
 use std::time::SystemTime;
 
 use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
+use atoll_base::Feature;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 
@@ -17,7 +18,7 @@ use super::saved_stream::SavedStream;
 use super::stream_sources::StreamSources;
 use super::transfer::Backup;
 use super::{stream_rounds, stream_views};
-use crate::{Bytes, ClusterFormat, ConsumerPosition, KeyspaceId, LoadData, Retention, Snapshot};
+use crate::{Bytes, ConsumerPosition, KeyspaceId, LoadData, Retention, Snapshot};
 
 pub(super) struct StreamBackup<'a> {
     sources: StreamSources<'a>,
@@ -37,7 +38,7 @@ impl<'a> StreamBackup<'a> {
         let (snapshot, taken_at, copied) = if keyspaces.is_empty() {
             // Only leaderless keyspaces are saved.
             (transfer.client.snapshot_at(Vec::new()), SystemTime::now(), CopiedStreams::new())
-        } else if sources.catalog.format() >= ClusterFormat::V4 {
+        } else if sources.catalog.format().has(Feature::StreamViews) {
             stream_views::copy(&mut sources, previous).await?
         } else {
             stream_rounds::copy(&mut sources, previous).await?

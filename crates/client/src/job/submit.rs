@@ -1,6 +1,6 @@
 //! Checks a job, splits its input and submits it.
 
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{ClusterFormat, Code, Failure, Feature};
 use atoll_cluster::job::{JobId, JobInput, JobRecord, JobRegions, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::region::check_new;
@@ -44,7 +44,7 @@ fn prepare(
     let store = crate::s3::store();
     let functions = job.functions().map_err(refused)?.with_object_store(store.clone());
     if job.urls().next().is_some() {
-        format.require(ClusterFormat::V3, "jobs with s3://")?;
+        format.require_feature(Feature::JobsOnS3)?;
     }
     job.output_url()
         .map_or(Ok(()), |url| {
@@ -52,10 +52,10 @@ fn prepare(
         })
         .map_err(refused)?;
     if job.has_options() {
-        format.require(ClusterFormat::V3, "options of jobs")?;
+        format.require_feature(Feature::JobOptions)?;
     }
     if job.has_option("quotes", "database") {
-        format.require(ClusterFormat::V5, "jobs with --quotes database")?;
+        format.require_feature(Feature::DatabaseQuotes)?;
     }
     job.folder =
         std::path::absolute(&job.folder).or_else(|_| std::env::current_dir()).map_err(|error| {
@@ -65,16 +65,17 @@ fn prepare(
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
     let files = functions.input_files(&job).map_err(refused)?;
-    if format < ClusterFormat::V3
+    if !format.has(Feature::ConvertedJobInputs)
         && let Some(file) = job.converted_by_content(&files)
     {
         let what = format!("compressed or UTF-16 files such as {}", file.name);
-        format.require(ClusterFormat::V3, &what)?;
+        format.require(Feature::ConvertedJobInputs.format(), &what)?;
     }
-    if format < ClusterFormat::V4
+    if !format.has(Feature::ZlibJobInputs)
         && let Some(file) = functions.zlib_file(&job, &files)
     {
-        format.require(ClusterFormat::V4, &format!("zlib files such as {}", file.name))?;
+        let what = format!("zlib files such as {}", file.name);
+        format.require(Feature::ZlibJobInputs.format(), &what)?;
     }
     let mut splits = functions.splits(&job, &files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
@@ -86,8 +87,10 @@ fn prepare(
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     // The nodes may read a file that this user can't. It must then stay unchanged.
-    let ranges =
-        splits.iter().flat_map(|split| &split.ranges).filter(|_| format >= ClusterFormat::V3);
+    let ranges = splits
+        .iter()
+        .flat_map(|split| &split.ranges)
+        .filter(|_| format.has(Feature::JobInputChecksums));
     let checksums = ranges.map(|range| range.file.checksum(&job.folder).unwrap_or(0)).collect();
     let files = std::mem::take(&mut job.files);
     let parts_max = if functions.needs_one_part() { 1 } else { 2 * slots };
@@ -160,7 +163,7 @@ impl Jobs {
             move || prepare(job, (shards, regions), (slots, attempts_max), &failed, format);
         let prepared = tokio::task::spawn_blocking(prepare).await;
         let Prepared { mut record, mut input } = prepared.map_err(panicked)??;
-        if format >= ClusterFormat::V4 {
+        if format.has(Feature::JobKeyspaceIds) {
             input.keyspaces = snapshot.iter().flat_map(Snapshot::keyspace_ids).collect();
         }
         let id = self.take_number().await?;
@@ -221,7 +224,7 @@ impl Jobs {
         client.ready().await?;
         let (nodes, has_keyspace) = {
             let map = client.inner().map.load();
-            map.catalog.format().require(ClusterFormat::V2, "jobs")?;
+            map.catalog.format().require_feature(Feature::Jobs)?;
             (map.catalog.nodes().count() as u32, map.catalog.keyspace(KEYSPACE).is_some())
         };
         if !has_keyspace {

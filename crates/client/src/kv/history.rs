@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::{HistoryLimits, HistoryOp, Op, ShardHistory};
-use atoll_base::{ClusterFormat, Code, Failure, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -30,7 +30,10 @@ impl Client {
             name != "system"
                 && catalog.keyspace(name).is_some_and(|it| !it.record.protocol.is_hashed())
         };
-        if catalog.format() < ClusterFormat::V4 || !has_history(new) || !has_history(replaced) {
+        if !catalog.format().has(Feature::HistoryLimits)
+            || !has_history(new)
+            || !has_history(replaced)
+        {
             return Ok(());
         }
         let id = catalog.require_keyspace(replaced)?.record.id;
@@ -108,14 +111,14 @@ impl Keyspace {
         self.on_each_shard(apply).await.map(drop)
     }
 
-    /// Refuses `feature` in a leaderless keyspace, and before cluster format 4.
-    pub(super) async fn require_history(&self, feature: &str) -> Result<(), Failure> {
+    /// Refuses `feature` in a leaderless keyspace, and if the cluster's format lacks it.
+    pub(super) async fn require_history(&self, feature: Feature) -> Result<(), Failure> {
         if self.protocol().await?.is_hashed() {
             let text = format!("keyspace {} is leaderless, and has no history", self.name);
             return Err(Failure::new(Code::Unsupported, text));
         }
-        if self.client.catalog().format() < ClusterFormat::V4 {
-            self.client.newest_catalog().await?.format().require(ClusterFormat::V4, feature)?;
+        if !self.client.catalog().format().has(feature) {
+            self.client.newest_catalog().await?.format().require_feature(feature)?;
         }
         Ok(())
     }
@@ -125,7 +128,7 @@ impl Keyspace {
         &self,
         call: impl Fn(ShardId) -> F,
     ) -> Result<Vec<(ShardId, T)>, Failure> {
-        self.require_history("limits of history").await?;
+        self.require_history(Feature::HistoryLimits).await?;
         let mut done = BTreeMap::new();
         loop {
             let shards = self.shards(&Keys::all(), self.deadline()).await?;

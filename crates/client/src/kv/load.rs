@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::{ConsumerPosition, KeyValue, LoadData, LoadOp, MarkOp, Op, TxnOp, stream_home};
-use atoll_base::{Code, Failure, Revision};
+use atoll_base::{Code, Failure, Feature, Revision};
 use atoll_cluster::catalog::StreamSubjects;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::keyspace::Keyspace;
-use crate::ClusterFormat;
 use crate::client::Client;
 use crate::rpc::bulk::wait_for_rate_quotas;
 use crate::rpc::call::Where;
@@ -233,7 +232,8 @@ impl Loader {
         mut consumers: Vec<ConsumerPosition>,
     ) -> Result<(), Failure> {
         let (home, mut positions) = (stream_home(&stream), Vec::new());
-        let can_split = self.keyspace.client().catalog().format() >= ClusterFormat::V4;
+        let can_split =
+            self.keyspace.client().catalog().format().has(Feature::StepwiseConsumerLoads);
         for consumer in &mut consumers {
             if can_split && consumer.unacknowledged.len() > UNACKNOWLEDGED_SHARED_MAX {
                 let unacknowledged = std::mem::take(&mut consumer.unacknowledged);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{DatedVersion, KeyRange, KeyValue};
-use atoll_base::{Code, Failure, KeyspaceId, Retry, Revision, ShardId, Timestamp};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, Retry, Revision, ShardId, Timestamp};
 use atoll_cluster::catalog::{Record, RecordKey};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use bytes::Bytes;
@@ -94,7 +94,7 @@ impl Client {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         for name in &names {
-            self.keyspace(name).require_history("reads of the past").await?;
+            self.keyspace(name).require_history(Feature::PastReads).await?;
         }
         let (deadline, mut backoff, mut before) = (self.default_deadline(), Backoff::new(), None);
         loop {
@@ -247,7 +247,7 @@ impl Keyspace {
         before: Option<Revision>,
     ) -> Result<Vec<KeyVersion>, Failure> {
         let key = key.into();
-        self.require_history("the versions of a key").await?;
+        self.require_history(Feature::KeyVersions).await?;
         let dest = Where::Key { keyspace: self.target(), key: &key };
         let body = RequestBody::KeyHistory { key: key.clone(), before };
         let version = |DatedVersion { revision, time, kv }| KeyVersion {

@@ -7,7 +7,7 @@ use atoll_api::{
     Busy, Command, CommandId, KeyValue, LeaseOp, LeaseOwner, ListedLock, LockHolder, LockInfo,
     Mode, Op, Owner, PartKey, Reply, Token,
 };
-use atoll_base::{ClusterFormat, Failure, LeaseId};
+use atoll_base::{Failure, Feature, LeaseId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -130,7 +130,7 @@ impl Keyspace {
     }
 
     fn has_owners(&self) -> bool {
-        self.inner().map.load().catalog.format() >= ClusterFormat::V4
+        self.inner().map.load().catalog.format().has(Feature::LeaseOwners)
     }
 }
 

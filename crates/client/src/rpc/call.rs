@@ -8,9 +8,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use atoll_api::Guard;
 use atoll_api::refusal::Refusal;
-use atoll_api::{Command, Expiry, Op, PartKey, Reply};
+use atoll_api::{Command, Op, PartKey, Reply};
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
+    Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
 use atoll_cluster::call::{Call, Next, Retries};
 use atoll_cluster::leaderless::{only_leaderless, unsupported};
@@ -224,7 +224,7 @@ impl Inner {
         let map = self.map.load();
         if body.has_expiry() {
             // A node of an older build would ignore the TTL.
-            map.catalog.format().require(ClusterFormat::V3, Expiry::FEATURE)?;
+            map.catalog.format().require_feature(Feature::ExpiryTimes)?;
         }
         if let RequestBody::Command(command) = &body
             && let description = command.op.describe()

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::{Command, DeliveryId, Op, StreamOp, StreamStep, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, Happened, KeyspaceId};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
 use futures_util::StreamExt;
@@ -119,7 +119,7 @@ async fn send(stream: &Stream, batch: Vec<Ack>) {
 async fn send_together(stream: &Stream, batch: &[Ack]) -> Option<Result<(), Failure>> {
     let (keyspace, home) = (&stream.keyspace, stream.home());
     // Older nodes refuse such a transaction on a full disk.
-    if batch.len() == 1 || keyspace.inner().map.load().catalog.format() < ClusterFormat::V3 {
+    if batch.len() == 1 || !keyspace.inner().map.load().catalog.format().has(Feature::BatchedAcks) {
         return None;
     }
     let step = |it: &Ack| TxnStep::Stream(StreamStep::Ack(it.delivery.clone()));

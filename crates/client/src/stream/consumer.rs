@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Delivery as Given, JoinOp, StreamOp, StreamReply, Token, Worker};
-use atoll_base::{ClusterFormat, Code, Failure, Happened};
+use atoll_base::{Code, Failure, Feature, Happened};
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -222,7 +222,7 @@ impl ConsumerBuilder {
     }
 
     fn may_report(&self) -> bool {
-        self.stream.keyspace.inner().map.load().catalog.format() >= ClusterFormat::V4
+        self.stream.keyspace.inner().map.load().catalog.format().has(Feature::WorkerReports)
     }
 
     async fn join(&self) -> Result<Arc<Membership>, Failure> {

@@ -10,7 +10,7 @@ use atoll_api::stream_op::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{
     Appended, ConsumerInfo, NewMessage, StreamStatus, dead_letters_of, is_dead_letters,
 };
-use atoll_base::{ClusterFormat, Code, Failure, Happened, KeyspaceId};
+use atoll_base::{Code, Failure, Feature, Happened, KeyspaceId};
 use atoll_cluster::catalog::partitions::{Partitions, partition_of};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const LISTS_AT_ONCE: usize = 64;
 impl Keyspace {
     /// The names of the partitioned streams that the caller may read, and of their dead letters.
     pub(super) async fn partitioned_streams(&self) -> Result<Vec<Bytes>, Failure> {
-        if self.inner().map.load().catalog.format() < ClusterFormat::V3 {
+        if !self.inner().map.load().catalog.format().has(Feature::PartitionedStreams) {
             return Ok(Vec::new());
         }
         let id = self.id().await?;
@@ -221,7 +221,7 @@ impl Stream {
     async fn confirm(&self) -> Result<(), Failure> {
         let (parent, inner) = (self.keyspace.id().await?, self.keyspace.inner());
         let is_partition = inner.map.load().catalog.stream_in(&self.keyspace.name).is_some();
-        if is_partition || inner.map.load().catalog.format() < ClusterFormat::V3 {
+        if is_partition || !inner.map.load().catalog.format().has(Feature::PartitionedStreams) {
             return Ok(());
         }
         let system = self.keyspace.client.keyspace("system").with_timeout(CONFIRM_TIMEOUT);

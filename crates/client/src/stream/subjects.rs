@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
-use atoll_base::{ClusterFormat, Code, Failure, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
@@ -122,7 +122,7 @@ impl Stream {
             return Ok(());
         }
         if is_changed
-            && map.catalog.format() >= ClusterFormat::V4
+            && map.catalog.format().has(Feature::UserStreamSubjects)
             && Box::pin(self.send_subjects(patterns)).await?
         {
             // So that `subjects` has the change. After a failure, the catalog's watch brings it.

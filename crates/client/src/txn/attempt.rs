@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry, ShardId};
+use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::catalog::partitions::PartitionedStreams;
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
@@ -130,8 +130,9 @@ impl Inner {
             match self.run(&mut call, Where::Part(key), deadline, body).await {
                 Ok((shard, response)) => return done(shard, response),
                 Err(failure) if !is_lost_in_move(&failure) => return Err(failure),
-                // Format 1 has neither splits nor outcome queries.
-                Err(_) if self.map.load().catalog.format() < ClusterFormat::V2 => {}
+                // Such a cluster has neither splits nor outcome queries.
+                Err(_)
+                    if !self.map.load().catalog.format().has(Feature::CrossShardTransactions) => {}
                 Err(_) => {
                     let reply = self.recorded_reply(id.into(), key, deadline).await?;
                     return done(shard, ResponseBody::Command(reply.ok_or_else(moved)?));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::Unsettled;
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{Code, Failure, Feature};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
@@ -125,7 +125,7 @@ impl Client {
         let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
         let is_current = self.inner().newest_map(deadline).await.is_ok();
         let map = self.inner().map.load_full();
-        if !is_current || map.catalog.format() < ClusterFormat::V2 {
+        if !is_current || !map.catalog.format().has(Feature::CrossShardTransactions) {
             return;
         }
         let all = map.catalog.keyspaces().map(|it| it.name.as_str());

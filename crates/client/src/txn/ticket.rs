@@ -7,8 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
-use atoll_base::ClusterFormat;
-use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
+use atoll_base::{ClientId, Code, Failure, Feature, Happened, KeyspaceId, Sequence};
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
 
@@ -59,7 +58,8 @@ impl TxnTicket {
 
     pub(crate) fn new(inner: &Inner, txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
         // Nodes of older formats can't parse a ticket with a time.
-        let issued_at = (inner.map.load().catalog.format() >= ClusterFormat::V4).then(wall_seconds);
+        let has_time = inner.map.load().catalog.format().has(Feature::TicketTimes);
+        let issued_at = has_time.then(wall_seconds);
         Self { txn, anchor: anchor.clone(), selected, issued_at }
     }
 

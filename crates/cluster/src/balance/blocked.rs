@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, injected_bug};
+use atoll_base::{Feature, injected_bug};
 
 use super::report::has_silent_nodes;
 use super::round::{Action, Round};
@@ -58,8 +58,8 @@ impl Round<'_> {
                 false
             }
             Some(_) => false,
-            // Before format 3 an operation has no record.
-            None => is_in_the_way || catalog.format() >= ClusterFormat::V3,
+            // Without this feature, an operation may be running that has no record.
+            None => is_in_the_way || catalog.format().has(Feature::Operations),
         }
     }
 }

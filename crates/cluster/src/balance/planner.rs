@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, ShardId, Time};
+use atoll_base::{Feature, ShardId, Time};
 
 use super::report::Reports;
 use super::round::{Action, Round};
@@ -50,11 +50,11 @@ impl Planner {
     /// Plans one round. The actions are independent of each other. Splits and merges may outlast
     /// the round; the caller passes each to [`Planner::on_resized`] when it ends.
     pub fn plan(&mut self, now: Time, catalog: &Catalog, reports: &Reports) -> Vec<Action> {
-        if catalog.format() < ClusterFormat::V2 {
+        if !catalog.format().has(Feature::Balancing) {
             return Vec::new();
         }
-        let is_current = catalog.format() >= ClusterFormat::V3;
-        let usage = if is_current { &self.usage } else { ClusterUsage::UNKNOWN };
+        let is_measured = catalog.format().has(Feature::UsageMeasurements);
+        let usage = if is_measured { &self.usage } else { ClusterUsage::UNKNOWN };
         let view = View::with_usage(catalog, reports, usage);
         let nodes = view.nodes.len();
         let ending = catalog.balance().moves().filter(|(shard, it)| {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{ClusterFormat, KeyspaceId, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Feature, KeyspaceId, NodeId, Role, ShardId, injected_bug};
 
 use super::gauge::{Amounts, BAND, Cost, Gauge};
 use super::report::{ReplicaReport, Reports, ShardSize};
@@ -130,11 +130,11 @@ impl<'a> View<'a> {
         view
     }
 
-    /// Before format 3 copysets can't be recorded, so all nodes are in one.
+    /// Without [`Feature::Copysets`], all nodes are in one copyset.
     fn divide_nodes(&mut self) {
         let able = self.nodes.iter().filter(|(id, it)| it.is_automatic() && !self.is_lost(**id));
         let zones: BTreeMap<NodeId, Zone> = able.map(|(id, it)| (*id, it.zone)).collect();
-        self.copysets = match self.catalog.format() >= ClusterFormat::V3 {
+        self.copysets = match self.catalog.format().has(Feature::Copysets) {
             true => copysets::divide(self.catalog.balance(), &zones),
             false => [(CopysetId::default(), zones.keys().copied().collect())].into(),
         };

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, Target, TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Revision, Role, injected_bug};
+use atoll_base::{
+    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, Revision, Role, injected_bug,
+};
 
 use super::region::{Region, list};
 use super::{Catalog, KeyspaceRecord};
@@ -177,7 +179,7 @@ fn apply(
 
 fn check_meta(before: &Catalog, after: &Catalog) -> Checked {
     let [old, new] = [before, after].map(|it| it.cluster().map(|cluster| cluster.cluster_id));
-    let may_get_id = before.format() >= ClusterFormat::V3
+    let may_get_id = before.format().has(Feature::FoundingIds)
         && before.founding().is_some_and(|it| !it.is_id())
         && after.founding().is_some_and(|it| it.is_id());
     if old != new || before.founding() != after.founding() && !may_get_id {

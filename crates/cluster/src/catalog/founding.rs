@@ -133,7 +133,7 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use atoll_base::ClusterFormat;
+    use atoll_base::Feature;
 
     use super::*;
     use crate::catalog::check::check_change;
@@ -152,7 +152,8 @@ mod tests {
         assert_ne!(before.unique_id(), catalog.unique_id());
         assert_eq!(plan::add_founding(&catalog, Founding(9)), None);
         for (node, has) in [(NodeId(2), Founding::NONE), (NodeId(3), id)] {
-            let known = catalog.node(node).unwrap().clone().with_format(ClusterFormat::V3);
+            let known =
+                catalog.node(node).unwrap().clone().with_format(Feature::FoundingIds.format());
             let record = NodeRecord { incarnation: Incarnation(1), ..known }.with_founding(has);
             let txn = members::put_node(&catalog, &record).unwrap().unwrap();
             assert!(carry_out(&mut catalog, &txn, &mut present));

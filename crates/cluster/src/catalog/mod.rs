@@ -276,7 +276,7 @@ impl Catalog {
     /// The cluster format; 1 until the cluster record is known. See [`ClusterFormat::require`].
     #[must_use]
     pub fn format(&self) -> ClusterFormat {
-        self.cluster().map_or(ClusterFormat::V1, |cluster| ClusterFormat(cluster.format))
+        self.cluster().map_or(ClusterFormat::FIRST, |cluster| ClusterFormat(cluster.format))
     }
 
     /// Users and roles, as far as the reader of the catalog may see them.

@@ -111,7 +111,7 @@ impl NodeRecord {
         let mut r = Reader::new(self.unknown.clone());
         match r.varint("node format") {
             Ok(format) => (ClusterFormat(format), rest(&mut r).unwrap_or_default()),
-            Err(_) => (ClusterFormat::V1, Bytes::new()),
+            Err(_) => (ClusterFormat::FIRST, Bytes::new()),
         }
     }
 }

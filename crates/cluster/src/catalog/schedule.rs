@@ -71,9 +71,9 @@ impl Schedule {
         (self.keyspaces.is_empty() || is_in(&self.keyspaces)) && !is_in(&self.excluded)
     }
 
-    /// Whether it has a field of cluster format 5.
+    /// Whether it verifies its backups or has a list of keyspaces, which older records lack.
     #[must_use]
-    pub fn needs_format_5(&self) -> bool {
+    pub fn has_options(&self) -> bool {
         self.verifies || self.keyspace_lists().iter().any(|names| !names.is_empty())
     }
 
@@ -146,7 +146,7 @@ impl Kind for Schedule {
         w.optional(self.good_at.map(|at| at.0), Writer::varint);
         w.optional(self.good_backup.as_deref().map(str::as_bytes), Writer::bytes);
         w.optional(self.error.as_deref().map(str::as_bytes), Writer::bytes);
-        if self.needs_format_5() {
+        if self.has_options() {
             w.u8(self.verifies.into());
             for names in self.keyspace_lists() {
                 w.list(names, |it, w| _ = w.bytes(it.as_bytes()));

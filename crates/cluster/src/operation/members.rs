@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, LogIndex, NodeId, Role, ShardId};
+use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, NodeId, Role, ShardId};
 
 use super::pass::{
     CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait,
@@ -39,7 +39,7 @@ impl Pass<'_> {
         }
         // The balancer must leave the node alone while all its shards change.
         let mode = catalog.balance().node(node).mode;
-        let is_balanced = catalog.format() >= ClusterFormat::V2 && catalog.node(node).is_some();
+        let is_balanced = catalog.format().has(Feature::Balancing) && catalog.node(node).is_some();
         let is_reserved = self.operation.was_manual.is_some() || mode == NodeMode::Draining;
         if only.is_none() && is_balanced && !is_reserved {
             let txn = balance::update_node(catalog, node, |it| it.mode = NodeMode::Manual)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId};
 
 use super::txn::compare;
 use super::{SHARDS_MAX, members, set, unchanged};
@@ -28,7 +28,8 @@ type Planned = Result<Option<TxnOp>, Failure>;
 /// Plans to change the settings.
 ///
 /// # Errors
-/// `InvalidArgument` naming a value and its limit; as [`ClusterFormat::require`].
+/// `InvalidArgument` naming a value and its limit; as
+/// [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettings)) -> Planned {
     let mut new = catalog.balance().settings();
     change(&mut new);
@@ -48,7 +49,7 @@ pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettin
         let mut txn =
             update(catalog, &records.settings, 0, |it| *it = new.with(Limits::default()))?;
         if new.limits() != records.settings().limits() {
-            catalog.format().require(ClusterFormat::V3, "limits on moves, load and bytes")?;
+            catalog.format().require_feature(Feature::BalanceLimits)?;
             set(txn.get_or_insert_default(), &records.limits, 0, Some(&new.limits()));
         }
         return Ok(txn);
@@ -59,7 +60,7 @@ pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettin
 /// Plans to change the policy of a node.
 ///
 /// # Errors
-/// `NotFound`; as [`ClusterFormat::require`].
+/// `NotFound`; as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn update_node(catalog: &Catalog, id: NodeId, change: impl FnOnce(&mut NodePolicy)) -> Planned {
     if catalog.node(id).is_none() {
         return Err(Failure::new(Code::NotFound, format!("node {id} is not in the cluster")));
@@ -71,7 +72,7 @@ pub fn update_node(catalog: &Catalog, id: NodeId, change: impl FnOnce(&mut NodeP
 /// replaces a keyspace with a policy of its own, the rename passes that one on instead.
 ///
 /// # Errors
-/// As [`ClusterFormat::require`].
+/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn restore_keyspace(
     catalog: &Catalog,
     (hidden, name): (&str, &str),
@@ -92,7 +93,7 @@ pub fn restore_keyspace(
 ///
 /// # Errors
 /// `NotFound`, `InvalidArgument` for too many shards, `PreconditionFailed` for a keyspace that
-/// keeps its shards; as [`ClusterFormat::require`].
+/// keeps its shards; as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn update_keyspace(
     catalog: &Catalog,
     name: &str,
@@ -115,7 +116,7 @@ pub fn update_keyspace(
 /// Plans to let the balancer merge a shard that it has split off.
 ///
 /// # Errors
-/// As [`ClusterFormat::require`].
+/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn mark_mergeable(catalog: &Catalog, shard: ShardId) -> Planned {
     update(catalog, &catalog.balance().shards, shard.0, |it| it.is_mergeable = true)
 }
@@ -124,7 +125,7 @@ pub fn mark_mergeable(catalog: &Catalog, shard: ShardId) -> Planned {
 #[must_use]
 pub fn with_pin(catalog: &Catalog, shard: ShardId, pin: Pin, txn: Option<TxnOp>) -> Option<TxnOp> {
     let old = catalog.balance().shard(shard);
-    if old.pin >= pin || catalog.format() < ClusterFormat::V2 {
+    if old.pin >= pin || !catalog.format().has(Feature::Balancing) {
         return txn;
     }
     let mut txn = txn.unwrap_or_default();
@@ -135,7 +136,7 @@ pub fn with_pin(catalog: &Catalog, shard: ShardId, pin: Pin, txn: Option<TxnOp>)
 /// Plans to restore the pin that a shard had before a failed change.
 ///
 /// # Errors
-/// As [`ClusterFormat::require`].
+/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 #[deprecated = "merges no longer pin shards"]
 pub fn restore_pin(catalog: &Catalog, shard: ShardId, pin: Pin) -> Planned {
     update(catalog, &catalog.balance().shards, shard.0, |it| it.pin = it.pin.min(pin))
@@ -281,7 +282,7 @@ fn update<T: Kind + Default>(
     if new == old {
         return Ok(None);
     }
-    catalog.format().require(ClusterFormat::V2, "drains and balancing")?;
+    catalog.format().require_feature(Feature::Balancing)?;
     let mut txn = TxnOp::default();
     set(&mut txn, table, id, Some(&new));
     Ok(Some(txn))

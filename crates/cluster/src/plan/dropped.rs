@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, NodeId, Revision};
+use atoll_base::{Feature, NodeId, Revision};
 
 use super::txn::{delete, set, unchanged};
 use crate::catalog::balance::Cleaned;
@@ -30,7 +30,7 @@ pub fn to_confirm(catalog: &Catalog, node: NodeId) -> Option<(Revision, Vec<Desc
         dropped(catalog).filter(|at| at.revision > confirmed(catalog, node)).collect();
     // Nodes that count at different moments would otherwise wait for each other.
     let is_due = unconfirmed.len() > KEPT && dropped(catalog).count() > 2 * KEPT;
-    if !is_due || catalog.format() < ClusterFormat::V4 {
+    if !is_due || !catalog.format().has(Feature::DropConfirmations) {
         return None;
     }
     unconfirmed.sort_by_key(|at| at.revision);

@@ -1,9 +1,7 @@
 //! Creating and dropping keyspaces.
 
 use atoll_api::{KeyEnd, TxnOp, TxnStep};
-use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Role, ShardId,
-};
+use atoll_base::{Code, Epoch, Failure, Feature, Incarnation, KeyspaceId, NodeId, Role, ShardId};
 use bytes::Bytes;
 
 use super::shards::{check_room, check_room_in, count_shards, is_temporary};
@@ -69,7 +67,7 @@ pub(super) fn create_counted_as(
     check_room_in(catalog, owner, starts.len())?;
     let (records, mut loads) = (catalog.balance(), placement::loads(catalog));
     // Older builds would take a goal beyond the nodes for the replicas of new partitions.
-    let (replicas, goal) = match policy.is_empty() && catalog.format() >= ClusterFormat::V4 {
+    let (replicas, goal) = match policy.is_empty() && catalog.format().has(Feature::ReplicaGoals) {
         true => spec.first_replicas_and_goal(loads.len())?,
         false => spec.replicas_on(loads.len()).map(|replicas| (replicas, replicas))?,
     };
@@ -92,7 +90,7 @@ pub(super) fn create_counted_as(
     };
     let shards = descriptors(&keyspace, next.record.shard, &starts, places);
     let mut txn = create_txn(next, &keyspace, &shards);
-    if catalog.format() >= ClusterFormat::V2 {
+    if catalog.format().has(Feature::Splits) {
         txn.then.push(enable_auto_split(keyspace.id));
     }
     Ok(CreatePlan { txn, keyspace, shards })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, Feature, NodeId, Role, ShardId};
 
 use super::balance::{update_node, with_pin};
 use super::{join, members, merge, set};
@@ -31,9 +31,9 @@ pub enum Submission {
 ///
 /// # Errors
 /// `Overloaded` (retry) at [`RUNNING_MAX`], `InvalidArgument` for an empty or oversized key;
-/// as [`ClusterFormat::require`].
+/// as [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
 pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submission, Failure> {
-    catalog.format().require(ClusterFormat::V3, "operations")?;
+    catalog.format().require_feature(Feature::Operations)?;
     if let Goal::Split(_, key) | Goal::Merge(_, key) = goal {
         super::shards::check_key(key)?;
     }

@@ -2,7 +2,7 @@
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Retention, StreamOptions, TxnOp, is_dead_letters};
-use atoll_base::{ClusterFormat, Code, Failure, Revision};
+use atoll_base::{Code, Failure, Feature, Revision};
 use bytes::Bytes;
 
 use super::keyspace::{create_counted_as, drop_hidden};
@@ -15,8 +15,6 @@ use crate::catalog::{Catalog, KeyspaceRecord, RecordKey};
 use crate::descriptor::Protocol;
 use crate::placement::{self, Rules};
 
-/// Names the feature in a refusal before format 3.
-pub const FEATURE: &str = "partitioned streams";
 /// Leaves room for `#255.dead` in the 256 bytes of a stream's name.
 const NAME_BYTES_MAX: usize = 247;
 /// Records of shards, dropped ones included, beyond which no stream gets partitions.
@@ -39,7 +37,8 @@ pub fn create(
     create_for(catalog, None, names, count, pending)
 }
 
-/// As [`create`]. From format 4 on, the partitions count against the share of `user`.
+/// As [`create`]. With [`Feature::PartitionShares`], the partitions count against the share of
+/// `user`.
 ///
 /// # Errors
 /// As [`create`], and [`Refusal::ShardShare`].
@@ -50,7 +49,7 @@ pub fn create_for(
     count: u32,
     pending: Option<StreamOptions>,
 ) -> Result<Option<TxnOp>, Failure> {
-    catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    catalog.format().require_feature(Feature::PartitionedStreams)?;
     let parent = catalog.require_keyspace(keyspace)?;
     check(&parent.record, stream, count)?;
     if let Some(found) = catalog.partitioned().get(parent.record.id, stream) {
@@ -64,7 +63,7 @@ pub fn create_for(
     if let Some(options) = pending {
         check_new(catalog, options, count)?;
     }
-    let user = user.filter(|_| catalog.format() >= ClusterFormat::V4);
+    let user = user.filter(|_| catalog.format().has(Feature::PartitionShares));
     user.map_or(Ok(()), |user| check_share(catalog, user, count))?;
     let record = Partitions {
         parent: parent.record.id,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Failure, secret};
+use atoll_base::{Code, Failure, Feature, secret};
 
 use super::txn::{compare, set};
 use super::{NAME_BYTES_MAX, validate_name};
@@ -23,9 +23,9 @@ const KEPT_MAX: u64 = 10_000;
 /// `InvalidArgument`; `AlreadyExists`; `PreconditionFailed` at the limit and before the format that
 /// it needs.
 pub fn add(catalog: &Catalog, schedule: &Schedule) -> Result<Option<TxnOp>, Failure> {
-    catalog.format().require(ClusterFormat::V4, "schedules of backups")?;
-    if schedule.needs_format_5() {
-        catalog.format().require(ClusterFormat::V5, "schedules that choose keyspaces or verify")?;
+    catalog.format().require_feature(Feature::BackupSchedules)?;
+    if schedule.has_options() {
+        catalog.format().require_feature(Feature::ScheduleOptions)?;
     }
     let refuse = |code, why| Failure::new(code, format!("schedule refused: {why}"));
     validate(schedule).map_err(|why| refuse(Code::InvalidArgument, why))?;

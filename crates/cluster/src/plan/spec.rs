@@ -1,6 +1,6 @@
 //! The specification of a new keyspace, and its validation.
 
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{ClusterFormat, Code, Failure, Feature};
 use bytes::Bytes;
 
 use crate::descriptor::{Protocol, ShardOptions};
@@ -91,10 +91,8 @@ impl KeyspaceSpec {
     pub(super) fn check_format(&self, format: ClusterFormat) -> Result<(), Failure> {
         match self.protocol {
             Protocol::Raft => Ok(()),
-            Protocol::PrimaryBackup => {
-                format.require(ClusterFormat::V2, "primary-backup keyspaces")
-            }
-            Protocol::Leaderless => format.require(ClusterFormat::V2, "leaderless keyspaces"),
+            Protocol::PrimaryBackup => format.require_feature(Feature::PrimaryBackup),
+            Protocol::Leaderless => format.require_feature(Feature::Leaderless),
         }
     }
 

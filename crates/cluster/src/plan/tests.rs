@@ -352,7 +352,7 @@ fn node_with(id: u64, format: ClusterFormat) -> NodeRecord {
         unknown: Bytes::new(),
     };
     match format {
-        ClusterFormat::V1 => record,
+        ClusterFormat::FIRST => record,
         newer => record.with_format(newer),
     }
 }
@@ -361,7 +361,8 @@ fn node_with(id: u64, format: ClusterFormat) -> NodeRecord {
 fn upgrade_needs_every_node_and_excludes_nodes_that_change_meanwhile() {
     let (mut catalog, mut present) = cluster(2);
     assert_eq!(catalog.format(), ClusterFormat::NEWEST, "new clusters begin with it");
-    assert_eq!(upgrade(&catalog, ClusterFormat::V2).unwrap(), None);
+    let older = ClusterFormat(ClusterFormat::FIRST.0 + 1);
+    assert_eq!(upgrade(&catalog, older).unwrap(), None);
     let next = ClusterFormat(ClusterFormat::NEWEST.0 + 1);
     let failure = upgrade(&catalog, next).unwrap_err();
     assert!(failure.message.contains("node 1 has never been started"), "{failure}");
@@ -386,7 +387,7 @@ fn upgrade_needs_every_node_and_excludes_nodes_that_change_meanwhile() {
     assert!(carry_out(&mut catalog, &txn, &mut present));
     assert_eq!(catalog.format(), next);
     let (mut joined, mut present) = (catalog, present);
-    let old = members::put_node(&joined, &node_with(5, ClusterFormat::V1)).unwrap().unwrap();
+    let old = members::put_node(&joined, &node_with(5, ClusterFormat::FIRST)).unwrap().unwrap();
     assert!(carry_out(&mut joined, &old, &mut present));
     let failure = members::add(&joined, ShardId(2), NodeId(5), Role::Learner).unwrap_err();
     assert!(failure.message.contains("node 5 can't hold data: its build supports"), "{failure}");

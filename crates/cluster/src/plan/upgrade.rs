@@ -1,7 +1,7 @@
 //! Raising the cluster's format after all nodes have a newer build.
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
-use atoll_base::{ClusterFormat, Code, Failure, Incarnation};
+use atoll_base::{ClusterFormat, Code, Failure, Feature, Incarnation};
 use bytes::Bytes;
 
 use super::{not_bootstrapped, write};
@@ -38,7 +38,7 @@ pub fn upgrade(catalog: &Catalog, wanted: ClusterFormat) -> Result<Option<TxnOp>
 pub fn add_founding(catalog: &Catalog, founding: Founding) -> Option<TxnOp> {
     let cluster = catalog.cluster_at()?;
     let record = Record::Cluster(cluster.record.clone().with_founding(founding));
-    (catalog.format() >= ClusterFormat::V3 && !catalog.founding()?.is_id())
+    (catalog.format().has(Feature::FoundingIds) && !catalog.founding()?.is_id())
         .then(|| write(&record, Some(cluster.revision)))
 }
 

@@ -5,7 +5,7 @@ use atoll_api::{
     Command, Compare, CompareTarget, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
     Relation, StreamOptions, TxnOp, TxnStep,
 };
-use atoll_base::{ClusterFormat, Epoch, Failure, LeaseId, NodeId, Revision, Time};
+use atoll_base::{Epoch, Failure, Feature, LeaseId, NodeId, Revision, Time};
 
 use super::*;
 use crate::catalog::quota::Quota;
@@ -16,11 +16,12 @@ use crate::{CallerId, Catalog, RequestBody, ShardRequest, plan};
 
 const SHARD: ShardId = ShardId(2);
 
-/// Three nodes in format 4, whose keyspace `default` has this quota, after the plans `more`.
+/// Three nodes in the first format with quotas, whose keyspace `default` has this quota, after the
+/// plans `more`.
 fn catalog(bytes: Option<u64>, rate: Option<u64>, more: &[&dyn Fn(&Catalog) -> TxnOp]) -> Catalog {
     let (mut catalog, mut present) = cluster(3);
     let old = catalog.cluster().unwrap().clone();
-    let record = Record::Cluster(ClusterRecord { format: ClusterFormat::V4.0, ..old });
+    let record = Record::Cluster(ClusterRecord { format: Feature::Quotas.format().0, ..old });
     catalog.put(&record.key().to_bytes(), &record.encode(), Revision(1)).unwrap();
     let txn = plan::quota::update(&catalog, "default", |it| *it = Quota { bytes, rate });
     assert!(carry_out(&mut catalog, &txn.unwrap().unwrap(), &mut present));

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
+use atoll_base::{Code, Failure, Feature, NodeId, ShardId};
 use atoll_raft::Role;
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Description, Op, Space, Target};
@@ -23,7 +23,8 @@ const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(3);
 impl Lane {
     pub(crate) fn update_full_disks(&mut self) {
         let (me, now, disks) = (self.turn.config.node, self.turn.now, &mut self.full_disks);
-        let is_full = self.turn.disk_full.is_some() && self.turn.format >= ClusterFormat::V3;
+        let is_full =
+            self.turn.disk_full.is_some() && self.turn.format.has(Feature::FullDiskAnnouncements);
         if is_full {
             disks.on_announcement(me, now);
         }
@@ -96,7 +97,7 @@ impl Replica {
         if self.has_full_member(turn)
             && op.describe().space == Space::DeletesKeys
             && self.shard() != ShardId::SYSTEM
-            && turn.format >= ClusterFormat::V3
+            && turn.format.has(Feature::HistoryDrops)
             && self.lack_of_space(turn).is_some()
         {
             self.deleting_since = self.deleting_since.or(Some(self.revision()));

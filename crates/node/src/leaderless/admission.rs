@@ -1,9 +1,9 @@
 //! Checks of a request to a leaderless shard that don't depend on the replica's state.
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Role, VersionVector};
+use atoll_base::{Code, Failure, Feature, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
-use atoll_state_machine::{Expiry, KeyEnd, Write};
+use atoll_state_machine::{KeyEnd, Write};
 use bytes::Bytes;
 
 use crate::pending_request::limit;
@@ -32,7 +32,7 @@ pub(super) fn admit(
         turn.check_disk().map_err(|failure| failure.with_leader(Some(next)))?;
     }
     if let LeaderlessOp::ExpiringWrite(writes, _) = request.op.plain() {
-        turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+        turn.format.require_feature(Feature::ExpiryTimes)?;
         if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
             let text = "only puts take a TTL: counters and sets don't expire";
             return Err(Failure::new(Code::InvalidArgument, text));

@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, VersionVector, injected_bug,
+    Code, Epoch, Failure, Feature, Happened, LogIndex, NodeId, VersionVector, injected_bug,
 };
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
@@ -272,8 +272,8 @@ impl Running {
         if deletes {
             turn.check_format_is_current()?;
         }
-        // Before format 5, a delete removes only values.
-        if !deletes || turn.format < ClusterFormat::V5 {
+        // Without this feature, a delete removes only values.
+        if !deletes || !turn.format.has(Feature::CounterAndSetDeletes) {
             return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
         }
         let (view, count) = (turn.engine.view(), writes.len());

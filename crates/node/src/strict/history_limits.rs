@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Revision, Timestamp};
+use atoll_base::{Feature, Revision, Timestamp};
 use atoll_cluster::ShardOptions;
 use atoll_state_machine::{HistoryLimits, ShardHistory, StateMachine};
 
@@ -42,8 +42,9 @@ impl<'a> HistoryPolicy<'a> {
             (None, 0) => {
                 (limits.revisions, limits.bytes) =
                     (Some(node.history_revisions), node.history_bytes);
-                undo_window =
-                    if turn.format >= ClusterFormat::V5 { node.undo_window } else { undo_window };
+                if turn.format.has(Feature::UndoWindows) {
+                    undo_window = node.undo_window;
+                }
             }
             (None, ShardOptions::ALL_HISTORY..) => {}
             (None, revisions) => limits.revisions = Some(revisions),

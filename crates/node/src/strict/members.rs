@@ -21,7 +21,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId};
+use atoll_base::{Code, Failure, Feature, LogIndex, NodeId};
 use atoll_cluster::balance::with_silent_nodes;
 use atoll_cluster::{Descriptor, ResponseBody};
 use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
@@ -119,7 +119,7 @@ impl Replica {
     }
 
     fn propose_members(&mut self, mut target: Membership, turn: &mut TurnContext) {
-        if turn.format >= ClusterFormat::V2 {
+        if turn.format.has(Feature::MembershipEpochs) {
             target.epoch = self.descriptor.epoch;
         }
         let shard = self.shard();

@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Rng, ShardId, injected_bug,
-};
+use atoll_base::{Code, Epoch, Failure, Feature, LeaseId, NodeId, Rng, ShardId, injected_bug};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
     Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
@@ -44,7 +42,7 @@ impl Replica {
     /// Admits and dispatches a request, or rejects it.
     pub(crate) fn on_request(&mut self, mut request: ShardRequest, turn: &mut TurnContext) {
         let caller = PendingRequest::of(&request);
-        if turn.format < ClusterFormat::V4
+        if !turn.format.has(Feature::LeaseOwners)
             && let RequestBody::Command(command) = &mut request.body
         {
             // Older replicas could not read the owner. The lease is granted without one.
@@ -175,7 +173,7 @@ impl Replica {
         {
             *id = Some(new_lease_id(&caller, turn));
         }
-        if turn.format < ClusterFormat::V4 {
+        if !turn.format.has(Feature::CommitTimes) {
             // Older replicas could not read the time. The transaction commits without one.
             match &mut command.op {
                 Op::Intent(IntentOp::Commit { after, .. }) => *after = None,
@@ -386,7 +384,8 @@ impl Replica {
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
-        let (max, setting) = if self.shard() == ShardId::SYSTEM && turn.format >= ClusterFormat::V2
+        let (max, setting) = if self.shard() == ShardId::SYSTEM
+            && turn.format.has(Feature::LargeCatalogTransactions)
         {
             (CATALOG_TXN_PARTS_MAX, "keyspace system")
         } else {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, LogIndex, Time, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
 use atoll_cluster::balance::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
@@ -36,7 +36,7 @@ impl Replica {
             _ => None,
         };
         // Otherwise the split or merge would move all of the history in one entry.
-        let moves = turn.format >= ClusterFormat::V4 && !state_machine.is_closed();
+        let moves = turn.format.has(Feature::ChangeSegments) && !state_machine.is_closed();
         let (moved, epoch) = (leaving.filter(|_| moves).cloned(), self.descriptor.epoch);
         let must_move =
             moved.as_ref().is_some_and(|it| !state_machine.has_moved_changes(it, epoch));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure, LogIndex, Time, injected_bug};
+use atoll_base::{Failure, Feature, LogIndex, Time, injected_bug};
 use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
 
 use super::history_limits::HistoryPolicy;
@@ -66,14 +66,14 @@ impl Replica {
 
     fn note_holds(&mut self, has_holds: bool, turn: &mut TurnContext) -> Result<(), Failure> {
         let Some(state_machine) = self.state_machine() else { return Ok(()) };
-        let has_rules = state_machine.rules_to_propose(ClusterFormat::V4).is_none();
+        let has_rules = state_machine.rules_to_propose(Feature::HoldNotes.format()).is_none();
         // Unapplied entries of an earlier leader may take the note back.
         let is_current = Some(state_machine.applied_term()) == self.led();
         let is_noted = match self.is_pending(self.retention.holds_noted) {
             true => self.retention.has_noted_holds,
             false => has_rules && is_current && state_machine.may_have_holds(),
         };
-        if is_noted != has_holds && (has_rules || turn.format >= ClusterFormat::V4) {
+        if is_noted != has_holds && (has_rules || turn.format.has(Feature::HoldNotes)) {
             let entry = self.propose_op(Op::History(HistoryOp::NoteHolds(has_holds)), turn)?;
             (self.retention.holds_noted, self.retention.has_noted_holds) = (Some(entry), has_holds);
         }
@@ -125,7 +125,7 @@ impl Replica {
         let (count, shard) = (self.state_machine()?.mark_count(), self.shard());
         let state = &mut self.retention;
         state.fewest_marks = state.fewest_marks.min(count);
-        if count < MARKS_MIN || turn.format < ClusterFormat::V4 {
+        if count < MARKS_MIN || !turn.format.has(Feature::MarkSweeps) {
             return None;
         }
         let has_grown = count >= state.fewest_marks + MARKS_MIN.max(state.fewest_marks / 4);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Time};
+use atoll_base::{Feature, Time};
 use atoll_state_machine::{HistoryOp, Op, TIME_AHEAD_MAX_MS};
 
 use super::replica::Replica;
@@ -19,7 +19,7 @@ impl Replica {
     pub(crate) fn correct_time(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let ahead_since = self.retention.ahead_since.take();
         let wait = match turn.health.time {
-            _ if turn.format < ClusterFormat::V5 => return None,
+            _ if !turn.format.has(Feature::TimeCorrections) => return None,
             TimeTrust::Confirmed => CONFIRMED_WAIT,
             TimeTrust::OnlyClock => ONLY_CLOCK_WAIT,
             TimeTrust::Pending | TimeTrust::Unconfirmed | TimeTrust::InDoubt => return None,

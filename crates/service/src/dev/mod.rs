@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use atoll_base::{ClusterFormat, NodeId};
+use atoll_base::{Feature, NodeId};
 use atoll_client::{Client, Options};
 use atoll_cluster::catalog::region::Region;
 use clap::Args;
@@ -281,7 +281,7 @@ async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
     }
     // These links open last, and a message that is published before is lost.
     for (_, node) in nodes {
-        if node.ctx().catalog.with(|catalog| catalog.format()) >= ClusterFormat::V2 {
+        if node.ctx().catalog.with(|catalog| catalog.format()).has(Feature::SubjectLinks) {
             let mut linked = node.ctx().subjects.linked.subscribe();
             let all = linked.wait_for(|linked| linked.len() + 1 >= nodes.len());
             let _ = tokio::time::timeout(SERVED_TIMEOUT, all).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code};
+use atoll_base::{Code, Feature};
 use atoll_client::{Balancer, Client};
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::balance::update_node;
@@ -35,7 +35,7 @@ pub(crate) async fn balance(config: NodeConfig, ctx: Arc<NodeContext>, client: C
 }
 
 async fn run_while_leading(config: &NodeConfig, ctx: &NodeContext, client: &Client) {
-    let is_planner = |r: &Readiness| r.leads_system && r.format >= ClusterFormat::V2;
+    let is_planner = |r: &Readiness| r.leads_system && r.format.has(Feature::Balancing);
     let mut readiness = ctx.catalog.readiness();
     while readiness.wait_for(is_planner).await.is_ok() {
         tokio::select! {

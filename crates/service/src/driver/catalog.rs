@@ -86,7 +86,7 @@ impl CatalogView {
             is_member: true,
             is_followed: false,
             is_removed: false,
-            format: ClusterFormat::V1,
+            format: ClusterFormat::FIRST,
         };
         Self {
             node,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use atoll_base::ClusterFormat;
+use atoll_base::{ClusterFormat, Feature};
 use atoll_cluster::catalog::Founding;
 use atoll_node::Input;
 use atoll_storage::EngineError;
@@ -35,11 +35,11 @@ impl NodeContext {
     /// Switches to `format`, which the data folder must already record.
     pub(super) fn set_format(&self, format: ClusterFormat) {
         self.links.set_format(format);
-        if format >= ClusterFormat::V2 {
+        if format.has(Feature::SubjectLinks) {
             // Older builds would misinterpret these connections.
             self.links.carry_subjects(Arc::new(SubjectLinks(self.subjects.clone())));
         }
-        if format >= ClusterFormat::V5 {
+        if format.has(Feature::ValueFiles) {
             self.engine.separate_values();
         }
         self.lanes.broadcast(|| Input::Format(format));

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use atoll_base::{ClusterFormat, KeyspaceId};
+use atoll_base::{ClusterFormat, Feature, KeyspaceId};
 use atoll_node::records::RecordsCopy;
 use atoll_storage::engine::{FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
@@ -85,8 +85,8 @@ impl GuardedEngine {
             Err(error) => return Err(error),
         };
         unless_missing(std::fs::remove_file(guard.note())).map_err(failed)?;
-        // Before format 3, a build that does not update the file may have run since it was written.
-        if format >= ClusterFormat::V3 && copy_of(&inner)? == RecordsCopy::default() {
+        // Without the feature, a build that does not update the file may have run meanwhile.
+        if format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
         // The last run may have ended after it persisted the engine and before it wrote the file.

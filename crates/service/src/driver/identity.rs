@@ -254,7 +254,7 @@ mod tests {
             cluster: 0xabc,
             founding: Founding::PENDING,
             origin: Origin::Joined,
-            format: ClusterFormat::V1,
+            format: ClusterFormat::FIRST,
         };
         assert_eq!(folder.claim(identity).unwrap(), identity);
         drop(folder);
@@ -264,9 +264,9 @@ mod tests {
         let error = folder.claim(Identity { node: NodeId(3), ..other }).unwrap_err();
         assert!(error.to_string().contains("belongs to node 2, this is node 3"), "{error}");
         let founding = Founding(0xdef);
-        folder.raise_format(ClusterFormat::V2, founding).unwrap();
-        folder.raise_format(ClusterFormat::V1, founding).unwrap();
-        let raised = Identity { format: ClusterFormat::V2, founding, ..identity };
+        folder.raise_format(ClusterFormat::NEWEST, founding).unwrap();
+        folder.raise_format(ClusterFormat::FIRST, founding).unwrap();
+        let raised = Identity { format: ClusterFormat::NEWEST, founding, ..identity };
         assert_eq!(folder.identity().unwrap(), Some(raised), "it never goes down");
         let removed = folder.mark_removed(NodeId(2)).unwrap().to_string();
         assert_eq!(folder.identity_of(NodeId(2)).unwrap_err().to_string(), removed);

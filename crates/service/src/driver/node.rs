@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, LaneId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Feature, LaneId, NodeId, ShardId};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
@@ -281,7 +281,7 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
         }
         return Ok(Identified { identity, is_verified: true });
     }
-    let format = ClusterFormat::V1;
+    let format = ClusterFormat::FIRST;
     if config.is_joining() {
         if !RecordsFile::new(folder.path()).read().is_ok_and(|kept| kept == Default::default()) {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
@@ -343,7 +343,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     let has_files =
         |path: &Path| atoll_storage::disk::own_entries(path).is_ok_and(|files| !files.is_empty());
     // A folder begins with format 1, which only a running node raises.
-    let is_log_lost = identity.format > ClusterFormat::V1 && !has_files(&log_path);
+    let is_log_lost = identity.format > ClusterFormat::FIRST && !has_files(&log_path);
     if is_log_lost && !has_files(&engine_path) {
         return Err(StartError::LostLog { path: log_path.display().to_string() });
     }
@@ -351,7 +351,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
-        separates_values: identity.format >= ClusterFormat::V5,
+        separates_values: identity.format.has(Feature::ValueFiles),
         ..LsmOptions::default()
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;

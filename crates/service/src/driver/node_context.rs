@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
+use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId, LaneId, NodeId, ShardId, Time};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_replica::{PeerMessage, Vitals};
@@ -84,7 +84,7 @@ pub(crate) struct NodeContext {
 impl NodeContext {
     /// The command for a compaction by etcd's clients or settings.
     pub(crate) fn etcd_compaction(&self, revision: atoll_base::Revision) -> Op {
-        match self.catalog.with(Catalog::format) >= atoll_base::ClusterFormat::V5 {
+        match self.catalog.with(Catalog::format).has(Feature::EtcdCompactions) {
             true => Op::History(HistoryOp::CompactForEtcd(revision)),
             false => Op::Compact { revision },
         }

@@ -17,9 +17,10 @@ use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
+use atoll_base::Feature;
 use atoll_client::{
-    Client, ClusterFormat, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData,
-    Loader, NodeId, Revision,
+    Client, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData, Loader, NodeId,
+    Revision,
 };
 use atoll_cluster::job::JobRegions;
 use atoll_cluster::plan::check_room;
@@ -112,7 +113,7 @@ impl OutputKeyspace<'_> {
         // Nodes of older builds lack the call, and the parts of map tasks have no ranges.
         let has_ranges = self.parts.len() == self.cuts.len() + 1;
         if has_ranges
-            && self.client.catalog().format() >= ClusterFormat::V3
+            && self.client.catalog().format().has(Feature::JobLoadsAtNodes)
             && self.load_at_nodes(loader.revision())?
         {
             return Ok(());

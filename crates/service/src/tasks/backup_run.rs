@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use atoll_base::{ClusterFormat, Revision, Timestamp};
+use atoll_base::{Feature, Revision, Timestamp};
 use atoll_client::Client;
 use atoll_client::backup::series::{Owner, Series, State};
 use atoll_client::backup::{Backup, Contents, Interrupted, Missing};
@@ -311,7 +311,7 @@ impl Runner {
         if let Some(base) = series.next_base(&owner) {
             backup = backup.after(location.join(base));
         }
-        if catalog.format() >= ClusterFormat::V5 {
+        if catalog.format().has(Feature::PartialScheduledBackups) {
             backup = backup.allow_missing(task.left_out.clone());
         }
         let created = backup.create(Interrupted::Restart).await.map_err(anyhow::Error::from);
@@ -325,8 +325,8 @@ impl Runner {
                 return Err(error);
             }
         };
-        // The record has no room for them before that format.
-        missing.truncate(if catalog.format() >= ClusterFormat::V5 { KEYSPACES_MAX } else { 0 });
+        let record_has_room = catalog.format().has(Feature::PartialScheduledBackups);
+        missing.truncate(if record_has_room { KEYSPACES_MAX } else { 0 });
 
         let series = block_in_place(|| task.check_new_backup(series, &name))?;
         let record = |it: &mut Schedule| {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_base::ClusterFormat;
+use atoll_base::Feature;
 use atoll_client::{CheckOutcome, CheckReport, Client};
 
 use crate::config::NodeConfig;
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until it is aborted.
 pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
-    let scrubs = |r: &Readiness| r.leads_system && r.format >= ClusterFormat::V3;
+    let scrubs = |r: &Readiness| r.leads_system && r.format.has(Feature::Checks);
     let mut readiness = ctx.catalog.readiness();
     while !config.scrub_interval.is_zero() && readiness.wait_for(scrubs).await.is_ok() {
         tokio::select! {

@@ -1,6 +1,6 @@
 //! The end of a run: faults stop, every shard must serve, clients finish and replicas catch up.
 
-use atoll_base::{ClusterFormat, NodeId, ShardId, Time};
+use atoll_base::{Feature, NodeId, ShardId, Time};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Role;
 
@@ -138,7 +138,7 @@ impl World {
                 None => {
                     self.inspect_nodes(CheckLevel::Check)?;
                     self.final_check()?;
-                    let has_limits = self.observer.catalog.format() >= ClusterFormat::V4;
+                    let has_limits = self.observer.catalog.format().has(Feature::HistoryLimits);
                     let empties = self.shell.shape.empties && has_limits;
                     self.enter(if empties { Phase::Emptying } else { Phase::Over });
                 }

@@ -145,7 +145,7 @@ impl Links {
             alive: Arc::new(Liveness { sink, peers: Mutex::default() }),
             peers: RwLock::default(),
             partners: watch::Sender::default(),
-            format: watch::Sender::new(ClusterFormat::V1),
+            format: watch::Sender::new(ClusterFormat::FIRST),
             foundings: watch::Sender::default(),
             subjects: OnceLock::new(),
             stop: watch::Sender::new(false),

@@ -367,7 +367,7 @@ async fn new_partner_is_watched_at_once_and_sends_fast_keepalives() {
         let mut listens = node_set(5, 1, settings(short)).await;
         let peer = node_set(5, 2, settings(silence_max)).await;
         for (node, other) in [(&listens, &peer), (&peer, &listens)] {
-            node.links.set_format(atoll_base::ClusterFormat::V3);
+            node.links.set_format(atoll_base::Feature::SlowKeepalives.format());
             node.links.set_partners([].into());
             node.knows(other);
         }

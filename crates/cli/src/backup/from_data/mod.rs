@@ -9,14 +9,15 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use atoll_base::Feature;
 use atoll_client::backup::Recipient;
 use atoll_client::backup::files::blocks::failed;
 use atoll_client::backup::files::folder::Folder;
 use atoll_client::backup::files::manifest::Manifest;
 use atoll_client::backup::offline::{self, COPIES};
 use atoll_client::{
-    Bytes, ClusterFormat, Descriptor, KeyEnd, KeyspaceId, KeyspaceInfo, KeyspaceRecord, Protocol,
-    RangeQuery, Role, ShardId,
+    Bytes, Descriptor, KeyEnd, KeyspaceId, KeyspaceInfo, KeyspaceRecord, Protocol, RangeQuery,
+    Role, ShardId,
 };
 use atoll_cluster::Catalog;
 use atoll_node::offline::{OfflineCluster, Stored};
@@ -104,7 +105,8 @@ fn write(
         Catalog::new()
     });
     let compressed = folder.clone().compressed();
-    let folder = if catalog.format() >= ClusterFormat::V4 { &compressed } else { folder };
+    let folder =
+        if catalog.format().has(Feature::CompressedBackups) { &compressed } else { folder };
     let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
     manifest.users = Some(offline::save_users(folder, catalog.auth())?);
     let all = keyspaces(&catalog, &cluster);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
+use atoll_base::{Code, Failure, Feature, NodeId, ShardId};
 use atoll_cluster::balance::{HotShard, NodeReport, Reports, hot_shards};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage, Traffic};
@@ -58,7 +58,7 @@ impl Client {
     ) -> Result<(ClusterUsage, Vec<Traffic>), Failure> {
         self.ready().await?;
         let map = self.inner().map.load_full();
-        map.catalog.format().require(ClusterFormat::V3, "measurements of load and bytes")?;
+        map.catalog.format().require_feature(Feature::UsageMeasurements)?;
         let lanes = self.lane_usage(request).await?;
         let mut sums = BTreeMap::<(u64, u64), u64>::new();
         for it in lanes.iter().flat_map(|lane| lane.traffic.iter().flatten()) {

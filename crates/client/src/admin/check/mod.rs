@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::{TxnOp, TxnStep};
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
 use atoll_cluster::{RequestBody, ResponseBody};
 use futures_util::future::join_all;
@@ -104,7 +104,7 @@ impl ClusterCheck {
             return invalid("a trusted node has no effect without repairs".to_owned());
         }
         let catalog = self.client.newest_catalog().await?;
-        catalog.format().require(ClusterFormat::V3, "checks")?;
+        catalog.format().require_feature(Feature::Checks)?;
         if let Some(id) = self.shard {
             let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
             let shard = catalog.live_shard(id).ok_or_else(missing)?;

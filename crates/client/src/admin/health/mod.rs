@@ -11,7 +11,7 @@ mod regions;
 mod scrub;
 mod shards;
 
-use atoll_base::{ClusterFormat, Failure, ShardId};
+use atoll_base::{Failure, Feature, ShardId};
 use atoll_cluster::scrub::ScrubRequest;
 use atoll_cluster::usage::{ClusterUsage, LaneUsage};
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
@@ -52,7 +52,7 @@ impl Client {
 
     /// The usage of the nodes that respond. Other checks report those that don't.
     async fn lanes(&self, catalog: &Catalog) -> Vec<LaneUsage> {
-        match catalog.format() >= ClusterFormat::V4 {
+        match catalog.format().has(Feature::KeyspaceUsage) {
             true => self.lane_usage(ScrubRequest::Usage).await.unwrap_or_default(),
             false => Vec::new(),
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
 use atoll_state_machine::{BatchWriter, KeyRange, StateMachine};
 use atoll_storage::Tree;
@@ -25,7 +25,7 @@ impl Lane {
         shard: ShardId,
         request: ScrubRequest,
     ) -> Result<ScrubResponse, Failure> {
-        self.turn.format.require(ClusterFormat::V3, "checks")?;
+        self.turn.format.require_feature(Feature::Checks)?;
         let is_leaderless = self.leaderless.is_here(shard);
         match request {
             ScrubRequest::Begin(id) => {

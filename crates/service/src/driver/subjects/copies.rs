@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use atoll_base::ClusterFormat;
+use atoll_base::{ClusterFormat, Feature};
 use atoll_cluster::subjects::{Interest, Message, Pattern};
 use atoll_transport::outbox::{Fill, Outbox};
 use atoll_wire::subjects::{MessageParts, write_message};
@@ -35,7 +35,9 @@ impl Copies {
         format: ClusterFormat,
     ) -> Self {
         let mut peers = Vec::new();
-        if let Some(pattern) = Pattern::new(target).ok().filter(|_| format >= ClusterFormat::V4) {
+        if let Some(pattern) =
+            Pattern::new(target).ok().filter(|_| format.has(Feature::DeliveryCopies))
+        {
             let (interest, table) = (Interest { pattern, queue: None }, subjects.read());
             let all = subjects.peers().into_iter();
             peers.extend(all.filter(|(node, _)| table.peer_has(*node, &interest)).map(|it| it.1));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry};
+use atoll_base::{ClusterFormat, Code, Failure, Feature, Happened, Retry};
 use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
 use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
@@ -111,7 +111,7 @@ impl Feeds {
 impl Subjects {
     /// Follows the catalog. A stream that keeps any subjects keeps its queue, and so its order.
     pub(super) fn set_feeds(&self, source: &StreamSubjects, format: ClusterFormat) {
-        self.feeds.has_conditions.store(format >= ClusterFormat::V3, Relaxed);
+        self.feeds.has_conditions.store(format.has(Feature::JetStream), Relaxed);
         let mut table = lock(&self.feeds.table);
         if table.source == *source {
             return;
@@ -225,7 +225,7 @@ impl Feed {
                         publish_with_ttls(&stream, messages).await
                     }
                     true => publish(&stream, messages).await,
-                    false => publish_before_format_3(&stream, messages).await,
+                    false => publish_without_conditions(&stream, messages).await,
                 }
             })
             .await;
@@ -386,7 +386,7 @@ async fn publish_batch(
 }
 
 /// As [`publish`], but refuses the messages that have a condition.
-async fn publish_before_format_3(
+async fn publish_without_conditions(
     stream: &Stream,
     messages: Vec<Conditional>,
 ) -> Vec<Result<Appended, NotStored>> {

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, KeyspaceId};
+use atoll_base::{Code, Epoch, Failure, Feature, KeyspaceId};
 use atoll_client::{Client, Keyspace};
 use atoll_cluster::plan::can_split;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody, ShardRequest};
@@ -154,7 +154,7 @@ impl OldClients {
 /// The name of the shard's keyspace, if that can split.
 fn splittable<'a>(catalog: &'a Catalog, shard: &Descriptor) -> Option<&'a str> {
     let name = catalog.keyspace_name(shard.keyspace)?;
-    (catalog.format() >= ClusterFormat::V2 && can_split(name, shard.protocol)).then_some(name)
+    (catalog.format().has(Feature::Splits) && can_split(name, shard.protocol)).then_some(name)
 }
 
 fn op_depends_on_boundaries(op: &Op) -> bool {

@@ -1,9 +1,9 @@
 //! `Kv.Transact`: this node coordinates a transaction over any keyspaces, under the caller's id.
 
-use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_base::{Code, Failure, Feature};
 use atoll_client::{Client, OnceResponse, TxnResponse};
 use atoll_cluster::txn::Plan;
-use atoll_state_machine::{CommandId, CommitOnceOp, Op, Reply};
+use atoll_state_machine::{CommandId, Op, Reply};
 use atoll_transport::call::{check_steps, command_id, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
 use tonic::{Request, Status};
@@ -49,7 +49,7 @@ pub(super) async fn run(
         plan.otherwise.extend(otherwise);
     }
     plan.anchor().map_err(refused)?;
-    client.catalog().format().require(ClusterFormat::V3, CommitOnceOp::FEATURE).map_err(refused)?;
+    client.catalog().format().require_feature(Feature::CommitOnce).map_err(refused)?;
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
     let done = match outcome_only {
         true => caller.outcome_once(&plan, id).await,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::checksum::crc32c_append;
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision};
+use atoll_base::{Code, Failure, Feature, NodeId, Revision};
 use atoll_client::Role;
 use atoll_cluster::{Catalog, Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery};
@@ -58,7 +58,7 @@ impl Call {
 
     /// Waits until the compacted versions are deleted, also in the local replica.
     pub(super) async fn history_collected(&self) -> Result<(), Status> {
-        if self.store.ctx.catalog.with(Catalog::format) < ClusterFormat::V4 {
+        if !self.store.ctx.catalog.with(Catalog::format).has(Feature::HistoryLimits) {
             return Ok(());
         }
         while let ResponseBody::History(history) =

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Feature};
 use atoll_cluster::auth::{AuthMode, Secret};
 use atoll_cluster::subjects::MESSAGE_BYTES_MAX;
 use atoll_transport::{SharedStream, Tls};
@@ -55,7 +55,7 @@ impl Handshake {
             "max_payload": MESSAGE_BYTES_MAX,
             "client_id": number,
         });
-        if ctx.cluster_format() >= atoll_base::ClusterFormat::V3 {
+        if ctx.cluster_format().has(Feature::JetStream) {
             info["jetstream"] = true.into();
         }
         // Also in the mode `observe`: some clients send credentials only then.

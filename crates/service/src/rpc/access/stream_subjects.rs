@@ -1,6 +1,6 @@
 //! The checks of a change of a stream's subjects, for JetStream's API and Atoll's own alike.
 
-use atoll_base::{ClusterFormat, Failure};
+use atoll_base::{Failure, Feature};
 use atoll_client::Stream;
 use atoll_cluster::Catalog;
 use atoll_cluster::auth::{AuthMode, Check, Level};
@@ -24,7 +24,7 @@ impl Login {
             return Ok(());
         }
         // Older nodes would end the subscriptions of others because of such a stream.
-        catalog.format().require(ClusterFormat::V4, "subjects of streams that users set")?;
+        catalog.format().require_feature(Feature::UserStreamSubjects)?;
         let caller = self.caller()?;
         Check { rights: &caller.rights, keyspace }.pattern_limit(name, new, all)?;
         all.check_unclaimed(&stream.full_name(), new, catalog.revision()).map(drop)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure};
+use atoll_base::{Failure, Feature};
 use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
 use bytes::Bytes;
@@ -77,7 +77,7 @@ async fn bind_in(
     // Without such streams, clients that only publish and subscribe cost the shards nothing.
     let has_streams = |catalog: &Catalog| {
         let mut streams = catalog.stream_subjects().iter();
-        catalog.format() >= ClusterFormat::V3 && streams.any(|((it, _), _)| it == name)
+        catalog.format().has(Feature::JetStream) && streams.any(|((it, _), _)| it == name)
     };
     if !(node.ctx.catalog.with(has_streams) || has_streams(&node.client.newest_catalog().await?)) {
         return Ok(());

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use atoll_base::ClusterFormat;
+use atoll_base::Feature;
 use atoll_client::Client;
 use atoll_cluster::catalog::StreamName;
 use bytes::Bytes;
@@ -89,14 +89,14 @@ impl Dispatchers {
     }
 
     /// Checks soon whether a consumer has used-up deliveries to report, and goes on while a message
-    /// is in its last delivery. Does nothing before cluster format 4.
+    /// is in its last delivery. Does nothing without [`Feature::UsedUpReports`].
     pub(super) fn check_used_up(self: &Arc<Self>, consumer: &Consumer) {
         let mut reporting = lock(&self.reporting);
         if let Some(wake) = reporting.get(&key(consumer)).filter(|it| !it.is_closed()) {
             let _ = wake.try_send(());
             return;
         }
-        if self.ctx.format() < ClusterFormat::V4 || reporting.len() >= DISPATCHERS_MAX {
+        if !self.ctx.format().has(Feature::UsedUpReports) || reporting.len() >= DISPATCHERS_MAX {
             return;
         }
         let (wake, mut wakes) = mpsc::channel(1);

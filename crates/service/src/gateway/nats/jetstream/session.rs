@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::ClusterFormat;
+use atoll_base::Feature;
 use atoll_client::Action;
 use atoll_client::pull::{VERDICTS_MAX, Verdict};
 use serde_json::json;
@@ -221,7 +221,8 @@ impl Session {
     async fn on_call(&mut self, envelope: Envelope<'_>, body: &[u8]) {
         let node = self.node.clone();
         let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
-        let has_jetstream = timeout(left, node.ctx.reaches_format(ClusterFormat::V3)).await;
+        let has_jetstream =
+            timeout(left, node.ctx.reaches_format(Feature::JetStream.format())).await;
         let call = Call::new(&node, lock(&self.client.login).clone(), body);
         let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
         match tokens[..] {

@@ -1,6 +1,6 @@
 //! The calls that create, describe and delete streams.
 
-use atoll_base::{ClusterFormat, Code, Failure, Timestamp};
+use atoll_base::{Code, Failure, Feature, Timestamp};
 use atoll_client::pull::{Described, Select, TAKEN_MAX};
 use atoll_client::{Action, Stream};
 use atoll_cluster::Catalog;
@@ -60,7 +60,7 @@ pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
         }
     }
     // Clients ask for level 1 before they create a bucket with markers.
-    let level = u8::from(call.node.ctx.catalog.with(Catalog::format) >= ClusterFormat::V5);
+    let level = u8::from(call.node.ctx.catalog.with(Catalog::format).has(Feature::MessageTtls));
     Ok(json!({
         "memory": 0, "storage": bytes, "streams": streams, "consumers": consumers,
         "limits": {
