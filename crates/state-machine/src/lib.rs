@@ -42,6 +42,7 @@ mod locks_and_leases;
 mod metered;
 mod overlay;
 mod recovery;
+mod rule_upgrades;
 mod session;
 mod shape;
 mod size_change;

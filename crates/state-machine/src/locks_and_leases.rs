@@ -3,10 +3,10 @@
 use atoll_api::resource::Resource;
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
-    LockRequestState, Op, Reply, StreamOp, StreamReply, Target, Token, TxnOp, TxnStep, ValidTokens,
+    LockRequestState, Op, Reply, StreamOp, Target, Token, TxnOp, TxnStep, ValidTokens,
 };
 use atoll_base::{
-    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, ShardId, Timestamp, injected_bug,
+    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug,
 };
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
@@ -53,26 +53,6 @@ impl<'a> ApplyBatch<'a> {
         }
         let (_, streams, mut step) = self.tables();
         streams.apply(op, &mut step)
-    }
-
-    /// A command of format 4 switches to its rules, if the leader has not done so before.
-    pub(crate) fn require_format_4_rules(&mut self) {
-        if self.kv.counters.rules < FormatRules::Format4 {
-            self.upgrade_rules(FormatRules::Format4);
-        }
-    }
-
-    pub(crate) fn upgrade_rules(&mut self, rules: FormatRules) -> Reply {
-        let kv = &mut self.kv;
-        if kv.counters.rules < rules && rules == FormatRules::Format4 && kv.state.revision.0 > 1 {
-            // Earlier rules neither date changes nor note holds.
-            kv.state.earliest = kv.changed_by;
-            kv.retention.has_holds = true;
-            kv.retention.store(&kv.scope, &mut kv.overlay);
-        }
-        self.kv.counters.rules = self.kv.counters.rules.max(rules);
-        self.streams.check_all();
-        Reply::Stream(StreamReply::Done)
     }
 
     /// Runs the stream cleanup that follows every entry.
@@ -399,29 +379,6 @@ impl StateMachine {
     #[must_use]
     pub fn stream_clock(&self) -> Timestamp {
         self.streams.clock()
-    }
-
-    /// Whether [`Op::UpgradeRules`] was applied.
-    #[must_use]
-    pub fn has_upgraded_rules(&self) -> bool {
-        self.counters.rules >= FormatRules::Format3
-    }
-
-    /// The command that gives this shard the rules of a cluster in `format`, unless it has them.
-    #[must_use]
-    pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {
-        let (rules, op) = match format {
-            _ if format >= ClusterFormat::V5 => {
-                (FormatRules::Format5, Op::History(atoll_api::HistoryOp::UseFormat5Rules))
-            }
-            ClusterFormat::V4 => (FormatRules::Format4, Op::UseFormat4Rules),
-            // The catalog has no streams, leases or locks, which the rules of format 3 concern.
-            ClusterFormat::V3 if self.shard() != ShardId::SYSTEM => {
-                (FormatRules::Format3, Op::UpgradeRules)
-            }
-            _ => return None,
-        };
-        (self.counters.rules < rules).then_some(op)
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,
