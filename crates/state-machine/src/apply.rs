@@ -3,7 +3,9 @@
 use std::mem::take;
 
 use atoll_api::{BatchReader, Command, CommandId, Event, HistoryOp, IntentOp, Op, Proposer, Reply};
-use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, Term, Timestamp, injected_bug};
+use atoll_base::{
+    Code, Entry, EntryKind, Failure, Feature, LogIndex, Term, Timestamp, injected_bug,
+};
 use atoll_storage::{Engine, Tree, WriteBatch};
 
 use crate::counters::FormatRules;
@@ -206,7 +208,7 @@ impl ApplyBatch<'_> {
     /// Applies a command unless its entry has used up its budget (BUDGET-2).
     fn command_within(&mut self, cost_max: u64, command: Command) -> Result<Reply, MachineError> {
         if self.kv.overlay.cost() > cost_max
-            && self.kv.counters.rules >= FormatRules::Format4
+            && self.kv.counters.rules.has(Feature::Budgets)
             && !matches!(command.op.describe().proposer, Proposer::Leader(_))
         {
             let text = format!(
@@ -288,7 +290,7 @@ impl ApplyBatch<'_> {
             Op::Split(split) => self.split(split),
             Op::Merge(op) => self.merge(op),
             Op::History(op) => {
-                self.require_format_4_rules();
+                self.require_rules(Feature::HistoryLimits);
                 if op == HistoryOp::CorrectTime {
                     self.sessions.correct_time(self.kv.stamp);
                 }
@@ -298,7 +300,7 @@ impl ApplyBatch<'_> {
                 self.kv.history(op)
             }
             Op::Marks(op) => {
-                self.require_format_4_rules();
+                self.require_rules(Feature::MarkSweeps);
                 self.kv.marks().apply(op)
             }
         };

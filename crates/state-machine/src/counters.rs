@@ -2,6 +2,7 @@
 //! their defaults.
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{ClusterFormat, Feature};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
@@ -12,15 +13,14 @@ const VERSION_FORMAT_4: u8 = 3;
 const VERSION_FORMAT_5: u8 = 4;
 
 /// The cluster format by whose rules a shard applies commands and stores its changes. Only a
-/// log entry changes it, so replicas of different builds agree.
+/// log entry changes it, so replicas of different builds agree. [`Feature`] lists what the rules of
+/// each format add.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) enum FormatRules {
     #[default]
     Format2,
     Format3,
-    /// Adds the budgets of commands and entries (`kv::budget`).
     Format4,
-    /// Adds the changes of size to the spans of history (`kv::undo_window`).
     Format5,
 }
 
@@ -34,6 +34,30 @@ pub(crate) struct Counters {
     /// The number of tokens stored for guards on other shards' locks.
     pub(crate) marks: u64,
     pub(crate) rules: FormatRules,
+}
+
+impl FormatRules {
+    /// Returns the oldest rules that have the feature.
+    pub(crate) fn first_with(feature: Feature) -> Self {
+        let all = [Self::Format2, Self::Format3, Self::Format4, Self::Format5];
+        let first = all.into_iter().find(|rules| rules.has(feature));
+        first.expect("a format that changes how commands are applied has rules of its own")
+    }
+
+    /// Returns whether a shard with these rules applies commands with the feature.
+    #[inline]
+    pub(crate) fn has(self, feature: Feature) -> bool {
+        self.format().has(feature)
+    }
+
+    fn format(self) -> ClusterFormat {
+        match self {
+            Self::Format2 => ClusterFormat::V2,
+            Self::Format3 => ClusterFormat::V3,
+            Self::Format4 => ClusterFormat::V4,
+            Self::Format5 => ClusterFormat::V5,
+        }
+    }
 }
 
 impl Counters {

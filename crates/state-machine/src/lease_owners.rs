@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, LeaseOwner, LeaseReply, OwnedGrant, RangeQuery, Reply};
-use atoll_base::{Failure, Timestamp};
+use atoll_base::{Failure, Feature, Timestamp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::state_machine::StateMachine;
 
 impl ApplyBatch<'_> {
     pub(crate) fn owned_grant(&mut self, op: OwnedGrant) -> Result<Reply, Stop> {
-        self.require_format_4_rules();
+        self.require_rules(Feature::LeaseOwners);
         self.kv.leases.check_share(&op.owner, self.kv.scope.shard, &self.kv.limits)?;
         let reply = self.lease(op.grant)?;
         if let Reply::Lease(LeaseReply::Granted { id, .. } | LeaseReply::CopyGranted { id, .. }) =

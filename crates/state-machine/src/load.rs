@@ -14,11 +14,10 @@ use atoll_api::pull_load::PullLoad;
 use atoll_api::{
     KeyRange, KeyValue, LeaseReply, LoadData, LoadLeaseOp, LoadOp, PutOp, Record, Reply,
 };
-use atoll_base::{Code, Revision};
+use atoll_base::{Code, Feature, Revision};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::counters::FormatRules;
 use crate::keys;
 use crate::kv::{Stop, refuse};
 use crate::lease::attached_cost;
@@ -26,9 +25,12 @@ use crate::lease::attached_cost;
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
         self.check_loadable(revision)?;
-        if self.kv.counters.rules < FormatRules::Format5 && PullLoad::extension(&data).is_some() {
-            self.require_format_4_rules();
-            self.upgrade_rules(FormatRules::Format5);
+        if !self.kv.counters.rules.has(Feature::DeferredMessages)
+            && PullLoad::extension(&data).is_some()
+        {
+            // The first step prepares the history, which a direct switch would leave out.
+            self.require_rules(Feature::DatedChanges);
+            self.require_rules(Feature::DeferredMessages);
         }
         let (_, streams, mut step) = self.tables();
         match data {

@@ -5,14 +5,11 @@ use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
     LockRequestState, Op, Reply, StreamOp, Target, Token, TxnOp, TxnStep, ValidTokens,
 };
-use atoll_base::{
-    ClusterFormat, Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug,
-};
+use atoll_base::{Code, EntryKind, Failure, Feature, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::counters::FormatRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
@@ -27,10 +24,8 @@ impl<'a> ApplyBatch<'a> {
     /// Borrows the lock table, the stream table and the context for commands on them.
     pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
         let kv = &mut self.kv;
-        let clock = match kv.counters.rules {
-            FormatRules::Format2 => kv.state.clock,
-            FormatRules::Format3 | FormatRules::Format4 | FormatRules::Format5 => kv.stamp,
-        };
+        let clock =
+            if kv.counters.rules.has(Feature::EntryTime) { kv.stamp } else { kv.state.clock };
         let step = Step {
             scope: &kv.scope,
             limits: &kv.limits,
@@ -46,18 +41,14 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
-        if self.kv.counters.rules == FormatRules::Format2
-            && op.describe().format() >= ClusterFormat::V3
-        {
-            self.upgrade_rules(FormatRules::Format3);
-        }
+        self.require_rules_for(&op);
         let (_, streams, mut step) = self.tables();
         streams.apply(op, &mut step)
     }
 
     /// Runs the stream cleanup that follows every entry.
     pub(crate) fn clean_streams(&mut self, entry: EntryKind) -> Result<(), MachineError> {
-        if self.kv.counters.rules >= FormatRules::Format3 && entry != EntryKind::Commands {
+        if self.kv.counters.rules.has(Feature::EntryTime) && entry != EntryKind::Commands {
             // The entry has no stamp.
             return Ok(());
         }

@@ -3,18 +3,27 @@
 //! The leader proposes the switch once the cluster has the format. Some commands of that format
 //! imply it, in case they come first.
 
-use atoll_api::{Op, Reply, StreamReply};
-use atoll_base::{ClusterFormat, ShardId};
+use atoll_api::{Op, Reply, StreamOp, StreamReply};
+use atoll_base::{ClusterFormat, Feature, ShardId};
 
 use crate::apply::ApplyBatch;
 use crate::counters::FormatRules;
 use crate::state_machine::StateMachine;
 
 impl ApplyBatch<'_> {
-    /// A command of format 4 switches to its rules, if the leader has not done so before.
-    pub(crate) fn require_format_4_rules(&mut self) {
-        if self.kv.counters.rules < FormatRules::Format4 {
-            self.upgrade_rules(FormatRules::Format4);
+    /// Switches to the first rules that have the feature, if the leader has not done so before.
+    pub(crate) fn require_rules(&mut self, feature: Feature) {
+        if !self.kv.counters.rules.has(feature) {
+            self.upgrade_rules(FormatRules::first_with(feature));
+        }
+    }
+
+    /// A stream command of format 3 or later implies the rules of format 3, and no newer ones.
+    pub(crate) fn require_rules_for(&mut self, op: &StreamOp) {
+        if self.kv.counters.rules == FormatRules::Format2
+            && op.describe().format() >= ClusterFormat::V3
+        {
+            self.upgrade_rules(FormatRules::Format3);
         }
     }
 

@@ -1,5 +1,6 @@
 //! What a span of history knows of the shard's size (`kv::undo_window`). Since format 5.
 
+use atoll_base::Feature;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 
 use crate::counters::FormatRules;
@@ -17,7 +18,7 @@ impl SizeChange {
     /// For a span that a split or merge has passed on. Its sizes are those of other keys, so it counts
     /// as a delete of its `bytes`: the window then keeps what it has kept before.
     pub(crate) fn unknown(bytes: u64, rules: FormatRules) -> Self {
-        Self { rise: 0, fall: if rules >= FormatRules::Format5 { bytes } else { 0 } }
+        Self { rise: 0, fall: if rules.has(Feature::UndoWindows) { bytes } else { 0 } }
     }
 
     /// The change over this period and the next.

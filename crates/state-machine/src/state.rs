@@ -10,7 +10,7 @@ const VERSION: u8 = 1;
 /// With the open span of history, by the rules of format 4.
 const VERSION_WITH_SPAN: u8 = 2;
 /// With the span's change of size, or after a correction of the shard's time. Since format 5.
-const VERSION_FORMAT_5: u8 = 3;
+const VERSION_WITH_SIZE_AND_DOUBT: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
@@ -78,11 +78,11 @@ impl State {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(32);
-        let is_format_5 = self.doubt.is_some() || self.open_size != SizeChange::default();
-        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || is_format_5;
+        let has_size_or_doubt = self.doubt.is_some() || self.open_size != SizeChange::default();
+        let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || has_size_or_doubt;
         let has_span = has_times || (self.open_bytes, self.changed_at.0) != (0, 0);
         let version = match has_span {
-            _ if is_format_5 => VERSION_FORMAT_5,
+            _ if has_size_or_doubt => VERSION_WITH_SIZE_AND_DOUBT,
             true => VERSION_WITH_SPAN,
             false => VERSION,
         };
@@ -95,7 +95,7 @@ impl State {
         if has_times {
             w.varint(self.commit_clock.0).varint(self.earliest.0);
         }
-        if is_format_5 {
+        if has_size_or_doubt {
             self.open_size.encode(&mut w);
             w.optional(self.doubt, |w, (from, until)| w.varint(from.0).varint(until.0));
         }
@@ -107,7 +107,7 @@ impl State {
         let version = r.u8("state version")?;
         let has_span = match version {
             VERSION => false,
-            VERSION_WITH_SPAN | VERSION_FORMAT_5 => true,
+            VERSION_WITH_SPAN | VERSION_WITH_SIZE_AND_DOUBT => true,
             other => return Err(unknown("state version", other)),
         };
         let mut state = Self {
@@ -126,7 +126,7 @@ impl State {
             state.commit_clock = Timestamp(r.varint("commit clock")?);
             state.earliest = Timestamp(r.varint("earliest time")?);
         }
-        if version == VERSION_FORMAT_5 {
+        if version == VERSION_WITH_SIZE_AND_DOUBT {
             state.open_size = SizeChange::decode(&mut r)?;
             let period =
                 |r: &mut Reader, what| Ok((Timestamp(r.varint(what)?), Timestamp(r.varint(what)?)));

@@ -6,22 +6,21 @@
 //! - **BUDGET-2** Once the commands of an entry have cost [`ENTRY_BYTES_MAX`], its remaining client
 //!   commands are refused as overloaded, and their clients send them again.
 //!
-//! Both decide replies, so they apply from [`FormatRules::Format4`] on. A change of these numbers,
-//! or of what is counted, needs new rules.
+//! Both decide replies, so they apply only if the shard's rules have [`Feature::Budgets`]. A change
+//! of these numbers, or of what is counted, needs new rules.
 
 use std::collections::BTreeMap;
 
 use atoll_api::compare::satisfied;
 use atoll_api::pull_op::PullOp;
 use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
-use atoll_base::Code;
+use atoll_base::{Code, Feature};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
 use super::read::{Found, read_range, scan_current};
 use super::write::{KvBatch, next_version};
 use super::{Stop, check_covers, holds_in_range, refuse};
-use crate::counters::FormatRules;
 use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::overlay::Scratch;
 
@@ -43,7 +42,7 @@ impl KvBatch<'_> {
     /// Runs a transaction without effect, and refuses it if it exceeds a budget (BUDGET-1). Other
     /// faults of its steps are left to their own checks.
     pub(super) fn check_budget(&self, txn: &TxnOp) -> Result<(), Stop> {
-        if self.counters.rules < FormatRules::Format4 || is_small(txn) {
+        if !self.counters.rules.has(Feature::Budgets) || is_small(txn) {
             return Ok(());
         }
         let meter = Meter::new(VISITED_BYTES_MAX);

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use atoll_api::KeyRange;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
-use atoll_base::{Revision, Timestamp};
+use atoll_base::{Feature, Revision, Timestamp};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
@@ -102,7 +102,7 @@ impl ChangeWriter {
     ) {
         self.bytes += change.size();
         self.pending.push(change);
-        if rules == FormatRules::Format2 || self.bytes >= RECORD_BYTES {
+        if !rules.has(Feature::PackedChanges) || self.bytes >= RECORD_BYTES {
             self.flush(scope, overlay);
         }
     }

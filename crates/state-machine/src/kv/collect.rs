@@ -1,11 +1,10 @@
 //! Compaction and the garbage collection that follows it, entry by entry.
 
 use atoll_api::Reply;
-use atoll_base::{Code, Revision};
+use atoll_base::{Code, Feature, Revision};
 
 use super::change::{ChangeLog, Position, Segment};
 use super::{ChangeKind, KvBatch, Stop, refuse};
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::history_key;
 
@@ -53,14 +52,12 @@ impl KvBatch<'_> {
         Ok(reply)
     }
 
-    /// Ends an entry that made `changes` changes. Under the rules of format 3 it collects more than
-    /// that, so garbage can't accumulate under any load.
+    /// Ends an entry that made `changes` changes. With [`Feature::ProportionalCollection`] it
+    /// collects more than that, so garbage can't accumulate under any load.
     pub(crate) fn collect(&mut self, changes: usize) -> Result<(), MachineError> {
-        let more = match self.counters.rules {
-            FormatRules::Format2 => 0,
-            FormatRules::Format3 | FormatRules::Format4 | FormatRules::Format5 => {
-                2 * changes as u64
-            }
+        let more = match self.counters.rules.has(Feature::ProportionalCollection) {
+            true => 2 * changes as u64,
+            false => 0,
         };
         self.collect_up_to(self.limits.collect_per_entry.saturating_add(more))
     }

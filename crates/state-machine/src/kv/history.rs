@@ -1,7 +1,7 @@
 //! The commands that limit a shard's history, and what exceeds the limits. Since format 4.
 
 use atoll_api::{HistoryLimits, HistoryOp, Reply};
-use atoll_base::{Revision, Timestamp};
+use atoll_base::{Feature, Revision, Timestamp};
 
 use super::retention::Span;
 use super::{KvBatch, Stop};
@@ -48,7 +48,7 @@ impl KvBatch<'_> {
 
     /// Closes the open span, and forgets the spans that are compacted.
     pub(crate) fn close_span(&mut self) {
-        if self.counters.rules >= FormatRules::Format4 {
+        if self.counters.rules.has(Feature::HistoryLimits) {
             self.retention.close_span(&mut self.state);
             self.retention.store(&self.scope, &mut self.overlay);
         }
@@ -71,7 +71,7 @@ impl StateMachine {
     /// Whether a leader may have promised a snapshot to keep history.
     #[must_use]
     pub fn may_have_holds(&self) -> bool {
-        self.retention.has_holds || self.counters.rules < FormatRules::Format4
+        self.retention.has_holds || !self.counters.rules.has(Feature::HoldNotes)
     }
 
     /// The revision to which `limits` compact the history at the time `now`, if they are exceeded.

@@ -38,7 +38,7 @@ mod undo_window;
 mod write;
 
 use atoll_api::KeyEnd;
-use atoll_base::{Code, Failure, Retry, Revision};
+use atoll_base::{Code, Failure, Feature, Retry, Revision};
 
 use crate::counters::FormatRules;
 use crate::error::MachineError;
@@ -85,7 +85,11 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Sto
 /// succeed. Earlier rules have the default advice in these bytes.
 pub(crate) fn at_limit(text: String, rules: FormatRules) -> Failure {
     let failure = Failure::new(Code::Overloaded, text);
-    if rules >= FormatRules::Format4 { Failure { retry: Retry::Never, ..failure } } else { failure }
+    if rules.has(Feature::FinalLimitRefusals) {
+        Failure { retry: Retry::Never, ..failure }
+    } else {
+        failure
+    }
 }
 
 /// Refuses a `what` of over `limit` bytes.

@@ -29,13 +29,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::{KeyEnd, KeyRange, PastRevisions};
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, Revision, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, Revision, Timestamp, injected_bug};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch, Stop, refuse};
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::overlay::Reads;
 use crate::state_machine::{StateMachine, damaged};
@@ -54,7 +53,7 @@ const CHANGE_BYTES: usize = 64;
 impl KvBatch<'_> {
     /// The shard's time, if its rules date changes.
     pub(crate) fn time(&self) -> Option<Timestamp> {
-        (self.counters.rules >= FormatRules::Format4).then(|| self.state.time())
+        self.counters.rules.has(Feature::DatedChanges).then(|| self.state.time())
     }
 
     pub(super) fn change_times(&self) -> ChangeTimes {
@@ -166,7 +165,7 @@ impl StateMachine {
     /// The shard can't be read as of an earlier time.
     #[must_use]
     pub fn earliest_time(&self) -> Timestamp {
-        match self.counters.rules >= FormatRules::Format4 || self.state.revision == Revision(1) {
+        match self.counters.rules.has(Feature::DatedChanges) || self.state.revision == Revision(1) {
             true => self.state.earliest,
             false => self.state.time(),
         }

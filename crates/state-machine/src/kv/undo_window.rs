@@ -8,11 +8,10 @@
 use std::time::Duration;
 
 use atoll_api::Record;
-use atoll_base::{Revision, Timestamp};
+use atoll_base::{Feature, Revision, Timestamp};
 
 use super::KvBatch;
 use super::retention::OVERHEAD_BYTES;
-use crate::counters::FormatRules;
 use crate::size_change::SizeChange;
 use crate::state_machine::StateMachine;
 
@@ -26,7 +25,7 @@ pub fn replacement_bytes(keys: u64, key_bytes: u64, bytes: u64) -> u64 {
 impl KvBatch<'_> {
     /// Notes in the open span that a key has changed from one version to another.
     pub(super) fn note_size(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Record>) {
-        if self.counters.rules >= FormatRules::Format5 {
+        if self.counters.rules.has(Feature::UndoWindows) {
             let bytes = |it: &Record| {
                 replacement_bytes(1, key.len() as u64, (key.len() + it.value.len()) as u64)
             };

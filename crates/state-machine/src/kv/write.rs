@@ -5,7 +5,7 @@ use atoll_api::refusal::Refusal;
 use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, Target,
 };
-use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use super::{
     Change, ChangeKind, ChangeWriter, Retention, Segments, Stop, TxnTimes, check_covers,
     check_holds, check_size, decode_current, refuse,
 };
-use crate::counters::{Counters, FormatRules};
+use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::keys::{Scope, history_key, parse_attached_key, write_history_key};
@@ -300,7 +300,7 @@ impl<'a> KvBatch<'a> {
         let (previous, times) = (old.map(|old| old.mod_revision), self.change_times());
         self.push_change(Change { revision, sub, kind, previous, key: key.clone(), times });
         (changes.count, self.changed_by) = (changes.count + 1, self.state.time());
-        if self.counters.rules >= FormatRules::Format4 {
+        if self.counters.rules.has(Feature::HistoryLimits) {
             self.state.changed_at = self.stamp;
             let bytes = |value: &[u8]| (key.len() + value.len()) as u64 + OVERHEAD_BYTES;
             self.state.open_bytes += bytes(&[]) + old.map_or(0, |old| bytes(&old.value));

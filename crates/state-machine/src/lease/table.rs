@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::refusal::Refusal;
 use atoll_api::{KeyRange, Owner};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{Code, Failure, LeaseId, ShardId, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, LeaseId, ShardId, Timestamp, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
@@ -247,7 +247,7 @@ impl LeaseTable {
                 .get(id)
                 .is_some_and(|other| !(lease.has_copy_after && other.has_copy_before))
         };
-        if rules >= FormatRules::Format4 {
+        if rules.has(Feature::LeaseIdCollisions) {
             self.leases.iter_mut().for_each(|(id, lease)| lease.is_lost |= is_unrelated(id, lease));
         }
         for (id, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.has_copy_after) {

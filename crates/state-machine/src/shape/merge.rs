@@ -3,12 +3,11 @@
 //! from its node's engine.
 
 use atoll_api::{AbsorbOp, MergeOp, Reply};
-use atoll_base::{Code, Revision, injected_bug};
+use atoll_base::{Code, Feature, Revision, injected_bug};
 use atoll_storage::{Engine, Tree};
 
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
 use crate::kv::{Change, ChangeLog, Stop, refuse};
@@ -66,8 +65,8 @@ impl ApplyBatch<'_> {
             let what = format!("shard {} is not closed at epoch {}", op.right, op.closed_at);
             return Err(kv.scope.inconsistent(what));
         }
-        if kv.counters.rules.max(right.counters.rules) >= FormatRules::Format4 {
-            self.require_format_4_rules();
+        if kv.counters.rules.max(right.counters.rules).has(Feature::HistoryLimits) {
+            self.require_rules(Feature::HistoryLimits);
             let kv = &mut self.kv;
             let rules = kv.counters.rules.max(right.counters.rules);
             kv.retention.absorb(&mut kv.state, (&right.retention, &right.state), rules);
@@ -87,7 +86,7 @@ impl ApplyBatch<'_> {
         }
         TokenMinimums::absorb(&kv.scope, &right.scope, &mut kv.overlay)?;
         self.flush_tables();
-        match self.kv.counters.rules >= FormatRules::Format4 {
+        match self.kv.counters.rules.has(Feature::ChangeSegments) {
             true => self.kv.absorb_segments(&right)?,
             false => self.absorb_changes(&right.scope, right.state.collected)?,
         }

@@ -3,14 +3,14 @@
 
 use atoll_api::{CHILD_START, KeyRange, Reply, SplitOp};
 use atoll_base::ordkey::KeyReader;
-use atoll_base::{Code, Epoch, injected_bug};
+use atoll_base::{Code, Epoch, Feature, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::record::AppliedSplit;
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
-use crate::counters::{Counters, FormatRules};
+use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
 use crate::kv::{Stop, refuse};
@@ -42,7 +42,7 @@ impl ApplyBatch<'_> {
         self.kv.divide_changes(&child)?;
         self.divide_records(&child)?;
         self.reload_tables()?;
-        if self.kv.counters.rules >= FormatRules::Format4 {
+        if self.kv.counters.rules.has(Feature::HistoryLimits) {
             self.kv.retention.halve(&mut self.kv.state, self.kv.counters.rules);
             self.kv.retention.store(&self.kv.scope, &mut self.kv.overlay);
         }

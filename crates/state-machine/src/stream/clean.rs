@@ -5,7 +5,7 @@
 //! proposes an empty entry while work remains, and when a message or id expires.
 
 use atoll_api::Retention;
-use atoll_base::Timestamp;
+use atoll_base::{Feature, Timestamp};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
@@ -15,7 +15,6 @@ use super::record;
 use super::state::{Restore, StreamState};
 use super::stored::{decode, read_message};
 use super::table::StreamTable;
-use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
@@ -118,7 +117,7 @@ impl StreamTable {
         if self.streams.is_empty() {
             return Ok(());
         }
-        if step.counters.rules >= FormatRules::Format3
+        if step.counters.rules.has(Feature::EntryTime)
             && std::mem::replace(&mut self.clock, step.clock) > step.clock
         {
             // The clock went back, so delays may have to restart.
@@ -191,7 +190,7 @@ impl StreamTable {
     /// and has records left.
     fn has_more_to_do(&self, name: &Bytes, step: &Step<'_, '_>) -> bool {
         let rules = step.counters.rules;
-        let stream = self.streams.get(name).filter(|_| rules >= FormatRules::Format3);
+        let stream = self.streams.get(name).filter(|_| rules.has(Feature::BoundedAssignment));
         stream.is_some_and(|stream| {
             stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
                 || stream.has_dropped_backlogs
@@ -211,7 +210,7 @@ impl StreamTable {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         let (now, rules) = (step.clock, step.counters.rules);
         let end = |offset, step: &Step<'_, '_>| {
-            if rules == FormatRules::Format2 {
+            if !rules.has(Feature::EntryTime) {
                 return Ok(State::Ready);
             }
             let stored = read_message(step.scope, &*step.overlay, name, offset)?;
@@ -229,7 +228,7 @@ impl StreamTable {
             }
             *deferred_budget -= advanced;
             was_enough &= advanced < allowed || found.backlog.count() == 0;
-            if rules >= FormatRules::Format3 && found.wants_more(stream.next, rules) {
+            if rules.has(Feature::BoundedAssignment) && found.wants_more(stream.next, rules) {
                 *budget = budget.saturating_sub(TAKING_COST);
             }
             if *budget < before || advanced > 0 {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use atoll_api::{ConsumerInfo, Token, Worker, WorkerReport};
-use atoll_base::{Timestamp, injected_bug};
+use atoll_base::{Feature, Timestamp, injected_bug};
 use bytes::Bytes;
 
 pub(super) use self::assign::{Given, Taken};
@@ -46,7 +46,7 @@ impl Delay {
     pub(super) fn start(self, now: Timestamp, rules: FormatRules) -> State {
         self.wait(now).map_or(State::Ready, |wait| State::Delayed {
             due: wait.due(),
-            since: (rules >= FormatRules::Format3).then_some(wait.since),
+            since: rules.has(Feature::EntryTime).then_some(wait.since),
         })
     }
 
@@ -459,7 +459,7 @@ impl Consumer {
 
     /// The pause gives a worker time to stop before another one gets the next message of the key.
     fn pauses_after_last_try(&self, rules: FormatRules) -> bool {
-        self.by_key && rules >= FormatRules::Format3
+        self.by_key && rules.has(Feature::PauseAfterLastTry)
     }
 
     /// Skips the removed messages before `first`, none of which may be deferred. Returns whether

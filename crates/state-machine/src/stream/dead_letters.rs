@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
-use atoll_base::{Code, injected_bug};
+use atoll_base::{Code, Feature, injected_bug};
 use bytes::Bytes;
 
 use super::clean::remove_messages;
@@ -43,7 +43,7 @@ pub(super) fn for_all_consumers<'m>(
     step: &Step<'_, '_>,
 ) -> Cow<'m, NewMessage> {
     let mut message = Cow::Borrowed(message);
-    if step.counters.rules >= FormatRules::Format3 && redriven_for(&message.headers).is_some() {
+    if step.counters.rules.has(Feature::Redrives) && redriven_for(&message.headers).is_some() {
         message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
     }
     message
@@ -156,7 +156,7 @@ impl StreamTable {
         let stream = self.streams.get(name)?;
         let has_surplus = |pull: &&PullState| {
             pull.exhausted.len() > PULL_OPEN_MAX
-                && rules >= FormatRules::Format4
+                && rules.has(Feature::KeptUsedUpMessages)
                 && stream.follows_consumers()
         };
         stream.consumers.iter().find_map(|(consumer, found)| {

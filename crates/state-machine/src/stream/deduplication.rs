@@ -3,7 +3,7 @@
 //! By the rules of format 4 ids are in the engine (`stored_ids`). Earlier rules keep them in memory
 //! too (`ids`), up to a limit. A shard that changes its rules has both kinds for one window.
 
-use atoll_base::Timestamp;
+use atoll_base::{Feature, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
@@ -11,7 +11,6 @@ use super::ids::MessageIds;
 use super::record::encode_message_id;
 use super::stored_ids;
 use super::subjects::Lookup;
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
 
@@ -42,7 +41,7 @@ impl MessageIds {
 
     /// Records the id of the message that was just appended.
     pub(super) fn add(&mut self, name: &Bytes, id: &[u8], offset: u64, step: &mut Step<'_, '_>) {
-        if step.counters.rules >= FormatRules::Format4 {
+        if step.counters.rules.has(Feature::StoredMessageIds) {
             self.first_stored.get_or_insert((offset, step.clock));
             self.stored_bytes += stored_ids::stored_bytes(id);
             return stored_ids::put(name, id, (offset, step.clock), step);

@@ -4,13 +4,13 @@
 //! deleted, or the messages come from format 2 or a backup, the cleanup *sweeps* the stream.
 
 use atoll_api::Retention;
+use atoll_base::Feature;
 use bytes::Bytes;
 
 use super::record;
 use super::state::StreamState;
 use super::stored::{next_message, read_message};
 use super::subjects::Lookup;
-use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
 
@@ -20,7 +20,7 @@ impl StreamState {
     }
 
     pub(super) fn removes_settled(&self, step: &Step<'_, '_>) -> bool {
-        step.counters.rules >= FormatRules::Format3 && self.options.retention == Retention::Work
+        step.counters.rules.has(Feature::StreamGaps) && self.options.retention == Retention::Work
     }
 
     pub(super) fn is_settled_by_all(

@@ -8,7 +8,7 @@ use atoll_api::pull_query::PullInfo;
 use atoll_api::{
     ConsumerPosition, Message, NewMessage, StreamOptions, is_dead_letters, stream_home,
 };
-use atoll_base::Code;
+use atoll_base::{Code, Feature};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
@@ -23,7 +23,6 @@ use super::state::{Restore, StreamState};
 use super::stored::{decode, next_message};
 use super::table::{StreamTable, check_length, text};
 use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX, PULL_CONSUMERS_MAX};
-use crate::counters::FormatRules;
 use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Step;
 
@@ -62,7 +61,8 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         let stream = self.live(name)?;
-        let (next, is_upgraded) = (stream.next, step.counters.rules >= FormatRules::Format3);
+        let next = stream.next;
+        let is_upgraded = step.counters.rules.has(Feature::JetStream);
         match PullLoad::of(&messages).filter(|_| is_upgraded) {
             Some(Ok(load)) => return self.load_addition(name, load, step),
             Some(Err(error)) => return invalid(name, &error.to_string()),
@@ -145,11 +145,11 @@ impl StreamTable {
         let stream = self.live(name)?;
         if !stream.consumers.is_empty() {
             positions.retain(|position| stream.awaits(position));
-            if positions.is_empty() || step.counters.rules < FormatRules::Format4 {
+            if positions.is_empty() || !step.counters.rules.has(Feature::StepwiseConsumerLoads) {
                 return Ok(());
             }
         }
-        let is_upgraded = step.counters.rules >= FormatRules::Format3;
+        let is_upgraded = step.counters.rules.has(Feature::JetStream);
         let limit = CONSUMERS_MAX + if is_upgraded { PULL_CONSUMERS_MAX } else { 0 };
         if positions.len() > limit {
             let count = positions.len();
@@ -306,7 +306,7 @@ fn consumer_at(
     check_length("consumer name", &position.name)?;
     let is_ordered = open.iter().chain([cursor]).is_sorted_by(|a, b| a < b);
     let rules = step.counters.rules;
-    let blocked_max = if rules >= FormatRules::Format3 { BLOCKED_MAX } else { 0 };
+    let blocked_max = if rules.has(Feature::BlockedMessageLimit) { BLOCKED_MAX } else { 0 };
     if *cursor > next || !is_ordered || open.len() > OPEN_MAX + DELAYED_MAX + blocked_max {
         let consumer = text(&position.name);
         return invalid(name, &format!("consumer {consumer} does not fit offsets below {next}"));

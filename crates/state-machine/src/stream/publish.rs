@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::stream_op::DELAY_MS_MAX;
 use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
-use atoll_base::{Code, Timestamp};
+use atoll_base::{Code, Feature, Timestamp};
 use bytes::Bytes;
 
 use super::dead_letters::for_all_consumers;
@@ -12,7 +12,6 @@ use super::state::StreamState;
 use super::subjects::{Found, Lookup};
 use super::table::{StreamTable, full, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, record};
-use crate::counters::FormatRules;
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
 
@@ -116,7 +115,7 @@ impl StreamTable {
             stream.delayed_until = stream.delayed_until.max(due);
         }
         stream.oldest.get_or_insert(stamp);
-        if step.counters.rules >= FormatRules::Format3 {
+        if step.counters.rules.has(Feature::NewestMessageStamps) {
             stream.added.newest = Some(stamp);
         }
         let indexed = stream.extended.as_ref().map(|_| record.clone());
@@ -126,12 +125,11 @@ impl StreamTable {
             let subject = subject.map_err(|e| step.scope.record("message", e))?;
             stream.index(name, Found { offset, subject, stored }, step)?;
         }
-        if let Some(id) =
-            id.filter(|_| step.counters.rules < FormatRules::Format4 || !is_dead_letters(name))
-        {
+        let stores_ids = step.counters.rules.has(Feature::StoredMessageIds);
+        if let Some(id) = id.filter(|_| !stores_ids || !is_dead_letters(name)) {
             stream.ids.add(name, &id, offset, step);
             // An id in the engine expires at the same rate as its message.
-            self.handled += u64::from(step.counters.rules >= FormatRules::Format4);
+            self.handled += u64::from(stores_ids);
         }
         self.handled += 1;
         self.note_age(name);

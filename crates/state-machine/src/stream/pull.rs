@@ -18,7 +18,7 @@ use atoll_api::pull_op::{
     TAKEN_MAX, VERDICTS_MAX, Verdict, WAITS_MAX,
 };
 use atoll_api::{Retention, is_dead_letters};
-use atoll_base::{Code, Failure, Timestamp};
+use atoll_base::{Code, Failure, Feature, Timestamp};
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Open, State};
@@ -113,7 +113,7 @@ impl StreamTable {
         };
         let (mut expired, mut next) = (Vec::new(), None::<Timestamp>);
         for (consumer, found) in &mut stream.consumers {
-            if step.counters.rules >= FormatRules::Format4
+            if step.counters.rules.has(Feature::ActiveWhileWaiting)
                 && let Some(pull) = &mut found.pull
                 && pull.expiry().is_some_and(|at| at <= now)
             {
@@ -283,7 +283,7 @@ impl StreamState {
         let max = usize::try_from(pull.options.pending_max).ok().filter(|max| *max > 0);
         let below_max = max.map_or(usize::MAX, |max| max.saturating_sub(pending));
         // Only a full dead-letter stream lets exhausted messages reach the second limit.
-        let room = match rules >= FormatRules::Format4 {
+        let room = match rules.has(Feature::KeptUsedUpMessages) {
             true => {
                 PULL_OPEN_MAX.saturating_sub(pending).min((3 * PULL_OPEN_MAX).saturating_sub(open))
             }
@@ -309,13 +309,14 @@ impl StreamState {
         let (mut room, before) =
             (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
         let skips_until = self.added.redriven_end.max(pull.last_until);
-        let is_format_4 = step.counters.rules >= FormatRules::Format4;
         // Otherwise a subject that is overwritten without pause would never be delivered.
-        let sends_removed =
-            is_format_4 && pull.options.acks == Acks::None && self.delayed_until <= now;
+        let sends_removed = step.counters.rules.has(Feature::RemovedMessageDeliveries)
+            && pull.options.acks == Acks::None
+            && self.delayed_until <= now;
         if !self.follows_consumers() {
             // So many stay until they are reported.
-            let kept = if is_format_4 { PULL_OPEN_MAX } else { 0 };
+            let keeps_used_up = step.counters.rules.has(Feature::KeptUsedUpMessages);
+            let kept = if keeps_used_up { PULL_OPEN_MAX } else { 0 };
             let count = pull.exhausted.len().saturating_sub(kept).min(TAKEN_MAX);
             let over = pull.exhausted.iter().take_while(|(due, _)| *due <= pull.time(now));
             let over: Vec<u64> = over.take(count).map(|(_, offset)| *offset).collect();
@@ -382,7 +383,8 @@ impl StreamState {
             return Ok(None);
         }
         let stored = Lookup::of(name, step).message(offset)?.stored;
-        let state = check(decode(step.scope, offset, stored)?.1, step.clock, FormatRules::Format3);
+        let rules = FormatRules::first_with(Feature::JetStream);
+        let state = check(decode(step.scope, offset, stored)?.1, step.clock, rules);
         Ok(if let State::Delayed { due, .. } = state { Some(due) } else { None })
     }
 
@@ -464,7 +466,7 @@ impl StreamState {
                     continue;
                 }
                 // Another wait would end with a second report.
-                _ if step.counters.rules >= FormatRules::Format4
+                _ if step.counters.rules.has(Feature::UsedUpReports)
                     && pull.exhausted.contains(&(REPORTED, offset)) =>
                 {
                     continue;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::Message;
-use atoll_base::Timestamp;
 use atoll_base::codec::DecodeError;
+use atoll_base::{Feature, Timestamp};
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
@@ -137,7 +137,8 @@ impl StreamTable {
             }
             for (consumer, found) in &stream.consumers {
                 let mut valid = found.validate(stream.first, stream.next);
-                let continues = rules >= FormatRules::Format3 && self.removable.contains(name);
+                let continues =
+                    rules.has(Feature::BoundedAssignment) && self.removable.contains(name);
                 if found.wants_more(stream.next, rules) && !continues {
                     let cursor = found.cursor;
                     valid =

@@ -8,13 +8,12 @@ use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
     dead_letters_of, is_dead_letters, stream_home,
 };
-use atoll_base::{Code, Failure, LeaseId, Retry, Timestamp};
+use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
 use super::consumer::Consumer;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
-use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::Scope;
@@ -256,7 +255,7 @@ impl StreamTable {
         self.is_touched = true;
         self.changed.insert(name.clone());
         let mut stream = StreamState::new(options, birth);
-        if step.counters.rules >= FormatRules::Format3 {
+        if step.counters.rules.has(Feature::StreamGaps) {
             stream.added.sweep_from = None;
         }
         self.streams.insert(name, stream);

@@ -7,7 +7,7 @@ use atoll_api::{
     DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
     dead_letters_of, is_dead_letters,
 };
-use atoll_base::{Code, LeaseId};
+use atoll_base::{Code, Feature, LeaseId};
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Failed, Given, State, Taken, order_key};
@@ -17,7 +17,6 @@ use super::progress::Progress;
 use super::stored::{decode, next_message, read_message};
 use super::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use super::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
-use crate::counters::FormatRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -377,7 +376,7 @@ impl StreamTable {
         };
         let given = found.deliver((name, end), &mut self.passed, step, take)?;
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
-        if rules >= FormatRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
+        if rules.has(Feature::BoundedAssignment) && (has_skipped || found.wants_more(end, rules)) {
             self.removable.insert(name.clone());
         }
         let has_backlog = found.backlog.count() > 0;

@@ -1,6 +1,7 @@
 //! Opens the messages at a consumer's cursor, and assigns messages to its workers (STREAM-6).
 
 use atoll_api::{Token, Worker};
+use atoll_base::Feature;
 use bytes::Bytes;
 
 use super::{Consumer, Member, Open, State};
@@ -10,8 +11,9 @@ use crate::lock::Step;
 use crate::stream::delay::Delay;
 use crate::stream::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 
-/// Messages that all consumers pass in one entry without a delivery, by the rules of format 3.
-/// Beyond that, each call passes one. The cleanup continues after them.
+/// Messages that all consumers pass in one entry without a delivery, with
+/// [`Feature::BoundedAssignment`]. Beyond that, each call passes one. The cleanup continues after
+/// them.
 const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
 
 /// What a consumer finds at its cursor.
@@ -62,7 +64,7 @@ impl Consumer {
                     Taken::SkipTo(next) => self.cursor = next,
                     Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
                 }
-                if rules >= FormatRules::Format3 && self.deliverable.is_empty() {
+                if rules.has(Feature::BoundedAssignment) && self.deliverable.is_empty() {
                     *passed += 1;
                     if *passed >= PASSED_PER_ENTRY {
                         break;
@@ -94,7 +96,7 @@ impl Consumer {
     ) -> Result<(), MachineError> {
         let (offset, rules) = (self.cursor, step.counters.rules);
         self.cursor += 1;
-        if rules >= FormatRules::Format5 {
+        if rules.has(Feature::DeferredMessages) {
             return self.open_or_defer(name, (offset, key, delay), step);
         }
         self.changed_open.insert(offset);
@@ -110,7 +112,7 @@ impl Consumer {
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
     fn can_take(&self, end: u64, rules: FormatRules) -> bool {
-        let may_wait = rules >= FormatRules::Format5
+        let may_wait = rules.has(Feature::DeferredMessages)
             || self.delayed.len() < DELAYED_MAX && self.blocked(rules) < BLOCKED_MAX;
         self.cursor < end && self.has_room(rules) && may_wait
     }
@@ -122,7 +124,7 @@ impl Consumer {
 
     /// The messages in memory that wait for their key and don't count against [`OPEN_MAX`].
     fn blocked(&self, rules: FormatRules) -> usize {
-        match self.by_key && rules >= FormatRules::Format3 {
+        match self.by_key && rules.has(Feature::BlockedMessageLimit) {
             true => self.open.len() - self.keys.len(),
             false => 0,
         }

@@ -5,7 +5,7 @@
 //! precede all deferred messages of their key.
 
 use atoll_api::Message;
-use atoll_base::injected_bug;
+use atoll_base::{Feature, injected_bug};
 use atoll_storage::engine::hash_128;
 use bytes::Bytes;
 
@@ -17,13 +17,13 @@ use crate::stream::backlog::Deferred;
 use crate::stream::delay::Delay;
 use crate::stream::lookup::Lookup;
 
-/// By the rules of format 5, a longer ordering key is replaced by a digest of this length: its
-/// first bytes and a hash. Two keys with the same digest would only wait for each other.
+/// With [`Feature::OrderKeyDigests`], a longer ordering key is replaced by a digest of this length:
+/// its first bytes and a hash. Two keys with the same digest would only wait for each other.
 pub(super) const KEY_BYTES_MAX: usize = 64;
 
 /// What a consumer that orders by key keeps of a message's key.
 pub(in crate::stream) fn order_key(message: &Message, rules: FormatRules) -> Bytes {
-    match rules >= FormatRules::Format5 {
+    match rules.has(Feature::OrderKeyDigests) {
         true => digest(message.order_key()),
         // Copy the key, or it would keep the body in memory.
         false => Bytes::copy_from_slice(message.order_key()),
@@ -148,7 +148,7 @@ impl Consumer {
     /// Replaces the long keys that earlier rules have opened. It must precede the opening of
     /// messages, whose digests would not match those keys.
     pub(in crate::stream) fn shorten_keys(&mut self, rules: FormatRules) {
-        if rules < FormatRules::Format5 || !std::mem::take(&mut self.has_long_keys) {
+        if !rules.has(Feature::OrderKeyDigests) || !std::mem::take(&mut self.has_long_keys) {
             return;
         }
         let long: Vec<_> = self.keys.extract_if(.., |key, _| key.len() > KEY_BYTES_MAX).collect();
