@@ -12,6 +12,7 @@
 //! ```
 
 mod changes;
+mod compat;
 mod create;
 mod destination;
 mod error;
@@ -29,7 +30,6 @@ mod selection;
 #[doc(hidden)]
 pub mod series;
 mod settings;
-mod stream_rounds;
 mod stream_sources;
 mod stream_views;
 mod streams;

@@ -1,5 +1,5 @@
 //! Saves streams as they are at the moment of the snapshot of keys. `stream_views` copies them, or
-//! `stream_rounds` in a cluster without [`Feature::StreamViews`].
+//! `compat` in a cluster without [`Feature::StreamViews`].
 
 use std::time::SystemTime;
 
@@ -17,7 +17,7 @@ use super::message_file::{CopiedStreams, PreviousFiles};
 use super::saved_stream::SavedStream;
 use super::stream_sources::StreamSources;
 use super::transfer::Backup;
-use super::{stream_rounds, stream_views};
+use super::{compat, stream_views};
 use crate::{Bytes, ConsumerPosition, KeyspaceId, LoadData, Retention, Snapshot};
 
 pub(super) struct StreamBackup<'a> {
@@ -41,7 +41,7 @@ impl<'a> StreamBackup<'a> {
         } else if sources.catalog.format().has(Feature::StreamViews) {
             stream_views::copy(&mut sources, previous).await?
         } else {
-            stream_rounds::copy(&mut sources, previous).await?
+            compat::copy(&mut sources, previous).await?
         };
         Ok((Self { sources, copied, taken_at }, snapshot))
     }

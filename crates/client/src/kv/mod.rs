@@ -1,6 +1,7 @@
 //! Keys and values: the keyspace handle, scans, snapshots, watches and expiry.
 
 pub(crate) mod batch;
+mod compat;
 pub(crate) mod cut;
 pub(crate) mod expiry;
 pub(crate) mod expiry_times;
