@@ -55,7 +55,7 @@ pub(super) fn serve(
     let (ctx, client) = (access.ctx.clone(), access.client.clone());
     let limits = wire_limits(&config);
     let (reporter, health) = tonic_health::server::health_reporter();
-    let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
+    let old_clients = super::atoll::compat::OldClients::new(ctx.clone(), client.clone());
     let atoll = Arc::new(Services {
         ctx: ctx.clone(),
         client: client.clone(),

@@ -25,8 +25,8 @@ use pb::response::Body;
 use tonic::{Request, Response, Status};
 
 use super::Services;
+use super::compat::has_several_keys;
 use super::expiry::{self, expires_at_ms};
-use super::old_clients::has_several_keys;
 use crate::gateway::cut_off::Awaited;
 use crate::rpc::access::Login;
 use crate::rpc::deadline::request_timeout;

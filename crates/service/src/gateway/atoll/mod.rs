@@ -1,12 +1,12 @@
 //! Atoll's own gRPC services.
 
 mod admin;
+pub(crate) mod compat;
 mod coordination;
 mod diagnostics;
 mod expiry;
 mod jobs;
 mod kv;
-pub(crate) mod old_clients;
 mod session;
 mod snapshots;
 mod streams;
@@ -20,7 +20,7 @@ use atoll_client::Client;
 use tokio::sync::watch;
 use tonic::Status;
 
-use self::old_clients::OldClients;
+use self::compat::OldClients;
 use super::cut_off::{Awaited, cut_off};
 use crate::config::buckets::Buckets;
 use crate::driver::NodeContext;

@@ -47,7 +47,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deferred::Deferred;
 use self::records::Records;
 use super::Services;
-use super::old_clients::OldClients;
+use super::compat::OldClients;
 use crate::diagnostics::{Requester, Role, WatchGuard};
 use crate::driver::{
     Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, member_of, observe,

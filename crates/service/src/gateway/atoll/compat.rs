@@ -1,4 +1,5 @@
-//! Support for programs that were written before shards could split.
+//! Support for programs that were written before [`Feature::Splits`]. It is needed as long as such
+//! programs are supported, whatever the format of the cluster.
 //!
 //! Client libraries of format 1 address leases and watches by shard id, and refuse transactions
 //! over several shards. Some gRPC calls also need all their keys in one shard. The first such
