@@ -19,6 +19,7 @@
 //! Every command carries the epoch of the descriptor that requests it and takes effect only after
 //! those of earlier epochs, so a leader with an old descriptor changes nothing.
 
+mod compat;
 mod merge;
 mod record;
 mod split;
