@@ -4,6 +4,7 @@
 
 mod decoders;
 mod failure_text;
+mod format_numbers;
 mod imports;
 mod layers;
 mod links;
@@ -61,6 +62,7 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     test_names::check(tree, &mut found);
     decoders::check(tree, &mut found);
     failure_text::check(tree, &mut found);
+    format_numbers::check(tree, &mut found);
     layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);
