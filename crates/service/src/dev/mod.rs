@@ -1,8 +1,8 @@
 //! `atoll dev`: a local development cluster in one process.
 
-mod caller;
 mod console;
 mod control;
+mod dialer;
 mod proxy;
 mod supervisor;
 mod topology;

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::caller::{Caller, GREETING_BYTES_MAX};
+use super::dialer::{Dialer, GREETING_BYTES_MAX};
 use super::topology::Topology;
 use crate::spawn::{Scope, spawn};
 
@@ -103,11 +103,11 @@ impl Connection {
     fn identify(&self, greeting: &mut Option<Vec<u8>>, bytes: &[u8]) {
         let Some(known) = greeting else { return };
         known.extend_from_slice(bytes);
-        let region = match Caller::of(known) {
+        let region = match Dialer::of(known) {
             None if known.len() < GREETING_BYTES_MAX => return,
             None => None,
-            Some(Caller::Node(node)) => self.network.topology.region_of(node),
-            Some(Caller::Client(name)) => self.network.topology.find(&name),
+            Some(Dialer::Node(node)) => self.network.topology.region_of(node),
+            Some(Dialer::Client(name)) => self.network.topology.find(&name),
         };
         if let Some(region) = region {
             self.from.get_or_init(|| region.clone());
@@ -171,7 +171,7 @@ mod tests {
     use tokio::io::{DuplexStream, duplex, split};
     use tokio::time::timeout;
 
-    use super::super::caller::tests::greeting;
+    use super::super::dialer::tests::greeting;
     use super::super::topology::tests::topology;
     use super::*;
 

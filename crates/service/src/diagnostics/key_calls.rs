@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::clients::Api;
 use super::keys::{Keys, Summary};
-use super::record::{Call, Record};
+use super::record::{Record, RequestKind};
 use super::sampler::Sampler;
 use super::state::Requester;
 
@@ -55,7 +55,7 @@ impl KeyCall {
 
     fn into_record(self) -> Box<Record> {
         let keys = Some(Keys::key(self.shard, &self.key));
-        let call = Call { api: Api::Library, name: name(self.is_put), waits: false };
+        let call = RequestKind { api: Api::Library, name: name(self.is_put), waits: false };
         let mut record = Box::new(Record::new(self.requester, call, self.began));
         record.work.summary = Summary { keys, is_write: self.is_put, bytes: self.bytes };
         record

@@ -36,6 +36,6 @@ pub(crate) use self::events::Kind;
 pub(crate) use self::hot_keys::caller_of;
 pub(crate) use self::key_calls::{KeyCall, KeyCallCounter};
 pub(crate) use self::observed_call::{Background, ObservedCall, Scope, SharedWork};
-pub(crate) use self::record::{Call, Record};
+pub(crate) use self::record::{Record, RequestKind};
 pub(crate) use self::state::{Diagnostics, Requester, Role};
 pub(crate) use self::watch_shares::WatchGuard;

@@ -21,7 +21,7 @@ const TRACEPARENT_BYTES_MAX: usize = 55;
 
 /// A kind of request.
 #[derive(Clone, Copy)]
-pub(crate) struct Call {
+pub(crate) struct RequestKind {
     pub(crate) api: Api,
     pub(crate) name: &'static str,
     /// It waits for other clients or for a long task, so it is never reported as slow.
@@ -46,7 +46,7 @@ pub(super) struct Work {
 /// A request in progress.
 pub(crate) struct Record {
     pub(super) requester: Arc<Requester>,
-    pub(super) call: Call,
+    pub(super) call: RequestKind,
     pub(super) began: Instant,
     traceparent: Option<Box<str>>,
     pub(super) work: Work,
@@ -96,7 +96,7 @@ impl Work {
 }
 
 impl Record {
-    pub(crate) fn new(requester: Arc<Requester>, call: Call, began: Instant) -> Self {
+    pub(crate) fn new(requester: Arc<Requester>, call: RequestKind, began: Instant) -> Self {
         Self { requester, call, began, traceparent: None, work: Work::default(), on_response: None }
     }
 
@@ -107,7 +107,7 @@ impl Record {
         body: &RequestBody,
         began: Instant,
     ) -> Option<Self> {
-        let call = Call { api: Api::Library, name: name_of(shard, body)?, waits: false };
+        let call = RequestKind { api: Api::Library, name: name_of(shard, body)?, waits: false };
         Some(Self::new(requester.clone(), call, began).sending(shard, body))
     }
 

@@ -8,7 +8,7 @@ use atoll_cluster::RequestBody;
 use atoll_cluster::plan::{BootstrapNode, bootstrap_with_founding};
 use atoll_state_machine::{Command, Op};
 
-use super::node_context::{Caller, NodeContext};
+use super::node_context::{LocalCaller, NodeContext};
 use crate::backoff::Backoff;
 
 /// Timeout of one attempt.
@@ -39,7 +39,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
                 return;
             }
         };
-        let mut caller = Caller::new(ctx.clone());
+        let mut caller = LocalCaller::new(ctx.clone());
         let body = RequestBody::Command(Command::anonymous(Op::Txn(op)));
         match caller.call(ShardId::SYSTEM, body, TIMEOUT).await.body {
             Ok(_) => {

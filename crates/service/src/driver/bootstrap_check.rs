@@ -26,7 +26,7 @@ use atoll_transport::Tls;
 use atoll_transport::link::{self, IsNew, ask_founding};
 use tokio::task::JoinSet;
 
-use super::node_context::{Caller, NodeContext};
+use super::node_context::{LocalCaller, NodeContext};
 use crate::backoff::Backoff;
 use crate::config::{Member, NodeConfig};
 use crate::spawn::{Scope, spawn_in};
@@ -187,8 +187,9 @@ pub(super) fn is_new(ctx: &Arc<NodeContext>) -> IsNew {
             if ctx.is_bootstrap_check_pending() {
                 return true;
             }
-            let answer =
-                Caller::new(ctx).call(ShardId::SYSTEM, RequestBody::Status, PROBE_TIMEOUT).await;
+            let answer = LocalCaller::new(ctx)
+                .call(ShardId::SYSTEM, RequestBody::Status, PROBE_TIMEOUT)
+                .await;
             matches!(&answer.body, Ok(ResponseBody::Status(s)) if s.last_index.0 == 0)
         })
     })

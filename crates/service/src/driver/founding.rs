@@ -19,7 +19,7 @@ use atoll_state_machine::{Command, Op};
 use atoll_transport::link::MEMBER_METADATA;
 use axum::http::HeaderMap;
 
-use super::node_context::{Caller, NodeContext};
+use super::node_context::{LocalCaller, NodeContext};
 use crate::config::NodeConfig;
 
 /// Timeout of an attempt to write the id, and the pause after it.
@@ -102,7 +102,7 @@ pub(super) async fn add_after_upgrade(ctx: &Arc<NodeContext>) {
         let leads = readiness.borrow_and_update().leads_system;
         if leads && let Some(txn) = ctx.catalog.with(|c| plan::add_founding(c, draw())) {
             let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-            let response = Caller::new(ctx.clone()).call(ShardId::SYSTEM, body, ATTEMPT).await;
+            let response = LocalCaller::new(ctx.clone()).call(ShardId::SYSTEM, body, ATTEMPT).await;
             if let Err(failure) = response.body {
                 tracing::info!(%failure, "can't write the founding id, will retry");
             }

@@ -109,7 +109,7 @@ pub(crate) use in_sync::write_in_sync;
 pub(crate) use metrics::observe;
 pub(crate) use network_threads::NetworkThreads;
 pub(crate) use node::{Node, StartError};
-pub(crate) use node_context::{Caller, NodeContext, WatchCredit};
+pub(crate) use node_context::{LocalCaller, NodeContext, WatchCredit};
 pub(crate) use quotas::follow_quotas;
 pub(crate) use request_budget::{Pool, RequestBudget, Reservation};
 pub(crate) use response_memory::ResponseMemory;

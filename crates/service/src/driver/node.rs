@@ -35,7 +35,7 @@ use super::join::{JoinError, cluster_to_join};
 use super::lanes::Lanes;
 use super::mailbox::Mailbox;
 use super::metrics::Metrics;
-use super::node_context::{Caller, NodeContext, PeerInbox};
+use super::node_context::{LocalCaller, NodeContext, PeerInbox};
 use super::pause::Pause;
 use super::records_file::RecordsFile;
 use super::request_budget::RequestBudget;
@@ -188,7 +188,7 @@ impl Node {
     pub(crate) async fn transfer_leaderships(&self) {
         let ctx = &self.ctx;
         let led = ctx.catalog.led_by(ctx.node);
-        let mut caller = Caller::new(ctx.clone());
+        let mut caller = LocalCaller::new(ctx.clone());
         let work = async {
             for shard in led {
                 if let Some(to) = successor(ctx, shard) {

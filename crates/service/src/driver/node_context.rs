@@ -272,13 +272,13 @@ impl PeerSink for PeerInbox {
 }
 
 /// An in-process caller with one request in flight at a time.
-pub(crate) struct Caller {
+pub(crate) struct LocalCaller {
     ctx: Arc<NodeContext>,
     attached: Attached,
     next: u64,
 }
 
-impl Caller {
+impl LocalCaller {
     pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
         let attached = ctx.attach();
         Self { ctx, attached, next: 1 }
@@ -332,7 +332,7 @@ impl Caller {
     }
 }
 
-impl Drop for Caller {
+impl Drop for LocalCaller {
     fn drop(&mut self) {
         self.ctx.detach(self.attached.origin);
     }

@@ -15,7 +15,7 @@ use atoll_state_machine::{Command, KeyRange, Op};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
-use super::node_context::{Caller, NodeContext};
+use super::node_context::{LocalCaller, NodeContext};
 use crate::mutex::lock;
 
 /// The time between two reports.
@@ -86,7 +86,7 @@ impl NodeContext {
 
 /// Keeps the limiter current, until it is aborted. It sends nothing while there is no quota.
 pub(crate) async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
-    let (mut changes, mut caller) = (ctx.catalog.readiness(), Caller::new(ctx.clone()));
+    let (mut changes, mut caller) = (ctx.catalog.readiness(), LocalCaller::new(ctx.clone()));
     let (mut known, mut next_round, mut next_compaction) =
         (Revision::ZERO, Instant::now(), Instant::now());
     loop {
@@ -122,7 +122,11 @@ pub(crate) async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
 }
 
 /// Exchanges reports, and returns the shards that have too much history.
-async fn run_round(ctx: &NodeContext, client: &Client, caller: &mut Caller) -> Vec<(ShardId, u64)> {
+async fn run_round(
+    ctx: &NodeContext,
+    client: &Client,
+    caller: &mut LocalCaller,
+) -> Vec<(ShardId, u64)> {
     let needs_sizes = lock(&ctx.quotas.limiter).needs_sizes();
     let replicas = if needs_sizes { measure(ctx, caller).await } else { Vec::new() };
     let own = lock(&ctx.quotas.limiter).report(&replicas, ctx.now());
@@ -134,7 +138,7 @@ async fn run_round(ctx: &NodeContext, client: &Client, caller: &mut Caller) -> V
     limiter.excess_history(&own)
 }
 
-async fn measure(ctx: &NodeContext, caller: &mut Caller) -> Vec<ReplicaUsage> {
+async fn measure(ctx: &NodeContext, caller: &mut LocalCaller) -> Vec<ReplicaUsage> {
     let mut replicas = Vec::new();
     for lane in 0..ctx.lanes.count() {
         // Consecutive ids belong to different lanes.
@@ -157,7 +161,7 @@ async fn fetch_report(client: &Client, node: NodeId) -> Option<(NodeId, QuotaRep
 }
 
 /// Compacts each shard, so that this percentage of its revisions stays.
-async fn compact(caller: &mut Caller, excess: Vec<(ShardId, u64)>) {
+async fn compact(caller: &mut LocalCaller, excess: Vec<(ShardId, u64)>) {
     for (shard, percent) in excess {
         let history = caller.call(shard, RequestBody::History, TIMEOUT).await.body;
         let Ok(ResponseBody::History(history)) = history else { continue };

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::access::Remote;
 use super::etcd::methods::SCHEMA;
-use crate::diagnostics::{Api, Call, Connection, Record, Role, Scope};
+use crate::diagnostics::{Api, Connection, Record, RequestKind, Role, Scope};
 
 /// Methods that wait for another client, or whose work takes long by its nature.
 const WAITING: [&str; 6] = ["Lock", "Campaign", "Acquire", "Authenticate", "Compact", "Consume"];
@@ -24,7 +24,7 @@ const WAITING_SERVICES: [&str; 5] = ["Admin", "Auth", "Cluster", "Jobs", "Mainte
 pub(crate) struct Began(pub(crate) Instant);
 
 /// Each method by its path. Only these names become labels (DIAGNOSTICS-1).
-static CALLS: LazyLock<HashMap<String, (Call, Scope)>> = LazyLock::new(|| {
+static CALLS: LazyLock<HashMap<String, (RequestKind, Scope)>> = LazyLock::new(|| {
     let services = SCHEMA.services().filter(|it| it.name() != "Diagnostics");
     let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
     let call = |method: prost_reflect::MethodDescriptor| {
@@ -38,7 +38,10 @@ static CALLS: LazyLock<HashMap<String, (Call, Scope)>> = LazyLock::new(|| {
         let waits = WAITING.contains(&method.name()) || WAITING_SERVICES.contains(&service.name());
         let scope =
             if method.is_server_streaming() { Scope::EachRequest } else { Scope::WholeCall };
-        (format!("/{}/{}", service.full_name(), method.name()), (Call { api, name, waits }, scope))
+        (
+            format!("/{}/{}", service.full_name(), method.name()),
+            (RequestKind { api, name, waits }, scope),
+        )
     };
     methods.map(call).collect()
 });

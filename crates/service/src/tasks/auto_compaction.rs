@@ -12,7 +12,7 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::Command;
 
 use crate::config::{NodeConfig, Retention};
-use crate::driver::{Caller, NodeContext};
+use crate::driver::{LocalCaller, NodeContext};
 
 /// The longest time between two samples, and the pause after a compaction by count, as in etcd.
 const INTERVAL_MAX: Duration = Duration::from_mins(5);
@@ -28,7 +28,7 @@ pub(super) async fn run(config: NodeConfig, ctx: Arc<NodeContext>) {
         Retention::Age(age) => ((age / 10).min(INTERVAL_MAX), Duration::ZERO),
         Retention::Revisions(_) => (COUNT_INTERVAL, INTERVAL_MAX),
     };
-    let (mut caller, mut samples) = (Caller::new(ctx.clone()), Samples::default());
+    let (mut caller, mut samples) = (LocalCaller::new(ctx.clone()), Samples::default());
     loop {
         tokio::time::sleep(interval).await;
         let Some(shard) = ctx.catalog.only_shard(&config.etcd_keyspace) else { continue };

@@ -14,7 +14,7 @@ use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
 
 use crate::backoff::Backoff;
 use crate::config::{Member, NodeConfig};
-use crate::driver::{Caller, NodeContext};
+use crate::driver::{LocalCaller, NodeContext};
 
 /// The pause before another attempt.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -135,6 +135,7 @@ async fn correct(
     let put = TxnStep::Put(PutOp { key, value: after.encode(), ..PutOp::default() });
     let txn = TxnOp { compares: vec![unchanged], then: vec![put], otherwise: Vec::new() };
     let request = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-    let response = Caller::new(ctx.clone()).call(ShardId::SYSTEM, request, timeout).await.body?;
+    let response =
+        LocalCaller::new(ctx.clone()).call(ShardId::SYSTEM, request, timeout).await.body?;
     Ok(matches!(response, ResponseBody::Command(Reply::Txn { succeeded: true, .. })))
 }

@@ -21,7 +21,7 @@ use super::feed::{Feed, NotStored};
 use super::lookups::LOOKUP_SUBJECT;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
-use crate::diagnostics::{Api, Call, Record, Requester};
+use crate::diagnostics::{Api, Record, RequestKind, Requester};
 
 /// Size of a connection's match cache, in subjects.
 const MATCH_CACHE_SIZE: usize = 512;
@@ -158,7 +158,11 @@ impl SubjectConnection {
         }
         for feed in &matches.feeds {
             let record = self.requester.clone().map(|(requester, api)| {
-                Record::new(requester, Call { api, name: "Publish", waits: false }, Instant::now())
+                Record::new(
+                    requester,
+                    RequestKind { api, name: "Publish", waits: false },
+                    Instant::now(),
+                )
             });
             let checked = check(SubjectUse::Store(message.subject, &feed.name));
             match checked.and_then(|()| feed.push(message, record, &check_purge)) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::escape::escape;
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// Rows of each table. The page shows fewer of some.
 const ROWS_MAX: u32 = 200;
@@ -24,7 +24,7 @@ pub(super) struct Connection {
 
 pub(super) async fn list(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
     let (client, viewer) = caller.as_viewer()?;
@@ -42,7 +42,7 @@ pub(super) async fn list(
 }
 
 pub(super) async fn close(
-    caller: Caller,
+    caller: ConsoleUser,
     Json(Connection { node, connection }): Json<Connection>,
 ) -> Result<Json<Value>, ApiError> {
     let (client, viewer) = caller.as_viewer()?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::escape::{as_plain_text, escape, preview, unescape};
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// The largest value that can be edited.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -68,7 +68,7 @@ impl Selection {
 
 pub(super) async fn list(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let keys = selection.keys()?;
@@ -94,7 +94,7 @@ pub(super) async fn list(
 /// Returns a key with its value, or `null`.
 pub(super) async fn get(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(request): Json<GetRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let key = unescape(&request.key)?;
@@ -122,7 +122,7 @@ pub(super) async fn get(
 /// Returns the newest versions of a key, and whether it has older ones.
 pub(super) async fn history(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(request): Json<GetRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let key = unescape(&request.key)?;
@@ -145,7 +145,7 @@ pub(super) async fn history(
 
 /// Changes a key unless it has changed since the user saw it. The key keeps its lease.
 pub(super) async fn edit(
-    caller: Caller,
+    caller: ConsoleUser,
     Json(request): Json<EditRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let key = unescape(&request.key)?;

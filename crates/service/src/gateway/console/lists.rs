@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// Names the keyspaces in which the caller may read some key.
-pub(super) async fn readable(caller: Caller) -> Result<Json<Value>, ApiError> {
+pub(super) async fn readable(caller: ConsoleUser) -> Result<Json<Value>, ApiError> {
     let (_, readable) = caller.readable().await?;
     Ok(Json(readable.into_iter().map(|(name, _)| name).collect()))
 }
 
 pub(super) async fn streams(
-    caller: Caller,
+    caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let keys = selection.keys()?;
@@ -41,7 +41,7 @@ pub(super) async fn streams(
 /// Lists jobs, newest first.
 pub(super) async fn jobs(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
     let jobs = caller.jobs()?.list().await?;

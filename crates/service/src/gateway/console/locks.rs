@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// A lock, with the key of its holder if it is one of etcd's.
 type Row = (ListedLock, Option<Bytes>);
 
 pub(super) async fn list(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let keys = selection.keys()?;

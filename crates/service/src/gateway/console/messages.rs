@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::escape::{preview, unescape};
 use super::keys::PAGE_ROWS;
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// The headers of a message that a list shows.
 const HEADERS_MAX: usize = 16;
@@ -28,7 +28,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Dead letters have the permissions of their stream.
-    fn open(&self, caller: &Caller, action: Action) -> Result<Stream, ApiError> {
+    fn open(&self, caller: &ConsoleUser, action: Action) -> Result<Stream, ApiError> {
         let name = unescape(&self.stream)?;
         Ok(caller.open(&self.keyspace, action, &Keys::one(stream_home(&name)))?.stream(name))
     }
@@ -37,7 +37,7 @@ impl Selection {
 /// Returns a page of messages, oldest first. Reading them changes no consumer.
 pub(super) async fn list(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let stream = selection.open(&caller, Action::Read)?;
@@ -79,7 +79,7 @@ pub(super) async fn list(
 
 /// Moves all dead letters back to their stream.
 pub(super) async fn redrive(
-    caller: Caller,
+    caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
     let moved = selection.open(&caller, Action::ReadWrite)?.redrive(None).await?;

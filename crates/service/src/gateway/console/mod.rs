@@ -5,7 +5,6 @@
 //! nor change anything. Text of users reaches the page as JSON and is shown as text.
 
 mod activity;
-mod caller;
 mod error;
 mod escape;
 mod guard;
@@ -16,6 +15,7 @@ mod locks;
 mod messages;
 mod plot;
 mod usage;
+mod user;
 mod watch;
 
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
 
-pub(crate) use self::caller::Anonymous;
-use self::caller::Caller;
 pub(super) use self::error::ApiError;
 pub(crate) use self::live::Live;
+pub(crate) use self::user::Anonymous;
+use self::user::ConsoleUser;
 
 /// The content security policy: the page may load only its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -64,7 +64,7 @@ const FILES: &[(&str, &str, &str)] = &[
 /// The page and its API.
 pub(crate) fn routes(live: Arc<Live>) -> Router {
     let api = Router::new()
-        .route("/api/login", post(caller::log_in).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)))
+        .route("/api/login", post(user::log_in).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)))
         .route("/api/activity", get(activity::list))
         .route("/api/close-client", post(activity::close))
         .route("/api/cluster", get(cluster))

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::escape::{escape, unescape};
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 #[derive(Deserialize)]
 pub(super) struct PrefixRequest {
@@ -22,7 +22,7 @@ pub(super) struct PrefixRequest {
 
 pub(super) async fn keyspaces(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
     let (client, readable) = caller.readable().await?;
@@ -32,7 +32,7 @@ pub(super) async fn keyspaces(
 
 pub(super) async fn prefixes(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(PrefixRequest { keyspace, prefix }): Json<PrefixRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;

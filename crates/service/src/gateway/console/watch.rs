@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::escape::{escape, preview};
 use super::keys::Selection;
-use super::{Caller, Live};
+use super::{ConsoleUser, Live};
 
 /// The page shows this many changes; of a larger batch the earlier ones are only counted.
 const EVENTS_MAX: usize = 200;
@@ -25,7 +25,7 @@ pub(super) struct WatchRequest {
 
 pub(super) async fn start(
     State(live): State<Arc<Live>>,
-    caller: Caller,
+    caller: ConsoleUser,
     Json(WatchRequest { selection, position }): Json<WatchRequest>,
 ) -> Result<Response, ApiError> {
     let keys = selection.keys()?;

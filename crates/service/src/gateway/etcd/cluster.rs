@@ -13,7 +13,7 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{Call, Etcd};
+use super::{CallContext, Etcd};
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::response::RpcResult;
 
@@ -43,7 +43,7 @@ fn members_in(catalog: &Catalog, shard: ShardId, scheme: &str) -> Vec<pb::Member
     catalog.nodes().filter_map(|node| Some(member(node, role(node)?, scheme))).collect()
 }
 
-impl Call {
+impl CallContext {
     /// The store's replicas, as this node knows them.
     pub(super) fn replicas(&self) -> Vec<ReplicaMember> {
         let shard = self.store.shard;

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::lock_queues::prefix;
 use super::queue::{QueueEntry, created_at, set};
-use super::{Call, Etcd};
+use super::{CallContext, Etcd};
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
@@ -38,7 +38,7 @@ fn first(queue: impl IntoIterator<Item = KeyValue>) -> Option<KeyValue> {
     queue.into_iter().min_by_key(|kv| kv.create_revision)
 }
 
-impl Call {
+impl CallContext {
     /// Runs `step` if `leader` still holds its key.
     async fn as_leader(&self, leader: &pb::LeaderKey, step: TxnStep) -> Result<Revision, Status> {
         // Revision 0 would match a missing key.
@@ -124,7 +124,7 @@ impl election_server::Election for Etcd {
 
 /// Sends the current leader, then each change of the leader or its value.
 async fn observe(
-    call: Call,
+    call: CallContext,
     name: Bytes,
     out: Responder<pb::LeaderResponse>,
 ) -> Result<(), Status> {

@@ -18,7 +18,7 @@ use atoll_state_machine::refusal::Refusal;
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
 use super::page_counts::PageCounts;
-use crate::driver::{Caller, NodeContext};
+use crate::driver::{LocalCaller, NodeContext};
 use crate::spawn::{Scope, spawn};
 
 /// How often the leader and term are refreshed.
@@ -124,7 +124,7 @@ impl EtcdStore {
 
     /// Refreshes leader, term and revision from the local replica, if there is one.
     pub(super) async fn refresh_status(&self) -> Option<ReplicaStatus> {
-        let mut caller = Caller::new(self.ctx.clone());
+        let mut caller = LocalCaller::new(self.ctx.clone());
         let answer = caller.call(self.shard, RequestBody::Status, STATUS_TIMEOUT).await;
         let status = match answer.body {
             Ok(ResponseBody::Status(status)) if status.state != "witness" => status,

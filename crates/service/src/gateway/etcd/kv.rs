@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::range::Plan;
-use super::{Call, Etcd, check, range_stream, txn};
+use super::{CallContext, Etcd, check, range_stream, txn};
 use crate::driver::NodeContext;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
@@ -19,7 +19,7 @@ use crate::rpc::streaming::Answers;
 /// The key for reads that only need the response's revision.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
-impl Call {
+impl CallContext {
     /// Reads the store's current revision linearizably.
     pub(super) async fn revision_now(&self) -> Result<Revision, Status> {
         let consistency = Consistency::Linearizable;

@@ -10,7 +10,7 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Call, Etcd};
+use super::{CallContext, Etcd};
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
@@ -28,7 +28,7 @@ fn seconds(d: Duration) -> i64 {
     i64::try_from(d.as_secs()).unwrap_or(i64::MAX)
 }
 
-impl Call {
+impl CallContext {
     /// A header with the newest known revision, for responses that have none of their own.
     pub(super) fn header_now(&self) -> Option<pb::ResponseHeader> {
         Some(self.store.header(self.store.newest()))

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{Call, TIMEOUT};
+use super::{CallContext, TIMEOUT};
 use crate::mutex::lock;
 use crate::rpc::etcd::refusal::{refused, stopped};
 use crate::spawn::{Scope, spawn};
@@ -142,7 +142,7 @@ impl LockQueues {
 
 /// Waits until the key is the oldest in the queue `name`, or deleted.
 pub(super) async fn wait_result(
-    call: &Call,
+    call: &CallContext,
     name: &Bytes,
     position: Position,
 ) -> Result<WaitResult, Status> {
@@ -162,7 +162,7 @@ pub(super) async fn wait_result(
 }
 
 /// Watches a queue while it has local waiters.
-async fn follow(call: Call, name: Bytes) {
+async fn follow(call: CallContext, name: Bytes) {
     let ended = watch_queue(&call, &name).await;
     let Err(status) = ended else { return };
     let state = lock(&call.lock_queues.all).remove(&name);
@@ -170,7 +170,7 @@ async fn follow(call: Call, name: Bytes) {
     waiters.for_each(|w| drop(w.send(Err(status.clone()))));
 }
 
-async fn watch_queue(call: &Call, name: &Bytes) -> Result<(), Status> {
+async fn watch_queue(call: &CallContext, name: &Bytes) -> Result<(), Status> {
     loop {
         let (revision, queue) = call.queue(name).await?;
         if call.lock_queues.with(name, |state| state.begin(revision, queue)).is_none() {
@@ -191,7 +191,7 @@ async fn watch_queue(call: &Call, name: &Bytes) -> Result<(), Status> {
 }
 
 /// Applies the watch's events until the queue is unused.
-async fn apply_events(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
+async fn apply_events(call: &CallContext, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
     let mut check_at = Instant::now() + LINGER;
     loop {
         let Ok(next) = timeout_at(check_at, watch.next()).await else {

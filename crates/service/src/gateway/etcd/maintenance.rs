@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use super::{Call, Etcd, VERSION};
+use super::{CallContext, Etcd, VERSION};
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
@@ -27,7 +27,7 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(5);
 /// How often a call asks whether compacted versions are deleted.
 const COLLECTION_POLL: Duration = Duration::from_millis(20);
 
-impl Call {
+impl CallContext {
     /// The status of the local replica, or of the leader if there is none.
     pub(super) async fn status(&self) -> Result<ReplicaStatus, Status> {
         if let Some(status) = self.store.refresh_status().await {

@@ -92,12 +92,12 @@ pub(super) struct Etcd {
     scheme: &'static str,
     stop: signal::Receiver<bool>,
     /// The open stores. `open` sets the timeout of each call.
-    stores: Arc<Mutex<BTreeMap<String, Call>>>,
+    stores: Arc<Mutex<BTreeMap<String, CallContext>>>,
 }
 
 /// The context of one call: its store with the shared watch feed and lock queues, and its timeout.
 #[derive(Clone)]
-struct Call {
+struct CallContext {
     store: Arc<EtcdStore>,
     feed: Arc<Feed>,
     lock_queues: Arc<LockQueues>,
@@ -153,7 +153,7 @@ impl Etcd {
 
     /// Returns the status that ends a call once this node is cut off from the call's store. It is not
     /// etcd's `no leader`, after which a client would give a watch up instead of resuming it.
-    fn cut_off(&self, call: &Call) -> impl Future<Output = Status> + use<> {
+    fn cut_off(&self, call: &CallContext) -> impl Future<Output = Status> + use<> {
         let awaited = Awaited::Shard(call.store.shard);
         let failure = cut_off(self.ctx.clone(), self.client.clone(), awaited);
         async move { Status::unavailable(format!("etcdserver: {}", failure.await.message)) }
@@ -162,7 +162,7 @@ impl Etcd {
     /// Awaits an unbounded wait, but fails when the node stops or is cut off.
     async fn or_stopped<T>(
         &self,
-        call: &Call,
+        call: &CallContext,
         waited_for: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         tokio::select! {
@@ -178,7 +178,7 @@ impl Etcd {
     }
 
     /// The store that a request is for.
-    async fn open<T>(&self, request: &Request<T>) -> Result<Call, Status> {
+    async fn open<T>(&self, request: &Request<T>) -> Result<CallContext, Status> {
         let metadata = request.metadata();
         let name = match metadata.get(KEYSPACE_METADATA) {
             None => &self.keyspace,
@@ -201,7 +201,7 @@ impl Etcd {
     }
 
     /// Opens a keyspace as a store. Creates the default one if it does not exist.
-    async fn find(&self, name: &str) -> Result<Call, Failure> {
+    async fn find(&self, name: &str) -> Result<CallContext, Failure> {
         let client = &self.client;
         let info = match client.describe_keyspace(name).await {
             Err(failure) if failure.code == Code::NotFound && name == self.keyspace => {
@@ -239,7 +239,7 @@ impl Etcd {
             etcd_store::follow(&store, client.keyspace(name));
             let (feed, lock_queues) = (Arc::default(), Arc::default());
             let (client, keyspace) = (client.clone(), client.keyspace(name));
-            Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT }
+            CallContext { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT }
         });
         Ok(known.clone())
     }
@@ -257,7 +257,7 @@ async fn finds_leader(store: &EtcdStore) -> bool {
     false
 }
 
-impl Call {
+impl CallContext {
     /// Records `revision` and returns a response header for it.
     fn header(&self, revision: atoll_base::Revision) -> Option<pb::ResponseHeader> {
         self.store.observe_revision(revision);

@@ -16,14 +16,14 @@ use atoll_state_machine::{
 use bytes::Bytes;
 use tonic::Status;
 
-use super::Call;
+use super::CallContext;
 use super::lock_queues::{self, WaitResult, prefix};
 use crate::rpc::etcd::refusal::{refused, unexpected};
 use crate::spawn::{Scope, spawn};
 
 /// An entry in a queue. Dropping it without `keep` deletes its key.
 pub(super) struct QueueEntry {
-    call: std::sync::Arc<Call>,
+    call: std::sync::Arc<CallContext>,
     pub(super) key: Bytes,
     /// The revision that created the key.
     pub(super) created: Revision,
@@ -56,7 +56,7 @@ pub(super) fn set(key: Bytes, value: Bytes, lease: Option<LeaseId>) -> TxnStep {
     TxnStep::Put(PutOp { key, value, lease, ..PutOp::default() })
 }
 
-impl Call {
+impl CallContext {
     /// The keys of a queue, in the order of their keys, at one revision.
     pub(super) async fn queue(&self, name: &[u8]) -> Result<(Revision, Vec<KeyValue>), Status> {
         let mut query = query_of(name);
@@ -81,7 +81,7 @@ impl Call {
 impl QueueEntry {
     /// Joins the queue `name`, or finds the lease's existing entry. Also returns the key's value.
     pub(super) async fn take(
-        call: std::sync::Arc<Call>,
+        call: std::sync::Arc<CallContext>,
         name: &[u8],
         lease: LeaseId,
         value: Bytes,

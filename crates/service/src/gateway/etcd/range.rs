@@ -14,7 +14,7 @@ use pb::range_request::{SortOrder, SortTarget};
 
 use tokio::sync::Semaphore;
 
-use super::Call;
+use super::CallContext;
 use super::page_counts::RangeCount;
 use crate::rpc::etcd::translate::{key_value, range_end, revision};
 
@@ -122,7 +122,10 @@ impl Plan {
     }
 
     /// Reads all pages. Also returns the store's newest revision.
-    pub(super) async fn read(&self, call: &Call) -> Result<(Revision, pb::RangeResponse), Failure> {
+    pub(super) async fn read(
+        &self,
+        call: &CallContext,
+    ) -> Result<(Revision, pb::RangeResponse), Failure> {
         call.store.check_revision(self.revision())?;
         let mut attempt = 0;
         loop {
@@ -138,7 +141,7 @@ impl Plan {
         }
     }
 
-    async fn read_once(&self, call: &Call) -> Result<(Revision, Found), Failure> {
+    async fn read_once(&self, call: &CallContext) -> Result<(Revision, Found), Failure> {
         if self.is_one_key() {
             return self.read_one(call).await;
         }
@@ -191,7 +194,7 @@ impl Plan {
     }
 
     /// The count of the range, if it follows from that of an earlier page.
-    async fn known_count(&self, call: &Call) -> Result<Option<u64>, Failure> {
+    async fn known_count(&self, call: &CallContext) -> Result<Option<u64>, Failure> {
         let known = self.is_page_of_list().then(|| call.store.page_counts.around(&self.query));
         let Some(RangeCount { start, count, .. }) = known.flatten() else { return Ok(None) };
         if start == self.query.start {
@@ -245,7 +248,7 @@ impl Plan {
         (!is_bounded).then(|| RequestBody::Range { query: self.query.clone(), consistency })
     }
 
-    async fn read_one(&self, call: &Call) -> Result<(Revision, Found), Failure> {
+    async fn read_one(&self, call: &CallContext) -> Result<(Revision, Found), Failure> {
         let (key, consistency) = (self.query.start.clone(), self.consistency);
         match call.ask(RequestBody::Get { key, at: None, consistency }).await? {
             ResponseBody::Get { kv, revision, .. } => Ok((revision, kv.into())),
@@ -308,7 +311,7 @@ pub(super) fn rest_of(query: &RangeQuery, at: Revision, key: Bytes) -> RangeQuer
 }
 
 /// Counts all keys of a range.
-pub(super) async fn count_keys(call: &Call, range: RangeQuery) -> Result<u64, Failure> {
+pub(super) async fn count_keys(call: &CallContext, range: RangeQuery) -> Result<u64, Failure> {
     let (mut query, mut count) = (RangeQuery { count_only: true, limit: None, ..range }, 0);
     loop {
         let (_, page) = ask(call, query.clone(), Consistency::Linearizable).await?;
@@ -319,7 +322,7 @@ pub(super) async fn count_keys(call: &Call, range: RangeQuery) -> Result<u64, Fa
 }
 
 pub(super) async fn ask(
-    call: &Call,
+    call: &CallContext,
     query: RangeQuery,
     consistency: Consistency,
 ) -> Result<(Revision, RangePage), Failure> {

@@ -8,7 +8,7 @@ use atoll_state_machine::RangeQuery;
 use atoll_wire::etcd::etcdserverpb as pb;
 use tonic::Status;
 
-use super::Call;
+use super::CallContext;
 use super::range::{Plan, ask, count_keys, rest_of};
 use crate::rpc::etcd::refusal::refused;
 use crate::rpc::etcd::translate::key_value;
@@ -18,7 +18,7 @@ use crate::rpc::streaming::Answers;
 const CHUNK_BYTES: u64 = 1 << 20;
 
 struct Chunks {
-    call: Call,
+    call: CallContext,
     /// What is left to read; `None` after the last chunk.
     rest: Option<RangeQuery>,
     consistency: Consistency,
@@ -27,7 +27,10 @@ struct Chunks {
     count: u64,
 }
 
-pub(super) fn start(call: Call, plan: &Plan) -> Result<Answers<pb::RangeStreamResponse>, Status> {
+pub(super) fn start(
+    call: CallContext,
+    plan: &Plan,
+) -> Result<Answers<pb::RangeStreamResponse>, Status> {
     if !plan.is_in_key_order() {
         return Err(Status::unimplemented("RangeStream supports neither sorting nor filters"));
     }

@@ -27,7 +27,7 @@ use tonic::codegen::http;
 use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT};
 use super::range::Plan;
 use super::{Etcd, LEADER_METADATA, check};
-use crate::diagnostics::{Api, Call, Record, Requester};
+use crate::diagnostics::{Api, Record, RequestKind, Requester};
 use crate::driver::{Attached, Batch, NodeContext, observe};
 use crate::rpc::access::Remote;
 use crate::rpc::deadline::{GRPC_TIMEOUT, timeout_in};
@@ -40,7 +40,7 @@ use crate::rpc::service::{CallBatch, Service};
 use crate::rpc::stream::IncomingCall;
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
-const CALL: Call = Call { api: Api::Etcd, name: "KV.Range", waits: false };
+const CALL: RequestKind = RequestKind { api: Api::Etcd, name: "KV.Range", waits: false };
 /// Limit on batched reads per node. Further ones take the general path, which queues them.
 const READS_MAX: usize = 4096;
 

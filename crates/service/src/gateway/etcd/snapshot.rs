@@ -23,7 +23,7 @@ use tonic::Status;
 use super::bbolt::BoltWriter;
 use super::lease::TTL_MAX;
 use super::maintenance::everything;
-use super::{Call, VERSION};
+use super::{CallContext, VERSION};
 use crate::rpc::etcd::refusal::refused;
 use crate::rpc::etcd::translate;
 
@@ -46,7 +46,7 @@ struct StoredLease {
     ttl_seconds: u64,
 }
 
-impl Call {
+impl CallContext {
     /// Sends the store as of one revision of this node's replica, using files in `folder`.
     pub(super) async fn send_snapshot(
         &self,

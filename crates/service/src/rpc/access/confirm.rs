@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use super::Access;
 use crate::backoff::Backoff;
-use crate::driver::Caller;
+use crate::driver::LocalCaller;
 
 /// How long calls that need no leader wait for shard 1 after a start.
 const GRACE: Duration = Duration::from_secs(3);
@@ -136,7 +136,7 @@ impl Access {
             let mut readiness = self.ctx.catalog.readiness();
             let _ = readiness.wait_for(|it| it.has_leader).await.map(drop);
             let body = get(Consistency::Stale { max: Some(Duration::ZERO) });
-            Caller::new(self.ctx.clone()).call(ShardId::SYSTEM, body, READ_TIMEOUT).await.body
+            LocalCaller::new(self.ctx.clone()).call(ShardId::SYSTEM, body, READ_TIMEOUT).await.body
         });
         let remote =
             until_read(|| self.client.ask_leader(ShardId::SYSTEM, get(Consistency::Linearizable)));

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::body::Revocable;
-use super::rules::{Call, Need, ROOT, Rule, grpc_rule};
+use super::rules::{CheckInput, Need, ROOT, Rule, grpc_rule};
 use super::{Access, Login, Stage};
 use crate::diagnostics::WatchGuard;
 use crate::rpc::etcd::refusal;
@@ -147,7 +147,7 @@ impl Checked {
         let (Need::Caller(rule) | Need::Message(rule)) = self.need;
         let rule = |rights: &Rights| {
             let (message, catalog) = (&self.message, &access.ctx.catalog);
-            rule(&Call { etcd: Check { rights, keyspace }, message, catalog })
+            rule(&CheckInput { etcd: Check { rights, keyspace }, message, catalog })
         };
         let caller = login.identify(path).map_err(refused)?;
         let checked = login.complete(&caller, caller.check(rule)).await.map_err(refused)?;

@@ -19,7 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::login::after_scheme;
 use super::rules::{HttpRule, http_rule};
 use super::{Access, Login, Remote, Stage};
-use crate::diagnostics::{Api, Call, ObservedCall, Record, Scope};
+use crate::diagnostics::{Api, ObservedCall, Record, RequestKind, Scope};
 
 const METRICS: &str = "/metrics";
 
@@ -73,7 +73,7 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
 
 /// The console polls, so only its requests to shards are recorded.
 async fn run_recorded(login: &Login, request: Request, next: Next) -> Response {
-    let call = Call { api: Api::Console, name: "Request", waits: false };
+    let call = RequestKind { api: Api::Console, name: "Request", waits: false };
     login.remote().connection.set_name(|| b"console");
     let record = Record::new(login.requester(), call, Instant::now());
     ObservedCall::run(record, Scope::EachRequest, next.run(request), |_, _| None).await

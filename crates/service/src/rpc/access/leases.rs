@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use super::Login;
-use super::login::Caller;
+use super::login::CallerRights;
 
 /// Leases of one request that are read concurrently.
 const READS_MAX: usize = 256;
@@ -57,7 +57,7 @@ impl Login {
     /// Otherwise it names only the leases that hold something else.
     pub(super) async fn complete(
         &self,
-        caller: &Caller,
+        caller: &CallerRights,
         checked: Result<(), Denied>,
     ) -> Result<Result<(), Denied>, Failure> {
         let Err(Denied::Lease(mut check)) = checked else { return Ok(checked) };

@@ -42,7 +42,7 @@ pub(crate) struct Remote {
 struct Identified {
     token: Option<Box<[u8]>>,
     auth: Arc<Auth>,
-    caller: Arc<Caller>,
+    caller: Arc<CallerRights>,
 }
 
 /// The credentials of one call or stream. Each check uses the rights that they have at that time.
@@ -54,7 +54,7 @@ pub(crate) struct Login {
 
 /// A caller's rights at one time.
 #[derive(PartialEq)]
-pub(super) struct Caller {
+pub(super) struct CallerRights {
     /// `None` for nodes and anonymous callers.
     pub(super) user: Option<String>,
     pub(super) rights: Arc<Rights>,
@@ -62,7 +62,7 @@ pub(super) struct Caller {
     pub(super) requester: Arc<Requester>,
 }
 
-impl Caller {
+impl CallerRights {
     fn is_node(&self) -> bool {
         self.rights.level() == Level::Node
     }
@@ -147,7 +147,7 @@ impl Remote {
         caller.rights.allows(Action::Read, keyspace, start, end).then(|| caller.requester.clone())
     }
 
-    fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<Caller>, Failure> {
+    fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<CallerRights>, Failure> {
         let token = header.map(HeaderValue::as_bytes);
         let token = token.map(|text| after_scheme(text, "Bearer ").unwrap_or(text));
         let auth = self.access.auth()?;
@@ -175,8 +175,8 @@ impl Remote {
         &self,
         auth: &Arc<Auth>,
         token: Option<&[u8]>,
-        before: Option<&Caller>,
-    ) -> Result<Caller, Failure> {
+        before: Option<&CallerRights>,
+    ) -> Result<CallerRights, Failure> {
         let mode = auth.mode;
         let caller = |user: Option<&str>, rights: Arc<Rights>, mode| {
             let role = match (rights.level(), mode) {
@@ -186,7 +186,7 @@ impl Remote {
             };
             let requester =
                 Requester::new(&self.access.ctx.diagnostics, &self.connection, user, role);
-            Caller { user: user.map(str::to_owned), rights, mode, requester }
+            CallerRights { user: user.map(str::to_owned), rights, mode, requester }
         };
         let level = |level, mode| caller(None, Rights::of_level(level).into(), mode);
         let user = |name: &str| {
@@ -490,12 +490,12 @@ impl Login {
             && self.token.as_ref().is_some_and(|token| token == NODE_CLAIM)
     }
 
-    pub(super) fn caller(&self) -> Result<Arc<Caller>, Failure> {
+    pub(super) fn caller(&self) -> Result<Arc<CallerRights>, Failure> {
         self.remote.caller(self.token.as_ref())
     }
 
     /// Returns the caller, or logs why there is none.
-    pub(super) fn identify(&self, call: &str) -> Result<Arc<Caller>, Failure> {
+    pub(super) fn identify(&self, call: &str) -> Result<Arc<CallerRights>, Failure> {
         self.caller().inspect_err(|failure| {
             if failure.code == Code::Unauthenticated && !self.claims_to_be_node() {
                 self.access().audit.refusal(&self.entry(None, call), "refused", &failure.message);
@@ -506,7 +506,7 @@ impl Login {
     /// Logs a call that `rule` has `checked` and denied, and refuses it unless it is only observed.
     pub(super) fn decide(
         &self,
-        caller: &Caller,
+        caller: &CallerRights,
         call: &str,
         checked: Result<(), Denied>,
         rule: impl Fn(&Rights) -> Result<(), Denied>,
@@ -544,7 +544,7 @@ impl Login {
     }
 }
 
-impl Caller {
+impl CallerRights {
     /// Applies a rule, unless users are off.
     pub(super) fn check(&self, rule: impl Fn(&Rights) -> Result<(), Denied>) -> Result<(), Denied> {
         if self.mode == AuthMode::Off { Ok(()) } else { rule(&self.rights) }

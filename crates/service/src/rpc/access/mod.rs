@@ -1,7 +1,7 @@
 //! Authentication and authorization of calls.
 //!
 //! ```text
-//!   Access (node) ─> Remote (connection) ─> Login (call: its token) ─> Caller (rights right now)
+//!   Access (node) ─> Remote (connection) ─> Login (call: its token) ─> CallerRights (right now)
 //! ```
 //!
 //! A call is checked once, by the node that the client is connected to, before it reaches its

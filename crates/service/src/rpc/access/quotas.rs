@@ -8,7 +8,7 @@ use atoll_cluster::quota::Readable;
 use atoll_state_machine::Owner;
 
 use super::Login;
-use super::login::Caller;
+use super::login::CallerRights;
 
 impl Login {
     /// The owner of the leases and partitions that this caller creates; `None` for a node.
@@ -16,7 +16,7 @@ impl Login {
         Ok(self.owner_of(&*self.caller()?))
     }
 
-    pub(super) fn owner_of(&self, caller: &Caller) -> Option<Owner> {
+    pub(super) fn owner_of(&self, caller: &CallerRights) -> Option<Owner> {
         let address = self.address().parse::<SocketAddr>();
         (caller.rights.level() != Level::Node).then(|| Owner {
             user: caller.user.clone().unwrap_or_default(),

@@ -42,13 +42,13 @@ pub(super) enum Rule {
 /// A check, by the input that it needs.
 #[derive(Clone, Copy)]
 pub(super) enum Need {
-    Caller(fn(&Call<'_>) -> Result<(), Denied>),
+    Caller(fn(&CheckInput<'_>) -> Result<(), Denied>),
     /// Also the first message.
-    Message(fn(&Call<'_>) -> Result<(), Denied>),
+    Message(fn(&CheckInput<'_>) -> Result<(), Denied>),
 }
 
 /// The input of a check.
-pub(super) struct Call<'a> {
+pub(super) struct CheckInput<'a> {
     /// The caller in the keyspace that etcd's services would use.
     pub(super) etcd: Check<'a>,
     pub(super) message: &'a Bytes,
@@ -380,7 +380,7 @@ fn put(check: Check<'_>, put: PutOp) -> Result<(), Denied> {
     check.attachments(&Op::Put(put))
 }
 
-impl Call<'_> {
+impl CheckInput<'_> {
     fn keyspace<'a>(&'a self, name: &'a str) -> Check<'a> {
         Check { rights: self.etcd.rights, keyspace: if name.is_empty() { "default" } else { name } }
     }
@@ -510,7 +510,8 @@ mod tests {
             for (path, message) in requests {
                 let Some(Unary(Need::Message(rule))) = grpc_rule(path) else { panic!("{path}") };
                 let etcd = Check { rights: &rights, keyspace };
-                let checked = rule(&Call { etcd, message: &message.into(), catalog: &catalog });
+                let checked =
+                    rule(&CheckInput { etcd, message: &message.into(), catalog: &catalog });
                 assert_eq!(checked.is_ok(), is_allowed, "{path} in {keyspace}");
             }
         }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::Stage;
 use super::leases::left_out;
-use super::login::{Caller, Login};
+use super::login::{CallerRights, Login};
 use crate::diagnostics::Requester;
 
 const CALL: &str = "/atoll.v1.Session/Open";
@@ -31,7 +31,7 @@ pub(crate) struct SessionAccess {
     /// Read before `caller`.
     stage: Stage,
     /// An error while the node is starting.
-    caller: Result<Arc<Caller>, Failure>,
+    caller: Result<Arc<CallerRights>, Failure>,
 }
 
 /// The result of a check that did not reject the request.
@@ -143,7 +143,7 @@ impl SessionAccess {
     /// As [`Login::decide`]. A line in the audit log names the request.
     fn decide(
         &self,
-        caller: &Caller,
+        caller: &CallerRights,
         request: &ShardRequest,
         checked: Result<(), Denied>,
         rule: impl Fn(&Rights) -> Result<(), Denied>,

@@ -8,10 +8,10 @@ use atoll_cluster::auth::{Action, Check, Level};
 use atoll_wire::v1 as pb;
 
 use super::Stage;
-use super::login::{Caller, Login};
+use super::login::{CallerRights, Login};
 
 /// The rights of a caller at one time.
-pub(crate) struct Viewer(Arc<Caller>);
+pub(crate) struct Viewer(Arc<CallerRights>);
 
 impl Login {
     /// The stage is checked here too, because a node may ask for a user (ACCESS-4).

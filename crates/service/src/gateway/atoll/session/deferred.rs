@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{Session, forward};
-use crate::driver::{Batch, Caller};
+use crate::driver::{Batch, LocalCaller};
 use crate::rpc::access::{SessionAccess, Verdict, in_order};
 use crate::spawn::{Scope, spawn};
 
@@ -112,7 +112,7 @@ async fn renew_others(
 async fn call(session: &Session, request: ShardRequest) -> Result<ResponseBody, Failure> {
     let ShardRequest { shard, epoch, deadline, body, .. } = request;
     let left = deadline.since(session.ctx.now());
-    Caller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await.body
+    LocalCaller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await.body
 }
 
 /// Responds with those parts of the response that the caller may read.

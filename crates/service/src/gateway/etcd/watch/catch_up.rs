@@ -10,14 +10,18 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::super::Call;
+use super::super::CallContext;
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
 use super::outbox::StreamClosed;
 use crate::rpc::etcd::refusal::refused;
 use crate::rpc::etcd::translate;
 
 /// Builds the underlying watch, from a revision or from now.
-pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>) -> WatchBuilder {
+pub(super) fn builder(
+    call: &CallContext,
+    params: &WatchParams,
+    from: Option<Revision>,
+) -> WatchBuilder {
     let start = params.start.clone();
     let keys = match params.end.clone() {
         KeyEnd::Single => Keys::one(start),
@@ -41,12 +45,16 @@ pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>)
 }
 
 /// A response with nothing but the newest header and the id of its watch.
-pub(super) fn blank(call: &Call, watch_id: i64) -> pb::WatchResponse {
+pub(super) fn blank(call: &CallContext, watch_id: i64) -> pb::WatchResponse {
     pb::WatchResponse { header: call.header_now(), watch_id, ..Default::default() }
 }
 
 /// The response that cancels a watch after a compaction or a permanent error.
-pub(super) async fn ended(call: &Call, watch_id: i64, failure: &Failure) -> pb::WatchResponse {
+pub(super) async fn ended(
+    call: &CallContext,
+    watch_id: i64,
+    failure: &Failure,
+) -> pb::WatchResponse {
     let compact_revision = match failure.code {
         Code::Compacted => call.compacted().await.0 as i64,
         _ => 0,
@@ -65,7 +73,7 @@ enum CatchUpOutcome {
 
 /// A watch outside the feed.
 pub(super) struct CatchUpWatch {
-    pub(super) call: Arc<Call>,
+    pub(super) call: Arc<CallContext>,
     pub(super) params: WatchParams,
     /// Responses are fragmented to this size, which the feed does not support.
     pub(super) fragment_bytes_max: Option<usize>,

@@ -32,7 +32,7 @@ use prost::Message;
 use tokio::sync::watch as signal;
 use tokio::time::{Instant, interval};
 
-use super::super::Call;
+use super::super::CallContext;
 use super::super::etcd_store::EtcdStore;
 use super::outbox::{Outbox, QueuedEvent, Refused};
 use crate::mutex::lock;
@@ -204,7 +204,7 @@ impl Feed {
     }
 
     /// Starts the feed if it does not run.
-    pub(super) async fn ensure(call: &Call) -> Result<(), Failure> {
+    pub(super) async fn ensure(call: &CallContext) -> Result<(), Failure> {
         let feed = &call.feed;
         if lock(&feed.state).is_running {
             return Ok(());

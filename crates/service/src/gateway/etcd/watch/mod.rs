@@ -31,7 +31,7 @@ pub(super) use self::feed::Feed;
 use self::catch_up::{CatchUpWatch, blank, builder, ended, keys};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
-use super::{Call, Etcd, LEADER_METADATA};
+use super::{CallContext, Etcd, LEADER_METADATA};
 use crate::diagnostics::WatchGuard;
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
@@ -92,7 +92,7 @@ struct Watches {
     etcd: Etcd,
     login: Login,
     keyspace: String,
-    call: Arc<Call>,
+    call: Arc<CallContext>,
     outbox: Arc<Outbox>,
     /// Fragment size for clients that accept fragments.
     bytes_max: usize,
@@ -113,7 +113,7 @@ struct Open {
     fragment_bytes_max: Option<usize>,
     /// The catch-up task.
     task: Option<JoinHandle<()>>,
-    call: Arc<Call>,
+    call: Arc<CallContext>,
     _listed: WatchGuard,
 }
 

@@ -18,7 +18,7 @@ use crate::rpc::access::Login;
 /// The name of all calls in the audit log.
 const AUDIT_NAME: &str = "jetstream";
 
-pub(super) struct Call<'a> {
+pub(super) struct ApiCall<'a> {
     pub(super) node: &'a Arc<Dispatchers>,
     pub(super) login: Login,
     pub(super) body: &'a [u8],
@@ -26,7 +26,7 @@ pub(super) struct Call<'a> {
     pub(super) keyspace: Result<String, Failure>,
 }
 
-impl<'a> Call<'a> {
+impl<'a> ApiCall<'a> {
     /// A call in the keyspace of the caller's user.
     pub(super) fn new(node: &'a Arc<Dispatchers>, login: Login, body: &'a [u8]) -> Self {
         Self { node, keyspace: login.jetstream_keyspace(), login, body }

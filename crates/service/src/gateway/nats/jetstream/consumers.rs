@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::call::{Call, is_name, subjects_of};
+use super::call::{ApiCall, is_name, subjects_of};
 use super::consumer::{Consumer, ConsumerState};
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::error::{ApiError, ApiResult, first_broken};
@@ -60,7 +60,7 @@ pub(super) struct CreateSubject<'a> {
 
 /// Creates or updates a consumer. Call [`start_pushing`] after the response is sent.
 pub(super) async fn create(
-    call: &Call<'_>,
+    call: &ApiCall<'_>,
     subject: CreateSubject<'_>,
 ) -> ApiResult<(Consumer, ConsumerConfig, serde_json::Value)> {
     let stream = call.stream(subject.stream, Action::ReadWrite)?;
@@ -184,7 +184,11 @@ fn check_start(config: &ConsumerConfig, retention: Retention, next: u64) -> ApiR
     first_broken(&[(retention == Retention::Interest && start > next, JsCode::BadRequest, &text)])
 }
 
-async fn check_deliver_subject(call: &Call<'_>, stream: &Stream, subject: &str) -> ApiResult<()> {
+async fn check_deliver_subject(
+    call: &ApiCall<'_>,
+    stream: &Stream,
+    subject: &str,
+) -> ApiResult<()> {
     let protection = call.node.ctx.subjects.protected().borrow().of(subject);
     if let Some(protection) = protection {
         call.login.check_publish(SubjectUse::Publish(&protection))?;
@@ -245,7 +249,7 @@ async fn check_work_queue(
 }
 
 fn check_update(
-    call: &Call<'_>,
+    call: &ApiCall<'_>,
     consumer: &Consumer,
     config: &ConsumerConfig,
     action: CreateAction,
@@ -259,12 +263,12 @@ fn check_update(
     first_broken(&[(is_moved, JsCode::ConsumerNameInUse, "consumer name already in use")])
 }
 
-fn is_bound(call: &Call<'_>, consumer: &Consumer, config: &ConsumerConfig) -> bool {
+fn is_bound(call: &ApiCall<'_>, consumer: &Consumer, config: &ConsumerConfig) -> bool {
     !Inbox::bound_to(&call.node.ctx.subjects, &consumer.stream, config).is_empty()
 }
 
 /// Starts a push consumer's deliveries to the subscriptions that exist, on any node.
-pub(super) fn start_pushing(call: &Call<'_>, consumer: &Consumer, config: &ConsumerConfig) {
+pub(super) fn start_pushing(call: &ApiCall<'_>, consumer: &Consumer, config: &ConsumerConfig) {
     let subjects = &call.node.ctx.subjects;
     if is_bound(call, consumer, config) && !call.node.bind(consumer) {
         subjects.lookups.add(&config.deliver_subject);
@@ -289,12 +293,12 @@ pub(super) async fn expire_soon(consumer: &Consumer, idle_ms: u64) -> Result<(),
     Ok(())
 }
 
-pub(super) async fn info(call: &Call<'_>, stream: &str, name: &str) -> ApiResult {
+pub(super) async fn info(call: &ApiCall<'_>, stream: &str, name: &str) -> ApiResult {
     let consumer = Consumer::new(call.stream(stream, Action::Read)?, name);
     describe(call, &consumer, consumer.load().await?).await
 }
 
-pub(super) async fn delete(call: &Call<'_>, stream: &str, name: &str) -> ApiResult {
+pub(super) async fn delete(call: &ApiCall<'_>, stream: &str, name: &str) -> ApiResult {
     let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
     // A consumer with workers of Atoll's own API is not JetStream's to delete.
     consumer.load().await?;
@@ -302,7 +306,7 @@ pub(super) async fn delete(call: &Call<'_>, stream: &str, name: &str) -> ApiResu
     Ok(json!({ "success": true }))
 }
 
-pub(super) async fn names(call: &Call<'_>, stream: &str) -> ApiResult {
+pub(super) async fn names(call: &ApiCall<'_>, stream: &str) -> ApiResult {
     let (stream, request) = (call.stream(stream, Action::Read)?, ListRequest::of(call)?);
     let all = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
     let (all, mut response) = page(all, request.offset, NAMES_MAX);
@@ -310,7 +314,7 @@ pub(super) async fn names(call: &Call<'_>, stream: &str) -> ApiResult {
     Ok(response)
 }
 
-pub(super) async fn list(call: &Call<'_>, stream: &str) -> ApiResult {
+pub(super) async fn list(call: &ApiCall<'_>, stream: &str) -> ApiResult {
     let (stream, request) = (call.stream(stream, Action::Read)?, ListRequest::of(call)?);
     let all = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
     let (all, mut response) = page(all, request.offset, LIST_MAX);
@@ -326,7 +330,7 @@ pub(super) async fn list(call: &Call<'_>, stream: &str) -> ApiResult {
     Ok(response)
 }
 
-async fn describe(call: &Call<'_>, consumer: &Consumer, mut state: ConsumerState) -> ApiResult {
+async fn describe(call: &ApiCall<'_>, consumer: &Consumer, mut state: ConsumerState) -> ApiResult {
     // Clients add the delivered and the pending messages, so both should be of one version.
     let start = state.later_start();
     let mut scanned = consumer.scan(start, 0).await?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::call::Call;
+use super::call::ApiCall;
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult, first_broken, unexpected_reply};
 use super::inbox::{Inbox, header_block, subject_of};
@@ -50,7 +50,7 @@ struct PurgeRequest {
     unknown: Unknown,
 }
 
-pub(super) async fn get(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn get(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::Read)?;
     let found = find(&stream, call.request()?).await?;
     let it = found.ok_or_else(|| ApiError::new(JsCode::MessageNotFound, "no message found"))?;
@@ -66,7 +66,7 @@ pub(super) async fn get(call: &Call<'_>, name: &str) -> ApiResult {
 
 /// Responds with the message itself. `subject` is what follows the stream's name in the call.
 pub(super) async fn get_directly(
-    call: &Call<'_>,
+    call: &ApiCall<'_>,
     (name, subject): (&str, &str),
     inbox: &Inbox,
 ) -> ApiResult<()> {
@@ -136,7 +136,7 @@ fn select(filter: &Option<Bytes>) -> Select {
     Select::Filters(filter.iter().cloned().collect())
 }
 
-pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn delete(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
     let DeleteRequest { seq, mut unknown, .. } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
@@ -154,7 +154,7 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     }
 }
 
-pub(super) async fn purge(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn purge(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
     let PurgeRequest { filter, seq, keep, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::super::client::NatsClient;
 use super::ack::Ack;
-use super::call::Call;
+use super::call::ApiCall;
 use super::consumer::Consumer;
 use super::consumers::{self, CreateSubject};
 use super::dispatcher::Input;
@@ -158,7 +158,7 @@ impl Session {
     async fn settle(&self, acks: Acks<'_>) {
         for ((account, stream, name), acks) in acks {
             let (login, keyspace) = (lock(&self.client.login).clone(), Ack::keyspace_of(account));
-            let call = Call { node: &self.node, login, body: b"", keyspace: Ok(keyspace) };
+            let call = ApiCall { node: &self.node, login, body: b"", keyspace: Ok(keyspace) };
             let settled = async {
                 let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
@@ -223,7 +223,7 @@ impl Session {
         let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
         let has_jetstream =
             timeout(left, node.ctx.reaches_format(Feature::JetStream.format())).await;
-        let call = Call::new(&node, lock(&self.client.login).clone(), body);
+        let call = ApiCall::new(&node, lock(&self.client.login).clone(), body);
         let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
         match tokens[..] {
             ["FC", stream, name, position] => {
@@ -274,7 +274,7 @@ impl Session {
 
     async fn create_consumer(
         &mut self,
-        call: &Call<'_>,
+        call: &ApiCall<'_>,
         envelope: Envelope<'_>,
         subject: CreateSubject<'_>,
     ) {
@@ -325,7 +325,7 @@ impl Session {
 async fn recorded<T>(login: &Login, envelope: Envelope<'_>, call: impl Future<Output = T>) -> T {
     let subject = envelope.subject.trim_start_matches("$JS.").trim_start_matches("API.");
     let name = CALLS.into_iter().find(|name| subject.starts_with(name)).unwrap_or("Other");
-    let kind = diagnostics::Call { api: Api::Nats, name, waits: false };
+    let kind = diagnostics::RequestKind { api: Api::Nats, name, waits: false };
     let record = Record::new(login.requester(), kind, envelope.arrived_at.into_std());
     ObservedCall::run(record, Scope::WholeCall, call, |_, of_shard| of_shard).await
 }
@@ -346,7 +346,7 @@ async fn expire_soon(consumer: &Consumer, idle_ms: u64) {
 }
 
 /// Serves a call that is given by the tokens after `$JS.API`. Also returns the type of its response.
-async fn manage(call: &Call<'_>, tokens: &[&str]) -> (&'static str, ApiResult) {
+async fn manage(call: &ApiCall<'_>, tokens: &[&str]) -> (&'static str, ApiResult) {
     match *tokens {
         ["INFO"] => ("account_info", streams::account_info(call).await),
         ["STREAM", "NAMES"] => ("stream_names", streams::names(call).await),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, is_name, subjects_of};
+use super::call::{ApiCall, is_name, subjects_of};
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult};
 use super::json::{Stored, Unknown, format_time};
@@ -35,7 +35,7 @@ pub(super) struct ListRequest {
 }
 
 impl ListRequest {
-    pub(super) fn of(call: &Call<'_>) -> ApiResult<Self> {
+    pub(super) fn of(call: &ApiCall<'_>) -> ApiResult<Self> {
         let mut request: Self = call.request()?;
         request.unknown.refuse().map_err(ApiError::bad_request)?;
         Ok(request)
@@ -52,7 +52,7 @@ struct InfoRequest {
     unknown: Unknown,
 }
 
-pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
+pub(super) async fn account_info(call: &ApiCall<'_>) -> ApiResult {
     let (mut streams, mut consumers, mut bytes) = (0, 0, 0);
     for name in call.stream_names().await? {
         if let Some(it) = find(&call.unchecked_stream(&name)?).await? {
@@ -73,7 +73,7 @@ pub(super) async fn account_info(call: &Call<'_>) -> ApiResult {
 }
 
 /// Creates a stream and then gives it its subjects. A repeated call completes an interrupted one.
-pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn create(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::Read)?;
     let mut config: StreamConfig = call.request()?;
     let patterns = config.normalize(name, call.replicas())?;
@@ -119,7 +119,7 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
     Ok(info)
 }
 
-pub(super) async fn update(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn update(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
     let mut config: StreamConfig = call.request()?;
     let patterns = config.normalize(name, call.replicas())?;
@@ -162,7 +162,7 @@ fn name_in_use() -> ApiError {
 
 /// Refuses new subjects before the call has changed the stream.
 fn check_claim(
-    call: &Call<'_>,
+    call: &ApiCall<'_>,
     stream: &Stream,
     patterns: &[Pattern],
     catalog: &Catalog,
@@ -199,14 +199,14 @@ fn not_claimed(failure: Failure) -> ApiError {
     }
 }
 
-pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn delete(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::ReadWrite)?;
     call.check_subjects(&stream, &[], &call.catalog().await?)?;
     stream.delete().await?;
     Ok(json!({ "success": true }))
 }
 
-pub(super) async fn info(call: &Call<'_>, name: &str) -> ApiResult {
+pub(super) async fn info(call: &ApiCall<'_>, name: &str) -> ApiResult {
     let stream = call.stream(name, Action::Read)?;
     let mut request: InfoRequest = call.request()?;
     request.unknown.refuse().map_err(ApiError::bad_request)?;
@@ -269,13 +269,13 @@ async fn deleted(stream: &Stream, described: &Described) -> ApiResult<Vec<u64>> 
     Ok(deleted)
 }
 
-pub(super) async fn names(call: &Call<'_>) -> ApiResult {
+pub(super) async fn names(call: &ApiCall<'_>) -> ApiResult {
     let (names, mut response) = select(call, &call.catalog().await?, NAMES_MAX).await?;
     response["streams"] = if names.is_empty() { Value::Null } else { names.into() };
     Ok(response)
 }
 
-pub(super) async fn list(call: &Call<'_>) -> ApiResult {
+pub(super) async fn list(call: &ApiCall<'_>) -> ApiResult {
     let catalog = call.catalog().await?;
     let (names, mut response) = select(call, &catalog, LIST_MAX).await?;
     let mut all = Vec::new();
@@ -291,7 +291,7 @@ pub(super) async fn list(call: &Call<'_>) -> ApiResult {
 
 /// Returns the requested page of stream names, and the response's fields about it.
 async fn select(
-    call: &Call<'_>,
+    call: &ApiCall<'_>,
     catalog: &Catalog,
     limit: usize,
 ) -> ApiResult<(Vec<String>, Value)> {

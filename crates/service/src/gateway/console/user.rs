@@ -18,7 +18,7 @@ use crate::rpc::access::Login;
 const CALL: &str = "console";
 
 /// The sender of a request.
-pub(super) struct Caller {
+pub(super) struct ConsoleUser {
     client: Client,
     /// Present when `client` has the rights of a node.
     login: Option<Login>,
@@ -35,7 +35,7 @@ pub(super) struct Credentials {
     password: String,
 }
 
-impl Caller {
+impl ConsoleUser {
     /// Opens a keyspace for `action` on `keys`. The catalog is refused: it holds password hashes.
     pub(super) fn open(
         &self,
@@ -77,7 +77,7 @@ impl Caller {
     }
 }
 
-impl FromRequestParts<Arc<Live>> for Caller {
+impl FromRequestParts<Arc<Live>> for ConsoleUser {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, live: &Arc<Live>) -> Result<Self, ApiError> {
@@ -91,7 +91,7 @@ impl FromRequestParts<Arc<Live>> for Caller {
 }
 
 pub(super) async fn log_in(
-    caller: Caller,
+    caller: ConsoleUser,
     Json(Credentials { user, password }): Json<Credentials>,
 ) -> Result<Json<Value>, ApiError> {
     let no_login = || ApiError::new(Code::Unsupported, "only the console of a node has a login");

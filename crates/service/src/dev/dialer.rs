@@ -15,14 +15,14 @@ pub(super) const GREETING_BYTES_MAX: usize = 16 << 10;
 
 /// The side that has opened a connection.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Caller {
+pub(super) enum Dialer {
     /// A link or the internal client of this node.
     Node(NodeId),
     /// A client in the region of this name.
     Client(String),
 }
 
-impl Caller {
+impl Dialer {
     /// Reads the hello of a link, or the headers of the HTTP/2 requests so far.
     pub(super) fn of(greeting: &[u8]) -> Option<Self> {
         if let Some(node) = sender_of_link(greeting) {
@@ -76,10 +76,10 @@ pub(super) mod tests {
     #[tokio::test]
     async fn callers_are_found_in_any_request() {
         let client = greeting(&[("other", "x"), (REGION, "eu")]);
-        assert_eq!(Caller::of(&client), Some(Caller::Client("eu".to_owned())));
-        assert!((0..client.len()).all(|end| Caller::of(&client[..end]).is_none()));
+        assert_eq!(Dialer::of(&client), Some(Dialer::Client("eu".to_owned())));
+        assert!((0..client.len()).all(|end| Dialer::of(&client[..end]).is_none()));
         let node = greeting(&[(MEMBER_METADATA, "7 8 b")]);
-        assert_eq!(Caller::of(&node), Some(Caller::Node(NodeId(11))));
-        assert_eq!(Caller::of(b"GET /health HTTP/1.1\r\nhost: here\r\n\r\n"), None);
+        assert_eq!(Dialer::of(&node), Some(Dialer::Node(NodeId(11))));
+        assert_eq!(Dialer::of(b"GET /health HTTP/1.1\r\nhost: here\r\n\r\n"), None);
     }
 }
