@@ -53,7 +53,8 @@ pub use leaderless::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 pub use request::{
-    CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, ReplicaStatus,
-    RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
+    CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LaneAddress, LeaseStatus,
+    ReplicaStatus, RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT,
+    WatchEvents, WatchSpec,
 };
 pub use stream::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};

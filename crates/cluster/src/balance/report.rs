@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use atoll_base::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 
+use crate::request::LaneAddress;
+
 /// [`ReplicaReport::waiting_for`] of a leader that has proposed a split or a step of a merge.
 /// The planner compares it with the reports of other builds, so the text must not change.
 pub const WAITING_FOR_RESIZE: &str = "a split or merge to be applied";
@@ -95,8 +97,7 @@ impl NodeReport {
     /// The shard id that addresses the next lane to query; `None` when the report is complete.
     #[must_use]
     pub fn next_lane(&self) -> Option<ShardId> {
-        // Consecutive ids belong to different lanes. Requests for shard 1 may be forwarded.
-        (self.received < self.lanes.max(1)).then(|| ShardId(2 + u64::from(self.received)))
+        (self.received < self.lanes.max(1)).then(|| LaneAddress(self.received).to_shard_id())
     }
 
     /// Adds the report of the next lane.

@@ -10,7 +10,7 @@ use atoll_client::Client;
 use atoll_cluster::quota::{QuotaReport, QuotaRequest, QuotaResponse};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::ReplicaUsage;
-use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_cluster::{LaneAddress, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use atoll_state_machine::{Command, KeyRange, Op};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
@@ -141,8 +141,8 @@ async fn run_round(
 async fn measure(ctx: &NodeContext, caller: &mut LocalCaller) -> Vec<ReplicaUsage> {
     let mut replicas = Vec::new();
     for lane in 0..ctx.lanes.count() {
-        // Consecutive ids belong to different lanes.
-        let (shard, body) = (ShardId(2 + u64::from(lane)), RequestBody::Scrub(ScrubRequest::Usage));
+        let shard = LaneAddress(lane).to_shard_id();
+        let body = RequestBody::Scrub(ScrubRequest::Usage);
         if let Ok(ResponseBody::Scrub(ScrubResponse::Usage(usage))) =
             caller.call(shard, body, TIMEOUT).await.body
         {

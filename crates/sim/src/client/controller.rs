@@ -16,7 +16,7 @@ use atoll_cluster::operation::{
 };
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage};
-use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Consistency, LaneAddress, RequestBody, ResponseBody};
 use atoll_state_machine::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
 
@@ -170,8 +170,8 @@ impl Controller {
             for node in ctx.record.catalog.clone().nodes() {
                 self.ask(id, (lane, Some(node.id), Query::Report), ctx);
                 for i in (0..ctx.shell.shape.lanes).filter(|_| ctx.shell.mix.is_skewed) {
-                    let (lane, body) =
-                        (ShardId(lane.0 + u64::from(i)), RequestBody::Scrub(ScrubRequest::Usage));
+                    let lane = LaneAddress(i).to_shard_id();
+                    let body = RequestBody::Scrub(ScrubRequest::Usage);
                     self.send(id, None, RetryingCall::new(lane, body, TIMEOUT).to(node.id));
                 }
             }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Failure, Feature, NodeId, ShardId};
+use atoll_base::{Code, Failure, Feature, NodeId};
 use atoll_cluster::balance::{HotShard, NodeReport, Reports, hot_shards};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage, Traffic};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::{LaneAddress, RequestBody, ResponseBody};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Duration, Instant};
 
@@ -108,8 +108,7 @@ impl Client {
     ) -> Result<BTreeMap<NodeId, Vec<T>>, Failure> {
         let (body, deadline) = (&body, Instant::now() + REPORT_TIMEOUT);
         let ask_lane = |node: NodeId, lane: u16| async move {
-            // Consecutive ids belong to different lanes. Requests for shard 1 may be forwarded.
-            let shard = ShardId(2 + u64::from(lane));
+            let shard = LaneAddress(lane).to_shard_id();
             match read(self.inner().call_node(shard, node, body.clone(), deadline).await?) {
                 Some((from, lanes, result)) if from == node => Ok((lanes, result)),
                 _ => Err(Failure::new(Code::Unreachable, format!("node {node} sent no report"))),
