@@ -18,7 +18,7 @@ use atoll_wire::subjects::{MessageParts, write_frame, write_message};
 use foldhash::fast::RandomState;
 
 use super::feed::{Feed, NotStored};
-use super::lookups::LOOKUP_SUBJECT;
+use super::peer_message::PeerMessage;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 use crate::diagnostics::{Api, Record, RequestKind, Requester};
@@ -237,12 +237,17 @@ impl SubjectConnection {
 
     /// Delivers a peer's message to local subscriptions.
     pub(super) fn deliver_from_peer(&mut self, message: &Message<'_>, queues: &[String]) {
-        if message.subject == LOOKUP_SUBJECT {
-            return self.subjects.lookups.add(&String::from_utf8_lossy(message.payload));
-        }
-        if let Some((copy, recipients)) = self.subjects.open_copy(message) {
-            recipients.iter().for_each(|it| _ = self.outgoing.deliver(it, &copy));
-            return self.unsubscribe_ended();
+        match PeerMessage::of(message) {
+            PeerMessage::Published => {}
+            PeerMessage::Lookup(subject) => {
+                return self.subjects.lookups.add(&String::from_utf8_lossy(subject));
+            }
+            PeerMessage::Copy(address, copy) => {
+                for subscription in self.subjects.recipients_of_copy(address) {
+                    let _ = self.outgoing.deliver(&subscription, &copy);
+                }
+                return self.unsubscribe_ended();
+            }
         }
         let Ok(matches) = self.matches(message.subject) else { return };
         let queues = queues.iter().map(String::as_str);

@@ -1,8 +1,7 @@
 //! Copies of a push consumer's deliveries, for the plain subscribers of its subject on all nodes.
 //!
 //! A delivery keeps the subject of the stored message, so a peer can't route it by that. It travels
-//! under the subject `copy <deliver subject> <keyspace> <stream> <subject>`, to which no client can
-//! publish.
+//! with a [`CopyAddress`].
 
 use std::sync::Arc;
 
@@ -13,9 +12,8 @@ use atoll_wire::subjects::{MessageParts, write_message};
 use bytes::Bytes;
 
 use super::Subjects;
+use super::peer_message::CopyAddress;
 use super::subscription::Subscription;
-
-const PREFIX: &str = "copy ";
 
 /// The recipients of the copies of one batch.
 pub(crate) struct Copies {
@@ -42,8 +40,9 @@ impl Copies {
             let all = subjects.peers().into_iter();
             peers.extend(all.filter(|(node, _)| table.peer_has(*node, &interest)).map(|it| it.1));
         }
-        let prefix = format!("{PREFIX}{target} {keyspace} {stream} ");
-        let local = subjects.plain(target, keyspace, stream);
+        let address = CopyAddress { target, keyspace, stream };
+        let prefix = address.to_prefix();
+        let local = subjects.recipients_of_copy(address);
         Self { subjects: subjects.clone(), prefix, local, peers }
     }
 
@@ -76,18 +75,9 @@ impl Copies {
 }
 
 impl Subjects {
-    /// Returns the delivery in a peer's message and its recipients; `None` if it is no copy.
-    pub(super) fn open_copy<'a>(
-        &self,
-        message: &Message<'a>,
-    ) -> Option<(Message<'a>, Vec<Arc<Subscription>>)> {
-        let mut parts = message.subject.strip_prefix(PREFIX)?.splitn(4, ' ');
-        let (target, keyspace, stream) = (parts.next()?, parts.next()?, parts.next()?);
-        Some((Message { subject: parts.next()?, ..*message }, self.plain(target, keyspace, stream)))
-    }
-
-    /// This node's subscriptions to exactly `target`, outside of queues, that may consume a stream.
-    fn plain(&self, target: &str, keyspace: &str, stream: &str) -> Vec<Arc<Subscription>> {
+    /// This node's subscriptions to exactly `target`, outside of queues, that may consume the stream.
+    pub(super) fn recipients_of_copy(&self, address: CopyAddress<'_>) -> Vec<Arc<Subscription>> {
+        let CopyAddress { target, keyspace, stream } = address;
         let (mut all, stream) = (self.local(target), Bytes::copy_from_slice(stream.as_bytes()));
         all.retain(|it| {
             let Interest { pattern, queue } = &it.interest;

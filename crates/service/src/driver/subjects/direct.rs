@@ -9,7 +9,7 @@ use atoll_transport::outbox::Appended;
 use atoll_wire::subjects::{MessageParts, write_message};
 
 use super::Subjects;
-use super::lookups::LOOKUP_SUBJECT;
+use super::peer_message::LOOKUP_SUBJECT;
 use super::subscription::{Delivered, Subscription};
 
 impl Subjects {

@@ -9,8 +9,6 @@ use tokio::sync::Notify;
 
 use crate::mutex::lock;
 
-/// Marks a peer's message whose payload is a subject to look up. No client can publish to it.
-pub(super) const LOOKUP_SUBJECT: &str = "look up";
 /// Beyond this many subjects, those of all subscriptions are looked up.
 const SUBJECTS_MAX: usize = 10_000;
 

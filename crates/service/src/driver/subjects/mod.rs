@@ -19,6 +19,7 @@ mod feed;
 mod lookups;
 mod message_ttls;
 mod peer;
+mod peer_message;
 mod subscription;
 
 use std::collections::BTreeSet;
