@@ -1,6 +1,7 @@
 //! Cluster-wide logic without IO: requests, the catalog, routing, retries, placement.
 //!
 //! - [`request`], [`stream`]: requests to a shard and their responses.
+//! - [`description`]: the name, right, keys and cost of each request.
 //! - [`cache`]: when a client may serve a key from its own memory.
 //! - [`leaderless`]: requests and responses of leaderless keyspaces.
 //! - [`descriptor`], [`catalog`]: cluster metadata, and a local view of it.
@@ -24,6 +25,7 @@ pub mod cache;
 pub mod call;
 pub mod catalog;
 mod copysets;
+pub mod description;
 pub mod descriptor;
 pub mod job;
 mod key_ranges;

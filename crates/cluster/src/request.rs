@@ -5,8 +5,8 @@ use std::time::Duration;
 use atoll_api::stream_view::{ViewRequest, ViewResponse};
 use atoll_api::{
     Command, Compare, DatedVersion, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership,
-    LeaseOwner, ListedLock, LockInfo, LockOp, Op, PastRevisions, RangePage, RangeQuery, Reply,
-    ShardHistory, ValidTokens, Wait,
+    LeaseOwner, ListedLock, LockInfo, PastRevisions, RangePage, RangeQuery, Reply, ShardHistory,
+    ValidTokens,
 };
 use atoll_base::{
     Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time, Timestamp,
@@ -241,19 +241,6 @@ pub const WRITES_DELAYED_SHORT: Duration = Duration::from_millis(200);
 pub const WRITES_DELAYED_MAX: Duration = Duration::from_secs(2);
 
 impl RequestBody {
-    /// Whether it may wait indefinitely for a lock or for messages. Such requests do not count
-    /// towards the in-flight limit, which they would exhaust.
-    #[must_use]
-    pub fn may_wait(&self) -> bool {
-        match self {
-            Self::Command(Command { op: Op::Lock(LockOp::Acquire(acquire)), .. }) => {
-                acquire.wait != Wait::No
-            }
-            Self::Stream(query) => query.may_wait(),
-            _ => false,
-        }
-    }
-
     /// Whether it stores an expiry time, which needs format 3.
     #[must_use]
     pub fn has_expiry(&self) -> bool {
@@ -262,12 +249,6 @@ impl RequestBody {
             Self::Leaderless(request) => request.op.expiry().is_some(),
             _ => false,
         }
-    }
-
-    /// Whether it streams responses until it is cancelled.
-    #[must_use]
-    pub fn keeps_coming(&self) -> bool {
-        matches!(self, Self::Watch(_) | Self::Observe { .. })
     }
 }
 

@@ -83,6 +83,36 @@ impl Op {
             Self::Merge(_) => Description::by_leader(Feature::Merges, LEADER_RESHAPES),
         }
     }
+
+    /// Returns the name of the command in the slow log and in metrics.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Put(_) | Self::ExpiringPut(..) => "Put",
+            Self::Delete(_) => "Delete",
+            Self::Txn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
+            Self::Guarded(guarded) => guarded.op.name(),
+            Self::Load(_) | Self::LoadLease(_) => "Load",
+            Self::Lease(_) | Self::OwnedGrant(_) => "Lease",
+            Self::Lock(LockOp::Acquire(_)) => "Acquire",
+            Self::Lock(_) => "Lock",
+            Self::Stream(
+                StreamOp::Publish { .. } | StreamOp::Pull { op: PullOp::Publish(_), .. },
+            ) => "Publish",
+            Self::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. }) => "Ack",
+            Self::Stream(_) => "Stream",
+            Self::Compact { .. }
+            | Self::ExpireSessions { .. }
+            | Self::ExpireKeys
+            | Self::DropHistory
+            | Self::UpgradeRules
+            | Self::UseFormat4Rules
+            | Self::History(_)
+            | Self::Marks(_)
+            | Self::Split(_)
+            | Self::Merge(_) => "Other",
+        }
+    }
 }
 
 impl StreamOp {

@@ -1,4 +1,4 @@
-//! Which permission each request to a shard needs. A request without a rule needs the role `root`.
+//! Checks that a caller has the right that the description of a request names.
 
 use std::fmt;
 
@@ -10,10 +10,8 @@ use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
-use crate::quota::QuotaRequest;
-use crate::request::WRITES_DELAYED_SHORT;
-use crate::scrub::ScrubRequest;
-use crate::{Catalog, Include, LeaderlessRequest, RequestBody, StreamQuery};
+use crate::description::{PartitionRight, RequestKeys, RequestRight};
+use crate::{Catalog, LeaderlessRequest, RequestBody};
 
 /// How much of a key a refusal shows.
 const KEY_BYTES_SHOWN: usize = 64;
@@ -61,64 +59,44 @@ pub struct Check<'a> {
 impl Check<'_> {
     /// Checks a request. `catalog` names the keyspaces of guards.
     pub fn request(self, body: &RequestBody, catalog: &Catalog) -> Result<(), Denied> {
+        let request = body.describe();
         if self.rights.level() == Level::User
             && let Some((keyspace, stream)) = catalog.stream_in(self.keyspace)
         {
-            return Check { keyspace, ..self }.partition_request(body, stream, catalog);
+            return Check { keyspace, ..self }.partition(request.partition_right, stream, catalog);
         }
-        match body {
-            RequestBody::Command(command) => {
-                self.op(&command.op, catalog).and_then(|()| self.attachments(&command.op))
-            }
-            RequestBody::AsOf { range, .. } => {
-                self.keys(Action::Read, &range.start, &range.key_end())
-            }
-            RequestBody::Get { key, .. }
-            | RequestBody::KeyHistory { key, .. }
-            | RequestBody::Lock { lock: key }
-            | RequestBody::LeaseOwners { name: key }
-            | RequestBody::Observe { lock: key } => self.key(Action::Read, key),
-            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
-                self.keys(Action::Read, &query.start, &query.end)
-            }
-            RequestBody::Watch(watch) => self.keys(Action::Read, &watch.start, &watch.end),
-            RequestBody::Check { compares } if compares.is_empty() => self.member(),
-            RequestBody::Check { compares } => self.compares(compares),
-            RequestBody::Lease { id, keys: Include::Yes } => {
-                self.lease(LeaseUse::Show, &Bytes::new(), *id)
-            }
-            RequestBody::Lease { keys: Include::No, .. } | RequestBody::Leases { .. } => {
-                self.member()
-            }
-            RequestBody::KeepAlive { leases } => {
+        match request.right {
+            RequestRight::Root => self.root(),
+            RequestRight::Anyone => Ok(()),
+            RequestRight::Member => self.member(),
+            RequestRight::Keys => self.request_keys(request.keys, catalog),
+            RequestRight::ReadAll => self.all_keys(Action::Read),
+            RequestRight::Compares(compares) => self.compares(compares),
+            RequestRight::ShowLease(id) => self.lease(LeaseUse::Show, &Bytes::new(), id),
+            RequestRight::RenewLeases(leases) => {
                 self.leases(LeaseUse::RenewCopy, leases.iter().map(|id| (Bytes::new(), *id)))
             }
-            RequestBody::Stream(query) => self.stream_query(query),
-            RequestBody::Leaderless(request) => self.leaderless(request),
-            RequestBody::Locks { .. } => self.all_keys(Action::Read),
-            RequestBody::DelayWrites { time } if *time > WRITES_DELAYED_SHORT => {
-                self.all_keys(Action::Read)
-            }
-            // The steps of a snapshot. They reveal no keys, and the shard limits their duration.
-            RequestBody::KeepHistory { .. } | RequestBody::DelayWrites { .. } => {
-                self.some_key(Action::Read)
-            }
-            RequestBody::CancelWatch { .. }
-            | RequestBody::WatchCredit { .. }
-            | RequestBody::Status
-            | RequestBody::NodeHealth
-            | RequestBody::Quota(QuotaRequest::Readable)
-            | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic) => Ok(()),
-            RequestBody::Revision { .. } | RequestBody::History => self.member(),
-            // A transaction may lock the same keys, also those that it only reads.
-            RequestBody::Reserve(reservation) => self.member().and_then(|()| {
-                let mut ranges = reservation.keys.ranges().iter();
-                ranges.try_for_each(|it| {
-                    let check = |action| self.keys(action, &it.start, &it.key_end());
+            RequestRight::Reserve(reservation) => {
+                self.member()?;
+                reservation.keys.ranges().iter().try_for_each(|range| {
+                    let check = |action| self.keys(action, &range.start, &range.key_end());
                     check(Action::Read).or_else(|_| check(Action::Write))
                 })
-            }),
-            _ => self.root(),
+            }
+        }
+    }
+
+    fn request_keys(self, keys: RequestKeys<'_>, catalog: &Catalog) -> Result<(), Denied> {
+        match keys {
+            RequestKeys::None => self.some_key(Action::Read),
+            RequestKeys::Key(key) => self.key(Action::Read, key),
+            RequestKeys::Range(start, end) => self.keys(Action::Read, start, end),
+            RequestKeys::ShardRange(range) => {
+                self.keys(Action::Read, &range.start, &range.key_end())
+            }
+            RequestKeys::Stream(stream) => self.stream(Action::Read, stream),
+            RequestKeys::Command(op) => self.op(op, catalog).and_then(|()| self.attachments(op)),
+            RequestKeys::Leaderless(request) => self.leaderless(request),
         }
     }
 
@@ -151,25 +129,22 @@ impl Check<'_> {
         }
     }
 
-    /// Checks a request to a partition by the permissions on its stream. A hidden keyspace has only
-    /// partitions and the leases of their workers; all else there needs `root`.
-    fn partition_request(
+    /// Checks a request to a partition by the permissions on its stream.
+    fn partition(
         self,
-        body: &RequestBody,
+        right: PartitionRight<'_>,
         stream: &Bytes,
         catalog: &Catalog,
     ) -> Result<(), Denied> {
-        match body {
-            RequestBody::Command(command) => self.partition_op(&command.op, stream, catalog),
-            RequestBody::Stream(StreamQuery::List) => self.some_key(Action::Read),
-            RequestBody::Stream(query) if query.stream().is_some() => {
-                self.stream(Action::Read, stream)
-            }
-            RequestBody::KeepAlive { .. } => self.stream(Action::ReadWrite, stream),
-            RequestBody::Status => Ok(()),
-            RequestBody::Revision { .. } | RequestBody::History => self.member(),
-            RequestBody::Reserve(_) => self.part_key(stream),
-            _ => self.root(),
+        match right {
+            PartitionRight::Root => self.root(),
+            PartitionRight::Anyone => Ok(()),
+            PartitionRight::Member => self.member(),
+            PartitionRight::ReadSomeKey => self.some_key(Action::Read),
+            PartitionRight::Read => self.stream(Action::Read, stream),
+            PartitionRight::ReadWrite => self.stream(Action::ReadWrite, stream),
+            PartitionRight::ReadOrWrite => self.part_key(stream),
+            PartitionRight::Command(op) => self.partition_op(op, stream, catalog),
         }
     }
 
@@ -185,7 +160,9 @@ impl Check<'_> {
             (Right::Write, _) => self.stream(Action::Write, stream),
             (Right::ReadWrite, _) => self.stream(Action::ReadWrite, stream),
             (Right::Part(_), _) => self.part_key(stream),
-            _ => self.root(),
+            (Right::Root | Right::Member | Right::RevokeLease(_) | Right::DeleteStream(_), _) => {
+                self.root()
+            }
         }
     }
 
@@ -202,15 +179,6 @@ impl Check<'_> {
     pub fn part_key(self, key: &[u8]) -> Result<(), Denied> {
         self.user()?;
         self.key(Action::Read, key).or_else(|_| self.key(Action::Write, key))
-    }
-
-    fn stream_query(self, query: &StreamQuery) -> Result<(), Denied> {
-        match query.stream() {
-            Some(stream) => self.stream(Action::Read, stream),
-            None if matches!(query, StreamQuery::Targets(_)) => self.root(),
-            // The gateway filters the list.
-            None => self.some_key(Action::Read),
-        }
     }
 
     /// Checks a request to a leaderless keyspace.

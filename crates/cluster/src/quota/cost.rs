@@ -6,8 +6,9 @@ use atoll_api::{
     TxnStep, Write,
 };
 
+use crate::RequestBody;
+use crate::description::RequestKeys;
 use crate::leaderless::LeaderlessOp;
-use crate::{RequestBody, StreamQuery};
 
 const MARKER_BYTES_MAX: u64 = 1024;
 
@@ -37,10 +38,14 @@ pub(super) enum Adds {
 
 impl Cost {
     pub(super) fn of(body: &RequestBody) -> Self {
+        let request = body.describe();
+        if !request.is_charged {
+            return Self::default();
+        }
         let read = Self { requests: 1, ..Self::default() };
-        match body {
-            RequestBody::Command(command) => Self::of_command(&command.op),
-            RequestBody::Leaderless(request) => match request.op.plain() {
+        match request.keys {
+            RequestKeys::Command(op) => Self::of_command(op),
+            RequestKeys::Leaderless(request) => match request.op.plain() {
                 LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
                     let removes = |it| matches!(it, &Write::Delete { .. } | &Write::Remove { .. });
                     let deletes = writes.iter().all(removes);
@@ -53,17 +58,11 @@ impl Cost {
                 }
                 _ => read,
             },
-            RequestBody::Get { .. }
-            | RequestBody::Range { .. }
-            | RequestBody::ExpiringRange { .. }
-            | RequestBody::KeyHistory { .. }
-            | RequestBody::AsOf { .. }
-            | RequestBody::Check { .. }
-            | RequestBody::Leases { .. }
-            | RequestBody::Lock { .. }
-            | RequestBody::Locks { .. }
-            | RequestBody::Stream(StreamQuery::Messages(_) | StreamQuery::Pull { .. }) => read,
-            _ => Self::default(),
+            RequestKeys::None
+            | RequestKeys::Key(_)
+            | RequestKeys::Range(..)
+            | RequestKeys::ShardRange(_)
+            | RequestKeys::Stream(_) => read,
         }
     }
 

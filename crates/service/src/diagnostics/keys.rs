@@ -2,11 +2,9 @@
 
 use atoll_base::ShardId;
 use atoll_cluster::catalog::region::Region;
-use atoll_cluster::{Catalog, LeaderlessOp, RequestBody, StreamQuery};
-use atoll_state_machine::pull_op::PullOp;
-use atoll_state_machine::{
-    Command, Description, KeyEnd, LoadData, LockOp, Op, StreamOp, Target, TxnOp, TxnStep,
-};
+use atoll_cluster::description::RequestKeys;
+use atoll_cluster::{Catalog, LeaderlessOp, RequestBody};
+use atoll_state_machine::{Description, KeyEnd, LoadData, Op, Target, TxnOp, TxnStep};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
@@ -97,25 +95,22 @@ impl Summary {
     pub(super) fn of(shard: ShardId, body: &RequestBody) -> Self {
         let read =
             |keys: Keys| Self { bytes: keys.start.len() as u64, keys: Some(keys), is_write: false };
-        match body {
-            RequestBody::Command(Command { op: Op::Load(load), .. }) => {
-                Self::of_load(shard, &load.data)
-            }
-            RequestBody::Command(command) => Self::of_command(shard, &command.op.describe()),
-            // Gateways read this key to learn the shard's revision.
-            RequestBody::Get { key, .. } if key[..] == [0] => Self::default(),
+        let request = body.describe();
+        match request.keys {
+            RequestKeys::Command(Op::Load(load)) => Self::of_load(shard, &load.data),
+            RequestKeys::Command(op) => Self::of_command(shard, &op.describe()),
             // Every client reads the catalog.
-            _ if shard == ShardId::SYSTEM => Self::default(),
-            RequestBody::Get { key, .. }
-            | RequestBody::KeyHistory { key, .. }
-            | RequestBody::Lock { lock: key } => read(Keys::key(shard, key)),
-            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
-                read(Keys::range(shard, &query.start, &query.end))
+            _ if shard == ShardId::SYSTEM || request.name.is_none() => Self::default(),
+            // Gateways read this key to learn the shard's revision.
+            RequestKeys::Key(key) if key[..] == [0] => Self::default(),
+            RequestKeys::None => Self::default(),
+            RequestKeys::Key(key) => read(Keys::key(shard, key)),
+            RequestKeys::Range(start, end) => read(Keys::range(shard, start, end)),
+            RequestKeys::ShardRange(range) => {
+                read(Keys::range(shard, &range.start, &range.key_end()))
             }
-            RequestBody::Stream(query) => {
-                query.stream().map(|name| read(Keys::stream(shard, name))).unwrap_or_default()
-            }
-            RequestBody::Leaderless(request) => Self {
+            RequestKeys::Stream(name) => read(Keys::stream(shard, name)),
+            RequestKeys::Leaderless(request) => Self {
                 keys: match request.op.plain() {
                     LeaderlessOp::Write(all) | LeaderlessOp::ExpiringWrite(all, _) => {
                         all.first().map(|it| Keys::range(shard, it.key(), &it.end()))
@@ -130,7 +125,6 @@ impl Summary {
                     _ => 0,
                 },
             },
-            _ => Self::default(),
         }
     }
 
@@ -197,49 +191,17 @@ fn txn_bytes(txn: &TxnOp) -> usize {
     txn.then.iter().chain(&txn.otherwise).map(bytes).sum()
 }
 
-/// The name of a request of a session; `None` for watches and for what no application asks for.
+/// The name of a request of a session, if it has a record. Reads of the catalog have none.
 pub(super) fn name_of(shard: ShardId, body: &RequestBody) -> Option<&'static str> {
-    Some(match body {
-        RequestBody::Command(command) => name_of_op(&command.op),
-        _ if shard == ShardId::SYSTEM => return None,
-        RequestBody::Get { .. } => "Get",
-        RequestBody::Range { .. } | RequestBody::ExpiringRange { .. } => "Range",
-        RequestBody::KeyHistory { .. } | RequestBody::AsOf { .. } => "History",
-        RequestBody::Check { .. } | RequestBody::Reserve(_) => "Txn",
-        RequestBody::KeepAlive { .. } => "KeepAlive",
-        RequestBody::Lease { .. } | RequestBody::Leases { .. } => "ShowLease",
-        RequestBody::Lock { .. } | RequestBody::Locks { .. } => "ShowLock",
-        RequestBody::Stream(StreamQuery::Deliveries { .. }) => "Consume",
-        RequestBody::Stream(_) => "ReadStream",
-        RequestBody::Leaderless(request) if request.op.is_write() => "LeaderlessWrite",
-        RequestBody::Leaderless(_) => "LeaderlessRead",
-        _ => return None,
-    })
-}
-
-fn name_of_op(op: &Op) -> &'static str {
-    match op {
-        Op::Put(_) | Op::ExpiringPut(..) => "Put",
-        Op::Delete(_) => "Delete",
-        Op::Txn(_) | Op::Intent(_) | Op::CommitOnce(_) => "Txn",
-        Op::Guarded(guarded) => name_of_op(&guarded.op),
-        Op::Load(_) | Op::LoadLease(_) => "Load",
-        Op::Lease(_) => "Lease",
-        Op::Lock(LockOp::Acquire(_)) => "Acquire",
-        Op::Lock(_) => "Lock",
-        Op::Stream(StreamOp::Publish { .. } | StreamOp::Pull { op: PullOp::Publish(_), .. }) => {
-            "Publish"
-        }
-        Op::Stream(StreamOp::Ack(_) | StreamOp::Nak { .. }) => "Ack",
-        Op::Stream(_) => "Stream",
-        _ => "Other",
-    }
+    let request = body.describe();
+    let is_command = matches!(request.keys, RequestKeys::Command(_));
+    request.name.filter(|_| is_command || shard != ShardId::SYSTEM)
 }
 
 #[cfg(test)]
 mod tests {
     use atoll_base::Revision;
-    use atoll_state_machine::{KeyValue, LoadOp};
+    use atoll_state_machine::{Command, KeyValue, LoadOp};
 
     use super::*;
 

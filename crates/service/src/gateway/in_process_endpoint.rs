@@ -51,7 +51,7 @@ impl InProcessNode for InProcessEndpoint {
 
     fn submit(&self, requests: Vec<ShardRequest>) -> Result<(), Failure> {
         for request in &requests {
-            if request.body.keeps_coming() {
+            if request.body.is_watch() {
                 lock(&self.watches).insert((request.origin, request.id), request.shard);
             }
             if let RequestBody::CancelWatch { watch } = request.body {

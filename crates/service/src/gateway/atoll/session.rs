@@ -356,7 +356,7 @@ impl Session {
         if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
             return Err(self.too_many("calls in flight"));
         }
-        if request.body.keeps_coming() {
+        if request.body.is_watch() {
             let shard = request.shard;
             let _counted = match requester {
                 // The catalog's watch is not the application's.

@@ -9,11 +9,9 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
-use atoll_cluster::quota::{QuotaRequest, QuotaResponse};
-use atoll_cluster::{
-    Catalog, RequestBody, ResponseBody, ShardRequest, StreamQuery, StreamQueryResponse,
-};
-use atoll_state_machine::{Command, Description, IntentOp, KeyEnd, Op, Target, TxnStep};
+use atoll_cluster::quota::QuotaResponse;
+use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
+use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
@@ -95,7 +93,7 @@ impl SessionAccess {
                 return Ok(Verdict::DependsOnLease(rest));
             }
             self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
-            if shows_unnamed_keys(&request.body) && caller.rights.level() == Level::User {
+            if request.body.describe().is_filtered && caller.rights.level() == Level::User {
                 let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
                 return Ok(Verdict::Filtered(keyspace.unwrap_or_default()));
             }
@@ -204,20 +202,6 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
     // An unknown keyspace is treated as one of Atoll's own.
     let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
-}
-
-/// A list of streams or keyspaces, or the stored reply to a transaction, which anyone with its
-/// ticket may ask for.
-fn shows_unnamed_keys(body: &RequestBody) -> bool {
-    matches!(
-        body,
-        RequestBody::Stream(StreamQuery::List)
-            | RequestBody::Quota(QuotaRequest::Readable)
-            | RequestBody::Command(Command {
-                id: Some(_),
-                op: Op::Intent(IntentOp::Outcome { .. })
-            })
-    )
 }
 
 fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {
