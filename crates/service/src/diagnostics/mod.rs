@@ -38,4 +38,4 @@ pub(crate) use self::key_calls::{KeyCall, KeyCallCounter};
 pub(crate) use self::observed_call::{Background, ObservedCall, Scope, SharedWork};
 pub(crate) use self::record::{Record, RequestKind};
 pub(crate) use self::state::{Diagnostics, Requester, Role};
-pub(crate) use self::watch_shares::WatchGuard;
+pub(crate) use self::watch_shares::{VIEWS_MAX, WatchGuard};

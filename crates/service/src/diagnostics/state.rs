@@ -15,7 +15,7 @@ use super::keys::Keys;
 use super::latency::Latencies;
 use super::slow_log::SlowLog;
 use super::traces::Traces;
-use super::watch_shares::{WatchGuard, WatchShares};
+use super::watch_shares::{WatchGuard, WatchServer, WatchShares};
 use crate::config::NodeConfig;
 use crate::mutex::lock;
 
@@ -139,11 +139,24 @@ impl Requester {
     /// # Errors
     /// `Overloaded` if the user has its share of watches.
     pub(crate) fn admit_watch(&self, shard: Option<ShardId>) -> Result<WatchGuard, Failure> {
+        self.take_share(shard.map_or(WatchServer::Gateway, WatchServer::Replica))
+    }
+
+    /// Counts a live view of the console.
+    ///
+    /// # Errors
+    /// `Overloaded` if the user has its share of views.
+    pub(crate) fn admit_view(&self) -> Result<WatchGuard, Failure> {
+        self.take_share(WatchServer::Console)
+    }
+
+    fn take_share(&self, server: WatchServer) -> Result<WatchGuard, Failure> {
         if self.role != Role::Limited {
             return Ok(WatchGuard::default());
         }
-        let nodes = if shard.is_some() { 1 } else { self.diagnostics.catalog().nodes().count() };
-        self.diagnostics.watches.take(&self.user, shard, nodes)
+        let is_gateway = server == WatchServer::Gateway;
+        let nodes = if is_gateway { self.diagnostics.catalog().nodes().count() } else { 1 };
+        self.diagnostics.watches.take(&self.user, server, nodes)
     }
 
     pub(super) fn describe(&self) -> pb::Requester {

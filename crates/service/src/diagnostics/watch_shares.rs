@@ -1,4 +1,4 @@
-//! Counts watches, so that no user takes all that a shard admits.
+//! Counts watches, so that no user takes all that a shard or the console admits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,8 +9,23 @@ use atoll_base::{Code, Failure, ShardId};
 use super::clients::Connection;
 use crate::mutex::lock;
 
-/// A user and, for the watches of sessions, their shard.
-type Group = (String, Option<ShardId>);
+/// Limit on the console's concurrent live views per node.
+pub(crate) const VIEWS_MAX: usize = 64;
+
+/// What serves a watch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WatchServer {
+    /// This node's replica of a shard, for a session. A user gets half of its watches.
+    Replica(ShardId),
+    /// A gateway passes its watches on to any replica, so the gateways of all nodes together give
+    /// a user two fifths.
+    Gateway,
+    /// A user gets half of the console's live views.
+    Console,
+}
+
+/// A user, and what serves its watches.
+type Group = (String, WatchServer);
 
 /// The watches of each user on this node.
 #[derive(Default)]
@@ -24,26 +39,30 @@ pub(crate) struct WatchGuard {
 }
 
 impl WatchShares {
-    /// Takes one watch from a user's share. A session's watch is served by this node's replica of
-    /// `shard`, and a user gets half of its watches. A gateway passes its watches on to any replica,
-    /// so the gateways of all `nodes` together give a user two fifths.
+    /// Takes one watch from a user's share, in a cluster of so many `nodes`.
     pub(super) fn take(
         &self,
         user: &str,
-        shard: Option<ShardId>,
+        server: WatchServer,
         nodes: usize,
     ) -> Result<WatchGuard, Failure> {
         let all = atoll_node::Limits::default().watches_per_shard_max;
-        let share = match shard {
+        let share = match server {
             // Each connection of a library watches the catalog.
-            Some(ShardId::SYSTEM) => all * 9 / 10,
-            Some(_) => all / 2,
-            None => all * 2 / 5 / nodes.max(1),
+            WatchServer::Replica(ShardId::SYSTEM) => all * 9 / 10,
+            WatchServer::Replica(_) => all / 2,
+            WatchServer::Gateway => all * 2 / 5 / nodes.max(1),
+            WatchServer::Console => VIEWS_MAX / 2,
         };
-        let (group, mut counts) = ((user.to_owned(), shard), lock(&self.0));
+        let group = (user.to_owned(), server);
+        let mut counts = lock(&self.0);
         let count = counts.entry(group.clone()).or_default();
         if *count >= share.max(1) {
-            let of = shard.map(|shard| format!(" of shard {shard}")).unwrap_or_default();
+            let of = match server {
+                WatchServer::Replica(shard) => format!(" of shard {shard}"),
+                WatchServer::Gateway => String::new(),
+                WatchServer::Console => " in the console".to_owned(),
+            };
             let text = format!(
                 "watch refused: user {user} has {count} watches{of} on this node, which is the \
                  share of one user"

@@ -10,6 +10,7 @@ use tonic::Request;
 use tonic::codegen::http::request::Parts;
 use tonic::metadata::MetadataMap;
 
+use super::method::{Method, describe};
 use super::response::{ResponseFuture, RpcResult, respond};
 
 /// Takes the headers out of the request's head, unless the message is malformed.
@@ -42,11 +43,7 @@ impl FastMethod {
             let served = serve(state.clone(), Request::from_parts(metadata, extensions, message));
             Some(Box::pin(async move { respond(served.await) }))
         };
-        Self { path, waits: false, handler: Box::new(handler) }
-    }
-
-    /// Marks a method that waits for another client.
-    pub(crate) fn waiting(self) -> Self {
-        Self { waits: true, ..self }
+        let waits = describe(path).is_some_and(Method::depends_on_others);
+        Self { path, waits, handler: Box::new(handler) }
     }
 }

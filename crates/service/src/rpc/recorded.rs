@@ -13,11 +13,8 @@ use tonic::{Code, Status};
 
 use super::access::Remote;
 use super::etcd::methods::SCHEMA;
+use super::method::describe;
 use crate::diagnostics::{Api, Connection, Record, RequestKind, Role, Scope};
-
-/// Methods that wait for another client, or whose work takes long by its nature.
-const WAITING: [&str; 6] = ["Lock", "Campaign", "Acquire", "Authenticate", "Compact", "Consume"];
-const WAITING_SERVICES: [&str; 5] = ["Admin", "Auth", "Cluster", "Jobs", "Maintenance"];
 
 /// When a call began that has already waited elsewhere, as an extension of its request.
 #[derive(Clone, Copy)]
@@ -25,25 +22,22 @@ pub(crate) struct Began(pub(crate) Instant);
 
 /// Each method by its path. Only these names become labels (DIAGNOSTICS-1).
 static CALLS: LazyLock<HashMap<String, (RequestKind, Scope)>> = LazyLock::new(|| {
-    let services = SCHEMA.services().filter(|it| it.name() != "Diagnostics");
-    let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
+    let methods = SCHEMA.services().flat_map(|service| service.methods().collect::<Vec<_>>());
     let call = |method: prost_reflect::MethodDescriptor| {
         let service = method.parent_service();
+        let path = format!("/{}/{}", service.full_name(), method.name());
+        let waits = describe(&path).filter(|it| it.is_recorded)?.may_take_long();
         let api = match service.full_name() {
             "atoll.v1.Session" => Api::Library,
             name if name.starts_with("atoll.") => Api::Grpc,
             _ => Api::Etcd,
         };
         let name = format!("{}.{}", service.name(), method.name()).leak();
-        let waits = WAITING.contains(&method.name()) || WAITING_SERVICES.contains(&service.name());
         let scope =
             if method.is_server_streaming() { Scope::EachRequest } else { Scope::WholeCall };
-        (
-            format!("/{}/{}", service.full_name(), method.name()),
-            (RequestKind { api, name, waits }, scope),
-        )
+        Some((path, (RequestKind { api, name, waits }, scope)))
     };
-    methods.map(call).collect()
+    methods.filter_map(call).collect()
 });
 
 /// Returns the record of a call, unless another node makes it for a client of its own.

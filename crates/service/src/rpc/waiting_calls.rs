@@ -9,11 +9,10 @@ use atoll_base::{Code, Failure};
 use atoll_transport::status::to_status;
 use tokio::sync::Semaphore;
 
+use super::etcd::json;
+use super::method::{Method, describe};
 use super::service::Service;
 use super::stream::IncomingCall;
-
-/// Methods, of any service, that wait for another client.
-const METHODS: [&str; 7] = ["Lock", "Campaign", "Acquire", "Observe", "Watch", "Read", "Consume"];
 
 /// The waiting calls of one connection.
 pub(super) struct WaitingCalls {
@@ -30,9 +29,9 @@ impl WaitingCalls {
 
     /// Starts a call, or refuses it if too many are waiting.
     pub(super) fn spawn(&self, service: &Service, call: IncomingCall) {
-        let method = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-        // The JSON routes have the same names in lower case.
-        if !METHODS.iter().any(|name| name.eq_ignore_ascii_case(method)) {
+        let path = call.head.uri.path();
+        let method = describe(json::grpc_path(path).unwrap_or(path));
+        if !method.is_some_and(Method::depends_on_others) {
             return service.spawn(call, ());
         }
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {

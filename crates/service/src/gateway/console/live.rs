@@ -23,12 +23,11 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
 use super::plot::Plot;
+use crate::diagnostics::VIEWS_MAX;
 use crate::mutex::lock;
 use crate::rpc::deadline::stopped;
 use crate::spawn::{Scope, spawn};
 
-/// Limit on concurrent live views per node.
-const VIEWS_MAX: usize = 64;
 /// Limit on concurrent reads of keys; further ones wait.
 const READS_MAX: usize = 8;
 /// Maximum age of a view; the page then reconnects.

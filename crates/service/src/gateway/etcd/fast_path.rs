@@ -25,7 +25,7 @@ impl Etcd {
             method!("/etcdserverpb.KV/Put", put),
             method!("/etcdserverpb.KV/DeleteRange", delete_range),
             method!("/etcdserverpb.KV/Txn", txn),
-            method!("/v3lockpb.Lock/Lock", lock).waiting(),
+            method!("/v3lockpb.Lock/Lock", lock),
             method!("/v3lockpb.Lock/Unlock", unlock),
         ];
         let (etcd, count) = (self.clone(), Arc::default());

@@ -13,12 +13,12 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::body::Revocable;
-use super::rules::{CheckInput, Need, ROOT, Rule, grpc_rule};
 use super::{Access, Login, Stage};
 use crate::diagnostics::WatchGuard;
 use crate::rpc::etcd::refusal;
 use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 use crate::rpc::frames::peek;
+use crate::rpc::method::{self, CheckInput, Length, Need, ROOT, Rule};
 use crate::rpc::response::OutgoingBody;
 
 /// The largest message of a caller that has not logged in.
@@ -41,7 +41,7 @@ pub(crate) fn login_of<T>(request: &tonic::Request<T>) -> Result<Login, Status> 
 
 /// The size limit of a message to `path` that is read whole before its service sees it.
 pub(crate) fn message_bytes_max(access: &Access, path: &str) -> usize {
-    match grpc_rule(path) {
+    match method::describe(path).map(|method| method.rule) {
         Some(Rule::Login | Rule::Public) => LOGIN_BYTES_MAX,
         _ => access.message_bytes_max,
     }
@@ -57,7 +57,8 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     let (mut head, mut body) = request.into_parts();
     head.extensions.insert(login.clone());
     let path = head.uri.path();
-    let rule = grpc_rule(path).unwrap_or(Rule::Stream(ROOT));
+    let method = method::describe(path);
+    let rule = method.map_or(Rule::Stream(ROOT), |method| method.rule);
     let (Rule::Unary(need) | Rule::Stream(need)) = rule else {
         if matches!(rule, Rule::Login) {
             (_, body) = peek(body, LOGIN_BYTES_MAX).await?;
@@ -99,7 +100,8 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
-    let watch = admit_watch(&call.login, call.uri.path())?;
+    let is_watch = method.is_some_and(|method| method.length == Length::Watches);
+    let watch = is_watch.then(|| admit_watch(&call.login, call.uri.path())).transpose()?;
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
     let trailers = async move {
         let _watch = watch;
@@ -110,14 +112,11 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     Ok(response.map(|body| OutgoingBody::Other(Body::new(Revocable::new(body, trailers)))))
 }
 
-/// Counts a call that is one watch. The service of etcd's watches counts those itself.
-fn admit_watch(login: &Login, path: &str) -> Result<Option<WatchGuard>, Status> {
-    if path != "/atoll.v1.Kv/Watch" && !path.ends_with("/Observe") {
-        return Ok(None);
-    }
+/// Counts a call that is one watch.
+fn admit_watch(login: &Login, path: &str) -> Result<WatchGuard, Status> {
     let requester = login.requester();
     let guard = requester.admit_watch(None).map_err(|failure| status(login, path, &failure))?;
-    Ok(Some(guard.listed(&requester.connection)))
+    Ok(guard.listed(&requester.connection))
 }
 
 /// Delays a call on a node that has just started (ACCESS-4).

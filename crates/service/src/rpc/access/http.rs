@@ -17,9 +17,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::login::after_scheme;
-use super::rules::{HttpRule, http_rule};
 use super::{Access, Login, Remote, Stage};
 use crate::diagnostics::{Api, ObservedCall, Record, RequestKind, Scope};
+use crate::rpc::http_route::{HttpRight, HttpRoute};
 
 const METRICS: &str = "/metrics";
 
@@ -40,8 +40,8 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
     let HttpPeer { address, identity } = request.extensions_mut().remove().unwrap_or(unknown);
     let login = Remote::new(access, address, identity).login(request.headers());
     let path = request.uri().path();
-    let rule = http_rule(path).unwrap_or(HttpRule::Root);
-    if rule != HttpRule::Public {
+    let HttpRoute { right, is_view } = HttpRoute::describe(path).unwrap_or(HttpRoute::UNKNOWN);
+    if right != HttpRight::Public {
         login.node_started().await;
         let needed =
             login.access().ctx.catalog.with(|it| Stage::of_call(path, bytes::Bytes::new(), it));
@@ -49,22 +49,27 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
             return refused(&failure);
         }
     }
-    let rights_changed = (rule != HttpRule::Public).then(|| login.rights_changed());
-    let checked = match rule {
-        HttpRule::Public => Ok(()),
-        HttpRule::User => login.check_user(path),
-        HttpRule::Root => login.check_root(path),
+    let rights_changed = (right != HttpRight::Public).then(|| login.rights_changed());
+    let checked = match right {
+        HttpRight::Public => Ok(()),
+        HttpRight::User => login.check_user(path),
+        HttpRight::Root => login.check_root(path),
     };
     if let Err(failure) = checked {
         return refused(&failure);
     }
+    let view = match is_view.then(|| login.requester().admit_view()).transpose() {
+        Ok(view) => view,
+        Err(failure) => return refused(&failure),
+    };
     request.extensions_mut().insert(login.clone());
-    let response = match rule {
-        HttpRule::Public => next.run(request).await,
+    let response = match right {
+        HttpRight::Public => next.run(request).await,
         _ => run_recorded(&login, request, next).await,
     };
     let Some(rights_changed) = rights_changed else { return response };
-    let end = async {
+    let end = async move {
+        let _view = view;
         rights_changed.await;
         None
     };

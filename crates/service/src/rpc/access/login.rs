@@ -417,7 +417,7 @@ impl Login {
 
     /// Checks a call that reads or changes users.
     pub(crate) fn check_users(&self, call: &str) -> Result<(), Failure> {
-        self.check(call, super::rules::manages_users)
+        self.check(call, crate::rpc::method::manages_users)
     }
 
     pub(super) fn check(

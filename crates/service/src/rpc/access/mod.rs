@@ -5,11 +5,11 @@
 //! ```
 //!
 //! A call is checked once, by the node that the client is connected to, before it reaches its
-//! service: `grpc` and `http` look its path up in `rules`. Sessions (`session`), etcd's watches and
-//! the NATS port check each request of their stream. Behind the check a node calls with all rights.
+//! service: `grpc` and `http` read the description of its path. Sessions (`session`), etcd's watches
+//! and the NATS port check each request of their stream. Behind the check a node has all rights.
 //!
 //! Invariants:
-//! - ACCESS-1 A path without a rule needs the role `root`.
+//! - ACCESS-1 A path without a description needs the role `root`.
 //! - ACCESS-2 A node serves no client until its users are as new as before its restart (`floor`).
 //! - ACCESS-3 Open streams are checked again after each change of users.
 //! - ACCESS-4 Until shard 1 has confirmed its users, a node serves only calls that need no leader.
@@ -24,7 +24,6 @@ mod leases;
 mod login;
 mod own_password;
 mod quotas;
-mod rules;
 mod session;
 mod stream_subjects;
 mod subjects;

@@ -52,7 +52,7 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         return refusal;
     }
     let (head, body) = request.into_parts();
-    let Some((path, method)) = route(head.uri.path()).and_then(method_of) else {
+    let Some((path, method)) = method_of(head.uri.path()) else {
         return text_response(StatusCode::NOT_FOUND);
     };
     if head.method != Method::POST {
@@ -75,8 +75,14 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     responses.into_response().await
 }
 
-fn method_of(route: &str) -> Option<(&'static str, MethodDescriptor)> {
-    let (path, _) = METHODS.iter().find(|(_, routes)| routes.contains(&route))?;
+/// Returns the path of the gRPC method that the path of a JSON request stands for.
+pub(crate) fn grpc_path(json_path: &str) -> Option<&'static str> {
+    let route = route(json_path)?;
+    METHODS.iter().find(|(_, routes)| routes.contains(&route)).map(|(path, _)| *path)
+}
+
+fn method_of(json_path: &str) -> Option<(&'static str, MethodDescriptor)> {
+    let path = grpc_path(json_path)?;
     Some((path, descriptor(path)?))
 }
 

@@ -1,4 +1,4 @@
-//! What each gRPC method and HTTP route requires. The tests fail for one that is not listed.
+//! The description of every gRPC method. The tests fail for one that is not listed.
 
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use atoll_client::TxnTicket;
@@ -12,50 +12,12 @@ use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb 
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 
-use self::Rule::{Stream, Unary};
-use crate::driver::CatalogView;
+use super::description::Length::{Follows, Long, Waits, Watches};
+use super::description::{CheckInput, Method, Need, Rule};
 use crate::rpc::etcd::translate;
+use crate::rpc::http_route::{HttpRight, HttpRoute};
 
-/// The rule of a path on the HTTP port.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HttpRule {
-    Public,
-    /// Any user; a handler that touches keys checks them.
-    User,
-    Root,
-}
-
-/// The rule of a path on the client port.
-#[derive(Clone, Copy)]
-pub(super) enum Rule {
-    Public,
-    /// Public, with one small message.
-    Login,
-    /// Any user; the session checks each request.
-    Session,
-    /// Checked once.
-    Unary(Need),
-    /// Checked again after each change of users.
-    Stream(Need),
-}
-
-/// A check, by the input that it needs.
-#[derive(Clone, Copy)]
-pub(super) enum Need {
-    Caller(fn(&CheckInput<'_>) -> Result<(), Denied>),
-    /// Also the first message.
-    Message(fn(&CheckInput<'_>) -> Result<(), Denied>),
-}
-
-/// The input of a check.
-pub(super) struct CheckInput<'a> {
-    /// The caller in the keyspace that etcd's services would use.
-    pub(super) etcd: Check<'a>,
-    pub(super) message: &'a Bytes,
-    pub(super) catalog: &'a CatalogView,
-}
-
-pub(super) const ROOT: Need = Need::Caller(|call| call.etcd.root());
+pub(crate) const ROOT: Need = Need::Caller(|call| call.etcd.root());
 const USER: Need = Need::Caller(|call| call.etcd.user());
 const MEMBER: Need = Need::Caller(|call| call.etcd.member());
 
@@ -81,54 +43,53 @@ macro_rules! field {
     };
 }
 
-pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
-    Some(match path {
-        "/health" | "/ready" | "/livez" | "/readyz" | "/metrics" | "/version" => HttpRule::Public,
-        "/" | "/api/login" | "/caught-up" => HttpRule::Public,
-        _ if path.starts_with("/console/") => HttpRule::Public,
-        "/api/cluster" => HttpRule::User,
-        // Their handlers check the keys.
-        "/api/keys" | "/api/key" | "/api/history" | "/api/edit" | "/api/watch" | "/api/locks"
-        | "/api/streams" => HttpRule::User,
-        // The service `Diagnostics` checks the user.
-        "/api/activity" | "/api/close-client" => HttpRule::User,
-        "/api/usage" | "/api/prefixes" | "/api/readable" => HttpRule::User,
-        "/api/jobs" => HttpRule::Root,
-        // Their handlers check the stream.
-        "/api/messages" | "/api/redrive" => HttpRule::User,
-        _ => return None,
-    })
-}
-
-pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
+/// Returns the description of a path on the client port.
+pub(crate) fn describe(path: &str) -> Option<Method> {
+    let public = Method { is_recorded: false, ..Method::new(Rule::Public) };
     let Some((service, method)) = path.strip_prefix('/')?.split_once('/') else {
-        return (http_rule(path)? == HttpRule::Public).then_some(Rule::Public);
+        return (HttpRoute::describe(path)?.right == HttpRight::Public).then_some(public);
     };
     Some(match (service, method) {
-        ("etcdserverpb.KV", "RangeStream") => Stream(etcd_kv("Range")?),
-        ("etcdserverpb.KV", _) => Unary(etcd_kv(method)?),
+        ("etcdserverpb.KV", "RangeStream") => stream(etcd_kv("Range")?),
+        ("etcdserverpb.KV", "Compact") => unary(etcd_kv(method)?).lasting(Long),
+        ("etcdserverpb.KV", _) => unary(etcd_kv(method)?),
         ("etcdserverpb.Lease", _) => etcd_lease(method)?,
-        ("etcdserverpb.Auth", _) => etcd_auth(method)?,
-        ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance", _) => etcd_admin(method)?,
+        ("etcdserverpb.Auth", _) => etcd_auth(method)?.lasting(Long),
+        ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance", _) => {
+            etcd_admin(method)?.lasting(Long)
+        }
         ("v3lockpb.Lock" | "v3electionpb.Election", _) => etcd_concurrency(method)?,
-        // The service checks each watch.
-        ("etcdserverpb.Watch", "Watch") => Stream(USER),
-        ("atoll.v1.Session", "Open") => Rule::Session,
+        // The service checks each watch, and counts it against the user's share.
+        ("etcdserverpb.Watch", "Watch") => stream(USER).lasting(Follows),
+        ("atoll.v1.Session", "Open") => Method::new(Rule::Session),
         ("atoll.v1.Kv", _) => kv(method)?,
         ("atoll.v1.Coordination", _) => coordination(method)?,
         ("atoll.v1.Snapshots", _) => snapshots(method)?,
         ("atoll.v1.Streams", _) => streams(method)?,
-        ("atoll.v1.Subjects", "Open") => Stream(USER),
-        ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch" | "Load") => Unary(ROOT),
+        ("atoll.v1.Subjects", "Open") => stream(USER),
+        ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch" | "Load") => {
+            unary(ROOT).lasting(Long)
+        }
         // The service shows and closes only what belongs to the user.
-        ("atoll.v1.Diagnostics", "Inspect" | "CloseClient") => Unary(USER),
-        ("atoll.v1.Admin", "Moves") => Stream(ROOT),
-        ("atoll.v1.Admin", _) => Unary(admin(method)?),
-        ("grpc.health.v1.Health", "Check" | "Watch") => Rule::Public,
+        ("atoll.v1.Diagnostics", "Inspect" | "CloseClient") => {
+            Method { is_recorded: false, ..unary(USER) }
+        }
+        ("atoll.v1.Admin", "Moves") => stream(ROOT).lasting(Long),
+        ("atoll.v1.Admin", _) => unary(admin(method)?).lasting(Long),
+        ("grpc.health.v1.Health", "Check") => public,
+        ("grpc.health.v1.Health", "Watch") => public.lasting(Follows),
         // It serves only the published schema, which a tool needs in order to log in.
-        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => Rule::Public,
+        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => public,
         _ => return None,
     })
+}
+
+fn unary(need: Need) -> Method {
+    Method::new(Rule::Unary(need))
+}
+
+fn stream(need: Need) -> Method {
+    Method::new(Rule::Stream(need))
 }
 
 fn admin(method: &str) -> Option<Need> {
@@ -147,14 +108,14 @@ fn admin(method: &str) -> Option<Need> {
     })
 }
 
-fn kv(method: &str) -> Option<Rule> {
+fn kv(method: &str) -> Option<Method> {
     let range = message!(|call, m: pb::RangeRequest| {
         call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
     });
     Some(match method {
-        "Get" => Unary(field!(pb::GetRequest, Read, key)),
-        "Range" => Unary(range),
-        "Leaderless" => Unary(message!(|call, m: pb::LeaderlessRequest| {
+        "Get" => unary(field!(pb::GetRequest, Read, key)),
+        "Range" => unary(range),
+        "Leaderless" => unary(message!(|call, m: pb::LeaderlessRequest| {
             let check = call.keyspace(&m.keyspace);
             let request = decode_leaderless(pb::LeaderlessRequest {
                 token: Bytes::new(),
@@ -166,21 +127,22 @@ fn kv(method: &str) -> Option<Rule> {
                 |request| check.leaderless(&request),
             )
         })),
-        "Transact" => Unary(message!(|call, m: pb::TransactRequest| {
+        "Transact" => unary(message!(|call, m: pb::TransactRequest| {
             m.parts.into_iter().try_for_each(|part| call.part(part))
         })),
-        "TxnOutcome" => Unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
-        "Scan" => Stream(range),
-        "Watch" => Stream(message!(|call, m: pb::WatchRequest| {
+        "TxnOutcome" => unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
+        "Scan" => stream(range),
+        "Watch" => stream(message!(|call, m: pb::WatchRequest| {
             call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
-        })),
-        "Put" => Unary(message!(|call, m: pb::PutRequest| {
+        }))
+        .lasting(Watches),
+        "Put" => unary(message!(|call, m: pb::PutRequest| {
             put(call.guarded(&m.keyspace, &m.guards)?, decode_put(m.clone()))
         })),
-        "Delete" => Unary(message!(|call, m: pb::DeleteRequest| {
+        "Delete" => unary(message!(|call, m: pb::DeleteRequest| {
             call.guarded(&m.keyspace, &m.guards)?.delete(&decode_delete(m.clone()))
         })),
-        "Txn" => Unary(message!(|call, m: pb::TxnRequest| {
+        "Txn" => unary(message!(|call, m: pb::TxnRequest| {
             let check = call.guarded(&m.keyspace, &m.guards)?;
             let txn = decode_txn(pb::TxnRequest { guards: Vec::new(), id: None, ..m.clone() });
             txn.map_or_else(
@@ -192,15 +154,15 @@ fn kv(method: &str) -> Option<Rule> {
     })
 }
 
-fn snapshots(method: &str) -> Option<Rule> {
+fn snapshots(method: &str) -> Option<Method> {
     Some(match method {
-        "Take" => Unary(message!(|call, m: pb::SnapshotTakeRequest| {
+        "Take" => unary(message!(|call, m: pb::SnapshotTakeRequest| {
             call.snapshot(m.keyspaces, m.as_of_ms)
         })),
-        "Keep" => Unary(message!(|call, m: pb::SnapshotKeepRequest| {
+        "Keep" => unary(message!(|call, m: pb::SnapshotKeepRequest| {
             call.snapshot(m.parts.into_iter().map(|part| part.keyspace).collect(), None)
         })),
-        "Scan" => Stream(message!(|call, m: pb::SnapshotScanRequest| {
+        "Scan" => stream(message!(|call, m: pb::SnapshotScanRequest| {
             let m = m.range.unwrap_or_default();
             call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
         })),
@@ -208,63 +170,65 @@ fn snapshots(method: &str) -> Option<Rule> {
     })
 }
 
-fn coordination(method: &str) -> Option<Rule> {
+fn coordination(method: &str) -> Option<Method> {
     Some(match method {
         "GrantLease" => {
-            Unary(message!(|call, m: pb::LeaseGrantRequest| call.keyspace(&m.keyspace).member()))
+            unary(message!(|call, m: pb::LeaseGrantRequest| call.keyspace(&m.keyspace).member()))
         }
         "ListLeases" => {
-            Unary(message!(|call, m: pb::LeaseListRequest| call.keyspace(&m.keyspace).member()))
+            unary(message!(|call, m: pb::LeaseListRequest| call.keyspace(&m.keyspace).member()))
         }
         // The service checks each request.
-        "KeepAlive" => Stream(USER),
-        "RevokeLease" => Unary(message!(|call, m: pb::LeaseRevokeRequest| {
+        "KeepAlive" => stream(USER),
+        "RevokeLease" => unary(message!(|call, m: pb::LeaseRevokeRequest| {
             call.keyspace(&m.keyspace).lease(Revoke, &m.key, LeaseId(m.lease))
         })),
-        "ShowLease" => Unary(message!(|call, m: pb::LeaseShowRequest| {
+        "ShowLease" => unary(message!(|call, m: pb::LeaseShowRequest| {
             let check = call.keyspace(&m.keyspace);
             if m.keys { check.lease(Show, &m.key, LeaseId(m.lease)) } else { check.member() }
         })),
-        "Acquire" => Unary(message!(|call, m: pb::AcquireRequest| {
+        "Acquire" => unary(message!(|call, m: pb::AcquireRequest| {
             let check = call.keyspace(&m.keyspace);
             check.key(Write, &m.lock)?;
             check.lease(Attach, &m.lock, LeaseId(m.session))
-        })),
-        "Release" => Unary(field!(pb::ReleaseRequest, Write, lock)),
-        "CancelAcquire" => Unary(field!(pb::CancelAcquireRequest, Write, lock)),
-        "SetSemaphore" => Unary(field!(pb::SetSemaphoreRequest, Write, lock)),
-        "Proclaim" => Unary(field!(pb::ProclaimRequest, Write, lock)),
-        "ShowLock" => Unary(field!(pb::LockRequest, Read, lock)),
-        "Observe" => Stream(field!(pb::ObserveRequest, Read, lock)),
+        }))
+        .lasting(Waits),
+        "Release" => unary(field!(pb::ReleaseRequest, Write, lock)),
+        "CancelAcquire" => unary(field!(pb::CancelAcquireRequest, Write, lock)),
+        "SetSemaphore" => unary(field!(pb::SetSemaphoreRequest, Write, lock)),
+        "Proclaim" => unary(field!(pb::ProclaimRequest, Write, lock)),
+        "ShowLock" => unary(field!(pb::LockRequest, Read, lock)),
+        "Observe" => stream(field!(pb::ObserveRequest, Read, lock)).lasting(Watches),
         _ => return None,
     })
 }
 
-fn streams(method: &str) -> Option<Rule> {
+fn streams(method: &str) -> Option<Method> {
     use pb::stream_consume_request::Request::Join;
     Some(match method {
         // The service checks the subjects of these two.
-        "Create" => Unary(field!(pb::StreamCreateRequest, Write, stream)),
-        "SetSubjects" => Unary(field!(pb::StreamSetSubjectsRequest, ReadWrite, stream)),
-        "Delete" => Unary(message!(|call, m: pb::StreamDeleteRequest| {
+        "Create" => unary(field!(pb::StreamCreateRequest, Write, stream)),
+        "SetSubjects" => unary(field!(pb::StreamSetSubjectsRequest, ReadWrite, stream)),
+        "Delete" => unary(message!(|call, m: pb::StreamDeleteRequest| {
             call.catalog
                 .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))
         })),
-        "Update" => Unary(field!(pb::StreamUpdateRequest, ReadWrite, stream)),
-        "Redrive" => Unary(field!(pb::StreamRedriveRequest, ReadWrite, stream)),
-        "Publish" => Unary(field!(pb::StreamPublishRequest, Write, stream)),
-        "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
-        "Info" => Unary(field!(pb::StreamInfoRequest, Read, stream)),
-        "Read" => Stream(field!(pb::StreamReadRequest, Read, stream)),
+        "Update" => unary(field!(pb::StreamUpdateRequest, ReadWrite, stream)),
+        "Redrive" => unary(field!(pb::StreamRedriveRequest, ReadWrite, stream)),
+        "Publish" => unary(field!(pb::StreamPublishRequest, Write, stream)),
+        "DeleteConsumer" => unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
+        "Info" => unary(field!(pb::StreamInfoRequest, Read, stream)),
+        "Read" => stream(field!(pb::StreamReadRequest, Read, stream)).lasting(Follows),
         // The service filters the list.
-        "List" => Unary(message!(|call, m: pb::StreamListRequest| {
+        "List" => unary(message!(|call, m: pb::StreamListRequest| {
             call.keyspace(&m.keyspace).some_key(Read)
         })),
         // Later messages only settle deliveries of this call.
-        "Consume" => Stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {
+        "Consume" => stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {
             Some(Join(join)) => call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream),
             _ => call.etcd.root(),
-        })),
+        }))
+        .lasting(Waits),
         _ => return None,
     })
 }
@@ -290,15 +254,15 @@ fn etcd_kv(method: &str) -> Option<Need> {
     })
 }
 
-fn etcd_lease(method: &str) -> Option<Rule> {
+fn etcd_lease(method: &str) -> Option<Method> {
     Some(match method {
-        "LeaseGrant" | "LeaseLeases" => Unary(MEMBER),
+        "LeaseGrant" | "LeaseLeases" => unary(MEMBER),
         // The service checks each request.
-        "LeaseKeepAlive" => Stream(MEMBER),
-        "LeaseRevoke" => Unary(message!(|call, m: etcd::LeaseRevokeRequest| {
+        "LeaseKeepAlive" => stream(MEMBER),
+        "LeaseRevoke" => unary(message!(|call, m: etcd::LeaseRevokeRequest| {
             call.etcd.lease(Revoke, &Bytes::new(), LeaseId(m.id as u64))
         })),
-        "LeaseTimeToLive" => Unary(message!(|call, m: etcd::LeaseTimeToLiveRequest| {
+        "LeaseTimeToLive" => unary(message!(|call, m: etcd::LeaseTimeToLiveRequest| {
             if m.keys {
                 call.etcd.lease(Show, &Bytes::new(), LeaseId(m.id as u64))
             } else {
@@ -309,37 +273,39 @@ fn etcd_lease(method: &str) -> Option<Rule> {
     })
 }
 
-fn etcd_concurrency(method: &str) -> Option<Rule> {
+fn etcd_concurrency(method: &str) -> Option<Method> {
     let leader = message!(|call, m: election::LeaderRequest| call.etcd_queue(Read, &m.name));
     Some(match method {
-        "Lock" => Unary(message!(|call, m: lock::LockRequest| call.etcd_enqueue(&m.name, m.lease))),
-        "Unlock" => Unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))),
-        "Campaign" => Unary(message!(
+        "Lock" => unary(message!(|call, m: lock::LockRequest| call.etcd_enqueue(&m.name, m.lease)))
+            .lasting(Waits),
+        "Unlock" => unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))),
+        "Campaign" => unary(message!(
             |call, m: election::CampaignRequest| call.etcd_enqueue(&m.name, m.lease)
-        )),
-        "Proclaim" => Unary(message!(|call, m: election::ProclaimRequest| {
+        ))
+        .lasting(Waits),
+        "Proclaim" => unary(message!(|call, m: election::ProclaimRequest| {
             let leader = m.leader.unwrap_or_default();
             call.etcd.key(Write, &leader.key)?;
             call.etcd.lease(Attach, &leader.key, LeaseId(leader.lease as u64))
         })),
-        "Resign" => Unary(message!(|call, m: election::ResignRequest| {
+        "Resign" => unary(message!(|call, m: election::ResignRequest| {
             call.etcd.key(Write, &m.leader.unwrap_or_default().key)
         })),
-        "Leader" => Unary(leader),
-        "Observe" => Stream(leader),
+        "Leader" => unary(leader),
+        "Observe" => stream(leader).lasting(Watches),
         _ => return None,
     })
 }
 
-fn etcd_admin(method: &str) -> Option<Rule> {
+fn etcd_admin(method: &str) -> Option<Method> {
     let all_data = Need::Caller(|call| call.etcd.root().and_then(|()| call.etcd.all_keys(Read)));
     Some(match method {
-        "MemberList" | "Status" => Unary(USER),
-        "MemberAdd" | "MemberRemove" | "MemberUpdate" | "MemberPromote" => Unary(ROOT),
-        "Defragment" | "MoveLeader" => Unary(ROOT),
-        "Hash" | "HashKV" => Unary(all_data),
-        "Snapshot" => Stream(all_data),
-        "Alarm" => Unary(message!(|call, m: etcd::AlarmRequest| {
+        "MemberList" | "Status" => unary(USER),
+        "MemberAdd" | "MemberRemove" | "MemberUpdate" | "MemberPromote" => unary(ROOT),
+        "Defragment" | "MoveLeader" => unary(ROOT),
+        "Hash" | "HashKV" => unary(all_data),
+        "Snapshot" => stream(all_data),
+        "Alarm" => unary(message!(|call, m: etcd::AlarmRequest| {
             let is_get = m.action == etcd::alarm_request::AlarmAction::Get as i32;
             if is_get { call.etcd.user() } else { call.etcd.root() }
         })),
@@ -347,12 +313,12 @@ fn etcd_admin(method: &str) -> Option<Rule> {
     })
 }
 
-fn etcd_auth(method: &str) -> Option<Rule> {
-    let manage = Unary(Need::Caller(|call| manages_users(call.etcd.rights)));
+fn etcd_auth(method: &str) -> Option<Method> {
+    let manage = unary(Need::Caller(|call| manages_users(call.etcd.rights)));
     Some(match method {
-        "Authenticate" | "AuthStatus" => Rule::Login,
+        "Authenticate" | "AuthStatus" => Method::new(Rule::Login),
         // The service lets users read themselves and their roles.
-        "UserGet" | "RoleGet" => Unary(USER),
+        "UserGet" | "RoleGet" => unary(USER),
         "AuthEnable" | "AuthDisable" => manage,
         "UserAdd" | "UserList" | "UserDelete" | "UserChangePassword" => manage,
         "UserGrantRole" | "UserRevokeRole" => manage,
@@ -363,7 +329,7 @@ fn etcd_auth(method: &str) -> Option<Rule> {
 }
 
 /// Requires the role `root`, also in the mode `observe`.
-pub(super) fn manages_users(rights: &Rights) -> Result<(), Denied> {
+pub(crate) fn manages_users(rights: &Rights) -> Result<(), Denied> {
     if rights.level() >= Level::Root { Ok(()) } else { Err(Denied::Root) }
 }
 
@@ -472,25 +438,25 @@ impl CheckInput<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use atoll_base::NodeId;
     use atoll_cluster::auth::Permission;
     use prost::Message as _;
 
     use super::*;
+    use crate::driver::CatalogView;
 
     #[test]
-    fn every_grpc_method_has_a_rule() {
+    fn every_grpc_method_is_checked_as_often_as_it_has_messages() {
         let schema = prost_types::FileDescriptorSet::decode(atoll_wire::DESCRIPTORS).unwrap();
         // The peer port admits nodes only.
         for file in schema.file.iter().filter(|file| file.package() != "atoll.peer.v1") {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    let rule = grpc_rule(&path).unwrap_or_else(|| panic!("{path} has no rule"));
+                    let described = describe(&path).unwrap_or_else(|| panic!("{path} is missing"));
+                    let rule = described.rule;
                     let streams = method.client_streaming() || method.server_streaming();
-                    assert_eq!(matches!(rule, Stream(_) | Rule::Session), streams, "{path}");
+                    assert_eq!(matches!(rule, Rule::Stream(_) | Rule::Session), streams, "{path}");
                 }
             }
         }
@@ -508,31 +474,14 @@ mod tests {
                 ("/atoll.v1.Kv/Txn", own.encode_to_vec()),
             ];
             for (path, message) in requests {
-                let Some(Unary(Need::Message(rule))) = grpc_rule(path) else { panic!("{path}") };
+                let Rule::Unary(Need::Message(rule)) = describe(path).unwrap().rule else {
+                    panic!("{path}")
+                };
                 let etcd = Check { rights: &rights, keyspace };
                 let checked =
                     rule(&CheckInput { etcd, message: &message.into(), catalog: &catalog });
                 assert_eq!(checked.is_ok(), is_allowed, "{path} in {keyspace}");
             }
         }
-    }
-
-    /// A router can't list its routes, so they are taken from the source.
-    fn routes_in(path: &Path) -> Vec<String> {
-        if let Ok(entries) = path.read_dir() {
-            return entries.flat_map(|entry| routes_in(&entry.unwrap().path())).collect();
-        }
-        let source = std::fs::read_to_string(path).unwrap();
-        let calls = source.split(concat!(".route", "(")).skip(1);
-        let paths = calls.filter_map(|call| call.trim_start().strip_prefix('"')?.split('"').next());
-        paths.map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn every_http_route_has_a_rule() {
-        let mut routes = routes_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/gateway"));
-        assert!(routes.iter().any(|route| route == "/metrics"), "{routes:?}");
-        routes.retain(|route| http_rule(route).is_none());
-        assert!(routes.is_empty(), "routes without a rule: {routes:?}");
     }
 }
