@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_client::diagnostics::{self, to_json};
+use atoll_client::diagnostics::to_json;
 use atoll_wire::v1 as pb;
 use axum::extract::State;
 use axum::response::Json;
@@ -27,7 +27,6 @@ pub(super) async fn list(
     caller: ConsoleUser,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
-    let (client, viewer) = caller.as_viewer()?;
     let (slow, clients, hot_keys, events) = (true, true, true, true);
     let request = pb::InspectRequest {
         slow,
@@ -35,22 +34,15 @@ pub(super) async fn list(
         hot_keys,
         events,
         limit: ROWS_MAX,
-        viewer,
         ..Default::default()
     };
-    Ok(Json(to_json(&diagnostics::inspect(client, request).await?, escape)))
+    Ok(Json(to_json(&caller.inspect(request).await?, escape)))
 }
 
 pub(super) async fn close(
     caller: ConsoleUser,
     Json(Connection { node, connection }): Json<Connection>,
 ) -> Result<Json<Value>, ApiError> {
-    let (client, viewer) = caller.as_viewer()?;
-    diagnostics::close_client(
-        client,
-        None,
-        pb::CloseClientRequest { node, connection, viewer, forwarded: false },
-    )
-    .await?;
+    caller.close_client(node, connection).await?;
     Ok(Json(json!({})))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use atoll_client::{Action, Code, Keys, PutOp, ReadOptions, Revision, TxnStep, rfc3339, when};
+use atoll_client::{Action, Code, Keys, Revision, rfc3339};
 use axum::extract::State;
 use axum::response::Json;
 use bytes::Bytes;
@@ -71,10 +71,9 @@ pub(super) async fn list(
     caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
-    let keys = selection.keys()?;
-    let keyspace = caller.open(&selection.keyspace, Action::Read, &keys)?;
+    let range = caller.range(&selection.keyspace, selection.keys()?)?;
     let _permit = live.reads.acquire().await;
-    let mut scan = keyspace.scan(keys).limit(PAGE_ROWS as u64 + 1);
+    let mut scan = range.scan().limit(PAGE_ROWS as u64 + 1);
     let (mut rows, mut bytes) = (Vec::new(), 0);
     while let Some(kv) = scan.next().await? {
         if rows.len() == PAGE_ROWS || bytes >= PAGE_BYTES {
@@ -97,10 +96,9 @@ pub(super) async fn get(
     caller: ConsoleUser,
     Json(request): Json<GetRequest>,
 ) -> Result<Json<Value>, ApiError> {
-    let key = unescape(&request.key)?;
-    let keyspace = caller.open(&request.keyspace, Action::Read, &Keys::one(key.clone()))?;
+    let key = caller.key(&request.keyspace, unescape(&request.key)?, Action::Read)?;
     let _permit = live.reads.acquire().await;
-    let (found, expires_at) = keyspace.get_with_expiry(key, ReadOptions::default()).await?;
+    let (found, expires_at) = key.get().await?;
     let Some(kv) = found.kv else { return Ok(Json(Value::Null)) };
     let ttl = expires_at.map(|time| time.duration_since(SystemTime::now()).unwrap_or_default());
     let (form, value) = match as_plain_text(&kv.value) {
@@ -125,12 +123,11 @@ pub(super) async fn history(
     caller: ConsoleUser,
     Json(request): Json<GetRequest>,
 ) -> Result<Json<Value>, ApiError> {
-    let key = unescape(&request.key)?;
-    let keyspace = caller.open(&request.keyspace, Action::Read, &Keys::one(key.clone()))?;
+    let key = caller.key(&request.keyspace, unescape(&request.key)?, Action::Read)?;
     let _permit = live.reads.acquire().await;
-    let page = keyspace.key_history(key.clone(), None).await?;
+    let page = key.history(None).await?;
     let has_more = match page.last() {
-        Some(last) => !keyspace.key_history(key, Some(last.revision)).await?.is_empty(),
+        Some(last) => !key.history(Some(last.revision)).await?.is_empty(),
         None => false,
     };
     let rows = page.into_iter().map(|version| {
@@ -148,18 +145,16 @@ pub(super) async fn edit(
     caller: ConsoleUser,
     Json(request): Json<EditRequest>,
 ) -> Result<Json<Value>, ApiError> {
-    let key = unescape(&request.key)?;
-    let keyspace = caller.open(&request.keyspace, Action::ReadWrite, &Keys::one(key.clone()))?;
+    let key = caller.key(&request.keyspace, unescape(&request.key)?, Action::ReadWrite)?;
     let seen = request.mod_revision.parse().map(Revision).map_err(|error| {
         ApiError::new(Code::InvalidArgument, format!("mod_revision refused: {error}"))
     })?;
-    let txn = keyspace.txn().when(when::unchanged_since(key.clone(), seen));
-    let txn = match request.change {
-        Change::Text(text) => txn.step(put(key, text.into(), seen)?),
-        Change::Escaped(text) => txn.step(put(key, unescape(&text)?, seen)?),
-        Change::Delete => txn.delete(Keys::one(key)),
+    let value = match request.change {
+        Change::Text(text) => Some(within_limit(text.into())?),
+        Change::Escaped(text) => Some(within_limit(unescape(&text)?)?),
+        Change::Delete => None,
     };
-    let response = txn.commit().await?;
+    let response = key.replace(seen, value).await?;
     if !response.succeeded {
         let text = format!("edit refused: the key has changed since revision {seen}");
         return Err(ApiError::new(Code::PreconditionFailed, text));
@@ -167,10 +162,10 @@ pub(super) async fn edit(
     Ok(Json(json!({ "revision": response.revision.to_string() })))
 }
 
-fn put(key: Bytes, value: Bytes, seen: Revision) -> Result<TxnStep, ApiError> {
+fn within_limit(value: Bytes) -> Result<Bytes, ApiError> {
     if value.len() > VALUE_BYTES_MAX {
         let text = format!("value of {} bytes refused, limit {VALUE_BYTES_MAX}", value.len());
         return Err(ApiError::new(Code::TooLarge, text));
     }
-    Ok(TxnStep::Put(PutOp { key, value, ignore_lease: seen != Revision::ZERO, ..PutOp::default() }))
+    Ok(value)
 }

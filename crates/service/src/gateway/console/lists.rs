@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_client::{Action, Code, ConsumerInfo, StreamStatus};
+use atoll_client::{Code, ConsumerInfo, StreamStatus};
 use axum::extract::State;
 use axum::response::Json;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use super::{ConsoleUser, Live};
 
 /// Names the keyspaces in which the caller may read some key.
 pub(super) async fn readable(caller: ConsoleUser) -> Result<Json<Value>, ApiError> {
-    let (_, readable) = caller.readable().await?;
+    let readable = caller.readable().await?;
     Ok(Json(readable.into_iter().map(|(name, _)| name).collect()))
 }
 
@@ -22,20 +22,19 @@ pub(super) async fn streams(
     caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
-    let keys = selection.keys()?;
-    let keyspace = caller.open(&selection.keyspace, Action::Read, &keys)?;
-    let mut names = keyspace.streams().await?;
-    names.retain(|name| name >= keys.start() && keys.end().is_none_or(|end| name < end));
+    let range = caller.range(&selection.keyspace, selection.keys()?)?;
+    let streams = range.streams(PAGE_ROWS + 1).await?;
     let mut rows = Vec::new();
-    for name in names.iter().take(PAGE_ROWS) {
-        match keyspace.stream(name.clone()).counts().await {
-            Ok((status, _)) => rows.push(stream_json(name, &status)),
+    for stream in streams.iter().take(PAGE_ROWS) {
+        match stream.counts().await {
+            Ok((status, _)) => rows.push(stream_json(stream.name(), &status)),
             // Deleted since it was listed.
             Err(failure) if failure.code == Code::NotFound => {}
             Err(failure) => return Err(failure.into()),
         }
     }
-    Ok(Json(json!({ "rows": rows, "next": names.get(PAGE_ROWS).map(|name| escape(name)) })))
+    let next = streams.get(PAGE_ROWS).map(|stream| escape(stream.name()));
+    Ok(Json(json!({ "rows": rows, "next": next })))
 }
 
 /// Lists jobs, newest first.

@@ -10,7 +10,9 @@ use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
 use atoll_text::finding::Level;
 use axum::body::Body;
+use axum::extract::FromRequestParts;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -23,6 +25,7 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
 use super::plot::Plot;
+use super::user::ConsoleUser;
 use crate::diagnostics::VIEWS_MAX;
 use crate::mutex::lock;
 use crate::rpc::deadline::stopped;
@@ -75,10 +78,6 @@ impl Live {
         let nodes = self.client.known_nodes();
         let mut addresses = nodes.iter().flat_map(|n| [&n.http_address, &n.client_address]);
         addresses.any(|address| name_of(address).eq_ignore_ascii_case(host))
-    }
-
-    pub(super) fn client(&self) -> &Client {
-        &self.client
     }
 
     /// Responds with the lines of JSON that `produce` sends, until it ends, the reader disconnects,
@@ -187,6 +186,18 @@ impl Live {
             "No figures from {names}. The plots keep the requests that this console saw there \
              earlier, and lack any others."
         ))
+    }
+}
+
+impl FromRequestParts<Arc<Live>> for ConsoleUser {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, live: &Arc<Live>) -> Result<Self, ApiError> {
+        if let Some(login) = parts.extensions.remove() {
+            return Ok(Self::logged_in(live.client.clone(), login));
+        }
+        let unchecked = || ApiError::new(Code::Internal, "the console has no access check");
+        Self::anonymous(parts.extensions.remove().ok_or_else(unchecked)?).await
     }
 }
 

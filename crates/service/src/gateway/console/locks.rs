@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use atoll_client::json::add_owner;
-use atoll_client::{Action, Bytes, Failure, Keyspace, LeaseOwner, ListedLock, LockHolder, Mode};
+use atoll_client::{Bytes, Failure, LeaseOwner, ListedLock, LockHolder, Mode};
 use axum::extract::State;
 use axum::response::Json;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
+use super::checked::CheckedRange;
 use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
@@ -22,27 +23,26 @@ pub(super) async fn list(
     caller: ConsoleUser,
     Json(selection): Json<Selection>,
 ) -> Result<Json<Value>, ApiError> {
-    let keys = selection.keys()?;
-    let keyspace = caller.open(&selection.keyspace, Action::Read, &keys)?;
+    let range = caller.range(&selection.keyspace, selection.keys()?)?;
     let _permit = live.reads.acquire().await;
-    let own = keyspace.locks(&keys, PAGE_ROWS as u32 + 1).await?;
-    let etcd = keyspace.etcd_locks(keys.clone()).await?;
+    let own = range.locks(PAGE_ROWS as u32 + 1).await?;
+    let etcd = range.etcd_locks().await?;
     let mut locks: Vec<Row> = own.into_iter().map(|lock| (lock, None)).collect();
     // The keys of an earlier page's lock may sort after the first name of this page.
-    let listed = etcd.locks.into_iter().filter(|it| it.lock.name >= keys.start());
+    let listed = etcd.locks.into_iter().filter(|it| it.lock.name >= range.start());
     locks.extend(listed.map(|it| (it.lock, Some(it.key))));
     locks.sort_by(|a, b| a.0.name.cmp(&b.0.name));
     let mut rows = Vec::new();
     for lock in locks.iter().take(PAGE_ROWS) {
-        rows.push(row_json(&keyspace, lock));
+        rows.push(row_json(&range, lock));
     }
     let next = locks.get(PAGE_ROWS).map(|(lock, _)| escape(&lock.name));
     let rows = try_join_all(rows).await?;
     Ok(Json(json!({ "rows": rows, "next": next, "complete": etcd.is_complete })))
 }
 
-async fn row_json(keyspace: &Keyspace, (lock, key): &Row) -> Result<Value, Failure> {
-    let owners = keyspace.lease_owners(key.as_ref().unwrap_or(&lock.name)).await?;
+async fn row_json(range: &CheckedRange, (lock, key): &Row) -> Result<Value, Failure> {
+    let owners = range.lease_owners(key.as_ref().unwrap_or(&lock.name)).await?;
     let mut row = lock_json(lock, &owners);
     row["etcd"] = json!(key.is_some());
     Ok(row)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_client::{Action, Code, Keys, Message, Stream, rfc3339};
+use atoll_client::{Action, Code, Message, Stream, rfc3339};
 use atoll_state_machine::stream_home;
 use axum::extract::State;
 use axum::response::Json;
@@ -27,10 +27,8 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Dead letters have the permissions of their stream.
     fn open(&self, caller: &ConsoleUser, action: Action) -> Result<Stream, ApiError> {
-        let name = unescape(&self.stream)?;
-        Ok(caller.open(&self.keyspace, action, &Keys::one(stream_home(&name)))?.stream(name))
+        caller.stream(&self.keyspace, unescape(&self.stream)?, action)
     }
 }
 
@@ -53,7 +51,8 @@ pub(super) async fn list(
             Ok((page, _)) => page,
             // The stream of dead letters exists only from the first one on.
             Err(failure) if failure.code == Code::NotFound => {
-                stream.keyspace().stream(stream_home(stream.name())).counts().await?;
+                let home = stream_home(stream.name());
+                caller.stream(&selection.keyspace, home, Action::Read)?.counts().await?;
                 break;
             }
             Err(failure) => return Err(failure.into()),

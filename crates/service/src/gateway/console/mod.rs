@@ -5,6 +5,7 @@
 //! nor change anything. Text of users reaches the page as JSON and is shown as text.
 
 mod activity;
+mod checked;
 mod error;
 mod escape;
 mod guard;

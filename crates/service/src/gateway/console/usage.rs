@@ -25,8 +25,7 @@ pub(super) async fn keyspaces(
     caller: ConsoleUser,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
-    let (client, readable) = caller.readable().await?;
-    let all = client.usage_within(&readable).await?;
+    let all = caller.usage().await?;
     Ok(Json(json!({ "rows": Vec::from_iter(all.iter().map(keyspace_usage_json)) })))
 }
 
@@ -36,8 +35,7 @@ pub(super) async fn prefixes(
     Json(PrefixRequest { keyspace, prefix }): Json<PrefixRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
-    let (client, readable) = caller.readable().await?;
-    let found = client.prefixes_within(&readable, &keyspace, unescape(&prefix)?).await?;
+    let found = caller.prefixes(&keyspace, unescape(&prefix)?).await?;
     let row = |PrefixUsage { prefix, keys, bytes, .. }: &PrefixUsage| {
         let prefix = escape(prefix);
         json!({ "prefix": prefix, "keys": keys, "bytes": bytes })

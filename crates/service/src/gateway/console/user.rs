@@ -1,16 +1,18 @@
-//! Logins, and the check of permissions before a handler gets access to data.
+//! Logins, and the only way of a handler to data: handles whose permissions are already checked.
 
-use std::sync::Arc;
-
-use atoll_client::{Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, Secret};
+use atoll_client::{
+    Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, KeyspaceUsage, Prefixes, Secret, Stream,
+    diagnostics,
+};
 use atoll_cluster::quota::Readable;
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
+use atoll_state_machine::stream_home;
+use atoll_wire::v1 as pb;
 use axum::response::Json;
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Live;
+use super::checked::{CheckedKey, CheckedRange};
 use super::error::ApiError;
 use crate::rpc::access::Login;
 
@@ -36,13 +38,41 @@ pub(super) struct Credentials {
 }
 
 impl ConsoleUser {
-    /// Opens a keyspace for `action` on `keys`. The catalog is refused: it holds password hashes.
-    pub(super) fn open(
+    /// A user of a node's console, whose requests the node sends with its own `client`.
+    pub(super) fn logged_in(client: Client, login: Login) -> Self {
+        Self { client, login: Some(login) }
+    }
+
+    pub(super) async fn anonymous(Anonymous(endpoints): Anonymous) -> Result<Self, ApiError> {
+        Ok(Self { client: Client::connect(endpoints).await?, login: None })
+    }
+
+    /// Opens a range of keys, locks and streams for reading.
+    pub(super) fn range(&self, keyspace: &str, keys: Keys) -> Result<CheckedRange, ApiError> {
+        Ok(CheckedRange::new(self.open(keyspace, Action::Read, &keys)?, keys))
+    }
+
+    pub(super) fn key(
         &self,
-        name: &str,
+        keyspace: &str,
+        key: Bytes,
         action: Action,
-        keys: &Keys,
-    ) -> Result<Keyspace, ApiError> {
+    ) -> Result<CheckedKey, ApiError> {
+        Ok(CheckedKey::new(self.open(keyspace, action, &Keys::one(key.clone()))?, key))
+    }
+
+    /// Opens a stream. Dead letters have the permissions of their stream.
+    pub(super) fn stream(
+        &self,
+        keyspace: &str,
+        name: Bytes,
+        action: Action,
+    ) -> Result<Stream, ApiError> {
+        Ok(self.open(keyspace, action, &Keys::one(stream_home(&name)))?.stream(name))
+    }
+
+    /// Checks `action` on `keys`. The catalog is refused: it holds password hashes.
+    fn open(&self, name: &str, action: Action, keys: &Keys) -> Result<Keyspace, ApiError> {
         if name == "system" {
             return Err(ApiError::new(
                 Code::Unsupported,
@@ -57,16 +87,50 @@ impl ConsoleUser {
         Ok(self.client.keyspace(name).on_behalf_of(&user))
     }
 
-    /// Returns a client, and the user whom it must name to the service `Diagnostics`.
-    pub(super) fn as_viewer(&self) -> Result<(&Client, Option<String>), ApiError> {
-        Ok((&self.client, self.login.as_ref().map(Login::name_for_relay).transpose()?.flatten()))
+    /// Returns the records of the service `Diagnostics` that the user may see.
+    pub(super) async fn inspect(
+        &self,
+        mut request: pb::InspectRequest,
+    ) -> Result<pb::InspectResponse, ApiError> {
+        request.viewer = self.viewer()?;
+        Ok(diagnostics::inspect(&self.client, request).await?)
     }
 
-    /// The keys that the caller may read, and a client that may read at least those.
-    pub(super) async fn readable(&self) -> Result<(&Client, Readable), ApiError> {
+    /// Closes a connection, if the user may see it.
+    pub(super) async fn close_client(&self, node: u64, connection: u64) -> Result<(), ApiError> {
+        let viewer = self.viewer()?;
+        let request = pb::CloseClientRequest { node, connection, viewer, forwarded: false };
+        Ok(diagnostics::close_client(&self.client, None, request).await?)
+    }
+
+    /// The user whom a node must name to the service `Diagnostics`.
+    fn viewer(&self) -> Result<Option<String>, ApiError> {
+        Ok(self.login.as_ref().map(Login::name_for_relay).transpose()?.flatten())
+    }
+
+    /// The keys that the user may read.
+    pub(super) async fn readable(&self) -> Result<Readable, ApiError> {
         let mut readable = self.client.readable().await?;
-        self.login.iter().try_for_each(|login| login.narrow(&mut readable))?;
-        Ok((&self.client, readable))
+        if let Some(login) = &self.login {
+            login.narrow(&mut readable)?;
+        }
+        Ok(readable)
+    }
+
+    /// The usage of the keyspaces in which the user may read.
+    pub(super) async fn usage(&self) -> Result<Vec<KeyspaceUsage>, ApiError> {
+        let readable = self.readable().await?;
+        Ok(self.client.usage_within(&readable).await?)
+    }
+
+    /// The largest prefixes below `prefix`, of the keys that the user may read.
+    pub(super) async fn prefixes(
+        &self,
+        keyspace: &str,
+        prefix: Bytes,
+    ) -> Result<Prefixes, ApiError> {
+        let readable = self.readable().await?;
+        Ok(self.client.prefixes_within(&readable, keyspace, prefix).await?)
     }
 
     pub(super) fn jobs(&self) -> Result<Jobs, ApiError> {
@@ -74,19 +138,6 @@ impl ConsoleUser {
             login.check_root(CALL)?;
         }
         Ok(self.client.jobs())
-    }
-}
-
-impl FromRequestParts<Arc<Live>> for ConsoleUser {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, live: &Arc<Live>) -> Result<Self, ApiError> {
-        if let login @ Some(_) = parts.extensions.remove() {
-            return Ok(Self { client: live.client().clone(), login });
-        }
-        let unchecked = || ApiError::new(Code::Internal, "the console has no access check");
-        let Anonymous(endpoints) = parts.extensions.remove().ok_or_else(unchecked)?;
-        Ok(Self { client: Client::connect(endpoints).await?, login: None })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_client::{Action, Event, EventKind, ShardId};
+use atoll_client::{Event, EventKind, ShardId};
 use axum::extract::State;
 use axum::response::{Json, Response};
 use serde::Deserialize;
@@ -28,9 +28,8 @@ pub(super) async fn start(
     caller: ConsoleUser,
     Json(WatchRequest { selection, position }): Json<WatchRequest>,
 ) -> Result<Response, ApiError> {
-    let keys = selection.keys()?;
-    let mut builder =
-        caller.open(&selection.keyspace, Action::Read, &keys)?.watch(keys).with_progress();
+    let range = caller.range(&selection.keyspace, selection.keys()?)?;
+    let mut builder = range.watch().with_progress();
     if let Some(position) = position {
         builder = builder.resume(position.parse()?);
     }
