@@ -15,6 +15,7 @@
 
 mod backoff;
 mod config;
+pub mod described;
 pub mod dev;
 mod diagnostics;
 pub mod doctor;

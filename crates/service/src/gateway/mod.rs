@@ -13,7 +13,7 @@ mod health_metrics;
 pub(crate) mod http;
 mod in_process_endpoint;
 pub(crate) mod metrics;
-mod nats;
+pub(crate) mod nats;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ mod client;
 mod connection;
 mod handshake;
 mod info;
-mod jetstream;
+pub(crate) mod jetstream;
 mod parser;
 
 use std::io::Write;

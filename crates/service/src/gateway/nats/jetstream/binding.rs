@@ -11,7 +11,6 @@ use atoll_cluster::Catalog;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::consumer::Consumer;
 use super::dispatchers::Dispatchers;
 use super::error::is_denial;
 use super::inbox::Inbox;
@@ -79,17 +78,15 @@ async fn bind_in(
         let mut streams = catalog.stream_subjects().iter();
         catalog.format().has(Feature::JetStream) && streams.any(|((it, _), _)| it == name)
     };
-    if !(node.ctx.catalog.with(has_streams) || has_streams(&node.client.newest_catalog().await?)) {
+    if !(node.ctx.catalog.with(has_streams) || has_streams(&node.streams.newest_catalog().await?)) {
         return Ok(());
     }
-    let keyspace = node.client.keyspace(name);
     let subjects: Vec<_> =
         subjects.iter().map(|it| Bytes::copy_from_slice(it.as_bytes())).collect();
     for chunk in subjects.chunks(TARGETS_MAX) {
-        for target in keyspace.push_targets(chunk.to_vec()).await? {
-            let stream = keyspace.stream(target.stream);
-            if !node.bind(&Consumer { stream, name: target.consumer }) {
-                node.ctx.subjects.lookups.add(&String::from_utf8_lossy(&target.subject));
+        for (consumer, subject) in node.streams.push_consumers(name, chunk.to_vec()).await? {
+            if !node.bind(&consumer) {
+                node.ctx.subjects.lookups.add(&String::from_utf8_lossy(&subject));
             }
         }
     }

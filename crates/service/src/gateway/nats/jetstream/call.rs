@@ -3,62 +3,27 @@
 use std::sync::Arc;
 
 use atoll_base::Failure;
-use atoll_client::{Action, Keyspace, Stream};
+use atoll_client::Stream;
 use atoll_cluster::Catalog;
 use atoll_cluster::subjects::Pattern;
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::dispatchers::Dispatchers;
-use super::error::{ApiError, ApiResult};
+use super::error::ApiResult;
 use super::json::parse;
-use crate::jetstream_code::JsCode;
+use super::stream_access::AUDIT_NAME;
 use crate::rpc::access::Login;
 
-/// The name of all calls in the audit log.
-const AUDIT_NAME: &str = "jetstream";
-
+/// What a handler gets beside its checked streams.
 pub(super) struct ApiCall<'a> {
     pub(super) node: &'a Arc<Dispatchers>,
     pub(super) login: Login,
     pub(super) body: &'a [u8],
-    /// The name of the keyspace. It stays the same during the call, even if the user's changes.
-    pub(super) keyspace: Result<String, Failure>,
 }
 
-impl<'a> ApiCall<'a> {
-    /// A call in the keyspace of the caller's user.
-    pub(super) fn new(node: &'a Arc<Dispatchers>, login: Login, body: &'a [u8]) -> Self {
-        Self { node, keyspace: login.jetstream_keyspace(), login, body }
-    }
-
-    /// Returns the keyspace, without a check of permissions.
-    pub(super) fn keyspace(&self) -> ApiResult<Keyspace> {
-        let name = self.keyspace.as_deref().map_err(Failure::clone)?;
-        let is_hashed = |it: &Catalog| Some(it.keyspace(name)?.record.protocol.is_hashed());
-        let problem = match self.node.ctx.catalog.with(is_hashed) {
-            Some(false) => return Ok(self.node.client.keyspace(name)),
-            Some(true) => "is leaderless",
-            None => "does not exist",
-        };
-        let text = format!("JetStream not enabled for this user: its keyspace {name} {problem}");
-        Err(ApiError::new(JsCode::NotEnabled, text))
-    }
-
-    /// Returns a stream, which need not exist, without a check of permissions.
-    pub(super) fn unchecked_stream(&self, name: &str) -> ApiResult<Stream> {
-        Ok(self.keyspace()?.stream(Bytes::copy_from_slice(name.as_bytes())))
-    }
-
+impl ApiCall<'_> {
     pub(super) fn request<T: DeserializeOwned + Default>(&self) -> ApiResult<T> {
         parse(self.body)
-    }
-
-    /// Returns a stream, which need not exist, if the caller may use it so.
-    pub(super) fn stream(&self, name: &str, action: Action) -> ApiResult<Stream> {
-        let stream = self.unchecked_stream(name)?;
-        self.login.check_stream(action, stream.keyspace().name(), stream.name())?;
-        Ok(stream)
     }
 
     /// Checks that the caller may replace the patterns that a stream has in `catalog` by `new`.
@@ -71,37 +36,24 @@ impl<'a> ApiCall<'a> {
         self.login.check_stream_subjects(AUDIT_NAME, stream, new, catalog)
     }
 
-    /// Returns the streams that the caller may read and that a subject can name.
-    pub(super) async fn stream_names(&self) -> ApiResult<Vec<String>> {
-        self.login.check_confirmed()?;
-        self.login.check_user(AUDIT_NAME)?;
-        let keyspace = self.keyspace()?;
-        let mut all = keyspace.ordinary_streams().await?;
-        self.login.retain_readable(keyspace.name(), &mut all)?;
-        let names = all.into_iter().filter_map(|it| String::from_utf8(it.into()).ok());
-        Ok(names.filter(|it| is_name(it)).collect())
-    }
-
     pub(super) async fn catalog(&self) -> ApiResult<Catalog> {
-        Ok(self.node.client.newest_catalog().await?)
+        Ok(self.node.streams.newest_catalog().await?)
     }
 
-    /// The copies that every stream has.
-    pub(super) fn replicas(&self) -> u32 {
-        let wanted =
-            self.node.ctx.catalog.with(|it| {
-                it.replicas_wanted(it.keyspace(self.keyspace.as_deref().ok()?)?.record.id)
-            });
-        wanted.map_or(1, |count| count as u32)
+    /// The copies that a stream has.
+    pub(super) fn replicas(&self, stream: &Stream) -> u32 {
+        let keyspace = stream.keyspace().name();
+        let wanted = |it: &Catalog| it.replicas_wanted(it.keyspace(keyspace)?.record.id);
+        self.node.ctx.catalog.with(wanted).map_or(1, |count| count as u32)
     }
+}
+
+/// Returns the name of a stream that a subject can name.
+pub(super) fn name_of(stream: &Stream) -> &str {
+    str::from_utf8(stream.name()).unwrap_or_default()
 }
 
 /// Returns the patterns that feed a stream.
 pub(super) fn subjects_of<'a>(catalog: &'a Catalog, stream: &Stream) -> &'a [Pattern] {
     catalog.stream_subjects().of(&stream.full_name())
-}
-
-/// Whether a stream or consumer may have this name: one token without wildcards.
-pub(super) fn is_name(name: &str) -> bool {
-    !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || ".*>\0".contains(c))
 }

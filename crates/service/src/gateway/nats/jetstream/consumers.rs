@@ -3,8 +3,8 @@
 use std::hash::{BuildHasher as _, RandomState};
 
 use atoll_base::{Code, Failure, Timestamp};
+use atoll_client::Stream;
 use atoll_client::pull::{PullInfo, PullOptions, Start};
-use atoll_client::{Action, Stream};
 use atoll_cluster::auth::SubjectUse;
 use atoll_cluster::subjects::Pattern;
 use atoll_state_machine::refusal::Refusal;
@@ -12,12 +12,13 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::call::{ApiCall, is_name, subjects_of};
+use super::call::{ApiCall, name_of, subjects_of};
 use super::consumer::{Consumer, ConsumerState};
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::error::{ApiError, ApiResult, first_broken};
 use super::inbox::Inbox;
 use super::json::{Unknown, format_time};
+use super::stream_access::is_name;
 use super::stream_config::{Retention, StreamConfig};
 use super::streams::{LIST_MAX, ListRequest, NAMES_MAX, page};
 use crate::driver::Clock;
@@ -50,9 +51,8 @@ enum CreateAction {
     Update,
 }
 
-/// What the subject of a create call says. Absent parts are empty.
+/// What the subject of a create call says after the stream's name. Absent parts are empty.
 pub(super) struct CreateSubject<'a> {
-    pub(super) stream: &'a str,
     pub(super) consumer: &'a str,
     pub(super) filter: &'a str,
     pub(super) is_durable: bool,
@@ -61,18 +61,18 @@ pub(super) struct CreateSubject<'a> {
 /// Creates or updates a consumer. Call [`start_pushing`] after the response is sent.
 pub(super) async fn create(
     call: &ApiCall<'_>,
+    stream: Stream,
     subject: CreateSubject<'_>,
 ) -> ApiResult<(Consumer, ConsumerConfig, serde_json::Value)> {
-    let stream = call.stream(subject.stream, Action::ReadWrite)?;
     let CreateRequest { stream_name, mut config, action, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
-    if stream_name != subject.stream {
+    if stream_name != name_of(&stream) {
         return Err(ApiError::other_stream());
     }
     let described = stream.describe().await?;
-    let retention = StreamConfig::of(subject.stream, &described)?.config.retention;
+    let retention = StreamConfig::of(name_of(&stream), &described)?.config.retention;
     set_name(&mut config, &subject)?;
-    config.normalize(call.replicas())?;
+    config.normalize(call.replicas(&stream))?;
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;
     }
@@ -293,29 +293,27 @@ pub(super) async fn expire_soon(consumer: &Consumer, idle_ms: u64) -> Result<(),
     Ok(())
 }
 
-pub(super) async fn info(call: &ApiCall<'_>, stream: &str, name: &str) -> ApiResult {
-    let consumer = Consumer::new(call.stream(stream, Action::Read)?, name);
+pub(super) async fn info(call: &ApiCall<'_>, consumer: Consumer) -> ApiResult {
     describe(call, &consumer, consumer.load().await?).await
 }
 
-pub(super) async fn delete(call: &ApiCall<'_>, stream: &str, name: &str) -> ApiResult {
-    let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
+pub(super) async fn delete(consumer: Consumer) -> ApiResult {
     // A consumer with workers of Atoll's own API is not JetStream's to delete.
     consumer.load().await?;
     consumer.stream.delete_consumer(consumer.name).await?;
     Ok(json!({ "success": true }))
 }
 
-pub(super) async fn names(call: &ApiCall<'_>, stream: &str) -> ApiResult {
-    let (stream, request) = (call.stream(stream, Action::Read)?, ListRequest::of(call)?);
+pub(super) async fn names(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let request = ListRequest::of(call)?;
     let all = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
     let (all, mut response) = page(all, request.offset, NAMES_MAX);
     response["consumers"] = all.iter().map(|it| String::from_utf8_lossy(&it.name)).collect();
     Ok(response)
 }
 
-pub(super) async fn list(call: &ApiCall<'_>, stream: &str) -> ApiResult {
-    let (stream, request) = (call.stream(stream, Action::Read)?, ListRequest::of(call)?);
+pub(super) async fn list(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let request = ListRequest::of(call)?;
     let all = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
     let (all, mut response) = page(all, request.offset, LIST_MAX);
     let mut described = Vec::new();

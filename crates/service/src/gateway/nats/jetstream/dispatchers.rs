@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use atoll_base::Feature;
-use atoll_client::Client;
 use atoll_cluster::catalog::StreamName;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -12,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use super::advisories::Advisories;
 use super::consumer::Consumer;
 use super::dispatcher::{Dispatcher, Input};
+use super::stream_access::StreamAccess;
 use crate::driver::NodeContext;
 use crate::mutex::lock;
 use crate::rpc::access::Access;
@@ -31,8 +31,7 @@ const PAUSE_AFTER_PANIC: std::time::Duration = std::time::Duration::from_secs(5)
 /// The JetStream state of one node.
 pub(in super::super) struct Dispatchers {
     pub(super) ctx: Arc<NodeContext>,
-    /// With all rights.
-    pub(super) client: Client,
+    pub(super) streams: StreamAccess,
     pub(super) advisories: Advisories,
     pub(super) waiting: Arc<Semaphore>,
     pub(super) page_bytes: Arc<Semaphore>,
@@ -47,7 +46,7 @@ impl Dispatchers {
     pub(in super::super) fn new(access: &Access, stop: watch::Receiver<bool>) -> Arc<Self> {
         Arc::new(Self {
             ctx: access.ctx.clone(),
-            client: access.client.clone(),
+            streams: StreamAccess::new(access),
             advisories: Advisories { subjects: access.ctx.subjects.clone() },
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
@@ -128,8 +127,8 @@ impl Dispatchers {
     }
 
     /// Passes an input to a consumer's dispatcher, if it has one.
-    pub(super) async fn notify(&self, consumer: &Consumer, input: Input) {
-        let sender = lock(&self.running).get(&key(consumer)).cloned();
+    pub(super) async fn notify(&self, consumer: &(StreamName, Bytes), input: Input) {
+        let sender = lock(&self.running).get(consumer).cloned();
         if let Some(sender) = sender {
             let _ = sender.send(input).await;
         }
@@ -139,7 +138,7 @@ impl Dispatchers {
     /// are delivered (JETSTREAM-4).
     pub(super) async fn count_waiting(&self, consumer: &Consumer) -> usize {
         let (sender, count) = oneshot::channel();
-        self.notify(consumer, Input::Count(sender)).await;
+        self.notify(&key(consumer), Input::Count(sender)).await;
         count.await.unwrap_or(0)
     }
 

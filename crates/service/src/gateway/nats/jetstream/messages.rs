@@ -2,14 +2,14 @@
 
 use atoll_base::Failure;
 use atoll_client::pull::{PullOp, PullReply, Select, TAKEN_MAX};
-use atoll_client::{Action, Message, Stream};
+use atoll_client::{Message, Stream};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::call::ApiCall;
+use super::call::{ApiCall, name_of};
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult, first_broken, unexpected_reply};
 use super::inbox::{Inbox, header_block, subject_of};
@@ -50,8 +50,8 @@ struct PurgeRequest {
     unknown: Unknown,
 }
 
-pub(super) async fn get(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::Read)?;
+pub(super) async fn get(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let found = find(&stream, call.request()?).await?;
     let it = found.ok_or_else(|| ApiError::new(JsCode::MessageNotFound, "no message found"))?;
     let time = format_time(Some(it.appended_at));
@@ -67,10 +67,11 @@ pub(super) async fn get(call: &ApiCall<'_>, name: &str) -> ApiResult {
 /// Responds with the message itself. `subject` is what follows the stream's name in the call.
 pub(super) async fn get_directly(
     call: &ApiCall<'_>,
-    (name, subject): (&str, &str),
+    stream: Stream,
+    subject: &str,
     inbox: &Inbox,
 ) -> ApiResult<()> {
-    let stream = call.stream(name, Action::Read)?;
+    let name = name_of(&stream);
     let request = match (subject.is_empty(), call.body.is_empty()) {
         (true, true) => return Err(ApiError::new(JsCode::BadDirectGet, "Empty Request")),
         (true, false) => call.request()?,
@@ -136,8 +137,8 @@ fn select(filter: &Option<Bytes>) -> Select {
     Select::Filters(filter.iter().cloned().collect())
 }
 
-pub(super) async fn delete(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::ReadWrite)?;
+pub(super) async fn delete(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let DeleteRequest { seq, mut unknown, .. } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
@@ -154,8 +155,8 @@ pub(super) async fn delete(call: &ApiCall<'_>, name: &str) -> ApiResult {
     }
 }
 
-pub(super) async fn purge(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::ReadWrite)?;
+pub(super) async fn purge(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let PurgeRequest { filter, seq, keep, mut unknown } = call.request()?;
     unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;

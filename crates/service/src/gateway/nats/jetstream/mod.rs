@@ -7,6 +7,9 @@
 //!  subscriptions --binding (push consumers)--------^
 //! ```
 //!
+//! The session checks the right that `description` names for a call, and passes the checked streams
+//! to its handler.
+//!
 //! All durable state is in the stream's shard, so any node serves any request. A dispatcher reads
 //! the next messages of its consumer, claims them with a command and then delivers them. Key-value
 //! buckets need no code: clients build them from these calls.
@@ -32,6 +35,7 @@ mod call;
 mod consumer;
 mod consumer_config;
 mod consumers;
+mod description;
 mod dispatcher;
 mod dispatchers;
 mod error;
@@ -42,10 +46,12 @@ mod page;
 mod queue;
 mod receiver;
 mod session;
+mod stream_access;
 mod stream_config;
 mod streams;
 
 pub(super) use self::binding::bind_subscriptions;
+pub(crate) use self::description::CALLS;
 pub(super) use self::dispatchers::Dispatchers;
 pub(super) use self::queue::{Queue, Request, queue};
 pub(super) use self::session::Session;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::Feature;
-use atoll_client::Action;
+use atoll_client::Stream;
 use atoll_client::pull::{VERDICTS_MAX, Verdict};
-use serde_json::json;
+use bytes::Bytes;
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::super::client::NatsClient;
@@ -15,6 +16,7 @@ use super::ack::Ack;
 use super::call::ApiCall;
 use super::consumer::Consumer;
 use super::consumers::{self, CreateSubject};
+use super::description::{ACK_RIGHT, AccountCall, CallDescription, Handler, OTHER, StreamCall};
 use super::dispatcher::Input;
 use super::dispatchers::Dispatchers;
 use super::error::{ApiError, ApiResult};
@@ -33,34 +35,8 @@ const ADVISORY_TIMEOUT: Duration = Duration::from_secs(2);
 const PUSHING_MAX: usize = 1000;
 /// A call that has waited so long is refused: its client has given up.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Calls that may search a whole stream and are safe to interrupt, and how long they may take.
-const SEARCHES: [&str; 5] = [
-    "$JS.API.CONSUMER.INFO.",
-    "$JS.API.CONSUMER.LIST.",
-    "$JS.API.DIRECT.",
-    "$JS.API.STREAM.INFO.",
-    "$JS.API.STREAM.MSG.GET.",
-];
+/// How long a call may search a stream.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// The names of calls in the slow log and in metrics: how their subjects go on after `$JS.API`.
-const CALLS: [&str; 16] = [
-    "ACK",
-    "CONSUMER.MSG.NEXT",
-    "DIRECT.GET",
-    "STREAM.MSG.GET",
-    "STREAM.MSG.DELETE",
-    "STREAM.INFO",
-    "STREAM.CREATE",
-    "STREAM.UPDATE",
-    "STREAM.DELETE",
-    "STREAM.PURGE",
-    "STREAM",
-    "CONSUMER.INFO",
-    "CONSUMER.CREATE",
-    "CONSUMER.DELETE",
-    "CONSUMER",
-    "INFO",
-];
 /// How long an ordered consumer outlives its subscription. Some clients delete it themselves, and
 /// report an error if it is gone.
 const UNSUBSCRIBED_IDLE_MS: u64 = 2000;
@@ -123,7 +99,10 @@ impl Session {
                     if !may_overtake(subject, body, &acks) {
                         self.settle(std::mem::take(&mut acks)).await;
                     }
-                    recorded(&login, envelope, self.on_call_in_time(envelope, body)).await;
+                    let (description, arguments) = CallDescription::find(subject).unzip();
+                    let arguments = arguments.unwrap_or_default();
+                    let served = self.on_call_in_time(envelope, description, &arguments, body);
+                    recorded(&login, envelope, description, served).await;
                     self.client.outbox.flush();
                 }
                 // Faster than the node's lookup, which also needs a response of every shard.
@@ -142,10 +121,17 @@ impl Session {
         self.settle(acks).await;
     }
 
-    async fn on_call_in_time(&mut self, envelope: Envelope<'_>, body: &[u8]) {
-        if !SEARCHES.iter().any(|it| envelope.subject.starts_with(it)) {
-            self.on_call(envelope, body).await;
-        } else if timeout(SEARCH_TIMEOUT, self.on_call(envelope, body)).await.is_err() {
+    async fn on_call_in_time(
+        &mut self,
+        envelope: Envelope<'_>,
+        description: Option<&CallDescription>,
+        arguments: &[&str],
+        body: &[u8],
+    ) {
+        let served = self.on_call(envelope, description, arguments, body);
+        if !description.is_some_and(|it| it.is_search) {
+            served.await;
+        } else if timeout(SEARCH_TIMEOUT, served).await.is_err() {
             self.inbox(envelope).inspect(|it| it.status(503));
         }
     }
@@ -158,9 +144,9 @@ impl Session {
     async fn settle(&self, acks: Acks<'_>) {
         for ((account, stream, name), acks) in acks {
             let (login, keyspace) = (lock(&self.client.login).clone(), Ack::keyspace_of(account));
-            let call = ApiCall { node: &self.node, login, body: b"", keyspace: Ok(keyspace) };
             let settled = async {
-                let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
+                let stream = self.node.streams.open_in(&login, &keyspace, stream, ACK_RIGHT)?;
+                let consumer = Consumer::new(stream, name);
                 let all = Vec::from_iter(acks.iter().map(|(_, it)| it));
                 let verdicts = all.iter().map(|it| (it.offset, it.verdict));
                 let (terminated, others) =
@@ -182,7 +168,9 @@ impl Session {
                 }
                 Ok::<_, ApiError>((consumer, refused))
             };
-            let settled = recorded(&call.login, acks[0].0, settled).await;
+            let (first, _) = acks[0];
+            let description = CallDescription::find(first.subject).map(|(found, _)| found);
+            let settled = recorded(&login, first, description, settled).await;
             for (envelope, ack) in &acks {
                 match (&settled, self.inbox(*envelope), ack.next) {
                     (Ok((_, refused)), Some(inbox), _) if Some(ack.verdict) == *refused => {
@@ -218,70 +206,118 @@ impl Session {
         }
     }
 
-    async fn on_call(&mut self, envelope: Envelope<'_>, body: &[u8]) {
+    /// Checks the right that the description of a call names, and passes the call to its handler.
+    async fn on_call(
+        &mut self,
+        envelope: Envelope<'_>,
+        description: Option<&CallDescription>,
+        arguments: &[&str],
+        body: &[u8],
+    ) {
         let node = self.node.clone();
         let left = QUEUE_TIMEOUT.saturating_sub(envelope.arrived_at.elapsed());
         let has_jetstream =
             timeout(left, node.ctx.reaches_format(Feature::JetStream.format())).await;
-        let call = ApiCall::new(&node, lock(&self.client.login).clone(), body);
-        let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
-        match tokens[..] {
-            ["FC", stream, name, position] => {
+        let is_late = has_jetstream.is_err() || envelope.arrived_at.elapsed() > QUEUE_TIMEOUT;
+        let login = lock(&self.client.login).clone();
+        let call = ApiCall { node: &node, login, body };
+        let response = description.and_then(|it| it.response);
+        let served = match (description.map(|it| it.handler), arguments) {
+            (Some(Handler::FlowControl), &[stream, consumer, position]) => {
+                let Ok(keyspace) = call.login.jetstream_keyspace() else { return };
+                let name = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+                let consumer = ((keyspace, name(stream)), name(consumer));
                 let input = Input::Flow(self.client.clone(), position.parse().unwrap_or(0));
-                let Ok(stream) = call.unchecked_stream(stream) else { return };
-                node.notify(&Consumer::new(stream, name), input).await;
+                return node.notify(&consumer, input).await;
             }
-            ["FC" | "ACK", ..] => _ = self.inbox(envelope).inspect(|it| it.status(503)),
-            _ if has_jetstream.is_err() || envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
+            // An acknowledgement or a flow control response gets here only if it is malformed.
+            _ if is_late || !envelope.subject.starts_with("$JS.API.") => {
                 self.inbox(envelope).inspect(|it| it.status(503));
+                return;
             }
             _ if has_jetstream == Ok(false) => {
                 let text =
                     "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
-                self.respond(envelope, "error", Err(ApiError::new(JsCode::NotEnabled, text)));
+                let error = ApiError::new(JsCode::NotEnabled, text);
+                return self.respond(envelope, "error", Err(error));
             }
-            ["API", "CONSUMER", "MSG", "NEXT", stream, name] => {
-                let Some(inbox) = self.inbox(envelope) else { return };
-                match call.stream(stream, Action::ReadWrite) {
-                    Ok(stream) => {
-                        self.pull(&Consumer::new(stream, name), inbox, envelope.arrived_at, body)
-                            .await
-                    }
-                    Err(error) => self.refuse_with_status(envelope, &inbox, &error),
+            (Some(Handler::Account(kind)), _) => on_account_call(&call, kind).await.map(Some),
+            (Some(Handler::Stream(right, kind)), &[stream, ref rest @ ..]) => {
+                match node.streams.open(&call.login, stream, right) {
+                    Ok(stream) => self.on_stream_call(&call, envelope, kind, stream, rest).await,
+                    Err(error) => Err(error),
                 }
-            }
-            ["API", "DIRECT", "GET", stream, ref subject @ ..] => {
-                let Some(inbox) = self.inbox(envelope) else { return };
-                let subject = subject.join(".");
-                if let Err(error) = messages::get_directly(&call, (stream, &subject), &inbox).await
-                {
-                    self.refuse_with_status(envelope, &inbox, &error);
-                }
-            }
-            ["API", "CONSUMER", "CREATE", stream, ref rest @ ..]
-            | ["API", "CONSUMER", "DURABLE", "CREATE", stream, ref rest @ ..] => {
-                let (consumer, filter) = rest.split_first().unwrap_or((&"", &[]));
-                let (filter, is_durable) = (&filter.join("."), tokens[2] == "DURABLE");
-                let subject = CreateSubject { stream, consumer, filter, is_durable };
-                self.create_consumer(&call, envelope, subject).await;
             }
             _ => {
-                let (kind, result) = manage(&call, tokens.get(1..).unwrap_or_default()).await;
-                self.respond(envelope, kind, result);
+                let error = ApiError::bad_request(format!("{} is not supported", envelope.subject));
+                return self.respond(envelope, "error", Err(error));
             }
+        };
+        match (served.transpose(), response) {
+            (Some(result), Some(kind)) => self.respond(envelope, kind, result),
+            (Some(Err(error)), None) => self.refuse_with_status(envelope, &error),
+            (Some(Ok(_)) | None, _) => {}
         }
     }
 
+    /// Returns the response in JSON, unless the call has responded itself. `rest` are the arguments
+    /// after the stream's name.
+    async fn on_stream_call(
+        &mut self,
+        call: &ApiCall<'_>,
+        envelope: Envelope<'_>,
+        kind: StreamCall,
+        stream: Stream,
+        rest: &[&str],
+    ) -> ApiResult<Option<Value>> {
+        let (consumer, filter) = rest.split_first().unwrap_or((&"", &[]));
+        let response = match kind {
+            StreamCall::Create => streams::create(call, stream).await,
+            StreamCall::Update => streams::update(call, stream).await,
+            StreamCall::Info => streams::info(call, stream).await,
+            StreamCall::Delete => streams::delete(call, stream).await,
+            StreamCall::Purge => messages::purge(call, stream).await,
+            StreamCall::GetMessage => messages::get(call, stream).await,
+            StreamCall::DeleteMessage => messages::delete(call, stream).await,
+            StreamCall::ConsumerNames => consumers::names(call, stream).await,
+            StreamCall::ConsumerList => consumers::list(call, stream).await,
+            StreamCall::ConsumerInfo => {
+                consumers::info(call, Consumer::new(stream, consumer)).await
+            }
+            StreamCall::DeleteConsumer => consumers::delete(Consumer::new(stream, consumer)).await,
+            StreamCall::CreateConsumer | StreamCall::CreateDurableConsumer => {
+                let is_durable = matches!(kind, StreamCall::CreateDurableConsumer);
+                let filter = filter.join(".");
+                let subject = CreateSubject { consumer, filter: &filter, is_durable };
+                self.create_consumer(call, envelope, stream, subject).await?;
+                return Ok(None);
+            }
+            StreamCall::GetDirectly => {
+                if let Some(inbox) = self.inbox(envelope) {
+                    messages::get_directly(call, stream, &rest.join("."), &inbox).await?;
+                }
+                return Ok(None);
+            }
+            StreamCall::Pull => {
+                if let Some(inbox) = self.inbox(envelope) {
+                    let consumer = Consumer::new(stream, consumer);
+                    self.pull(&consumer, inbox, envelope.arrived_at, call.body).await;
+                }
+                return Ok(None);
+            }
+        };
+        response.map(Some)
+    }
+
+    /// Responds before the first delivery.
     async fn create_consumer(
         &mut self,
         call: &ApiCall<'_>,
         envelope: Envelope<'_>,
+        stream: Stream,
         subject: CreateSubject<'_>,
-    ) {
-        let (consumer, config, info) = match consumers::create(call, subject).await {
-            Ok(created) => created,
-            Err(error) => return self.respond(envelope, "consumer_create", Err(error)),
-        };
+    ) -> ApiResult<()> {
+        let (consumer, config, info) = consumers::create(call, stream, subject).await?;
         self.respond(envelope, "consumer_create", Ok(info));
         if config.is_push() {
             consumers::start_pushing(call, &consumer, &config);
@@ -290,6 +326,7 @@ impl Session {
             }
             self.pushing.insert(config.deliver_subject.clone(), (consumer, config.is_ordered()));
         }
+        Ok(())
     }
 
     fn respond(&self, envelope: Envelope<'_>, kind: &str, result: ApiResult) {
@@ -304,7 +341,8 @@ impl Session {
     }
 
     /// Refuses a request whose response is a message, not JSON.
-    fn refuse_with_status(&self, envelope: Envelope<'_>, inbox: &Inbox, error: &ApiError) {
+    fn refuse_with_status(&self, envelope: Envelope<'_>, error: &ApiError) {
+        let Some(inbox) = self.inbox(envelope) else { return };
         self.report_denial(envelope, error);
         match error.code {
             // No responders: nats-server subscribes only for what exists.
@@ -322,9 +360,13 @@ impl Session {
 }
 
 /// Runs and records a call. Acknowledgements that are settled together are one call.
-async fn recorded<T>(login: &Login, envelope: Envelope<'_>, call: impl Future<Output = T>) -> T {
-    let subject = envelope.subject.trim_start_matches("$JS.").trim_start_matches("API.");
-    let name = CALLS.into_iter().find(|name| subject.starts_with(name)).unwrap_or("Other");
+async fn recorded<T>(
+    login: &Login,
+    envelope: Envelope<'_>,
+    description: Option<&CallDescription>,
+    call: impl Future<Output = T>,
+) -> T {
+    let name = description.map_or(OTHER, |it| it.name);
     let kind = diagnostics::RequestKind { api: Api::Nats, name, waits: false };
     let record = Record::new(login.requester(), kind, envelope.arrived_at.into_std());
     ObservedCall::run(record, Scope::WholeCall, call, |_, of_shard| of_shard).await
@@ -345,29 +387,12 @@ async fn expire_soon(consumer: &Consumer, idle_ms: u64) {
     }
 }
 
-/// Serves a call that is given by the tokens after `$JS.API`. Also returns the type of its response.
-async fn manage(call: &ApiCall<'_>, tokens: &[&str]) -> (&'static str, ApiResult) {
-    match *tokens {
-        ["INFO"] => ("account_info", streams::account_info(call).await),
-        ["STREAM", "NAMES"] => ("stream_names", streams::names(call).await),
-        ["STREAM", "LIST"] => ("stream_list", streams::list(call).await),
-        ["STREAM", "CREATE", it] => ("stream_create", streams::create(call, it).await),
-        ["STREAM", "UPDATE", it] => ("stream_update", streams::update(call, it).await),
-        ["STREAM", "INFO", it] => ("stream_info", streams::info(call, it).await),
-        ["STREAM", "DELETE", it] => ("stream_delete", streams::delete(call, it).await),
-        ["STREAM", "PURGE", it] => ("stream_purge", messages::purge(call, it).await),
-        ["STREAM", "MSG", "GET", it] => ("stream_msg_get", messages::get(call, it).await),
-        ["STREAM", "MSG", "DELETE", it] => ("stream_msg_delete", messages::delete(call, it).await),
-        ["CONSUMER", "NAMES", it] => ("consumer_names", consumers::names(call, it).await),
-        ["CONSUMER", "LIST", it] => ("consumer_list", consumers::list(call, it).await),
-        ["CONSUMER", "INFO", it, name] => ("consumer_info", consumers::info(call, it, name).await),
-        ["CONSUMER", "DELETE", it, name] => {
-            ("consumer_delete", consumers::delete(call, it, name).await)
-        }
-        _ => {
-            let text = format!("$JS.API.{} is not supported", tokens.join("."));
-            ("error", Err(ApiError::bad_request(text)))
-        }
+async fn on_account_call(call: &ApiCall<'_>, kind: AccountCall) -> ApiResult {
+    let readable = call.node.streams.readable(&call.login).await?;
+    match kind {
+        AccountCall::Info => streams::account_info(call, readable).await,
+        AccountCall::StreamNames => streams::names(call, readable).await,
+        AccountCall::StreamList => streams::list(call, readable).await,
     }
 }
 

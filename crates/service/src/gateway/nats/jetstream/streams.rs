@@ -1,18 +1,19 @@
 //! The calls that create, describe and delete streams.
 
 use atoll_base::{Code, Failure, Feature, Timestamp};
+use atoll_client::Stream;
 use atoll_client::pull::{Described, Select, TAKEN_MAX};
-use atoll_client::{Action, Stream};
 use atoll_cluster::Catalog;
 use atoll_cluster::subjects::Pattern;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::call::{ApiCall, is_name, subjects_of};
+use super::call::{ApiCall, name_of, subjects_of};
 use super::consumer::scan;
 use super::error::{ApiError, ApiResult};
 use super::json::{Stored, Unknown, format_time};
+use super::stream_access::is_name;
 use super::stream_config::StreamConfig;
 use crate::jetstream_code::JsCode;
 
@@ -52,10 +53,10 @@ struct InfoRequest {
     unknown: Unknown,
 }
 
-pub(super) async fn account_info(call: &ApiCall<'_>) -> ApiResult {
+pub(super) async fn account_info(call: &ApiCall<'_>, readable: Vec<Stream>) -> ApiResult {
     let (mut streams, mut consumers, mut bytes) = (0, 0, 0);
-    for name in call.stream_names().await? {
-        if let Some(it) = find(&call.unchecked_stream(&name)?).await? {
+    for stream in readable {
+        if let Some(it) = find(&stream).await? {
             (streams, consumers, bytes) = (streams + 1, consumers + it.consumers, bytes + it.bytes);
         }
     }
@@ -73,10 +74,10 @@ pub(super) async fn account_info(call: &ApiCall<'_>) -> ApiResult {
 }
 
 /// Creates a stream and then gives it its subjects. A repeated call completes an interrupted one.
-pub(super) async fn create(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::Read)?;
+pub(super) async fn create(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let mut config: StreamConfig = call.request()?;
-    let patterns = config.normalize(name, call.replicas())?;
+    let patterns = config.normalize(name, call.replicas(&stream))?;
     if !is_name(name) {
         return Err(ApiError::invalid_stream("stream name is not valid"));
     }
@@ -119,10 +120,10 @@ pub(super) async fn create(call: &ApiCall<'_>, name: &str) -> ApiResult {
     Ok(info)
 }
 
-pub(super) async fn update(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::ReadWrite)?;
+pub(super) async fn update(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let mut config: StreamConfig = call.request()?;
-    let patterns = config.normalize(name, call.replicas())?;
+    let patterns = config.normalize(name, call.replicas(&stream))?;
     let described = stream.describe().await?;
     let Some(extras) = &described.extras else {
         let text = "the stream was not created through JetStream's API: use `atoll stream update`";
@@ -199,15 +200,14 @@ fn not_claimed(failure: Failure) -> ApiError {
     }
 }
 
-pub(super) async fn delete(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::ReadWrite)?;
+pub(super) async fn delete(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     call.check_subjects(&stream, &[], &call.catalog().await?)?;
     stream.delete().await?;
     Ok(json!({ "success": true }))
 }
 
-pub(super) async fn info(call: &ApiCall<'_>, name: &str) -> ApiResult {
-    let stream = call.stream(name, Action::Read)?;
+pub(super) async fn info(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
+    let name = name_of(&stream);
     let mut request: InfoRequest = call.request()?;
     request.unknown.refuse().map_err(ApiError::bad_request)?;
     let described = stream.describe().await?;
@@ -269,42 +269,42 @@ async fn deleted(stream: &Stream, described: &Described) -> ApiResult<Vec<u64>> 
     Ok(deleted)
 }
 
-pub(super) async fn names(call: &ApiCall<'_>) -> ApiResult {
-    let (names, mut response) = select(call, &call.catalog().await?, NAMES_MAX).await?;
+pub(super) async fn names(call: &ApiCall<'_>, readable: Vec<Stream>) -> ApiResult {
+    let catalog = call.catalog().await?;
+    let (streams, mut response) = select(call, readable, &catalog, NAMES_MAX)?;
+    let names: Vec<&str> = streams.iter().map(name_of).collect();
     response["streams"] = if names.is_empty() { Value::Null } else { names.into() };
     Ok(response)
 }
 
-pub(super) async fn list(call: &ApiCall<'_>) -> ApiResult {
+pub(super) async fn list(call: &ApiCall<'_>, readable: Vec<Stream>) -> ApiResult {
     let catalog = call.catalog().await?;
-    let (names, mut response) = select(call, &catalog, LIST_MAX).await?;
+    let (streams, mut response) = select(call, readable, &catalog, LIST_MAX)?;
     let mut all = Vec::new();
-    for name in names {
-        let stream = call.unchecked_stream(&name)?;
+    for stream in streams {
         if let Some(described) = find(&stream).await? {
-            all.push(describe(&name, &described, subjects_of(&catalog, &stream))?);
+            all.push(describe(name_of(&stream), &described, subjects_of(&catalog, &stream))?);
         }
     }
     response["streams"] = all.into();
     Ok(response)
 }
 
-/// Returns the requested page of stream names, and the response's fields about it.
-async fn select(
+/// Returns the requested page of streams, and the response's fields about it.
+fn select(
     call: &ApiCall<'_>,
+    mut streams: Vec<Stream>,
     catalog: &Catalog,
     limit: usize,
-) -> ApiResult<(Vec<String>, Value)> {
+) -> ApiResult<(Vec<Stream>, Value)> {
     let request = ListRequest::of(call)?;
-    let mut names = call.stream_names().await?;
     if !request.subject.is_empty() {
         let wanted = Pattern::new(&request.subject).ok();
         let is_wanted =
             |it: &Pattern| wanted.as_ref().and_then(|all| all.intersection(it)).is_some();
-        let keyspace = call.keyspace()?;
-        names.retain(|it| subjects_of(catalog, &keyspace.stream(it.clone())).iter().any(is_wanted));
+        streams.retain(|stream| subjects_of(catalog, stream).iter().any(is_wanted));
     }
-    Ok(page(names, request.offset, limit))
+    Ok(page(streams, request.offset, limit))
 }
 
 /// Returns a page of a list, and the response's fields about it.
