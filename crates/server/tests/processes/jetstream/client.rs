@@ -30,7 +30,7 @@ pub(crate) struct Nats {
     inbox: String,
     pub(super) info: String,
     /// The lines of `-ERR`.
-    pub(super) errors: Vec<String>,
+    pub(crate) errors: Vec<String>,
 }
 
 impl Received {

@@ -4,6 +4,7 @@
 
 mod contention;
 mod costly_requests;
+mod every_request;
 mod generated_requests;
 mod half_alive;
 mod handles;
