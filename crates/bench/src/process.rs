@@ -120,9 +120,10 @@ pub(crate) fn written_bytes() -> Result<u64> {
     Ok(kib.context("/proc/vmstat has no pgpgout")?.parse::<u64>()? << 10)
 }
 
-/// Waits for the end of flushes and compactions, for two minutes at most.
+/// Waits for the end of flushes and compactions, for twenty minutes at most. After a delete of
+/// gigabytes, they can take more than two.
 pub(crate) async fn await_quiet_disk() -> Result<()> {
-    for _ in 0..40 {
+    for _ in 0..400 {
         let before = written_bytes()?;
         tokio::time::sleep(Duration::from_secs(3)).await;
         if written_bytes()? - before < QUIET_BYTES_MAX {
