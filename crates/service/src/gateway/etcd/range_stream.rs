@@ -3,9 +3,12 @@
 //! A chunk is read only when the connection takes it, so a slow client holds no more than one.
 
 use atoll_base::{Failure, Revision};
+use atoll_client::observer::inherited;
 use atoll_cluster::Consistency;
 use atoll_state_machine::RangeQuery;
 use atoll_wire::etcd::etcdserverpb as pb;
+use futures_util::future::BoxFuture;
+use futures_util::stream::try_unfold;
 use tonic::Status;
 
 use super::CallContext;
@@ -39,11 +42,20 @@ pub(super) fn start(
         RangeQuery { bytes_max: Some(CHUNK_BYTES), count_total: false, ..plan.query.clone() };
     let chunks =
         Chunks { call, rest: Some(query), consistency: plan.consistency, newest: None, count: 0 };
-    Ok(Box::pin(futures_util::stream::try_unfold(chunks, |mut chunks| async move {
-        let Some(query) = chunks.rest.take() else { return Ok(None) };
-        let range_response = Some(chunks.read(query).await.map_err(|it| refused(&it))?);
-        Ok(Some((pb::RangeStreamResponse { range_response }, chunks)))
-    })))
+    Ok(Box::pin(try_unfold(NextChunk::of(chunks), |next| next.0)))
+}
+
+/// The read of the next chunk. Each read creates the one after it, and so passes the call's record on.
+struct NextChunk(BoxFuture<'static, Result<Option<(pb::RangeStreamResponse, Self)>, Status>>);
+
+impl NextChunk {
+    fn of(mut chunks: Chunks) -> Self {
+        Self(Box::pin(inherited(async move {
+            let Some(query) = chunks.rest.take() else { return Ok(None) };
+            let range_response = Some(chunks.read(query).await.map_err(|it| refused(&it))?);
+            Ok(Some((pb::RangeStreamResponse { range_response }, Self::of(chunks))))
+        })))
+    }
 }
 
 impl Chunks {
