@@ -102,7 +102,9 @@ impl Summary {
             // Every client reads the catalog.
             _ if shard == ShardId::SYSTEM || request.name.is_none() => Self::default(),
             // Gateways read this key to learn the shard's revision.
-            RequestKeys::Key(key) if key[..] == [0] => Self::default(),
+            RequestKeys::Key(key) if key[..] == [0] && matches!(body, RequestBody::Get { .. }) => {
+                Self::default()
+            }
             RequestKeys::None => Self::default(),
             RequestKeys::Key(key) => read(Keys::key(shard, key)),
             RequestKeys::Range(start, end) => read(Keys::range(shard, start, end)),
