@@ -1,4 +1,5 @@
-//! Logins, and the only way of a handler to data: handles whose permissions are already checked.
+//! Logins, and the handles that a handler gets once its permissions are checked. A handle does not
+//! check the action again, and a [`Stream`] still has the rights of a node.
 
 use atoll_client::{
     Action, Client, Code, Jobs, KeyEnd, Keys, Keyspace, KeyspaceUsage, Prefixes, Secret, Stream,

@@ -1,5 +1,5 @@
-//! The only way from JetStream's code to streams. It keeps the node's client, which has all rights,
-//! to itself.
+//! Opens streams for JetStream's code, and keeps the node's client to itself. A [`Stream`] does not
+//! check again: a handler must do no more with it than the description of its call allows.
 
 use std::sync::Arc;
 
