@@ -310,6 +310,9 @@ async fn every_request_is_refused_recorded_and_limited() {
             if !node.is_limited(request).await {
                 fault("does not count against the rate quota");
             }
+        } else if applies("record") && request.name.starts_with('/') {
+            // The console records only requests to shards, and a refused call makes none.
+            node.is_denied(&request.sample, "root").await;
         }
         if applies("record") && node.records(request) == records {
             fault("has no record");
