@@ -194,7 +194,8 @@ impl Receiver {
                     continue;
                 }
             };
-            if more == 0 {
+            // A task that never has to wait for bytes would not notice an isolation otherwise.
+            if more == 0 || *self.links.isolated.borrow() {
                 return Ok(());
             }
             opened.iter_mut().for_each(|it| it.count(true));

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_client::Client;
 use atoll_client::pull::PullReply;
 use atoll_cluster::{
@@ -120,10 +120,12 @@ impl session_server::Session for Services {
             return Err(to_status(&Failure::new(Code::ShuttingDown, text)));
         }
         let mut login = login_of(&request)?;
+        let member = request.metadata().get(MEMBER_METADATA).and_then(|it| it.to_str().ok());
+        let nodes = [member.map_or(self.ctx.node, |it| member_of(it).2), self.ctx.node];
         let relay_to = request.metadata().get(RELAY_TO).cloned();
         // A client may reach this node under another address than the catalog has.
         if let Some(to) = relay_to.clone().filter(|to| *to != self.ctx.node.0.to_string()) {
-            let relayed = Box::pin(self.relay(to, login, request.into_inner())).await;
+            let relayed = Box::pin(self.relay(to, login, nodes, request.into_inner())).await;
             return relayed.map_err(|failure| to_status(&failure));
         }
         let relayed_user = request.metadata().get_bin(RELAYED_USER).cloned();
@@ -146,11 +148,15 @@ impl session_server::Session for Services {
             is_member: relayed_user.is_none() && request.metadata().contains_key(MEMBER_METADATA),
             records: Records::default(),
         });
-        let member = request.metadata().get(MEMBER_METADATA).and_then(|it| it.to_str().ok());
-        let nodes = [member.map_or(self.ctx.node, |it| member_of(it).2), self.ctx.node];
         let (frames, ctx, origin) = (request.into_inner(), self.ctx.clone(), attached.origin);
-        let reads =
-            read_requests(session.clone(), login, frames, attached.sender, self.stop.clone());
+        let reads = read_requests(
+            session.clone(),
+            login,
+            nodes,
+            frames,
+            attached.sender,
+            self.stop.clone(),
+        );
         spawn(Scope::Isolated, async move {
             tokio::select! {
                 biased;
@@ -185,6 +191,7 @@ impl session_server::Session for Services {
 async fn read_requests(
     session: Arc<Session>,
     login: Login,
+    nodes: [NodeId; 2],
     mut frames: Streaming<ClientFrame>,
     refusals: mpsc::Sender<Batch>,
     mut stop: watch::Receiver<bool>,
@@ -201,6 +208,10 @@ async fn read_requests(
             () = refusals.closed() => return,
         };
         let Ok(Some(frame)) = frame else { break };
+        // A task that never has to wait for a frame would not notice an isolation otherwise.
+        if session.ctx.isolation.separates(nodes) {
+            return session.ctx.detach(session.origin);
+        }
         if !access.refresh() {
             let (ctx, origin) = (Arc::downgrade(&session.ctx), session.origin);
             spawn(Scope::Isolated, async move {

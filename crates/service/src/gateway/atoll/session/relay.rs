@@ -28,6 +28,7 @@ impl Services {
         &self,
         to: AsciiMetadataValue,
         login: Login,
+        nodes: [NodeId; 2],
         requests: Streaming<ClientFrame>,
     ) -> Result<Response<Answers<ServerFrame>>, Failure> {
         let access = SessionAccess::new(login.clone());
@@ -55,7 +56,10 @@ impl Services {
         }
         let their_max = theirs.get(MESSAGE_BYTES_MAX).and_then(|it| it.to_str().ok()?.parse().ok());
         let bytes_max = self.message_bytes_max.min(their_max.unwrap_or(usize::MAX));
-        spawn(Scope::Isolated, pass_on(requests, frames, (login, access), self.stop.clone()));
+        let ctx = self.ctx.clone();
+        let is_isolated = move || ctx.isolation.separates(nodes);
+        let stop = self.stop.clone();
+        spawn(Scope::Isolated, pass_on(requests, frames, (login, access), is_isolated, stop));
         let in_flight = self.flight.begin();
         let responses = responses.map(move |frame| {
             let _ = &in_flight;
@@ -79,12 +83,13 @@ impl Services {
     }
 }
 
-/// Passes requests on until the client closes its side, its rights change or this node stops. The
-/// other node then answers the calls in flight and ends the session.
+/// Passes requests on until the client closes its side, its rights change, `atoll dev` isolates it or
+/// this node stops. The other node then answers the calls in flight and ends the session.
 async fn pass_on(
     mut requests: Streaming<ClientFrame>,
     frames: mpsc::Sender<ClientFrame>,
     (login, mut access): (Login, SessionAccess),
+    is_isolated: impl Fn() -> bool,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut user_changes = login.changes();
@@ -98,7 +103,7 @@ async fn pass_on(
             _ = stop.wait_for(|stop| *stop) => return,
             () = frames.closed() => return,
         };
-        if !access.refresh() {
+        if !access.refresh() || is_isolated() {
             return;
         }
         if let Some(frame) = frame
