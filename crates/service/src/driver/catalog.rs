@@ -14,7 +14,7 @@ use atoll_state_machine::Event;
 use atoll_transport::link::{Links, Peer};
 use tokio::sync::watch;
 
-use super::lanes::Lanes;
+use super::queues::lanes::Lanes;
 use crate::mutex::lock;
 
 /// Catalog state that other tasks wait on.

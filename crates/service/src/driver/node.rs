@@ -21,30 +21,31 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-use super::bootstrap_catalog::bootstrap_catalog;
-use super::bootstrap_check::{check_bootstrap, is_new};
+use super::background::settle::Reports;
+use super::bootstrap::catalog::bootstrap_catalog;
+use super::bootstrap::check::{check_bootstrap, is_new};
+use super::bootstrap::founding;
+use super::bootstrap::join::{JoinError, cluster_to_join};
 use super::catalog::CatalogView;
-use super::clock::Clock;
-use super::counts::RaftCounts;
-use super::disk_full::{DiskFullState, Observer};
-use super::disk_reserve::DiskReserve;
-use super::guarded::{GuardedEngine, Peers};
-use super::health::HealthState;
-use super::identity::{DataFolder, FolderError, Identity, Origin};
-use super::join::{JoinError, cluster_to_join};
-use super::lanes::Lanes;
-use super::mailbox::Mailbox;
-use super::metrics::Metrics;
+use super::dev_faults::pause::Pause;
+use super::disk::disk_full::{DiskFullState, Observer};
+use super::disk::disk_reserve::DiskReserve;
+use super::disk::format;
+use super::disk::guarded::{GuardedEngine, Peers};
+use super::disk::identity::{DataFolder, FolderError, Identity, Origin};
+use super::disk::records_file::RecordsFile;
+use super::health::clock::Clock;
+use super::health::monitor::HealthState;
+use super::limits::request_budget::RequestBudget;
+use super::metrics::counts::RaftCounts;
+use super::metrics::node_metrics::Metrics;
+use super::metrics::stream_stats::StreamStats;
 use super::node_context::{LocalCaller, NodeContext, PeerInbox};
-use super::pause::Pause;
-use super::records_file::RecordsFile;
-use super::request_budget::RequestBudget;
-use super::response_router::ResponseRouter;
-use super::settle::Reports;
-use super::stream_stats::StreamStats;
+use super::queues::lanes::Lanes;
+use super::queues::mailbox::Mailbox;
+use super::queues::response_router::ResponseRouter;
 use super::subjects::Subjects;
 use super::threads::{self, Running};
-use super::{format, founding};
 use crate::config::NodeConfig;
 use crate::diagnostics::Diagnostics;
 use crate::spawn::{Scope, spawn};
@@ -230,7 +231,7 @@ impl Node {
         ctx.maintenance.close();
         maintenance.ended().await;
         if let Some(file) = ctx.damaged_file.get()
-            && let Err(error) = super::damaged_engine::mark_damaged(folder.path(), file)
+            && let Err(error) = super::disk::damaged_engine::mark_damaged(folder.path(), file)
         {
             tracing::error!(%error, "the engine can't be marked as damaged");
         }

@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 
 use crate::config::NodeConfig;
 use crate::diagnostics::Background;
-use crate::driver::{NodeContext, balance, follow_quotas, write_in_sync};
+use crate::driver::balance;
+use crate::driver::{NodeContext, follow_quotas, write_in_sync};
 use crate::spawn::{Scope, spawn_in};
 use crate::{job, remote_catalog};
 

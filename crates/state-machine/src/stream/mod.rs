@@ -27,11 +27,11 @@
 //! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
 //!
 //! By the rules of format 5, an open message that waits for its due time or for its key is
-//! *deferred*: it is in the engine only (see `backlog.rs`).
+//! *deferred*: it is in the engine only (see `consumers/backlog.rs`).
 //!
-//! For JetStream's API, a *pull consumer* has no workers (see `pull.rs`), and a stream may have
+//! For JetStream's API, a *pull consumer* has no workers (see `jetstream/pull.rs`), and a stream may have
 //! *extras*: further options, an index by subject, removal of any message, and a time to live per
-//! message (see `expire.rs`).
+//! message (see `jetstream/expire.rs`).
 //!
 //! A shard follows the rules of cluster format 2 until it applies
 //! [`Op::UpgradeRules`](crate::Op::UpgradeRules), which its leader proposes ahead of the first
@@ -64,53 +64,29 @@
 //! - **STREAM-12** A stream that keeps messages for its consumers removes none that its `Keep`
 //!   still needs, except by a limit or a command.
 //! - **STREAM-13** A delivery to a worker that reports fails only if its program has received it,
-//!   or has asked for it as a suspect (see `progress.rs`).
+//!   or has asked for it as a suspect (see `consumers/progress.rs`).
 //! - **STREAM-14** An open message is either in memory or deferred. The indexes of a backlog list
 //!   exactly its messages.
 
-mod backlog;
-mod clean;
-mod conditional;
-mod configure;
-mod consumer;
-mod dead_letters;
-mod deduplication;
-mod delay;
-mod expire;
-mod gaps;
-mod ids;
-mod load;
-mod lookup;
-mod progress;
-mod publish;
-mod pull;
-mod pull_read;
-mod pull_report;
-mod pull_state;
-mod read;
-mod record;
-mod removal;
-mod search;
+mod backup;
+mod consumers;
+mod jetstream;
+mod messages;
+mod records;
 mod state;
-mod stored;
-mod stored_ids;
-mod subjects;
 mod table;
-mod ttl;
 mod txn;
-mod view;
-mod work;
 
 pub use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 pub use atoll_api::stream_op::{
     DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
 };
 
-pub(crate) use backlog::is_backlog_key;
-pub use pull_read::NewSubjects;
-pub(crate) use stored_ids::is_id_key;
+pub use backup::view::StreamView;
+pub(crate) use consumers::backlog::is_backlog_key;
+pub use jetstream::pull_read::NewSubjects;
+pub(crate) use messages::stored_ids::is_id_key;
 pub(crate) use table::StreamTable;
-pub use view::StreamView;
 
 /// Bytes of the name of a stream or consumer.
 pub const NAME_BYTES_MAX: usize = 256;

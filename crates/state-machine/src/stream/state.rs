@@ -7,8 +7,8 @@ use atoll_api::{NewMessage, Retention, StreamOptions};
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
-use super::consumer::Consumer;
-use super::ids::MessageIds;
+use super::consumers::consumer::Consumer;
+use super::messages::ids::MessageIds;
 use crate::lock::Step;
 
 /// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
@@ -111,7 +111,7 @@ impl StreamState {
         self.extras().is_some_and(|extras| extras.allows_ttl)
     }
 
-    /// The maximum age, unless `expire.rs` applies it.
+    /// The maximum age, unless `jetstream/expire.rs` applies it.
     pub(super) fn max_age_at_head_ms(&self) -> Option<u64> {
         self.options.max_age_ms.filter(|_| !self.allows_ttl())
     }

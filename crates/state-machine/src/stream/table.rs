@@ -11,7 +11,7 @@ use atoll_api::{
 use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
-use super::consumer::Consumer;
+use super::consumers::consumer::Consumer;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};

@@ -12,9 +12,9 @@ use atoll_api::{
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
-use super::consumer::State;
-use super::dead_letters::for_all_consumers;
-use super::publish::Encoded;
+use super::consumers::consumer::State;
+use super::consumers::dead_letters::for_all_consumers;
+use super::messages::publish::Encoded;
 use super::state::StreamState;
 use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;

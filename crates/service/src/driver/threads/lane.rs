@@ -13,11 +13,11 @@ use atoll_wire::v1::StageTimes;
 use super::running::Running;
 use super::stages::StageTimer;
 use super::traffic::TrafficLog;
-use crate::driver::mailbox::Taken;
-use crate::driver::metrics::observe;
+use crate::driver::metrics::node_metrics::observe;
 use crate::driver::node_context::NodeContext;
-use crate::driver::scheduler::{Place, Turns};
-use crate::driver::work::{LogJob, MaintenanceJob};
+use crate::driver::queues::mailbox::Taken;
+use crate::driver::queues::work::{LogJob, MaintenanceJob};
+use crate::driver::threads::scheduler::{Place, Turns};
 use crate::mutex::lock;
 
 /// Starts a thread that runs `lane` until its queue is closed and empty.

@@ -8,10 +8,10 @@ use atoll_storage::EngineError;
 use atoll_transport::fatal::{AbortOnPanic, abort};
 
 use super::running::Running;
-use crate::driver::mailbox::Taken;
-use crate::driver::metrics::observe;
+use crate::driver::metrics::node_metrics::observe;
 use crate::driver::node_context::NodeContext;
-use crate::driver::work::MaintenanceJob;
+use crate::driver::queues::mailbox::Taken;
+use crate::driver::queues::work::MaintenanceJob;
 
 /// Interval of the free-space check.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);

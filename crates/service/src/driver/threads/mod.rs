@@ -3,7 +3,9 @@
 pub(super) mod lane;
 pub(super) mod log;
 pub(super) mod maintenance;
+pub(super) mod network_threads;
 mod running;
+pub(super) mod scheduler;
 mod stages;
 mod traffic;
 

@@ -22,11 +22,11 @@ use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, Written
 use atoll_transport::fatal::{AbortOnPanic, abort};
 
 use super::running::Running;
-use crate::driver::disk_full::Observer;
-use crate::driver::mailbox::Taken;
-use crate::driver::metrics::observe;
+use crate::driver::disk::disk_full::Observer;
+use crate::driver::metrics::node_metrics::observe;
 use crate::driver::node_context::NodeContext;
-use crate::driver::work::LogJob;
+use crate::driver::queues::mailbox::Taken;
+use crate::driver::queues::work::LogJob;
 use crate::mutex::lock;
 
 /// The file in the data folder that exists while an idle disk is measured.

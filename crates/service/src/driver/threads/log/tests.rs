@@ -15,10 +15,10 @@ use atoll_storage::{
 
 use super::*;
 use crate::config;
-use crate::driver::disk_reserve::DiskReserve;
-use crate::driver::metrics::Metrics;
+use crate::driver::disk::disk_reserve::DiskReserve;
+use crate::driver::metrics::node_metrics::Metrics;
 use crate::driver::node::ctx;
-use crate::driver::work::LogJob;
+use crate::driver::queues::work::LogJob;
 
 const SHARD: ShardId = ShardId(7);
 const LANE: LaneId = LaneId(0);

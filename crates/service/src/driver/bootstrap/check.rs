@@ -1,0 +1,196 @@
+//! Checks that an initial member with a new data folder has not lost its data.
+//!
+//! Every node on the bootstrap list is a voter of shard 1 before any log entry exists. A node that
+//! lost its folder looks like one that never started, but must not vote: it lost entries that it
+//! acknowledged (known failure T3). So a node with a new folder first probes the other initial
+//! members. Until the check passes it has no replicas, does not vote and follows no catalog.
+//!
+//! - **BOOT-1** If a majority of the list (including this node) is empty and no responding peer has
+//!   data, nothing can have been lost: the cluster is bootstrapped.
+//! - **BOOT-2** If a peer has data, the leader's catalog decides. Every node marks its own record
+//!   once it has been a member ([`Incarnation`] 1). If marked, this node lost its folder and stops
+//!   with instructions. Otherwise it marks its record, and only then votes.
+//! - **BOOT-3** If too few peers respond, the node waits and logs the reason.
+//!
+//! A node that bootstraps the cluster votes in shard 1 before it can mark its record, but in no
+//! other shard (FOUND-2).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Incarnation, NodeId, ShardId};
+use atoll_client::{Client, NodeRecord};
+use atoll_cluster::catalog::Founding;
+use atoll_cluster::{Catalog, RequestBody, ResponseBody};
+use atoll_transport::Tls;
+use atoll_transport::link::{self, IsNew, ask_founding};
+use tokio::task::JoinSet;
+
+use crate::backoff::Backoff;
+use crate::config::{Member, NodeConfig};
+use crate::driver::node_context::{LocalCaller, NodeContext};
+use crate::spawn::{Scope, spawn_in};
+
+/// Timeout for probing one peer or fetching the catalog.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest pause between rounds of probes.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Inconclusive rounds between two log lines.
+const LOG_EVERY: u32 = 25;
+
+/// Why this node must not vote.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LostData {
+    #[error(
+        "node {node} was part of cluster {cluster:016x} and its data folder is new: it would vote \
+         without knowing what it acknowledged. Restore the folder, or join with an id that was \
+         never used (atoll serve --node-id NEW --join {join}), then run atoll cluster drain {node} \
+         and atoll cluster remove {node}"
+    )]
+    Lost { node: NodeId, cluster: u64, join: String },
+    #[error(
+        "node {node} is on the bootstrap list of cluster {cluster:016x} but is no longer a \
+         member: join with an id that was never used (atoll serve --node-id NEW --join {join})"
+    )]
+    Removed { node: NodeId, cluster: u64, join: String },
+}
+
+/// The result of probing the other initial members.
+enum Probe {
+    /// BOOT-1
+    AllEmpty,
+    /// A peer has data (BOOT-2).
+    HasData,
+    /// Too few peers responded (BOOT-3).
+    Unknown(String),
+}
+
+/// Waits until this node may vote (BOOT-1, BOOT-2), and returns its founding id. Cancel safe: yes.
+///
+/// # Errors
+/// [`LostData`]: the node must never vote under this id.
+pub(crate) async fn check_bootstrap(
+    config: &NodeConfig,
+    ctx: &NodeContext,
+) -> Result<Founding, LostData> {
+    let me = config.node_id;
+    let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
+    let mut client: Option<Client> = None;
+    let mut backoff = Backoff::up_to(PAUSE);
+    let mut rounds = 0_u32;
+    loop {
+        let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
+            Probe::AllEmpty => return Ok(Founding::PENDING),
+            Probe::Unknown(why) => why,
+            Probe::HasData => match catalog(&mut client, config, &others).await {
+                Ok((client, catalog)) => match check_record(config, ctx.cluster, &catalog)? {
+                    None => return Ok(Founding::PENDING),
+                    Some(record) => match client.put_node(&record).await {
+                        Ok(()) => return Ok(record.founding()),
+                        Err(failure) => format!("its mark in the catalog: {failure}"),
+                    },
+                },
+                Err(failure) => format!("the cluster's catalog: {failure}"),
+            },
+        };
+        if rounds.is_multiple_of(LOG_EVERY) {
+            tracing::info!(
+                "this data folder is new; before node {me} votes it waits for {waits_for}"
+            );
+        }
+        rounds = rounds.wrapping_add(1);
+        backoff.wait().await;
+    }
+}
+
+/// Probes all other initial members concurrently.
+async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Probe {
+    let identity = link::Identity { cluster: ctx.cluster, node: ctx.node };
+    let mut probes = JoinSet::new();
+    for member in others {
+        let (node, address, tls) = (member.node, member.peer.clone(), tls.cloned());
+        spawn_in(&mut probes, Scope::Isolated, async move {
+            (node, ask_founding(&address, identity, tls.as_ref(), PROBE_TIMEOUT).await)
+        });
+    }
+    let (mut new, mut silent) = (1, Vec::new());
+    while let Some(answer) = probes.join_next().await {
+        match answer {
+            Ok((_, Ok(true))) => new += 1,
+            Ok((_, Ok(false))) => return Probe::HasData,
+            Ok((node, Err(status))) => silent.push(format!("node {node} ({})", status.message())),
+            Err(_) => {}
+        }
+    }
+    if new > others.len().div_ceil(2) {
+        return Probe::AllEmpty;
+    }
+    silent.sort();
+    Probe::Unknown(format!("a response from {}", silent.join(", ")))
+}
+
+/// Fetches the latest catalog from the leader of shard 1.
+async fn catalog(
+    client: &mut Option<Client>,
+    config: &NodeConfig,
+    others: &[&Member],
+) -> Result<(Client, Catalog), Failure> {
+    let asking = match client {
+        Some(client) => client.clone(),
+        None => {
+            let addresses: Vec<&String> = others.iter().map(|m| &m.client).collect();
+            let builder = Client::builder().addresses(addresses).tls(config.tls.clone()).as_node();
+            client.insert(builder.start()?).clone()
+        }
+    };
+    let newest = tokio::time::timeout(PROBE_TIMEOUT, asking.newest_catalog());
+    match newest.await {
+        Ok(catalog) => Ok((asking, catalog?)),
+        Err(_) => {
+            let text = format!("no response from a leader within {PROBE_TIMEOUT:?}");
+            Err(Failure::new(Code::NoLeader, text))
+        }
+    }
+}
+
+/// Checks this node's catalog record (BOOT-2). Returns the marked record, or `None` if the cluster
+/// is not bootstrapped yet.
+fn check_record(
+    config: &NodeConfig,
+    cluster: u64,
+    catalog: &Catalog,
+) -> Result<Option<NodeRecord>, LostData> {
+    let node = config.node_id;
+    let join = || {
+        let others = config.bootstrap.members.iter().filter(|m| m.node != node);
+        others.map(|m| m.client.clone()).collect::<Vec<_>>().join(",")
+    };
+    let Some(known) = catalog.node(node) else {
+        return Err(LostData::Removed { node, cluster, join: join() });
+    };
+    if known.incarnation > Incarnation::ZERO {
+        return Err(LostData::Lost { node, cluster, join: join() });
+    }
+    let founding = catalog.founding().unwrap_or_default();
+    Ok(config.bootstrap.member(node).map(|own| own.record(founding)))
+}
+
+/// The handler for probes: this node is empty during its own check, or while its log of shard 1 has
+/// no entry. It holds a weak reference, because peer connections briefly outlive the node and must
+/// not keep its engine open.
+pub(crate) fn is_new(ctx: &Arc<NodeContext>) -> IsNew {
+    let ctx = Arc::downgrade(ctx);
+    Arc::new(move || {
+        let ctx = ctx.upgrade();
+        Box::pin(async move {
+            let Some(ctx) = ctx.filter(|ctx| !ctx.founding().is_id()) else { return false };
+            if ctx.is_bootstrap_check_pending() {
+                return true;
+            }
+            let answer = LocalCaller::new(ctx)
+                .call(ShardId::SYSTEM, RequestBody::Status, PROBE_TIMEOUT)
+                .await;
+            matches!(&answer.body, Ok(ResponseBody::Status(s)) if s.last_index.0 == 0)
+        })
+    })
+}

@@ -1,0 +1,357 @@
+//! An engine wrapper that stops the node instead of serving corrupt data.
+//!
+//! The engine's contents can be rebuilt from the log and the other replicas. Its files cannot be
+//! trusted after a checksum failure, and a damaged table stays damaged. Therefore:
+//!
+//! - **DAMAGE-1** The first read or write that detects damage writes the marker `ENGINE-SUSPECT`
+//!   and restarts the process at once. No response uses the data.
+//! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
+//!   `engine.damaged` and replaced by one with the replicas that can still be read. The others
+//!   replay their logs or wait for a snapshot. They vote meanwhile: votes and acknowledged entries
+//!   are in the log, and tombstones also in a [`RecordsFile`].
+//! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
+//!   found by a background thread) aborts the process. The next start verifies all of it.
+//! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
+//!   running and keeps its engine.
+//! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
+//!   the check orders it to stop, write the marker and start again.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use atoll_base::{ClusterFormat, Feature, KeyspaceId};
+use atoll_node::records::RecordsCopy;
+use atoll_storage::engine::{FileVerifier, HeadScan, KeyRange, Scan};
+use atoll_storage::{
+    Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
+};
+use atoll_transport::fatal::abort;
+use bytes::Bytes;
+
+use super::damaged_engine::{self, ENGINE, PROVEN, SET_ASIDE, SUSPECT, unless_missing};
+use super::records_file::{RecordsFile, copy_of};
+
+/// Whether the settings name other nodes. Members that were added later count too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Peers {
+    Some,
+    None,
+}
+
+/// An engine that aborts the process on failures that could cause a wrong response.
+pub(crate) struct GuardedEngine {
+    inner: LsmEngine,
+    records: RecordsFile,
+    guard: Arc<Guard>,
+}
+
+struct Guard {
+    folder: PathBuf,
+    has_peers: AtomicBool,
+}
+
+impl GuardedEngine {
+    /// Opens the engine of a data folder, replacing it if it is damaged (DAMAGE-2).
+    ///
+    /// # Errors
+    /// If the engine cannot be opened. Damage is an error only on a node without peers.
+    pub(crate) fn open(
+        folder: &Path,
+        options: &LsmOptions,
+        peers: Peers,
+        format: ClusterFormat,
+    ) -> Result<Self, EngineError> {
+        let records = RecordsFile::new(folder);
+        let kept = records.read();
+        let has_peers = peers == Peers::Some || kept.as_ref().is_ok_and(RecordsCopy::has_peers);
+        let guard = Arc::new(Guard { folder: folder.to_owned(), has_peers: has_peers.into() });
+        let failed = |e: io::Error| EngineError::Failed { during: "open", source: e.into() };
+        let note = std::fs::read_to_string(guard.note()).ok();
+        if note.is_none() {
+            damaged_engine::adopt_new(folder).map_err(failed)?;
+        }
+        damaged_engine::check_whole(&folder.join(ENGINE)).map_err(failed)?;
+        let inner = match open_checked(&folder.join(ENGINE), options, note.as_deref()) {
+            Ok(engine) => engine,
+            Err(error @ EngineError::Damaged { .. }) if has_peers => {
+                tracing::error!(%error, aside = %folder.join(SET_ASIDE).display(),
+                    "the engine is damaged and was set aside; damaged replicas are rebuilt from \
+                     the log and the other nodes; remove the folder when they are");
+                damaged_engine::replace(folder, options, &error).map_err(failed)?;
+                LsmEngine::open(&folder.join(ENGINE), options.clone())?
+            }
+            Err(error) => return Err(error),
+        };
+        unless_missing(std::fs::remove_file(guard.note())).map_err(failed)?;
+        // Without the feature, a build that does not update the file may have run meanwhile.
+        if format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
+            inner.write(kept.map_err(failed)?.restore())?;
+        }
+        // The last run may have ended after it persisted the engine and before it wrote the file.
+        match records.persist(&inner) {
+            Ok(_) | Err(EngineError::DiskFull { .. }) => Ok(Self { inner, records, guard }),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn open_checked(
+    path: &Path,
+    options: &LsmOptions,
+    note: Option<&str>,
+) -> Result<LsmEngine, EngineError> {
+    if let Some(note) = note
+        && note.starts_with(PROVEN)
+    {
+        return Err(EngineError::Damaged { during: "earlier run", reason: note.to_owned() });
+    }
+    let engine = LsmEngine::open(path, options.clone())?;
+    if let Some(note) = note {
+        tracing::warn!(note, "the engine failed in an earlier run: reading all of it");
+        engine.check()?;
+    }
+    copy_of(&engine)?;
+    Ok(engine)
+}
+
+impl Guard {
+    fn note(&self) -> PathBuf {
+        self.folder.join(SUSPECT)
+    }
+
+    /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
+    fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+        match &result {
+            Err(error @ EngineError::Damaged { .. }) if self.has_peers.load(Relaxed) => {
+                self.end(PROVEN, &error.to_string(), "it will be rebuilt from the other nodes");
+            }
+            Err(error @ EngineError::Poisoned { .. }) => {
+                self.end("failed", &error.to_string(), "the log has what the engine lacks");
+            }
+            _ => result,
+        }
+    }
+
+    fn end(&self, kind: &str, error: &str, what_then: &str) -> ! {
+        // A second thread would truncate the marker while the first ends the process.
+        static ENDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        let _first = ENDING.lock();
+        // Without the marker, the next run detects the failure again.
+        let marked = std::fs::write(self.note(), format!("{kind}: {error}\n"));
+        if kind == PROVEN && marked.is_ok() {
+            tracing::error!(error, "restarting to replace the damaged engine");
+            let error = crate::restart::restart();
+            tracing::error!(%error, "the restart failed");
+        }
+        abort(&format!(
+            "the engine in {} can't be trusted: {error}; this node stops rather than serve from \
+             it; start it again: {what_then}",
+            self.folder.join(ENGINE).display()
+        ))
+    }
+}
+
+impl Engine for GuardedEngine {
+    fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
+        self.inner.prefetch(tree, keys);
+    }
+
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.guard.watch(self.inner.get(tree, key))
+    }
+
+    fn view(&self) -> Box<dyn ReadView> {
+        Box::new(GuardedView { inner: self.inner.view(), guard: self.guard.clone() })
+    }
+
+    fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
+        Box::new(GuardedView { inner: self.inner.long_view(trees), guard: self.guard.clone() })
+    }
+
+    fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        let changes_records = RecordsCopy::is_changed_by(&batch);
+        self.guard.watch(self.inner.write(batch))?;
+        if changes_records {
+            self.records.outdate();
+        }
+        Ok(())
+    }
+
+    fn persist(&self) -> Result<(), EngineError> {
+        let has_peers = self.guard.watch(self.records.persist(&self.inner))?;
+        self.guard.has_peers.fetch_or(has_peers, Relaxed);
+        Ok(())
+    }
+
+    fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        self.guard.watch(self.inner.drop_keyspace(keyspace))
+    }
+
+    fn disk_bytes(&self) -> Result<u64, EngineError> {
+        self.inner.disk_bytes()
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.inner.unflushed_bytes()
+    }
+
+    fn backlog(&self) -> atoll_storage::engine::Backlog {
+        self.inner.backlog()
+    }
+
+    fn separate_values(&self) {
+        self.inner.separate_values();
+    }
+
+    fn reclaim_space(&self) {
+        self.inner.reclaim_space();
+    }
+
+    fn defragment(&self) -> Result<(), EngineError> {
+        self.persist()?;
+        self.guard.watch(self.inner.defragment())
+    }
+
+    fn table_count(&self) -> u64 {
+        self.inner.table_count()
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.inner.memory_bytes()
+    }
+
+    fn verify_files(&self) -> FileVerifier {
+        self.inner.verify_files()
+    }
+
+    fn check(&self) -> Result<(), EngineError> {
+        self.guard.watch(self.inner.check())
+    }
+}
+
+struct GuardedView {
+    inner: Box<dyn ReadView>,
+    guard: Arc<Guard>,
+}
+
+impl ReadView for GuardedView {
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.guard.watch(self.inner.get(tree, key))
+    }
+
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        let pairs = self.inner.scan(tree, range, direction);
+        Box::new(pairs.map(|pair| self.guard.watch(pair)))
+    }
+
+    fn scan_heads<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> HeadScan<'a> {
+        let heads = self.inner.scan_heads(tree, range, direction);
+        Box::new(heads.map(|head| self.guard.watch(head)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::disk::damaged_engine::SALVAGED;
+
+    const TREE: Tree = Tree::Current(KeyspaceId(1));
+
+    fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
+        GuardedEngine::open(folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
+    }
+
+    fn write_one(folder: &Path) {
+        let engine = open(folder, Peers::Some).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(TREE, &b"key"[..], &b"value"[..]);
+        engine.write(batch).unwrap();
+        engine.persist().unwrap();
+    }
+
+    fn value(folder: &Path, peers: Peers) -> Result<Option<Bytes>, EngineError> {
+        open(folder, peers)?.get(TREE, b"key")
+    }
+
+    #[test]
+    fn crash_before_the_last_rename_keeps_the_salvaged_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        write_one(dir.path());
+        std::fs::rename(dir.path().join(ENGINE), dir.path().join(SALVAGED)).unwrap();
+        assert!(value(dir.path(), Peers::Some).unwrap().is_some());
+    }
+
+    #[test]
+    fn tombstones_outlive_the_engine() {
+        let (dir, tombstone) = (tempfile::tempdir().unwrap(), &b"\xfe\0\0\0\0\0\0\0\x07g"[..]);
+        let engine = open(dir.path(), Peers::Some).unwrap();
+        engine.persist().unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(Tree::Meta, tombstone, vec![1, 3]);
+        engine.write(batch).unwrap();
+        engine.persist().unwrap();
+        drop(engine);
+        std::fs::remove_dir_all(dir.path().join(ENGINE)).unwrap();
+        let engine = open(dir.path(), Peers::Some).unwrap();
+        assert_eq!(engine.get(Tree::Meta, tombstone).unwrap().unwrap()[..], [1, 3]);
+    }
+
+    #[test]
+    fn proven_damage_is_set_aside_only_where_there_are_peers() {
+        let dir = tempfile::tempdir().unwrap();
+        write_one(dir.path());
+        std::fs::write(dir.path().join(SUSPECT), "damaged: a checksum failed\n").unwrap();
+        let error = value(dir.path(), Peers::None).unwrap_err();
+        assert!(matches!(error, EngineError::Damaged { .. }), "{error}");
+        assert_eq!(value(dir.path(), Peers::Some).unwrap(), None);
+        assert!(dir.path().join(SET_ASIDE).exists() && !dir.path().join(SUSPECT).exists());
+    }
+
+    #[test]
+    fn interrupted_replacement_keeps_what_was_moved() {
+        let dir = tempfile::tempdir().unwrap();
+        let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| dir.path().join(it));
+        write_one(dir.path());
+        std::fs::rename(&engine, dir.path().join("elsewhere")).unwrap();
+        drop(LsmEngine::open(&aside, LsmOptions::default()).unwrap());
+        std::fs::write(aside.join("COPIED"), "7\n").unwrap();
+        damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
+        let error = value(dir.path(), Peers::Some).unwrap_err();
+        assert!(format!("{error:?}").contains("engine.new is missing"), "{error:?}");
+        std::fs::rename(dir.path().join("elsewhere"), new).unwrap();
+        assert!(value(dir.path(), Peers::Some).unwrap().is_some());
+        std::fs::remove_dir_all(&engine).unwrap();
+        std::fs::rename(aside, engine).unwrap();
+        let error = value(dir.path(), Peers::Some).unwrap_err();
+        assert!(format!("{error:?}").contains("lacks the replicas"), "{error:?}");
+    }
+
+    #[test]
+    fn later_damage_keeps_an_engine_with_a_last_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        for _ in 0..3 {
+            write_one(dir.path());
+            damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
+            value(dir.path(), Peers::Some).unwrap();
+            std::fs::write(dir.path().join(SET_ASIDE).join("LAST-COPY"), "7\n").unwrap();
+        }
+        assert!(dir.path().join("engine.damaged.2/LAST-COPY").exists());
+    }
+
+    #[test]
+    fn after_another_failure_a_sound_engine_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        write_one(dir.path());
+        std::fs::write(dir.path().join(SUSPECT), "failed: the disk was full\n").unwrap();
+        let found = value(dir.path(), Peers::Some).unwrap();
+        assert_eq!(found.as_deref(), Some(&b"value"[..]));
+        assert!(!dir.path().join(SET_ASIDE).exists() && !dir.path().join(SUSPECT).exists());
+    }
+}

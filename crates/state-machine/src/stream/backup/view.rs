@@ -1,0 +1,229 @@
+//! The streams of a shard at one moment, for a backup. They are read from their records in a view
+//! of the engine, so opening costs the same for any number of streams, consumers and messages.
+
+use std::ops::Bound;
+
+use atoll_api::pull_query::{Described, PullInfo};
+use atoll_api::stream_view::{OFFSET_COST, ViewQuery, ViewResponse, consumer_cost, stream_cost};
+use atoll_api::{ConsumerInfo, KeyRange, Message, stream_home};
+use atoll_base::{Code, Failure, LogIndex, Timestamp};
+use atoll_storage::engine::Pair;
+use atoll_storage::{Engine, ReadView, Tree};
+use bytes::Bytes;
+
+use crate::error::MachineError;
+use crate::keys::{self, Scope, Span};
+use crate::kv::{Stop, refuse};
+use crate::state_machine::{StateMachine, damaged};
+use crate::stream::UNACKNOWLEDGED_MAX;
+use crate::stream::consumers::backlog::Backlog;
+use crate::stream::jetstream::pull_read::pull_info;
+use crate::stream::jetstream::subjects::Lookup;
+use crate::stream::records::record::{self, Place};
+use crate::stream::records::stored::decode;
+use crate::stream::table::{StreamTable, text};
+
+/// A page has about this many bytes, but at least one item.
+const PAGE_BYTES_MAX: u64 = 512 << 10;
+
+type ViewedConsumer = (ConsumerInfo, Option<PullInfo>);
+
+/// The streams of a shard as they were when it was opened. It does not need the replica.
+pub struct StreamView {
+    scope: Scope,
+    view: Box<dyn ReadView>,
+    clock: Timestamp,
+}
+
+impl StateMachine {
+    /// Opens a view of the streams whose names are in `range`; `None` if the shard has no streams.
+    /// The engine must have the writes of all applied entries.
+    #[must_use]
+    pub fn stream_view(&self, engine: &dyn Engine, range: KeyRange) -> Option<StreamView> {
+        self.stream_names().next()?;
+        let view = engine.long_view(&[Tree::Meta, self.scope.messages()]);
+        let scope = Scope { range, ..self.scope.clone() };
+        Some(StreamView { scope, view, clock: self.streams.clock() })
+    }
+
+    /// No command after this entry has changed a stream. The cleanup does not count.
+    #[must_use]
+    pub fn streams_changed_at(&self) -> LogIndex {
+        self.streams_changed_at
+    }
+}
+
+impl StreamView {
+    /// Reads a page.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for a stream outside the view's range, `TooLarge` for a consumer with too
+    /// many deferred messages to list, `Damaged` when the engine fails.
+    pub fn read(&self, query: &ViewQuery) -> Result<ViewResponse, Failure> {
+        let page = match query {
+            ViewQuery::Streams { after } => self.streams(after).map(ViewResponse::Streams),
+            ViewQuery::Consumers { stream, .. }
+            | ViewQuery::ConsumersWithoutDeferred { stream, .. }
+            | ViewQuery::Deferred { stream, .. }
+            | ViewQuery::Messages { stream, .. }
+                if !self.holds(stream) =>
+            {
+                let text = format!("stream {} is outside the range of the view", text(stream));
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+            ViewQuery::Consumers { stream, after } => {
+                let all = self.consumers(stream, after).map(|it| self.with_deferred(stream, it?));
+                page(all, consumer_cost).map(ViewResponse::Consumers)
+            }
+            ViewQuery::ConsumersWithoutDeferred { stream, after } => {
+                let all = self.consumers(stream, after).map(|it| it.map(|(viewed, _)| viewed));
+                page(all, consumer_cost).map(ViewResponse::Consumers)
+            }
+            ViewQuery::Deferred { stream, consumer, from } => {
+                self.deferred((stream, consumer), *from).map(ViewResponse::Offsets)
+            }
+            ViewQuery::Messages { stream, from } => {
+                self.messages(stream, *from).map(ViewResponse::Messages)
+            }
+        };
+        page.map_err(|stop| match stop {
+            Stop::Refused(failure) => failure,
+            Stop::Broken(error) => damaged(&error),
+        })
+    }
+
+    fn holds(&self, stream: &Bytes) -> bool {
+        self.scope.range.contains(&stream_home(stream))
+    }
+
+    fn streams(&self, after: &Bytes) -> Result<Vec<(Bytes, Described)>, Stop> {
+        let (view, scope) = (&*self.view, &self.scope);
+        let span = self.records_after(scope.stream_key(after), keys::STREAM);
+        let describe = |pair: Result<Pair, MachineError>| -> Result<_, MachineError> {
+            let mut table = StreamTable::default();
+            self.load(&mut table, pair?)?;
+            let found = table.streams.pop_first();
+            let found = found.filter(|(name, stream)| !stream.is_deleted && self.holds(name));
+            Ok(found.map(|(name, stream)| (name, stream.describe())))
+        };
+        let all = scope.scan(&view, Tree::Meta, &span).map(describe);
+        page(all.filter_map(Result::transpose), stream_cost)
+    }
+
+    /// The consumers of a stream that follow the name `after`, each with its backlog.
+    fn consumers<'a>(
+        &'a self,
+        name: &'a Bytes,
+        after: &Bytes,
+    ) -> impl Iterator<Item = Result<(ViewedConsumer, Backlog), MachineError>> + use<'a> {
+        let mut after = after.clone();
+        std::iter::from_fn(move || {
+            let next = self.next_consumer(name, &after).transpose()?;
+            if let Ok(((info, _), _)) = &next {
+                after = info.name.clone();
+            }
+            Some(next)
+        })
+    }
+
+    /// Loads the consumer that follows the name `after`, with its workers and open messages.
+    fn next_consumer(
+        &self,
+        name: &Bytes,
+        after: &Bytes,
+    ) -> Result<Option<(ViewedConsumer, Backlog)>, MachineError> {
+        let (view, scope, mut table) = (&*self.view, &self.scope, StreamTable::default());
+        let span = self.records_after(scope.consumer_key(name, after), keys::CONSUMER);
+        let Some(record) = scope.scan(&view, Tree::Meta, &span).next().transpose()? else {
+            return Ok(None);
+        };
+        let consumer = match record::parse_key(&record.0) {
+            Some(Place::Consumer(of, consumer)) if of == *name => consumer,
+            _ => return Ok(None),
+        };
+        let key = Bytes::from(scope.stream_key(name));
+        let Some(stream) = view.get(Tree::Meta, &key).map_err(|e| scope.engine(e))? else {
+            return Ok(None);
+        };
+        self.load(&mut table, (key, stream))?;
+        self.load(&mut table, record)?;
+        for key in [Scope::worker_key, Scope::open_key] {
+            let bound = |number| Bound::Included(Bytes::from(key(scope, name, &consumer, number)));
+            for pair in scope.scan(&view, Tree::Meta, &(bound(0), bound(u64::MAX))) {
+                self.load(&mut table, pair?)?;
+            }
+        }
+        Ok(table.streams.get_mut(name).and_then(|stream| {
+            let found = stream.consumers.remove(&consumer)?;
+            let pull = pull_info(&consumer, &found, self.clock);
+            Some(((found.info(&consumer, stream.next, stream.count()), pull), found.backlog))
+        }))
+    }
+
+    /// Completes the offsets of a consumer, for a program from before format 5. It saves them as one
+    /// position, which a load must be able to take.
+    fn with_deferred(
+        &self,
+        name: &Bytes,
+        ((mut info, pull), backlog): (ViewedConsumer, Backlog),
+    ) -> Result<ViewedConsumer, Stop> {
+        let count = info.unacknowledged.len() as u64 + backlog.count();
+        if count > UNACKNOWLEDGED_MAX as u64 {
+            let (consumer, name) = (text(&info.name), text(name));
+            let text = format!(
+                "consumer {consumer} of {name} has {count} waiting messages, this program can save \
+                 {UNACKNOWLEDGED_MAX}: use a newer one"
+            );
+            return refuse(Code::TooLarge, text);
+        }
+        let view = &*self.view;
+        for offset in backlog.offsets(Lookup { scope: &self.scope, reads: &view, name }, 0) {
+            info.unacknowledged.push(offset?);
+        }
+        info.unacknowledged.sort();
+        Ok((info, pull))
+    }
+
+    fn deferred(&self, (name, consumer): (&Bytes, &Bytes), from: u64) -> Result<Vec<u64>, Stop> {
+        let (view, scope) = (&*self.view, &self.scope);
+        let found = view.get(Tree::Meta, &scope.consumer_key(name, consumer));
+        let Some(found) = found.map_err(|e| scope.engine(e))? else { return Ok(Vec::new()) };
+        let found = record::decode_consumer(found).map_err(|e| scope.record("consumer", e))?;
+        page(found.backlog.offsets(Lookup { scope, reads: &view, name }, from), |_| OFFSET_COST)
+    }
+
+    fn messages(&self, name: &Bytes, from: u64) -> Result<Vec<Message>, Stop> {
+        let (view, scope, span) = (&*self.view, &self.scope, Scope::messages_from(name, from));
+        let all =
+            scope.scan(&view, scope.messages(), &span).map(|pair| -> Result<_, MachineError> {
+                let (key, stored) = pair?;
+                Ok(decode(scope, record::offset_of(&key).unwrap_or_default(), stored)?.0)
+            });
+        page(all, Message::cost)
+    }
+
+    /// The records with this tag that follow `key`.
+    fn records_after(&self, key: Vec<u8>, tag: u8) -> Span {
+        (Bound::Excluded(key.into()), self.scope.meta_span(tag..tag + 1).1)
+    }
+
+    fn load(&self, table: &mut StreamTable, (key, value): Pair) -> Result<(), MachineError> {
+        table.load(&key, value).map_err(|e| self.scope.record("stream", e))
+    }
+}
+
+fn page<T, E: Into<Stop>>(
+    items: impl Iterator<Item = Result<T, E>>,
+    cost: fn(&T) -> u64,
+) -> Result<Vec<T>, Stop> {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for item in items {
+        let item = item.map_err(Into::into)?;
+        bytes += cost(&item);
+        if bytes > PAGE_BYTES_MAX && !page.is_empty() {
+            break;
+        }
+        page.push(item);
+    }
+    Ok(page)
+}

@@ -1,0 +1,550 @@
+//! One consumer: its unacknowledged messages and their assignment to workers. The stream table
+//! persists its changes.
+
+mod assign;
+mod deferral;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use atoll_api::{ConsumerInfo, Token, Worker, WorkerReport};
+use atoll_base::{Feature, Timestamp, injected_bug};
+use bytes::Bytes;
+
+pub(in crate::stream) use self::assign::{Given, Taken};
+pub(in crate::stream) use self::deferral::order_key;
+use super::backlog::Backlog;
+use super::delay::Delay;
+use super::progress::{AtCrash, Progress};
+use crate::counters::FormatRules;
+use crate::stream::jetstream::pull_state::PullState;
+
+/// The backoff after the first failure; doubles with each further one.
+const PAUSE_MIN_MS: u64 = 1000;
+const PAUSE_MAX_MS: u64 = 3_600_000;
+
+/// The state of an open message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum State {
+    /// It may be delivered, unless an earlier message with its key is open.
+    Ready,
+    /// It is assigned to a worker.
+    Held { token: Token, place: u64 },
+    /// The delivery with this token failed; the message is redelivered after the pause.
+    Paused { token: Token, pause_ms: u64 },
+    /// Its tries are used up.
+    Spent,
+    /// It was published with a delay. Format 2 does not store when that began.
+    Delayed { due: Timestamp, since: Option<Timestamp> },
+    /// The state of each open message of a pull consumer, whose `failures` count its deliveries.
+    /// `sequence` is that of the first one.
+    Sent { due: Timestamp, sequence: u64 },
+}
+
+impl Delay {
+    /// The state of the message if it begins to wait now.
+    pub(crate) fn start(self, now: Timestamp, rules: FormatRules) -> State {
+        self.wait(now).map_or(State::Ready, |wait| State::Delayed {
+            due: wait.due(),
+            since: rules.has(Feature::EntryTime).then_some(wait.since),
+        })
+    }
+
+    /// The state of the message after it has waited until its due time.
+    pub(crate) fn end(self, now: Timestamp, rules: FormatRules) -> State {
+        if self.sent > now { State::Ready } else { self.start(now, rules) }
+    }
+}
+
+/// A message below the cursor that is not settled.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Open {
+    pub(crate) state: State,
+    pub(crate) failures: u64,
+    /// As [`atoll_api::Delivery::is_suspect`].
+    pub(crate) is_suspect: bool,
+    /// The [`order_key`]; empty unless the consumer orders by key.
+    pub(crate) key: Bytes,
+}
+
+impl Open {
+    pub(crate) fn sent(due: Timestamp, sequence: u64, deliveries: u64) -> Self {
+        Self { failures: deliveries, ..Self::without_key(State::Sent { due, sequence }) }
+    }
+
+    pub(crate) fn without_key(state: State) -> Self {
+        Self { state, failures: 0, is_suspect: false, key: Bytes::new() }
+    }
+}
+
+/// A worker of the consumer.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) worker: Worker,
+    pub(crate) prefetch: u64,
+    /// The offsets of its messages, by delivery token.
+    pub(crate) held: BTreeMap<Token, u64>,
+    pub(crate) progress: Progress,
+}
+
+impl Member {
+    /// Its deliveries after a token, with their offsets.
+    fn held_after(&self, token: Token) -> impl Iterator<Item = (Token, u64)> {
+        let later = self.held.range((Bound::Excluded(token), Bound::Unbounded));
+        later.map(|(token, offset)| (*token, *offset))
+    }
+
+    /// The oldest message that an idle worker may take from it.
+    fn first_waiting(&self) -> Option<u64> {
+        let mut waiting = self.held_after(self.progress.reserved);
+        self.progress.is_busy.then(|| waiting.next()).flatten().map(|(_, offset)| offset)
+    }
+}
+
+/// The state of a message after a failed delivery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Failed {
+    Paused { offset: u64, token: Token, pause_ms: u64 },
+    Spent,
+}
+
+/// Made by [`Consumer::new`]; the default only supplies its empty fields.
+#[derive(Default, Debug)]
+pub(crate) struct Consumer {
+    pub(crate) by_key: bool,
+    /// Maximum tries per message; 0: unlimited.
+    pub(crate) tries: u64,
+    /// The acknowledgement timeout; 0: none.
+    pub(crate) hold_ms: u64,
+    /// The next offset to open. Lower offsets are open or settled.
+    pub(crate) cursor: u64,
+    pub(crate) lost: u64,
+    pub(crate) failures: u64,
+    pub(crate) pull: Option<Box<PullState>>,
+    pub(crate) backlog: Backlog,
+    /// The open messages that are not deferred.
+    open: BTreeMap<u64, Open>,
+    /// Messages that are ready and the first open one of their key.
+    deliverable: BTreeSet<u64>,
+    spent: BTreeSet<u64>,
+    /// Delayed messages by due time, and by the start of their delay.
+    delayed: BTreeSet<(Timestamp, u64)>,
+    delayed_since: BTreeSet<(Timestamp, u64)>,
+    /// The open messages of each key.
+    keys: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// Some keys may be from before format 5, and longer than it allows.
+    has_long_keys: bool,
+    members: BTreeMap<u64, Member>,
+    places: BTreeMap<Worker, u64>,
+    /// Workers that are below their prefetch limit and not busy, as `(messages held, place)`.
+    free: BTreeSet<(usize, u64)>,
+    /// The first waiting message of each busy worker.
+    waiting_at_busy: BTreeSet<u64>,
+    /// Open messages and workers changed since the last flush.
+    pub(crate) changed_open: BTreeSet<u64>,
+    pub(crate) changed_members: BTreeSet<u64>,
+}
+
+impl Consumer {
+    pub(crate) fn new(by_key: bool, cursor: u64) -> Self {
+        Self { by_key, tries: crate::stream::TRIES_DEFAULT, cursor, ..Self::default() }
+    }
+
+    pub(crate) fn open(&self) -> &BTreeMap<u64, Open> {
+        &self.open
+    }
+
+    pub(crate) fn members(&self) -> &BTreeMap<u64, Member> {
+        &self.members
+    }
+
+    pub(crate) fn spent(&self) -> &BTreeSet<u64> {
+        &self.spent
+    }
+
+    pub(crate) fn member(&self, worker: Worker) -> Option<&Member> {
+        self.members.get(self.places.get(&worker)?)
+    }
+
+    /// The smallest offset that is not settled (STREAM-2).
+    pub(crate) fn floor(&self) -> u64 {
+        if injected_bug!(OpenMessageRemoved) {
+            return self.cursor;
+        }
+        self.first_open().unwrap_or(self.cursor)
+    }
+
+    fn first_open(&self) -> Option<u64> {
+        self.open.keys().next().copied().into_iter().chain(self.backlog.first()).min()
+    }
+
+    /// Not for a consumer that may have deferred messages: see [`Consumer::is_settled`].
+    pub(crate) fn has_settled(&self, offset: u64) -> bool {
+        offset < self.cursor && !self.open.contains_key(&offset)
+    }
+
+    /// Adds a worker at `place`, or changes the prefetch of an existing one. Returns its place.
+    pub(crate) fn join(
+        &mut self,
+        (worker, prefetch, progress): (Worker, u64, Progress),
+        place: u64,
+    ) -> u64 {
+        let place = *self.places.entry(worker).or_insert(place);
+        let held = BTreeMap::new();
+        self.members.entry(place).or_insert(Member { worker, prefetch, held, progress });
+        self.change_member(place, |member| member.prefetch = prefetch);
+        self.changed_members.insert(place);
+        place
+    }
+
+    /// Modifies a worker and updates the indexes.
+    fn change_member(&mut self, place: u64, change: impl FnOnce(&mut Member)) {
+        let Some(member) = self.members.get_mut(&place) else { return };
+        self.free.remove(&(member.held.len(), place));
+        if let Some(offset) = member.first_waiting() {
+            self.waiting_at_busy.remove(&offset);
+        }
+        change(member);
+        if (member.held.len() as u64) < member.prefetch && !member.progress.is_busy {
+            self.free.insert((member.held.len(), place));
+        }
+        self.waiting_at_busy.extend(member.first_waiting());
+    }
+
+    /// Applies a report. Returns the deliveries that it starts, with their offsets.
+    pub(crate) fn report(&mut self, report: &WorkerReport) -> Vec<(Token, u64)> {
+        let Some(&place) = self.places.get(&report.worker) else { return Vec::new() };
+        let mut started = Vec::new();
+        self.change_member(place, |member| {
+            let later = member.held_after(member.progress.started);
+            started.extend(later.take_while(|(token, _)| *token <= report.started));
+            member.progress.apply(report);
+        });
+        self.changed_members.insert(place);
+        started
+    }
+
+    /// Removes a worker and makes its messages ready. Returns the worker as it was.
+    pub(crate) fn leave(&mut self, worker: Worker) -> Option<Member> {
+        let place = self.places.remove(&worker)?;
+        // This takes it out of the indexes.
+        self.change_member(place, |member| (member.prefetch, member.progress.is_busy) = (0, false));
+        let member = self.members.remove(&place)?;
+        self.changed_members.insert(place);
+        member.held.values().for_each(|offset| self.set(*offset, State::Ready));
+        Some(member)
+    }
+
+    /// Removes a worker whose program has ended or is not heard of. Returns the new state of the
+    /// messages that the program may have had.
+    pub(crate) fn crash(&mut self, worker: Worker, rules: FormatRules) -> Option<Vec<Failed>> {
+        let progress = self.member(worker)?.progress;
+        let mut failed = Vec::new();
+        for (token, offset) in self.leave(worker)?.held {
+            let was_suspect = self.open.get(&offset).is_some_and(|open| open.is_suspect);
+            failed.push(match progress.at_crash(token, was_suspect) {
+                AtCrash::Started => self.time_out(offset, token, rules),
+                AtCrash::Unknown => self.pause(offset, token, PAUSE_MIN_MS),
+                AtCrash::Waiting => continue,
+            });
+            if let Some(open) = self.open.get_mut(&offset) {
+                // Only format 4 has suspects, and only it has workers that report.
+                open.is_suspect = was_suspect || progress != Progress::WITHOUT_REPORTS;
+            }
+        }
+        Some(failed)
+    }
+
+    /// Adds an open message. Must be called in offset order.
+    pub(crate) fn insert(&mut self, offset: u64, mut open: Open) {
+        let state = open.state;
+        if self.by_key {
+            self.has_long_keys |= open.key.len() > deferral::KEY_BYTES_MAX;
+            let same = self.keys.entry(open.key);
+            // The messages of a key share one copy of it.
+            open.key = same.key().clone();
+            same.or_default().insert(offset);
+        }
+        self.open.insert(offset, open);
+        self.index(offset, state);
+    }
+
+    /// Opens a message of a pull consumer, or gives it a new state.
+    pub(crate) fn replace(&mut self, offset: u64, open: Open) {
+        self.settle(offset);
+        self.changed_open.insert(offset);
+        self.insert(offset, open);
+    }
+
+    /// The due time, first sequence and deliveries of an open message of a pull consumer.
+    pub(crate) fn sent(&self, offset: u64) -> Option<(Timestamp, u64, u64)> {
+        let Open { state: State::Sent { due, sequence }, failures, .. } =
+            *self.open.get(&offset)?
+        else {
+            return None;
+        };
+        Some((due, sequence, failures))
+    }
+
+    /// Rebuilds the indexes of a pull consumer, whose limit of deliveries may have changed.
+    pub(crate) fn index_sent(&mut self) {
+        for (offset, open) in &self.open {
+            if let (State::Sent { due, .. }, Some(pull)) = (open.state, &mut self.pull) {
+                pull.unindex(*offset, due);
+                pull.index(*offset, due, open.failures);
+            }
+        }
+    }
+
+    fn is_first_of_key(&self, offset: u64) -> bool {
+        if !self.by_key || injected_bug!(KeyOrderIgnored) {
+            return true;
+        }
+        let key = self.open.get(&offset).map(|open| &open.key);
+        let first = key.and_then(|key| self.keys.get(key)).and_then(BTreeSet::first);
+        first == Some(&offset)
+    }
+
+    fn index(&mut self, offset: u64, state: State) {
+        match state {
+            State::Ready if self.is_first_of_key(offset) => {
+                self.deliverable.insert(offset);
+            }
+            State::Held { token, place } => {
+                self.change_member(place, |member| {
+                    member.held.insert(token, offset);
+                });
+            }
+            State::Spent => drop(self.spent.insert(offset)),
+            State::Delayed { due, since } => {
+                self.delayed.insert((due, offset));
+                self.delayed_since.extend(since.map(|since| (since, offset)));
+            }
+            State::Sent { due, .. } => {
+                if let (Some(pull), Some(open)) = (&mut self.pull, self.open.get(&offset)) {
+                    pull.index(offset, due, open.failures);
+                }
+            }
+            State::Ready | State::Paused { .. } => {}
+        }
+    }
+
+    fn unindex(&mut self, offset: u64, state: State) {
+        match state {
+            State::Ready => drop(self.deliverable.remove(&offset)),
+            State::Held { token, place } => {
+                self.change_member(place, |member| {
+                    member.held.remove(&token);
+                });
+            }
+            State::Spent => drop(self.spent.remove(&offset)),
+            State::Delayed { due, since } => {
+                self.delayed.remove(&(due, offset));
+                self.delayed_since.remove(&(since.unwrap_or_default(), offset));
+            }
+            State::Sent { due, .. } => self.pull.iter_mut().for_each(|it| it.unindex(offset, due)),
+            State::Paused { .. } => {}
+        }
+    }
+
+    fn set(&mut self, offset: u64, state: State) {
+        let Some(open) = self.open.get_mut(&offset) else { return };
+        let before = std::mem::replace(&mut open.state, state);
+        self.changed_open.insert(offset);
+        self.unindex(offset, before);
+        self.index(offset, state);
+    }
+
+    /// Settles a message in memory; the next one of its key may follow if it is in memory too. A
+    /// consumer that may have deferred messages needs [`Consumer::settle_open`].
+    pub(crate) fn settle(&mut self, offset: u64) {
+        let Some(open) = self.open.remove(&offset) else { return };
+        self.changed_open.insert(offset);
+        self.unindex(offset, open.state);
+        if !self.by_key {
+            return;
+        }
+        let Some(same) = self.keys.get_mut(&open.key) else { return };
+        same.remove(&offset);
+        match same.first().copied() {
+            None => drop(self.keys.remove(&open.key)),
+            Some(next) => {
+                if self.open.get(&next).is_some_and(|open| open.state == State::Ready) {
+                    self.deliverable.insert(next);
+                }
+            }
+        }
+    }
+
+    /// Whether the message is held with this token (STREAM-3).
+    pub(crate) fn is_held(&self, offset: u64, token: Token) -> bool {
+        let state = self.open.get(&offset).map(|open| open.state);
+        match state {
+            Some(State::Held { token: now, .. }) => now == token || injected_bug!(OldDeliveryAcked),
+            _ => false,
+        }
+    }
+
+    /// Whether the message is in the pause that followed the delivery with this token.
+    pub(crate) fn is_paused(&self, offset: u64, token: Token) -> bool {
+        let state = self.open.get(&offset).map(|open| open.state);
+        matches!(state, Some(State::Paused { token: now, .. }) if now == token)
+    }
+
+    pub(crate) fn end_pause(&mut self, offset: u64, rules: FormatRules) {
+        let failures = self.open.get(&offset).map_or(0, |open| open.failures);
+        let is_spent = self.pauses_after_last_try(rules) && self.is_last_try(failures);
+        self.set(offset, if is_spent { State::Spent } else { State::Ready });
+    }
+
+    /// When the next delayed message is due.
+    pub(crate) fn next_due(&self) -> Option<Timestamp> {
+        let first = self.delayed.first().copied().into_iter().chain(self.backlog.first_due()).min();
+        first.map(|(due, _)| due)
+    }
+
+    /// Ends the wait of one delayed message, whose new state `end` returns, or restarts one that
+    /// began after `now`. Returns whether there was one.
+    pub(crate) fn advance_delay<E>(
+        &mut self,
+        now: Timestamp,
+        end: impl FnOnce(u64) -> Result<State, E>,
+    ) -> Result<bool, E> {
+        if let Some(&(_, offset)) = self.delayed.first().filter(|(due, _)| *due <= now) {
+            self.set(offset, end(offset)?);
+            return Ok(true);
+        }
+        if let Some(&(since, offset)) = self.delayed_since.last().filter(|(since, _)| *since > now)
+            && let Some(State::Delayed { due, .. }) = self.open.get(&offset).map(|open| open.state)
+        {
+            let due = Timestamp(due.0.saturating_sub(since.0 - now.0));
+            self.set(offset, State::Delayed { due, since: Some(now) });
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Counts a failure of the delivery `token` of an open message.
+    pub(crate) fn fail(&mut self, offset: u64, token: Token, pause_ms: Option<u64>) -> Failed {
+        self.failures += 1;
+        let failures = self.open.get_mut(&offset).map_or(0, |open| {
+            (open.failures, open.is_suspect) = (open.failures + 1, false);
+            open.failures
+        });
+        if self.is_last_try(failures) {
+            self.set(offset, State::Spent);
+            return Failed::Spent;
+        }
+        let doubled = PAUSE_MIN_MS << failures.saturating_sub(1).min(12);
+        self.pause(offset, token, pause_ms.unwrap_or(doubled).min(PAUSE_MAX_MS))
+    }
+
+    fn pause(&mut self, offset: u64, token: Token, pause_ms: u64) -> Failed {
+        self.set(offset, State::Paused { token, pause_ms });
+        Failed::Paused { offset, token, pause_ms }
+    }
+
+    /// Counts the failure of a delivery that was taken from its worker by a timeout.
+    pub(crate) fn time_out(&mut self, offset: u64, token: Token, rules: FormatRules) -> Failed {
+        let failed = self.fail(offset, token, None);
+        if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
+            return failed;
+        }
+        self.pause(offset, token, PAUSE_MIN_MS)
+    }
+
+    fn is_last_try(&self, failures: u64) -> bool {
+        self.tries > 0 && failures >= self.tries
+    }
+
+    /// The pause gives a worker time to stop before another one gets the next message of the key.
+    fn pauses_after_last_try(&self, rules: FormatRules) -> bool {
+        self.by_key && rules.has(Feature::PauseAfterLastTry)
+    }
+
+    /// Skips the removed messages before `first`, none of which may be deferred. Returns whether
+    /// any of them were not settled.
+    pub(crate) fn skip_to(&mut self, first: u64) -> bool {
+        let lost = self.lost;
+        while let Some((&offset, _)) = self.open.first_key_value()
+            && offset < first
+        {
+            self.settle(offset);
+            self.lost += 1;
+        }
+        if self.cursor < first {
+            self.lost += first - self.cursor;
+            self.cursor = first;
+        }
+        if let Some(pull) = &mut self.pull {
+            pull.is_changed |= self.lost > lost;
+        }
+        self.lost > lost
+    }
+
+    /// `kept` is the number of messages in the stream. The offsets of deferred messages are not
+    /// listed.
+    pub(crate) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
+        // A consumer that was created later has gaps ahead of it.
+        let (deferred, not_due) = (self.backlog.count(), self.backlog.delayed());
+        let ahead =
+            (next - self.cursor).min(kept.saturating_sub(self.open.len() as u64 + deferred));
+        let count = |is: fn(&State) -> bool| {
+            self.open.values().filter(|open| is(&open.state)).count() as u64
+        };
+        ConsumerInfo {
+            name: name.clone(),
+            cursor: self.cursor,
+            unacknowledged: self.open.keys().copied().collect(),
+            waiting: ahead
+                + deferred.saturating_sub(not_due)
+                + count(|state| *state == State::Ready),
+            held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),
+            paused: count(|state| matches!(state, State::Paused { .. })),
+            delayed: self.delayed.len() as u64 + not_due,
+            spent: self.spent.len() as u64,
+            lost: self.lost,
+            failures: self.failures,
+            workers: self.members.len() as u64,
+            by_key: self.by_key,
+            tries: self.tries,
+            hold_ms: self.hold_ms,
+        }
+    }
+
+    /// Checks the invariants that hold between commands.
+    pub(crate) fn validate(&self, first: u64, next: u64) -> Result<(), String> {
+        if self.cursor > next || self.floor() < first {
+            let (floor, cursor) = (self.floor(), self.cursor);
+            return Err(format!("floor {floor} and cursor {cursor}, stream is {first}..{next}"));
+        }
+        if let Some(what) = self.deliverable.first().filter(|_| !self.free.is_empty()) {
+            return Err(format!("message {what} waits though a worker is free (STREAM-6)"));
+        }
+        let indexed = self.pull.as_ref().map(|pull| pull.waiting.len() + pull.exhausted.len());
+        if let Some(indexed) = indexed.filter(|indexed| *indexed != self.open.len()) {
+            return Err(format!(
+                "{} messages are open, {indexed} have a due time",
+                self.open.len()
+            ));
+        }
+        let mut held = 0;
+        for (offset, open) in &self.open {
+            let State::Held { token, place } = open.state else { continue };
+            held += 1;
+            let has = self.members.get(&place).and_then(|member| member.held.get(&token));
+            if has != Some(offset) {
+                return Err(format!("message {offset} is held at {place}, which has {has:?}"));
+            }
+            let same = self.keys.get(&open.key).and_then(BTreeSet::first);
+            if self.by_key && same != Some(offset) {
+                return Err(format!("message {offset} is held before {same:?} (STREAM-5)"));
+            }
+        }
+        let had: usize = self.members.values().map(|member| member.held.len()).sum();
+        match had == held {
+            true => Ok(()),
+            false => Err(format!("workers have {had} messages, {held} are held (STREAM-3)")),
+        }
+    }
+}

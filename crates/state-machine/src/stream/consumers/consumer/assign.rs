@@ -1,0 +1,132 @@
+//! Opens the messages at a consumer's cursor, and assigns messages to its workers (STREAM-6).
+
+use atoll_api::{Token, Worker};
+use atoll_base::Feature;
+use bytes::Bytes;
+
+use super::{Consumer, Member, Open, State};
+use crate::counters::FormatRules;
+use crate::error::MachineError;
+use crate::lock::Step;
+use crate::stream::consumers::delay::Delay;
+use crate::stream::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
+
+/// Messages that all consumers pass in one entry without a delivery, with
+/// [`Feature::BoundedAssignment`]. Beyond that, each call passes one. The cleanup continues after
+/// them.
+const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
+
+/// What a consumer finds at its cursor.
+pub(in crate::stream) enum Taken {
+    /// A message with its [`order_key`](super::order_key).
+    Message(Bytes, Delay),
+    /// Nothing for it before this offset.
+    SkipTo(u64),
+}
+
+/// A new assignment of a message to a worker.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stream) struct Given {
+    pub(in crate::stream) offset: u64,
+    pub(in crate::stream) token: Token,
+    pub(in crate::stream) worker: Worker,
+    /// Whether its hold begins now.
+    pub(in crate::stream) is_started: bool,
+}
+
+impl Consumer {
+    /// Assigns deliverable messages to free workers, and then those that wait at busy workers.
+    /// `end` is the next offset of the stream `name`, `take` reads the message at an offset, and
+    /// `passed` counts against [`PASSED_PER_ENTRY`].
+    pub(in crate::stream) fn deliver(
+        &mut self,
+        (name, end): (&Bytes, u64),
+        passed: &mut usize,
+        step: &mut Step<'_, '_>,
+        mut take: impl FnMut(u64, &Step<'_, '_>) -> Result<Taken, MachineError>,
+    ) -> Result<Vec<Given>, MachineError> {
+        let (mut given, rules) = (Vec::new(), step.counters.rules);
+        self.shorten_keys(rules);
+        // Pick the worker with the fewest messages; on a tie, the one that joined first.
+        while let Some((_, place)) = self.free.first().copied() {
+            if let Some(offset) = self.next_to_recall(rules) {
+                let message = self.backlog.take(name, offset, step)?;
+                self.hold_in_memory(message);
+            }
+            let Some(offset) = self.deliverable.first().copied() else {
+                if !self.can_take(end, rules) {
+                    let Some(&offset) = self.waiting_at_busy.first() else { break };
+                    atoll_base::cov_mark!("a message went from a busy worker to an idle one");
+                    self.set(offset, State::Ready);
+                    continue;
+                }
+                match take(self.cursor, step)? {
+                    Taken::SkipTo(next) => self.cursor = next,
+                    Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
+                }
+                if rules.has(Feature::BoundedAssignment) && self.deliverable.is_empty() {
+                    *passed += 1;
+                    if *passed >= PASSED_PER_ENTRY {
+                        break;
+                    }
+                }
+                continue;
+            };
+            step.counters.fence += 1;
+            let token = Token(step.counters.fence);
+            self.set(offset, State::Held { token, place });
+            let Member { worker, progress, .. } = self.members[&place];
+            given.push(Given { offset, token, worker, is_started: token <= progress.started });
+        }
+        Ok(given)
+    }
+
+    /// Whether a worker is free and a further message can be brought into memory, so that
+    /// [`Consumer::deliver`] has more to do.
+    pub(in crate::stream) fn wants_more(&self, end: u64, rules: FormatRules) -> bool {
+        !self.free.is_empty() && (self.can_take(end, rules) || self.next_to_recall(rules).is_some())
+    }
+
+    /// Opens the message at the cursor.
+    pub(in crate::stream) fn open_next(
+        &mut self,
+        name: &Bytes,
+        (key, delay): (Bytes, Delay),
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let (offset, rules) = (self.cursor, step.counters.rules);
+        self.cursor += 1;
+        if rules.has(Feature::DeferredMessages) {
+            return self.open_or_defer(name, (offset, key, delay), step);
+        }
+        self.changed_open.insert(offset);
+        self.insert(offset, Open { key, ..Open::without_key(delay.start(step.clock, rules)) });
+        Ok(())
+    }
+
+    /// The deferred message that is the next one to deliver, if there is room for it.
+    fn next_to_recall(&self, rules: FormatRules) -> Option<u64> {
+        let offset = self.backlog.first_ready().filter(|_| self.has_room(rules))?;
+        self.deliverable.first().is_none_or(|first| offset < *first).then_some(offset)
+    }
+
+    /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
+    fn can_take(&self, end: u64, rules: FormatRules) -> bool {
+        let may_wait = rules.has(Feature::DeferredMessages)
+            || self.delayed.len() < DELAYED_MAX && self.blocked(rules) < BLOCKED_MAX;
+        self.cursor < end && self.has_room(rules) && may_wait
+    }
+
+    /// Whether another message may be in progress.
+    pub(super) fn has_room(&self, rules: FormatRules) -> bool {
+        self.open.len() < OPEN_MAX + self.delayed.len() + self.blocked(rules)
+    }
+
+    /// The messages in memory that wait for their key and don't count against [`OPEN_MAX`].
+    fn blocked(&self, rules: FormatRules) -> usize {
+        match self.by_key && rules.has(Feature::BlockedMessageLimit) {
+            true => self.open.len() - self.keys.len(),
+            false => 0,
+        }
+    }
+}

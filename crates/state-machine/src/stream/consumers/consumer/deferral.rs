@@ -1,0 +1,165 @@
+//! Moves a consumer's open messages between memory and its [backlog](crate::stream::consumers::backlog).
+//!
+//! By the rules of format 5, only the first open message of a key enters memory, and only when it
+//! is due. Messages that earlier rules have opened stay in memory until they are settled. They
+//! precede all deferred messages of their key.
+
+use atoll_api::Message;
+use atoll_base::{Feature, injected_bug};
+use atoll_storage::engine::hash_128;
+use bytes::Bytes;
+
+use super::{Consumer, Open, State};
+use crate::counters::FormatRules;
+use crate::error::MachineError;
+use crate::lock::Step;
+use crate::stream::consumers::backlog::Deferred;
+use crate::stream::consumers::delay::Delay;
+use crate::stream::records::lookup::Lookup;
+
+/// With [`Feature::OrderKeyDigests`], a longer ordering key is replaced by a digest of this length:
+/// its first bytes and a hash. Two keys with the same digest would only wait for each other.
+pub(super) const KEY_BYTES_MAX: usize = 64;
+
+/// What a consumer that orders by key keeps of a message's key.
+pub(in crate::stream) fn order_key(message: &Message, rules: FormatRules) -> Bytes {
+    match rules.has(Feature::OrderKeyDigests) {
+        true => digest(message.order_key()),
+        // Copy the key, or it would keep the body in memory.
+        false => Bytes::copy_from_slice(message.order_key()),
+    }
+}
+
+fn digest(key: &[u8]) -> Bytes {
+    if key.len() <= KEY_BYTES_MAX {
+        return Bytes::copy_from_slice(key);
+    }
+    let hash = hash_128(key).to_be_bytes();
+    [&key[..KEY_BYTES_MAX - hash.len()], &hash[..]].concat().into()
+}
+
+impl Consumer {
+    /// Opens a message that follows all open ones.
+    pub(super) fn open_or_defer(
+        &mut self,
+        name: &Bytes,
+        (offset, key, delay): (u64, Bytes, Delay),
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let is_blocked = self.by_key
+            && !injected_bug!(KeyOrderIgnored)
+            && (self.keys.contains_key(&key)
+                || self.backlog.has_head(Lookup::of(name, step), &key)?);
+        let (key, wait) = (self.by_key.then_some(key), delay.wait(step.clock));
+        self.place(name, Deferred { offset, key, is_blocked, wait }, step);
+        Ok(())
+    }
+
+    /// Puts a message into memory if it is ready and its turn has come, and defers it otherwise.
+    fn place(&mut self, name: &Bytes, message: Deferred, step: &mut Step<'_, '_>) {
+        let is_next = self.backlog.first_ready().is_none_or(|first| message.offset < first);
+        if message.is_ready() && is_next && self.has_room(step.counters.rules) {
+            self.hold_in_memory(message);
+        } else {
+            self.backlog.insert(name, &message, step);
+        }
+    }
+
+    pub(super) fn hold_in_memory(&mut self, Deferred { offset, key, .. }: Deferred) {
+        self.changed_open.insert(offset);
+        let key = key.unwrap_or_default();
+        self.insert(offset, Open { key, ..Open::without_key(State::Ready) });
+    }
+
+    /// Settles a message if it is open, wherever it is. The next one of its key may follow.
+    pub(in crate::stream) fn settle_open(
+        &mut self,
+        name: &Bytes,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let freed = match self.open.get(&offset).map(|open| open.key.clone()) {
+            Some(key) => {
+                self.settle(offset);
+                Some(key).filter(|key| self.by_key && !self.keys.contains_key(key))
+            }
+            None => {
+                let removed = self.backlog.remove(name, offset, step)?;
+                removed.filter(|message| !message.is_blocked).and_then(|message| message.key)
+            }
+        };
+        if let Some(key) = freed
+            && let Some(next) = self.backlog.next_blocked(Lookup::of(name, step), (&key, offset))?
+        {
+            let message = self.backlog.take(name, next, step)?;
+            self.place(name, Deferred { is_blocked: false, ..message }, step);
+        }
+        Ok(())
+    }
+
+    /// As [`Consumer::has_settled`], for any consumer.
+    pub(in crate::stream) fn is_settled(
+        &self,
+        lookup: Lookup<'_>,
+        offset: u64,
+    ) -> Result<bool, MachineError> {
+        Ok(self.has_settled(offset) && self.backlog.get(lookup, offset)?.is_none())
+    }
+
+    /// As [`Consumer::skip_to`], for any consumer.
+    pub(in crate::stream) fn skip_removed(
+        &mut self,
+        name: &Bytes,
+        first: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<bool, MachineError> {
+        let lost = self.lost;
+        while self.backlog.count() > 0
+            && let Some(offset) = self.first_open().filter(|offset| *offset < first)
+        {
+            self.settle_open(name, offset, step)?;
+            if self.first_open() == Some(offset) {
+                return Err(step.scope.inconsistent(format!("message {offset} is not deferred")));
+            }
+            self.lost += 1;
+        }
+        Ok(self.skip_to(first) || self.lost > lost)
+    }
+
+    /// Ends the wait of one deferred message that is due, or restarts one that began after the
+    /// present time. Returns whether the backlog has changed.
+    pub(in crate::stream) fn advance_deferred(
+        &mut self,
+        name: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<bool, MachineError> {
+        let (before, now) = (self.backlog, step.clock);
+        let offset = match self.backlog.first_due().filter(|(due, _)| *due <= now) {
+            Some((_, offset)) => Some(offset),
+            None => self.backlog.next_from_the_future(Lookup::of(name, step), now)?,
+        };
+        let Some(offset) = offset else { return Ok(self.backlog != before) };
+        let message = self.backlog.take(name, offset, step)?;
+        let wait = message.wait.and_then(|wait| wait.next(now));
+        self.place(name, Deferred { wait, ..message }, step);
+        Ok(true)
+    }
+
+    /// Replaces the long keys that earlier rules have opened. It must precede the opening of
+    /// messages, whose digests would not match those keys.
+    pub(in crate::stream) fn shorten_keys(&mut self, rules: FormatRules) {
+        if !rules.has(Feature::OrderKeyDigests) || !std::mem::take(&mut self.has_long_keys) {
+            return;
+        }
+        let long: Vec<_> = self.keys.extract_if(.., |key, _| key.len() > KEY_BYTES_MAX).collect();
+        for (key, offsets) in long {
+            let key = digest(&key);
+            for offset in offsets {
+                let Some(open) = self.open.get_mut(&offset) else { continue };
+                open.key = key.clone();
+                self.keys.entry(key.clone()).or_default().insert(offset);
+                self.changed_open.insert(offset);
+            }
+        }
+    }
+}

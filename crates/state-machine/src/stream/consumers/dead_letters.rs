@@ -1,0 +1,261 @@
+//! Moves messages to the dead-letter stream, and back.
+
+use std::borrow::Cow;
+
+use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
+use atoll_base::{Code, Feature, injected_bug};
+use bytes::Bytes;
+
+use super::consumer::State;
+use crate::counters::FormatRules;
+use crate::effect::{Effect, StreamEffect};
+use crate::error::MachineError;
+use crate::kv::{Stop, refuse};
+use crate::lock::Step;
+use crate::stream::jetstream::pull_state::PullState;
+use crate::stream::jetstream::subjects::Lookup;
+use crate::stream::messages::clean::remove_messages;
+use crate::stream::messages::publish::{AddedBySubject, Encoded, check_space};
+use crate::stream::records::stored::{decode, next_message, read_message};
+use crate::stream::state::StreamState;
+use crate::stream::table::{StreamTable, full, late, text};
+use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, PULL_OPEN_MAX};
+
+/// Messages that one entry moves to dead-letter streams.
+const MOVED_PER_ENTRY: usize = 64;
+/// Approximate limit on the bytes of those messages.
+const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
+
+/// The first of the headers that a dead letter gets.
+const STREAM_HEADER: &str = "atoll-stream";
+const CONSUMER_HEADER: &str = "atoll-consumer";
+/// Names the only consumer that gets a redriven message. As a header, it is part of backups.
+const REDRIVEN_HEADER: &str = "atoll-redriven-for";
+
+/// The consumer for which the message was redriven, if it was.
+pub(crate) fn redriven_for(headers: &[Header]) -> Option<&Bytes> {
+    headers.last().filter(|(name, _)| name == REDRIVEN_HEADER).map(|(_, consumer)| consumer)
+}
+
+/// A published message without the header of a redrive, which it may have from another stream.
+pub(crate) fn for_all_consumers<'m>(
+    message: &'m NewMessage,
+    step: &Step<'_, '_>,
+) -> Cow<'m, NewMessage> {
+    let mut message = Cow::Borrowed(message);
+    if step.counters.rules.has(Feature::Redrives) && redriven_for(&message.headers).is_some() {
+        message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
+    }
+    message
+}
+
+impl StreamTable {
+    /// Moves dead letters below the offset `before` to the end of their stream (STREAM-9).
+    pub(crate) fn redrive(
+        &mut self,
+        name: &Bytes,
+        (before, limit): (u64, u64),
+        step: &mut Step<'_, '_>,
+    ) -> Result<Vec<Appended>, Stop> {
+        let (stream, dead) = (self.live(name)?, dead_letters_of(name));
+        let Ok(letters) = self.live(&dead) else { return Ok(Vec::new()) };
+        let (mut from, mut bytes, mut records) = (letters.first, 0, Vec::new());
+        let (mut evicted, mut added) = (Evicted::default(), AddedBySubject::default());
+        while (records.len() as u64) < limit.min(MESSAGES_PER_PUBLISH_MAX)
+            && bytes < PUBLISH_BYTES_MAX
+            && let Some((offset, stored)) = next_message(step.scope, &*step.overlay, &dead, from)?
+            && offset < before
+        {
+            let message = redriven(decode(step.scope, offset, stored)?.0);
+            let record =
+                Encoded::new(&message, stream.next_stamp(step), step.clock, stream.allows_ttl());
+            (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
+            let more = (records.len() as u64 + 1, bytes);
+            let fits = check_unused(Lookup::of(&dead, step), letters, offset)
+                .and_then(|()| check_space(name, stream, more))
+                .and_then(|()| added.add(stream, &message.subject, Lookup::of(name, step)))
+                .and_then(|()| evicted.make_room(name, stream, more, step));
+            match fits {
+                Ok(()) => records.push(record),
+                Err(Stop::Refused(_)) if !records.is_empty() => break,
+                Err(stop) => return Err(stop),
+            }
+        }
+        let mut count = records.len() as u64;
+        remove_messages(&dead, self.live_mut(&dead)?, &mut count, step, |_, _, _| true)?;
+        self.skip_removed(&dead, step)?;
+        self.removable.insert(dead);
+        let mut appended = Vec::new();
+        for record in records {
+            let offset = self.append(name, record, step)?;
+            self.live_mut(name)?.added.redriven_end = offset + 1;
+            appended.push(Appended { offset, duplicate: false });
+        }
+        self.deliver_all(name, step)?;
+        Ok(appended)
+    }
+
+    /// Appends spent messages to the dead-letter stream and settles them, in one entry (STREAM-4).
+    /// If that stream is full, they stay spent.
+    pub(crate) fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
+        self.has_more_spent = false;
+        let (mut count, mut bytes, rules) = (0, 0, step.counters.rules);
+        let names: Vec<Bytes> = self.with_spent.iter().cloned().collect();
+        for name in names {
+            let dead = dead_letters_of(&name);
+            while let Some((consumer, offset, failures)) = self.next_spent(&name, rules) {
+                let is_pull = self.streams[&name].consumers[&consumer].pull.is_some();
+                if is_pull {
+                    // If the shard has too many streams, the message stays.
+                    let _ = self.create_dead_letters(&name, step);
+                }
+                let Ok(target) = self.live(&dead) else { break };
+                if target.bytes >= target.options.max_bytes {
+                    atoll_base::cov_mark!("a dead-letter stream was full");
+                    break;
+                }
+                if count >= MOVED_PER_ENTRY || bytes >= MOVED_BYTES_PER_ENTRY {
+                    self.has_more_spent = true;
+                    return Ok(());
+                }
+                let letter = dead_letter(&name, &consumer, (offset, failures), step)?;
+                let letter = Encoded::new(&letter, target.next_stamp(step), step.clock, false);
+                count += 1;
+                bytes += letter.bytes.len();
+                if !injected_bug!(DeadLetterDropped) {
+                    self.append(&dead, letter, step).map_err(|stop| late(step.scope, stop))?;
+                }
+                if let Ok(stream) = self.live_mut(&name)
+                    && let Some(found) = stream.consumers.get_mut(&consumer)
+                {
+                    found.settle_open(&name, offset, step)?;
+                    match is_pull {
+                        true => stream.release(&name, offset, step)?,
+                        false => stream.remove_if_settled(&name, offset, step)?,
+                    }
+                }
+                self.removable.insert(name.clone());
+                match is_pull {
+                    true => step
+                        .effects
+                        .push(Effect::Stream(StreamEffect::Changed { stream: name.clone() })),
+                    false => self.deliver(&name, &consumer, step)?,
+                }
+                self.deliver_all(&dead, step)?;
+            }
+            if self.next_spent(&name, rules).is_none() {
+                self.with_spent.remove(&name);
+            }
+        }
+        Ok(())
+    }
+
+    /// The first spent message of a stream: its consumer, offset and failures. A pull consumer
+    /// keeps the messages without deliveries left, as nats-server does, until it has too many.
+    fn next_spent(&self, name: &Bytes, rules: FormatRules) -> Option<(Bytes, u64, u64)> {
+        let stream = self.streams.get(name)?;
+        let has_surplus = |pull: &&PullState| {
+            pull.exhausted.len() > PULL_OPEN_MAX
+                && rules.has(Feature::KeptUsedUpMessages)
+                && stream.follows_consumers()
+        };
+        stream.consumers.iter().find_map(|(consumer, found)| {
+            let surplus =
+                found.pull.as_deref().filter(has_surplus).and_then(|it| it.exhausted.first());
+            let offset = *found.spent().first().or(surplus.map(|(_, offset)| offset))?;
+            Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
+        })
+    }
+}
+
+/// Refuses to redrive a letter that consumers of the dead-letter stream have, or have settled.
+fn check_unused(lookup: Lookup<'_>, letters: &StreamState, offset: u64) -> Result<(), Stop> {
+    let (name, consumers) = (lookup.name, &letters.consumers);
+    for (consumer, found) in consumers {
+        if found.open().get(&offset).is_some_and(|open| matches!(open.state, State::Held { .. })) {
+            let (name, consumer) = (text(name), text(consumer));
+            let text = format!("a worker of consumer {consumer} has message {offset} of {name}");
+            return refuse(Code::PreconditionFailed, text);
+        }
+    }
+    if !consumers.is_empty() && letters.is_settled_by_all(lookup, offset)? {
+        return Err(full(format!("{} is removing acknowledged messages: try again", text(name))));
+    }
+    Ok(())
+}
+
+/// The oldest messages that a stream with limits will remove because of a redrive.
+#[derive(Default)]
+struct Evicted {
+    /// The offset after the last of them.
+    end: u64,
+    count: u64,
+    bytes: u64,
+}
+
+impl Evicted {
+    /// Makes room for `more` messages of `bytes` in all. Refuses if that would remove a message
+    /// that is not settled, such as one that was just redriven.
+    fn make_room(
+        &mut self,
+        name: &Bytes,
+        stream: &StreamState,
+        (more, bytes): (u64, u64),
+        step: &Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let (options, floor) = (stream.options, stream.floor().unwrap_or(stream.first));
+        let is_over = |count: u64, bytes: u64| {
+            bytes > options.max_bytes || options.max_messages.is_some_and(|max| count > max)
+        };
+        while options.retention == Retention::Limits
+            && is_over(stream.count() + more - self.count, stream.bytes + bytes - self.bytes)
+        {
+            let from = self.end.max(stream.first);
+            let found = next_message(step.scope, &*step.overlay, name, from)?;
+            let (offset, stored) = found.unwrap_or((stream.next, Bytes::new()));
+            // A stream that is over its limits already is left to the cleanup.
+            if offset >= floor || is_over(stream.count(), stream.bytes) {
+                let name = text(name);
+                return Err(full(format!(
+                    "stream {name} is full: more would remove message {offset} before it is \
+                     acknowledged"
+                )));
+            }
+            self.bytes += stored.len() as u64;
+            (self.end, self.count) = (offset + 1, self.count + 1);
+        }
+        Ok(())
+    }
+}
+
+/// A spent message with headers that name its origin.
+fn dead_letter(
+    stream: &Bytes,
+    consumer: &Bytes,
+    (offset, failures): (u64, u64),
+    step: &Step<'_, '_>,
+) -> Result<NewMessage, MachineError> {
+    let stored = read_message(step.scope, &*step.overlay, stream, offset)?;
+    let (message, _) = decode(step.scope, offset, stored)?;
+    let header = |name: &'static str, value: Bytes| -> Header { (Bytes::from(name), value) };
+    let mut headers = message.headers;
+    headers.extend([
+        header(STREAM_HEADER, stream.clone()),
+        header(CONSUMER_HEADER, consumer.clone()),
+        header("atoll-offset", Bytes::from(offset.to_string())),
+        header("atoll-failures", Bytes::from(failures.to_string())),
+    ]);
+    let (subject, key, body) = (message.subject, message.key, message.body);
+    Ok(NewMessage { subject, key, id: None, headers, body, delay_ms: 0 })
+}
+
+/// A dead letter without the headers that name its origin, addressed to its consumer.
+fn redriven(letter: Message) -> NewMessage {
+    let Message { subject, key, mut headers, body, .. } = letter;
+    let own = headers.iter().rposition(|(name, _)| name == STREAM_HEADER);
+    let origin = headers.split_off(own.unwrap_or(headers.len()));
+    headers.retain(|(name, _)| name != REDRIVEN_HEADER);
+    let consumer = origin.into_iter().find(|(name, _)| name == CONSUMER_HEADER);
+    headers.extend(consumer.map(|(_, consumer)| (Bytes::from(REDRIVEN_HEADER), consumer)));
+    NewMessage { subject, key, id: None, headers, body, delay_ms: 0 }
+}

@@ -1,0 +1,8 @@
+//! Consumers and their workers: deliveries, delays, retries and dead letters.
+
+pub(super) mod backlog;
+pub(super) mod consumer;
+pub(super) mod dead_letters;
+pub(super) mod delay;
+pub(super) mod progress;
+pub(super) mod work;

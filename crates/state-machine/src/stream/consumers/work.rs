@@ -1,0 +1,420 @@
+//! Commands of consumers and workers: join, report, leave, acknowledge and fail.
+
+use std::collections::BTreeSet;
+
+use atoll_api::pull_op::Keep;
+use atoll_api::{
+    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
+    dead_letters_of, is_dead_letters,
+};
+use atoll_base::{Code, Feature, LeaseId};
+use bytes::Bytes;
+
+use super::consumer::{Consumer, Failed, Given, State, Taken, order_key};
+use super::dead_letters::redriven_for;
+use super::delay::Delay;
+use super::progress::Progress;
+use crate::effect::{Effect, StreamEffect};
+use crate::error::MachineError;
+use crate::kv::{Stop, refuse};
+use crate::lock::Step;
+use crate::stream::records::stored::{decode, next_message, read_message};
+use crate::stream::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
+use crate::stream::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
+
+impl StreamTable {
+    pub(crate) fn delete_consumer(
+        &mut self,
+        name: &Bytes,
+        consumer: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) {
+        self.changed.insert(name.clone());
+        let Some(stream) = self.streams.get_mut(name) else { return };
+        let Some(gone) = stream.consumers.remove(consumer) else { return };
+        if gone.backlog.count() > 0 {
+            gone.backlog.mark_dropped(name, step);
+            stream.has_dropped_backlogs = true;
+        }
+        if stream.extended.is_none() {
+            stream.added.sweep_from = Some(1);
+        } else if stream.keep() == Keep::WhileWanted {
+            stream.sweep_again_from(gone.floor());
+        }
+        if stream.keep() != Keep::Limits {
+            // A restore can no longer tell which messages this consumer had settled.
+            stream.count_edit();
+        }
+        if gone.pull.is_some() {
+            step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        }
+        self.gone.extend(step.scope.open_keys(name, consumer, &gone));
+        let places = gone.members().keys().chain(&gone.changed_members);
+        self.gone.extend(places.map(|place| step.scope.worker_key(name, consumer, *place)));
+        self.gone.push(step.scope.consumer_key(name, consumer));
+        for member in gone.members().values() {
+            self.forget_worker(name, consumer, member.worker, step);
+        }
+    }
+
+    /// Records that a worker left.
+    pub(crate) fn forget_worker(
+        &mut self,
+        stream: &Bytes,
+        consumer: &Bytes,
+        worker: Worker,
+        step: &mut Step<'_, '_>,
+    ) {
+        let (stream, consumer) = (stream.clone(), consumer.clone());
+        if let Some(all) = self.by_lease.get_mut(&worker.lease) {
+            all.remove(&(stream.clone(), consumer.clone(), worker));
+            if all.is_empty() {
+                self.by_lease.remove(&worker.lease);
+            }
+        }
+        step.effects.push(Effect::Stream(StreamEffect::Left { stream, consumer, worker }));
+    }
+
+    pub(crate) fn join(
+        &mut self,
+        join: JoinOp,
+        step: &mut Step<'_, '_>,
+    ) -> Result<StreamReply, Stop> {
+        let JoinOp { stream: name, consumer, worker, prefetch, from, by_key, tries, .. } = join;
+        check_length("consumer name", &consumer)?;
+        step.leases.check_exists(worker.lease)?;
+        if prefetch == 0 || prefetch > OPEN_MAX as u64 {
+            let text = format!("prefetch is {prefetch}, 1 to {OPEN_MAX} are allowed");
+            return refuse(Code::InvalidArgument, text);
+        }
+        let is_new = self.check_join(&name, &consumer, worker, by_key)?;
+        // A dead-letter stream has no dead-letter stream of its own.
+        let tries = if is_dead_letters(&name) { Some(0) } else { tries };
+        let before = self.live(&name)?.consumers.get(&consumer).map(|found| found.tries);
+        let tries = tries.or(before).unwrap_or(TRIES_DEFAULT);
+        if tries > 0 {
+            // This is the last step that can fail.
+            self.create_dead_letters(&name, step)?;
+        }
+        if is_new {
+            let stream = self.live_mut(&name)?;
+            let start = match stream.options.retention {
+                Retention::Work => stream.first,
+                Retention::Limits => stream.next,
+            };
+            let cursor = from.unwrap_or(start).clamp(stream.first, stream.next);
+            stream.consumers.insert(consumer.clone(), Consumer::new(by_key, cursor));
+            self.removable.insert(name.clone());
+        }
+        let place = step.counters.next_serial();
+        let found = self.consumer_mut(&name, &consumer)?;
+        found.tries = tries;
+        found.hold_ms = join.hold_ms.unwrap_or(found.hold_ms);
+        let progress = if join.reports { Progress::default() } else { Progress::WITHOUT_REPORTS };
+        found.join((worker, prefetch, progress), place);
+        self.by_lease.entry(worker.lease).or_default().insert((
+            name.clone(),
+            consumer.clone(),
+            worker,
+        ));
+        self.deliver(&name, &consumer, step)?;
+        let cursor = self.consumer_mut(&name, &consumer)?.cursor;
+        Ok(StreamReply::Joined { cursor })
+    }
+
+    /// Validates a join. Returns whether it creates the consumer.
+    fn check_join(
+        &self,
+        name: &Bytes,
+        consumer: &Bytes,
+        worker: Worker,
+        by_key: bool,
+    ) -> Result<bool, Stop> {
+        let stream = self.live(name)?;
+        let found = stream.consumers.get(consumer);
+        if stream.keep() != Keep::Limits || found.is_some_and(|found| found.pull.is_some()) {
+            let (consumer, name) = (text(consumer), text(name));
+            let text = format!("consumer {consumer} of {name} takes no workers: use JetStream");
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let Some(found) = found else {
+            if stream.consumers.len() - stream.pull_consumers() >= CONSUMERS_MAX {
+                return Err(too_many_consumers(name, CONSUMERS_MAX));
+            }
+            return Ok(true);
+        };
+        if by_key && !found.by_key {
+            let text = format!(
+                "consumer {} of {} keeps no order by key, which can't be changed: delete it first",
+                text(consumer),
+                text(name)
+            );
+            return refuse(Code::PreconditionFailed, text);
+        }
+        if found.members().len() >= WORKERS_MAX && found.member(worker).is_none() {
+            let consumer = text(consumer);
+            let text = format!("consumer {consumer} has {WORKERS_MAX} workers, which is the limit");
+            return Err(full(text));
+        }
+        Ok(false)
+    }
+
+    pub(crate) fn create_dead_letters(
+        &mut self,
+        name: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let dead = dead_letters_of(name);
+        if is_dead_letters(name) || self.streams.contains_key(&dead) {
+            return Ok(());
+        }
+        let max_bytes = self.live(name)?.options.max_bytes;
+        let retention = Retention::Work;
+        let options = StreamOptions { retention, max_bytes, max_age_ms: None, max_messages: None };
+        self.insert(dead, options, step)
+    }
+
+    pub(crate) fn report(
+        &mut self,
+        report: &WorkerReport,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let WorkerReport { stream, consumer, worker, state, .. } = report;
+        let found = self.consumer_mut(stream, consumer)?;
+        let member = found.member(*worker).ok_or_else(|| not_joined(stream, consumer, *worker))?;
+        if let WorkerState::Reserving(token) = state
+            && !member.held.contains_key(token)
+        {
+            let text = format!("no message of {} is held with token {token}", text(stream));
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let (started, hold_ms) = (found.report(report), found.hold_ms);
+        if *state == WorkerState::Crashed {
+            self.crash(stream, consumer, *worker, step);
+        } else if hold_ms > 0 {
+            for (token, offset) in started {
+                let (stream, consumer) = (stream.clone(), consumer.clone());
+                let delivery = DeliveryId { stream, consumer, offset, token };
+                step.effects.push(Effect::Stream(StreamEffect::Held { delivery, hold_ms }));
+            }
+        }
+        Ok(self.deliver(stream, consumer, step)?)
+    }
+
+    /// Refuses a token that is not that of the current delivery (STREAM-3).
+    pub(crate) fn check_held(&self, delivery: &DeliveryId) -> Result<(), Stop> {
+        let DeliveryId { stream, consumer, offset, token } = delivery;
+        let found = self.live(stream)?.consumers.get(consumer);
+        if found.is_some_and(|found| found.is_held(*offset, *token)) {
+            return Ok(());
+        }
+        atoll_base::cov_mark!("an acknowledgement with an old token was refused");
+        let text = format!("message {offset} of {} is not held with token {token}", text(stream));
+        refuse(Code::PreconditionFailed, text)
+    }
+
+    pub(crate) fn ack(
+        &mut self,
+        delivery: &DeliveryId,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        self.check_held(delivery)?;
+        let consumer = self.consumer_mut(&delivery.stream, &delivery.consumer)?;
+        consumer.settle_open(&delivery.stream, delivery.offset, step)?;
+        if consumer.hold_ms > 0 {
+            let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
+            step.effects.push(Effect::Stream(over));
+        }
+        let stream = self.live_mut(&delivery.stream)?;
+        stream.remove_if_settled(&delivery.stream, delivery.offset, step)?;
+        self.handled += 1;
+        self.removable.insert(delivery.stream.clone());
+        Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)
+    }
+
+    /// Ends a delivery with the failure that `count` records.
+    pub(crate) fn fail(
+        &mut self,
+        delivery: &DeliveryId,
+        step: &mut Step<'_, '_>,
+        count: impl FnOnce(&mut Consumer) -> Failed,
+    ) -> Result<(), Stop> {
+        self.check_held(delivery)?;
+        let consumer = self.consumer_mut(&delivery.stream, &delivery.consumer)?;
+        if consumer.hold_ms > 0 {
+            let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
+            step.effects.push(Effect::Stream(over));
+        }
+        let failed = count(consumer);
+        self.note_failed(&delivery.stream, &delivery.consumer, failed, step);
+        Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)
+    }
+
+    fn note_failed(
+        &mut self,
+        stream: &Bytes,
+        consumer: &Bytes,
+        failed: Failed,
+        step: &mut Step<'_, '_>,
+    ) {
+        match failed {
+            Failed::Spent => drop(self.with_spent.insert(stream.clone())),
+            Failed::Paused { offset, token, pause_ms } => {
+                let (stream, consumer) = (stream.clone(), consumer.clone());
+                let delivery = DeliveryId { stream, consumer, offset, token };
+                step.effects.push(Effect::Stream(StreamEffect::Paused { delivery, pause_ms }));
+            }
+        }
+    }
+
+    /// Removes a worker and fails the deliveries that its program had.
+    fn crash(&mut self, stream: &Bytes, consumer: &Bytes, worker: Worker, step: &mut Step<'_, '_>) {
+        let Ok(found) = self.consumer_mut(stream, consumer) else { return };
+        let Some(failed) = found.crash(worker, step.counters.rules) else { return };
+        for failed in failed {
+            atoll_base::cov_mark!("a worker's lease ended while it had messages");
+            self.note_failed(stream, consumer, failed, step);
+        }
+        self.forget_worker(stream, consumer, worker, step);
+    }
+
+    /// Removes the workers of a lease as crashed, then delivers to others (STREAM-7).
+    pub(crate) fn lease_ended(
+        &mut self,
+        lease: LeaseId,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let all = self.by_lease.remove(&lease).unwrap_or_default();
+        for (stream, consumer, worker) in &all {
+            self.crash(stream, consumer, *worker, step);
+        }
+        let consumers: BTreeSet<_> =
+            all.iter().map(|(stream, consumer, _)| (stream, consumer)).collect();
+        for (stream, consumer) in consumers {
+            self.deliver(stream, consumer, step)?;
+        }
+        Ok(())
+    }
+
+    /// Notifies readers of appended messages and delivers them to workers.
+    pub(crate) fn deliver_all(
+        &mut self,
+        name: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let Some(stream) = self.streams.get(name) else { return Ok(()) };
+        let consumers = stream.consumers.iter().filter(|(_, found)| found.pull.is_none());
+        let consumers: Vec<Bytes> = consumers.map(|(consumer, _)| consumer.clone()).collect();
+        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        consumers.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
+    }
+
+    /// Delivers messages to a consumer's workers, up to their prefetch limits.
+    pub(crate) fn deliver(
+        &mut self,
+        name: &Bytes,
+        consumer: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let Some((given, hold_ms)) = self.assign(name, consumer, step)? else { return Ok(()) };
+        let mut workers = BTreeSet::new();
+        for Given { offset, token, worker, is_started } in given {
+            workers.insert(worker);
+            if hold_ms > 0 && is_started {
+                let (stream, consumer) = (name.clone(), consumer.clone());
+                let delivery = DeliveryId { stream, consumer, offset, token };
+                step.effects.push(Effect::Stream(StreamEffect::Held { delivery, hold_ms }));
+            }
+        }
+        for worker in workers {
+            let (stream, consumer) = (name.clone(), consumer.clone());
+            let delivered = StreamEffect::Delivered { stream, consumer, worker };
+            step.effects.push(Effect::Stream(delivered));
+        }
+        self.changed.insert(name.clone());
+        Ok(())
+    }
+
+    /// Advances a consumer's cursor and assigns messages. Returns them and the consumer's hold.
+    fn assign(
+        &mut self,
+        name: &Bytes,
+        consumer: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<Option<(Vec<Given>, u64)>, MachineError> {
+        let Some(stream) = self.streams.get_mut(name) else { return Ok(None) };
+        let (added, end) = (stream.added, stream.next);
+        let mut others = BTreeSet::new();
+        if stream.consumers.get(consumer).is_some_and(|found| found.cursor < added.redriven_end) {
+            others.extend(stream.consumers.keys().filter(|other| *other != consumer).cloned());
+        }
+        let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
+        let (scope, rules) = (step.scope, step.counters.rules);
+        let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.clock);
+        let has_delays = stream.delayed_until > now;
+        let (mut skipped, cursor) = (Vec::new(), found.cursor);
+        let take = |offset: u64, step: &Step<'_, '_>| {
+            let overlay = &*step.overlay;
+            let stored = if offset < added.gaps_end {
+                match next_message(scope, overlay, name, offset)? {
+                    Some((at, stored)) if at == offset => stored,
+                    later => return Ok(Taken::SkipTo(later.map_or(end, |(at, _)| at))),
+                }
+            } else if by_key || has_delays || offset < added.redriven_end {
+                read_message(scope, overlay, name, offset)?
+            } else {
+                return Ok(Taken::Message(Bytes::new(), Delay::default()));
+            };
+            let (message, delay) = decode(scope, offset, stored)?;
+            let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
+            if target.is_some_and(|target| others.contains(target)) {
+                skipped.push(offset);
+                return Ok(Taken::SkipTo(offset + 1));
+            }
+            let key = if by_key { order_key(&message, rules) } else { Bytes::new() };
+            Ok::<_, MachineError>(Taken::Message(key, delay))
+        };
+        let given = found.deliver((name, end), &mut self.passed, step, take)?;
+        let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
+        if rules.has(Feature::BoundedAssignment) && (has_skipped || found.wants_more(end, rules)) {
+            self.removable.insert(name.clone());
+        }
+        let has_backlog = found.backlog.count() > 0;
+        skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;
+        if has_delays || has_backlog {
+            self.note_age(name);
+        }
+        Ok(Some((given, hold_ms)))
+    }
+
+    /// The timers that a new leader must start, as the effects that start them.
+    pub(crate) fn timed(&self) -> Vec<Effect> {
+        let mut all = Vec::new();
+        for (stream, found) in &self.streams {
+            for (consumer, found) in &found.consumers {
+                let is_started = |token, place| {
+                    found.members().get(&place).is_some_and(|it| token <= it.progress.started)
+                };
+                for (offset, open) in found.open() {
+                    let delivery = |token| {
+                        let (stream, consumer) = (stream.clone(), consumer.clone());
+                        DeliveryId { stream, consumer, offset: *offset, token }
+                    };
+                    all.extend(match open.state {
+                        State::Paused { token, pause_ms } => {
+                            Some(StreamEffect::Paused { delivery: delivery(token), pause_ms })
+                        }
+                        State::Held { token, place }
+                            if found.hold_ms > 0 && is_started(token, place) =>
+                        {
+                            let hold_ms = found.hold_ms;
+                            Some(StreamEffect::Held { delivery: delivery(token), hold_ms })
+                        }
+                        _ => None,
+                    });
+                }
+            }
+        }
+        all.into_iter().map(Effect::Stream).collect()
+    }
+}

@@ -1,0 +1,196 @@
+//! Publishes whose messages have conditions and succeed or fail one by one.
+
+use atoll_api::pull_op::{Conditional, REJECTED_ID_BYTES_MAX, Rejected, Rollup};
+use atoll_api::{Appended, NewMessage};
+use atoll_storage::Direction;
+use bytes::Bytes;
+
+use super::subjects::{Lookup, Summary};
+use crate::error::MachineError;
+use crate::kv::Stop;
+use crate::lock::Step;
+use crate::stream::consumers::dead_letters::for_all_consumers;
+use crate::stream::messages::publish::{Encoded, check_messages, check_space};
+use crate::stream::state::StreamState;
+use crate::stream::table::StreamTable;
+
+/// The number and the bytes of the messages that the rollups of one publish remove.
+const ROLLED_UP_MAX: Amount = (10_000, 64 << 20);
+
+/// A number of messages, and their bytes.
+type Amount = (u64, u64);
+
+impl StreamTable {
+    pub(crate) fn publish_each(
+        &mut self,
+        name: &Bytes,
+        all: &[Conditional],
+        step: &mut Step<'_, '_>,
+    ) -> Result<Vec<Result<Appended, Rejected>>, Stop> {
+        check_messages(all.iter().map(|one| &one.message))?;
+        let (mut results, mut rollups_left) = (Vec::with_capacity(all.len()), ROLLED_UP_MAX);
+        let next = self.live(name)?.next;
+        for one in all {
+            let (stream, message) = (self.live(name)?, &one.message);
+            // A retry of a message that was appended would fail its own conditions.
+            if let Some(id) = &message.id
+                && let Some(offset) = stream.ids.find(id, Lookup::of(name, step), step.clock)?
+            {
+                results.push(Ok(Appended { offset, duplicate: true }));
+                continue;
+            }
+            let (stamp, allows_ttl) = (stream.next_stamp(step), stream.allows_ttl());
+            let record =
+                Encoded::new(&for_all_consumers(message, step), stamp, step.clock, allows_ttl);
+            let bytes = record.bytes.len() as u64;
+            if let Some(cause) = stream.rejection(name, one, (bytes, rollups_left), step)? {
+                // A stream without extras fails the whole command, as it does other publishes.
+                if matches!(cause, Rejected::Messages | Rejected::Bytes)
+                    && stream.extended.is_none()
+                    && stream.next == next
+                {
+                    check_space(name, stream, (1, bytes))?;
+                }
+                results.push(Err(cause));
+                continue;
+            }
+            let offset = self.append(name, record, step)?;
+            if one.rollup != Rollup::None {
+                let stream = self.live_mut(name)?;
+                let before = (stream.count(), stream.bytes);
+                stream.roll_up(name, one, offset, step)?;
+                rollups_left.0 = rollups_left.0.saturating_sub(before.0 - stream.count());
+                rollups_left.1 = rollups_left.1.saturating_sub(before.1 - stream.bytes);
+            }
+            results.push(Ok(Appended { offset, duplicate: false }));
+        }
+        self.deliver_all(name, step)?;
+        Ok(results)
+    }
+}
+
+impl StreamState {
+    /// Why a message of so many encoded bytes can't be appended, if there is a reason.
+    fn rejection(
+        &self,
+        name: &Bytes,
+        one: &Conditional,
+        (bytes, rollups_left): (u64, Amount),
+        step: &Step<'_, '_>,
+    ) -> Result<Option<Rejected>, MachineError> {
+        if self.extras().is_some_and(|extras| extras.is_sealed) {
+            return Ok(Some(Rejected::Sealed));
+        }
+        if self.is_too_long(&one.message.subject) {
+            return Ok(Some(Rejected::TooLarge));
+        }
+        let (lookup, extras) = (Lookup::of(name, step), self.extras());
+        let needs_summary = one.last_of_subject.is_some()
+            || one.rollup == Rollup::Subject
+            || extras.is_some_and(|extras| extras.per_subject_max > 0);
+        let summary = match extras {
+            Some(_) if needs_summary => lookup.summary(&one.message.subject)?,
+            _ => None,
+        };
+        let last_of_subject = summary.map_or(0, |summary| summary.last);
+        let last_id = match one.last_id {
+            Some(_) => self.ids.of_last(self.next - 1, lookup, step.clock)?.unwrap_or_default(),
+            None => Bytes::new(),
+        };
+        Ok(Some(if one.last.is_some_and(|last| last != self.next - 1) {
+            Rejected::Last(self.next - 1)
+        } else if one.last_of_subject.is_some() && extras.is_none() {
+            Rejected::Unsupported
+        } else if one.last_of_subject.is_some_and(|last| last != last_of_subject) {
+            Rejected::Last(last_of_subject)
+        } else if one.last_id.as_ref().is_some_and(|id| *id != last_id) {
+            let id = last_id;
+            Rejected::LastId(Bytes::copy_from_slice(&id[..id.len().min(REJECTED_ID_BYTES_MAX)]))
+        } else if one.rollup != Rollup::None && !extras.is_some_and(|it| it.allows_rollup) {
+            Rejected::Rollup
+        } else if !self.can_roll_up(lookup, one, summary, rollups_left)? {
+            Rejected::Unsupported
+        } else if self.is_too_large(&one.message) {
+            Rejected::TooLarge
+        } else {
+            return self.lack_of_space(lookup, summary, bytes);
+        }))
+    }
+
+    /// Whether the message's rollup removes no more than so many messages and bytes.
+    fn can_roll_up(
+        &self,
+        lookup: Lookup<'_>,
+        one: &Conditional,
+        summary: Option<Summary>,
+        (count, mut bytes): Amount,
+    ) -> Result<bool, MachineError> {
+        match (one.rollup, summary) {
+            (Rollup::All, _) => return Ok(self.count() <= count && self.bytes <= bytes),
+            (Rollup::Subject, Some(summary)) if summary.count > count => return Ok(false),
+            (Rollup::Subject, Some(Summary { first, last, .. })) if self.bytes > bytes => {
+                for found in lookup.messages_of(&one.message.subject, first..last + 1) {
+                    let Some(left) = bytes.checked_sub(found?.stored.len() as u64) else {
+                        return Ok(false);
+                    };
+                    bytes = left;
+                }
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+
+    /// The limit that refuses a message of `bytes`, whose subject has this summary.
+    fn lack_of_space(
+        &self,
+        lookup: Lookup<'_>,
+        summary: Option<Summary>,
+        bytes: u64,
+    ) -> Result<Option<Rejected>, MachineError> {
+        let (max, extras) = (self.options, self.extras());
+        let replaced = summary.filter(|summary| {
+            extras.is_some_and(|extras| (1..=summary.count).contains(&extras.per_subject_max))
+        });
+        if replaced.is_some() && extras.is_some_and(|extras| extras.discard_new_per_subject) {
+            return Ok(Some(Rejected::PerSubject));
+        }
+        if !self.refuses_when_full() {
+            return Ok((bytes > max.max_bytes).then_some(Rejected::Bytes));
+        }
+        if replaced.is_none() && max.max_messages.is_some_and(|max| self.count() >= max) {
+            return Ok(Some(Rejected::Messages));
+        }
+        let mut total = self.bytes + bytes;
+        if let Some(summary) = replaced.filter(|_| total > max.max_bytes) {
+            total = total.saturating_sub(lookup.message(summary.first)?.stored.len() as u64);
+        }
+        Ok((total > max.max_bytes).then_some(Rejected::Bytes))
+    }
+
+    /// Removes the messages that the one at `offset` rolls up.
+    fn roll_up(
+        &mut self,
+        name: &Bytes,
+        Conditional { message: NewMessage { subject, .. }, rollup, .. }: &Conditional,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let (lookup, range) = (Lookup::of(name, step), self.first..offset);
+        let offsets: Vec<u64> = match rollup {
+            Rollup::All => {
+                let all = lookup.messages(range, Direction::Forward);
+                all.map(|found| found.map(|found| found.offset)).collect::<Result<_, _>>()?
+            }
+            _ => lookup.offsets(subject, range, Direction::Forward).collect::<Result<_, _>>()?,
+        };
+        for offset in &offsets {
+            let found = Lookup::of(name, step).message(*offset)?;
+            self.remove(name, found, step)?;
+        }
+        if !offsets.is_empty() {
+            self.count_edit();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,13 @@
+//! What JetStream's API needs: pull consumers, and streams with extras.
+
+pub(super) mod conditional;
+pub(super) mod configure;
+pub(super) mod expire;
+pub(super) mod pull;
+pub(super) mod pull_read;
+pub(super) mod pull_report;
+pub(super) mod pull_state;
+pub(super) mod removal;
+pub(super) mod search;
+pub(super) mod subjects;
+pub(super) mod ttl;

@@ -1,0 +1,490 @@
+//! The commands of pull consumers.
+//!
+//! A pull consumer has no workers, so nothing is assigned while applying. A client scans for its
+//! next messages, which costs no log entry, and claims them with `Take`. That succeeds only at the
+//! version that the scan saw, so two clients never both claim a message. A due time is a stamp in
+//! the open message, not a timer: scans compare it with the leader's clock, `Take` with the stamp
+//! of its entry.
+//!
+//! ```text
+//!   at the cursor ──Take──> sent ──Ack, Term──> settled
+//!                           │  ^
+//!           wait over, Nak  v  │ Take, while it has deliveries left
+//!                            due
+//! ```
+
+use atoll_api::pull_op::{
+    Acks, Keep, METADATA_BYTES_MAX, PullOp, PullOptions, PullReply, SUBJECT_BYTES_MAX, Sent, Start,
+    TAKEN_MAX, VERDICTS_MAX, Verdict, WAITS_MAX,
+};
+use atoll_api::{Retention, is_dead_letters};
+use atoll_base::{Code, Failure, Feature, Timestamp};
+use bytes::Bytes;
+
+use super::pull_state::{PullState, REPORTED};
+use super::search::check_filters;
+use super::subjects::Lookup;
+use crate::counters::FormatRules;
+use crate::effect::{Effect, StreamEffect};
+use crate::kv::{Stop, check_size, refuse};
+use crate::lock::Step;
+use crate::stream::consumers::consumer::{Consumer, Open, State};
+use crate::stream::consumers::delay::Delay;
+use crate::stream::records::stored::{decode, offset_since};
+use crate::stream::state::StreamState;
+use crate::stream::table::{StreamTable, check_length, no_consumer, text, too_many_consumers};
+use crate::stream::{PULL_CONSUMERS_MAX, PULL_OPEN_MAX};
+
+impl StreamTable {
+    pub(crate) fn pull(
+        &mut self,
+        name: &Bytes,
+        op: PullOp,
+        step: &mut Step<'_, '_>,
+    ) -> Result<PullReply, Stop> {
+        if is_dead_letters(name) {
+            let text = format!("stream name {} ends in .dead, which is reserved", text(name));
+            return refuse(Code::InvalidArgument, text);
+        }
+        if let PullOp::PutConsumer { name: consumer, .. }
+        | PullOp::Take { consumer, .. }
+        | PullOp::Settle { consumer, .. }
+        | PullOp::Report { consumer, .. } = &op
+        {
+            check_length("consumer name", consumer)?;
+        }
+        let reply = match op {
+            PullOp::Configure { options, extras, creates } => {
+                match creates {
+                    true => self.create_extended(name, (options, extras), step)?,
+                    false => self.reconfigure(name, (options, extras))?,
+                }
+                return Ok(PullReply::Done);
+            }
+            PullOp::AllowTtl => return self.allow_ttl(name).map(|()| PullReply::Done),
+            PullOp::Publish(all) => {
+                return self.publish_each(name, &all, step).map(PullReply::Published);
+            }
+            PullOp::Remove { from, before, filter } => {
+                return self.remove_range(name, from..before, filter.as_slice(), step);
+            }
+            PullOp::PutConsumer { name: consumer, options, start, replaces } => {
+                let (stream, names) = (self.live_mut(name)?, (name, &consumer));
+                match replaces {
+                    None => stream.create_consumer(names, options, start, step)?,
+                    Some(version) => stream.update_consumer(names, options, version, step)?,
+                }
+                stream.note_active(&consumer, step.clock);
+                PullReply::Done
+            }
+            PullOp::Take { consumer, version, offsets, cursor } => {
+                let stream = self.live_mut(name)?;
+                let taken = stream.take((name, &consumer), version, (&offsets, cursor), step)?;
+                self.handled += offsets.len() as u64;
+                PullReply::Taken(taken)
+            }
+            PullOp::Settle { consumer, verdicts } => {
+                self.live_mut(name)?.settle((name, &consumer), &verdicts, step)?;
+                self.handled += verdicts.len() as u64;
+                PullReply::Done
+            }
+            PullOp::Report { consumer, reported } => {
+                let stream = self.live_mut(name)?;
+                PullReply::UsedUp(stream.report((name, &consumer), &reported, step.clock)?)
+            }
+        };
+        self.removable.insert(name.clone());
+        self.with_spent.insert(name.clone());
+        step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        Ok(reply)
+    }
+
+    /// Deletes the pull consumers that have been idle for too long, as the budget allows.
+    pub(crate) fn expire_consumers(
+        &mut self,
+        name: &Bytes,
+        budget: &mut u64,
+        step: &mut Step<'_, '_>,
+    ) {
+        let now = step.clock;
+        let stream = self.streams.get_mut(name);
+        let Some(stream) = stream.filter(|it| it.idle_check.is_some_and(|at| at <= now)) else {
+            return;
+        };
+        let (mut expired, mut next) = (Vec::new(), None::<Timestamp>);
+        for (consumer, found) in &mut stream.consumers {
+            if step.counters.rules.has(Feature::ActiveWhileWaiting)
+                && let Some(pull) = &mut found.pull
+                && pull.expiry().is_some_and(|at| at <= now)
+            {
+                pull.note_waits(now);
+                self.changed.insert(name.clone());
+            }
+            match found.pull.as_ref().and_then(|pull| pull.expiry()) {
+                Some(at) if at <= now && *budget > 0 => {
+                    *budget -= 1;
+                    expired.push(consumer.clone());
+                }
+                at => next = next.into_iter().chain(at).min(),
+            }
+        }
+        stream.idle_check = next;
+        expired.iter().for_each(|consumer| self.delete_consumer(name, consumer, step));
+    }
+}
+
+/// The names of a stream and of one of its consumers.
+pub(crate) type Names<'a> = (&'a Bytes, &'a Bytes);
+
+impl StreamState {
+    pub(crate) fn pull_consumer(
+        &self,
+        (name, consumer): Names<'_>,
+    ) -> Result<(&Consumer, &PullState), Failure> {
+        let found = self.consumers.get(consumer);
+        let found = found.and_then(|found| Some((found, found.pull.as_deref()?)));
+        found.ok_or_else(|| no_consumer(name, consumer))
+    }
+
+    pub(crate) fn consumer_mut(
+        &mut self,
+        (name, consumer): Names<'_>,
+    ) -> Result<&mut Consumer, Failure> {
+        self.consumers.get_mut(consumer).ok_or_else(|| no_consumer(name, consumer))
+    }
+
+    fn pull_mut(&mut self, names: Names<'_>) -> Result<&mut PullState, Failure> {
+        self.consumer_mut(names)?.pull.as_deref_mut().ok_or_else(|| no_consumer(names.0, names.1))
+    }
+
+    fn check_version(&self, names: Names<'_>, version: u64) -> Result<(), Stop> {
+        let present = self.pull_consumer(names)?.1.version;
+        if present == version {
+            return Ok(());
+        }
+        let text = format!("consumer {} is at version {present}, not {version}", text(names.1));
+        refuse(Code::PreconditionFailed, text)
+    }
+
+    /// Whether a message stays in the stream as long as it is open.
+    pub(crate) fn follows_consumers(&self) -> bool {
+        self.options.retention == Retention::Work || self.keep() != Keep::Limits
+    }
+
+    /// Whether a message that any consumer passes may be removed without a delivery.
+    fn is_queue(&self) -> bool {
+        self.options.retention == Retention::Work || self.keep() == Keep::UntilAcked
+    }
+
+    pub(crate) fn check_pull_options(&self, options: &PullOptions) -> Result<(), Stop> {
+        check_filters(&options.filters)?;
+        check_size("target", options.target.len() as u64, SUBJECT_BYTES_MAX as u64)?;
+        check_size("metadata", options.metadata.len() as u64, METADATA_BYTES_MAX as u64)?;
+        let (waits, least) = (options.wait_ms.len(), usize::from(options.acks != Acks::None));
+        if !(least..=WAITS_MAX).contains(&waits) {
+            let text = format!("consumer has {waits} waits, {least} to {WAITS_MAX} are allowed");
+            return refuse(Code::InvalidArgument, text);
+        }
+        if self.is_queue() && options.acks != Acks::Explicit {
+            return refuse(Code::InvalidArgument, "a work stream needs explicit acknowledgements");
+        }
+        if self.options.retention == Retention::Work && !options.filters.is_empty() {
+            let text = "a work stream takes filters only if it was created through JetStream";
+            return refuse(Code::InvalidArgument, text);
+        }
+        Ok(())
+    }
+
+    fn create_consumer(
+        &mut self,
+        (name, consumer): Names<'_>,
+        options: PullOptions,
+        start: Start,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        self.check_pull_options(&options)?;
+        if self.consumers.contains_key(consumer) {
+            let text = format!("consumer {} of {} already exists", text(consumer), text(name));
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let own = self.extras().map(|extras| extras.consumers_max as usize).filter(|max| *max > 0);
+        let max = own.unwrap_or(usize::MAX).min(PULL_CONSUMERS_MAX);
+        if self.pull_consumers() >= max {
+            return Err(too_many_consumers(name, max));
+        }
+        let lookup = Lookup::of(name, step);
+        let cursor = match start {
+            Start::Offset(offset) => offset.clamp(self.first, self.next),
+            Start::Time(ms) => offset_since(step.scope, &*step.overlay, name, self, Timestamp(ms))?,
+            Start::Last => self.last_match(lookup, &options.filters)?.unwrap_or(self.next),
+            Start::New => self.next,
+            Start::LastPerSubject => self.check_extended(name).map(|_| self.first)?,
+        };
+        let last_until = if start == Start::LastPerSubject { self.next } else { 0 };
+        if self.is_queue() && cursor.max(last_until) > self.first {
+            let text = "a consumer of a work stream begins at its first message";
+            return refuse(Code::InvalidArgument, text);
+        }
+        let version = step.counters.next_serial();
+        let mut found = Consumer::new(false, cursor);
+        found.tries = 0;
+        found.pull =
+            Some(Box::new(PullState { options, version, last_until, ..Default::default() }));
+        self.consumers.insert(consumer.clone(), found);
+        if self.keep() == Keep::WhileWanted {
+            // After a restore, it would want messages that were removed before it existed.
+            self.count_edit();
+        }
+        Ok(())
+    }
+
+    fn update_consumer(
+        &mut self,
+        names: Names<'_>,
+        options: PullOptions,
+        version: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        self.check_version(names, version)?;
+        self.check_pull_options(&options)?;
+        let before = &self.pull_consumer(names)?.1.options;
+        if before.acks != options.acks {
+            return refuse(Code::InvalidArgument, "the kind of acknowledgement can't be changed");
+        }
+        if self.follows_consumers() && before.filters != options.filters {
+            let text = "filters can't be changed in a stream that removes acknowledged messages";
+            return refuse(Code::InvalidArgument, text);
+        }
+        let pull = self.pull_mut(names)?;
+        (pull.options, pull.version) = (options, step.counters.next_serial());
+        self.consumer_mut(names)?.index_sent();
+        Ok(())
+    }
+
+    /// Records a command of a pull consumer.
+    pub(crate) fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
+        if let Some(pull) = self.consumers.get_mut(consumer).and_then(|it| it.pull.as_mut()) {
+            pull.note_active(now);
+            self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
+        }
+    }
+
+    /// How many more messages a consumer may open.
+    pub(crate) fn room(
+        &self,
+        found: &Consumer,
+        pull: &PullState,
+        now: Timestamp,
+        rules: FormatRules,
+    ) -> usize {
+        let pending = pull.pending(now);
+        // Elsewhere, `Take` and `Report` settle messages whose last wait is over.
+        let open = if self.follows_consumers() { found.open().len() } else { pending };
+        let max = usize::try_from(pull.options.pending_max).ok().filter(|max| *max > 0);
+        let below_max = max.map_or(usize::MAX, |max| max.saturating_sub(pending));
+        // Only a full dead-letter stream lets exhausted messages reach the second limit.
+        let room = match rules.has(Feature::KeptUsedUpMessages) {
+            true => {
+                PULL_OPEN_MAX.saturating_sub(pending).min((3 * PULL_OPEN_MAX).saturating_sub(open))
+            }
+            false => PULL_OPEN_MAX.saturating_sub(open),
+        };
+        below_max.min(room)
+    }
+
+    /// Claims messages (STREAM-10).
+    fn take(
+        &mut self,
+        names: Names<'_>,
+        version: u64,
+        (offsets, cursor): (&[u64], u64),
+        step: &mut Step<'_, '_>,
+    ) -> Result<Vec<Option<Sent>>, Stop> {
+        check_count("offsets", offsets.len(), TAKEN_MAX)?;
+        if !offsets.is_empty() || cursor > 0 {
+            self.check_version(names, version)?;
+        }
+        self.note_active(names.1, step.clock);
+        let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
+        let (mut room, before) =
+            (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
+        let skips_until = self.added.redriven_end.max(pull.last_until);
+        // Otherwise a subject that is overwritten without pause would never be delivered.
+        let sends_removed = step.counters.rules.has(Feature::RemovedMessageDeliveries)
+            && pull.options.acks == Acks::None
+            && self.delayed_until <= now;
+        if !self.follows_consumers() {
+            // So many stay until they are reported.
+            let keeps_used_up = step.counters.rules.has(Feature::KeptUsedUpMessages);
+            let kept = if keeps_used_up { PULL_OPEN_MAX } else { 0 };
+            let count = pull.exhausted.len().saturating_sub(kept).min(TAKEN_MAX);
+            let over = pull.exhausted.iter().take_while(|(due, _)| *due <= pull.time(now));
+            let over: Vec<u64> = over.take(count).map(|(_, offset)| *offset).collect();
+            let found = self.consumer_mut(names)?;
+            over.into_iter().for_each(|offset| found.settle(offset));
+        }
+        let (mut taken, mut end) = (Vec::with_capacity(offsets.len()), cursor.min(self.next));
+        for &offset in offsets {
+            if (self.consumer_mut(names)?.cursor..self.next).contains(&offset) {
+                if room == 0 {
+                    end = end.min(offset);
+                } else if self.open_at(names, offset, step)? {
+                    room -= 1;
+                }
+            }
+            taken.push(match self.send(names, offset, step)? {
+                None if sends_removed => self.send_removed(names, offset, step)?,
+                sent => sent,
+            });
+        }
+        let found = self.consumer_mut(names)?;
+        found.cursor = found.cursor.max(end);
+        let cursor = found.cursor;
+        let pull = self.pull_mut(names)?;
+        if (cursor, pull.sequence) != before {
+            pull.version = step.counters.next_serial();
+        }
+        if self.follows_consumers() && before.0 < skips_until.min(cursor) {
+            // It has passed messages for which no acknowledgement will come.
+            self.sweep_again_from(before.0);
+        }
+        Ok(taken)
+    }
+
+    /// Moves the cursor past a message and opens it. Returns false if it was removed.
+    fn open_at(
+        &mut self,
+        names: Names<'_>,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<bool, Stop> {
+        let lookup = Lookup::of(names.0, step);
+        if offset < self.added.gaps_end && !lookup.has_message(offset)? {
+            return Ok(false);
+        }
+        let due = self.delayed_to(names.0, offset, Delay::start, step)?.unwrap_or(step.clock);
+        let pull = self.pull_mut(names)?;
+        let (due, sequence) = (pull.time(due), pull.sequence + 1);
+        let found = self.consumer_mut(names)?;
+        found.cursor = offset + 1;
+        found.replace(offset, Open::sent(due, sequence, 0));
+        Ok(true)
+    }
+
+    /// The end of a message's delay, unless it has none left by `check`.
+    fn delayed_to(
+        &self,
+        name: &Bytes,
+        offset: u64,
+        check: fn(Delay, Timestamp, FormatRules) -> State,
+        step: &Step<'_, '_>,
+    ) -> Result<Option<Timestamp>, Stop> {
+        if self.delayed_until <= step.clock {
+            return Ok(None);
+        }
+        let stored = Lookup::of(name, step).message(offset)?.stored;
+        let rules = FormatRules::first_with(Feature::JetStream);
+        let state = check(decode(step.scope, offset, stored)?.1, step.clock, rules);
+        Ok(if let State::Delayed { due, .. } = state { Some(due) } else { None })
+    }
+
+    /// Counts a delivery of an open message, if it is due.
+    fn send(
+        &mut self,
+        names: Names<'_>,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<Option<Sent>, Stop> {
+        let (found, pull) = self.pull_consumer(names)?;
+        let Some((due, first_sequence, deliveries)) = found.sent(offset) else { return Ok(None) };
+        if due > pull.time(step.clock) || !pull.waiting.contains(&(due, offset)) {
+            return Ok(None);
+        }
+        // The clock may have gone back and forward again during a delay.
+        if deliveries == 0
+            && let Some(end) = self.delayed_to(names.0, offset, Delay::end, step)?
+        {
+            let open = Open::sent(pull.time(end), first_sequence, 0);
+            self.consumer_mut(names)?.replace(offset, open);
+            return Ok(None);
+        }
+        let sent = Sent { sequence: pull.sequence + 1, deliveries: deliveries + 1 };
+        let (acks, due) = (pull.options.acks, pull.due_after(sent.deliveries, step.clock));
+        self.pull_mut(names)?.sequence = sent.sequence;
+        let found = self.consumer_mut(names)?;
+        if acks == Acks::None {
+            found.settle(offset);
+            self.release(names.0, offset, step)?;
+        } else {
+            found.replace(offset, Open::sent(due, first_sequence, sent.deliveries));
+        }
+        Ok(Some(sent))
+    }
+
+    /// Counts a delivery of a message, if it has been removed since the scan that returned it.
+    fn send_removed(
+        &mut self,
+        names: Names<'_>,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<Option<Sent>, Stop> {
+        if offset >= self.next || Lookup::of(names.0, step).has_message(offset)? {
+            return Ok(None);
+        }
+        let pull = self.pull_mut(names)?;
+        pull.sequence += 1;
+        Ok(Some(Sent { sequence: pull.sequence, deliveries: 1 }))
+    }
+
+    /// Applies verdicts. They need no token, so one that comes after a redelivery counts.
+    fn settle(
+        &mut self,
+        names: Names<'_>,
+        verdicts: &[(u64, Verdict)],
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
+        self.note_active(names.1, step.clock);
+        let (found, pull) = self.pull_consumer(names)?;
+        let acked = verdicts.iter().filter(|(at, it)| *it == Verdict::Ack && *at < found.cursor);
+        let last =
+            acked.map(|(offset, _)| *offset).max().filter(|_| pull.options.acks == Acks::All);
+        let earlier = found.open().range(..last.unwrap_or(0));
+        let earlier: Vec<_> = earlier.map(|(offset, _)| (*offset, Verdict::Ack)).collect();
+        for (i, &(offset, verdict)) in verdicts.iter().chain(&earlier).enumerate() {
+            let (found, pull) = self.pull_consumer(names)?;
+            // A delayed message is open before its first delivery.
+            let Some((_, sequence, deliveries @ 1..)) = found.sent(offset) else { continue };
+            let due = match verdict {
+                Verdict::Ack | Verdict::Term => {
+                    self.consumer_mut(names)?.settle(offset);
+                    if i < VERDICTS_MAX {
+                        self.release(names.0, offset, step)?;
+                    } else if self.follows_consumers() {
+                        self.sweep_again_from(offset);
+                    }
+                    continue;
+                }
+                // Another wait would end with a second report.
+                _ if step.counters.rules.has(Feature::UsedUpReports)
+                    && pull.exhausted.contains(&(REPORTED, offset)) =>
+                {
+                    continue;
+                }
+                Verdict::Nak { delay_ms } => {
+                    pull.time(Timestamp(step.clock.0.saturating_add(delay_ms)))
+                }
+                Verdict::Progress => pull.due_after(deliveries, step.clock),
+            };
+            self.consumer_mut(names)?.replace(offset, Open::sent(due, sequence, deliveries));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn check_count(what: &str, count: usize, max: usize) -> Result<(), Stop> {
+    match count <= max {
+        true => Ok(()),
+        false => refuse(Code::InvalidArgument, format!("{count} {what}, limit is {max}")),
+    }
+}

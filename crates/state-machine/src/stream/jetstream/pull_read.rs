@@ -1,0 +1,385 @@
+//! The queries that go with pull consumers and with the index by subject.
+
+use std::collections::BTreeSet;
+
+use atoll_api::Message;
+use atoll_api::pull_op::{SUBJECT_BYTES_MAX, TAKEN_MAX, matches};
+use atoll_api::pull_query::{
+    Described, PullInfo, PullQuery, PullResponse, Scanned, Seen, Select, TARGETS_MAX, Target,
+};
+use atoll_base::ordkey::successor;
+use atoll_base::{Code, Failure, Timestamp};
+use atoll_storage::{Direction, Engine, ReadView};
+use bytes::Bytes;
+
+use super::pull_state::is_selected;
+use super::search::{Effort, SEARCHED_MAX, check_filters};
+use super::subjects::{Found, Lookup};
+use crate::counters::FormatRules;
+use crate::error::MachineError;
+use crate::kv::{Stop, check_size};
+use crate::state_machine::{StateMachine, damaged};
+use crate::stream::consumers::consumer::Consumer;
+use crate::stream::consumers::dead_letters::redriven_for;
+use crate::stream::records::stored::decode;
+use crate::stream::state::StreamState;
+
+/// Soft limit on the bytes of the messages, consumers or subjects of a response.
+const PAGE_BYTES_MAX: u64 = 1 << 20;
+const CONSUMERS_PER_PAGE: u64 = 256;
+/// Subjects that one page looks at.
+const SUBJECTS_PER_PAGE: usize = 10_000;
+/// Up to so many subjects, a scan tests whether its filters match all of them.
+const FEW_SUBJECTS: u64 = 64;
+/// More new messages than this at once end the wait of a scan, whatever their subjects.
+const NEW_MESSAGES_MAX: usize = 256;
+
+/// The subjects of a stream's messages from some offset on. The scans that wait for one stream share
+/// them, as long as no command is applied.
+#[derive(Default)]
+pub struct NewSubjects {
+    from: Option<u64>,
+    /// `None` if there are too many messages to read.
+    subjects: Option<BTreeSet<Bytes>>,
+}
+
+impl StateMachine {
+    /// Answers a query at the leader's time `now`. It never waits.
+    ///
+    /// # Errors
+    /// `NotFound` for a missing stream or consumer, `InvalidArgument` for bad filters or a query
+    /// that needs an index, `TooLarge` if a last message is too hard to find, `Damaged` when the
+    /// engine fails.
+    pub fn pull_query(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        query: &PullQuery,
+        now: Timestamp,
+    ) -> Result<PullResponse, Failure> {
+        let stream = self.streams.live(name)?;
+        let view: &dyn ReadView = &*engine.view();
+        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        let response = match query {
+            PullQuery::Describe => Ok(PullResponse::Described(Box::new(stream.describe()))),
+            PullQuery::Consumers { from, limit } => Ok(stream.consumer_page(from, *limit, now)),
+            PullQuery::Last { subject } => stream.last(lookup, subject).map(PullResponse::Last),
+            PullQuery::Subjects { filter, after } => stream.subject_page(lookup, filter, after),
+            PullQuery::Scan { select, from, limit, .. } => stream
+                .scan(lookup, select, (*from, *limit), (now, self.counters.rules))
+                .map(PullResponse::Scanned),
+            PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
+        };
+        response.map_err(|stop| match stop {
+            Stop::Refused(failure) => failure,
+            Stop::Broken(error) => damaged(&error),
+        })
+    }
+
+    /// Whether a scan that waits while the state is `seen` must go on waiting. If so, `seen` moves
+    /// past the new messages, none of which the scan selects.
+    ///
+    /// # Errors
+    /// `NotFound` for a missing stream or consumer, `Damaged` when the engine fails.
+    pub fn keeps_waiting(
+        &self,
+        engine: &dyn Engine,
+        (name, select): (&Bytes, &Select),
+        (seen, now): (&mut Seen, Timestamp),
+        new: &mut NewSubjects,
+    ) -> Result<bool, Failure> {
+        let stream = self.streams.live(name)?;
+        let present = stream.seen(name, select, now)?;
+        if present.next <= seen.next || present != (Seen { next: present.next, ..*seen }) {
+            return Ok(present == *seen);
+        }
+        let filters = match select {
+            Select::Filters(filters) => filters,
+            Select::Consumer(it) => &stream.pull_consumer((name, it))?.1.options.filters,
+        };
+        if filters.is_empty() || check_filters(filters).is_err() {
+            return Ok(false);
+        }
+        if new.from != Some(seen.next) {
+            let view: &dyn ReadView = &*engine.view();
+            let lookup = Lookup { scope: &self.scope, reads: &view, name };
+            let subjects = stream.subjects_from(lookup, seen.next).map_err(|it| damaged(&it))?;
+            *new = NewSubjects { from: Some(seen.next), subjects };
+        }
+        let is_unwanted = |all: &BTreeSet<Bytes>| !all.iter().any(|it| is_selected(filters, it));
+        if new.subjects.as_ref().is_some_and(is_unwanted) {
+            *seen = present;
+        }
+        Ok(*seen == present)
+    }
+
+    /// Returns a stream's options and size, and all its pull consumers.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist.
+    pub fn describe(&self, name: &Bytes) -> Result<(Described, Vec<PullInfo>), Failure> {
+        let (stream, now) = (self.streams.live(name)?, self.streams.clock());
+        let consumers = stream.consumers.iter().filter_map(|(name, it)| pull_info(name, it, now));
+        Ok((stream.describe(), consumers.collect()))
+    }
+
+    /// The pull consumers of the shard whose target is one of `subjects`.
+    ///
+    /// # Errors
+    /// `TooLarge` for too many subjects.
+    pub fn push_targets(&self, subjects: &[Bytes]) -> Result<Vec<Target>, Failure> {
+        if subjects.len() > TARGETS_MAX {
+            let text = format!("query has {} subjects, limit is {TARGETS_MAX}", subjects.len());
+            return Err(Failure::new(Code::TooLarge, text));
+        }
+        let subjects: BTreeSet<&Bytes> = subjects.iter().filter(|it| !it.is_empty()).collect();
+        let mut all = Vec::new();
+        for (stream, found) in &self.streams.streams {
+            for (consumer, found) in &found.consumers {
+                if let Some(subject) = found.pull.as_ref().map(|pull| &pull.options.target)
+                    && subjects.contains(subject)
+                    && all.len() < TARGETS_MAX
+                {
+                    let (stream, consumer) = (stream.clone(), consumer.clone());
+                    all.push(Target { stream, consumer, subject: subject.clone() });
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Option<PullInfo> {
+    let pull = found.pull.as_ref()?;
+    let first = found.open().keys().next().and_then(|at| Some((found.sent(*at)?.1, *at)));
+    let (sequence, offset) = first.unwrap_or((pull.sequence + 1, found.cursor));
+    Some(PullInfo {
+        name: name.clone(),
+        options: pull.options.clone(),
+        version: pull.version,
+        cursor: found.cursor,
+        sequence: pull.sequence,
+        last_until: pull.last_until,
+        floor: (sequence.saturating_sub(1), offset.saturating_sub(1)),
+        unacked: pull.pending(now) as u64,
+        redelivered: found.open().values().filter(|open| open.failures > 1).count() as u64,
+    })
+}
+
+fn message(lookup: Lookup<'_>, found: Found) -> Result<Message, MachineError> {
+    decode(lookup.scope, found.offset, found.stored).map(|(message, _)| message)
+}
+
+/// The space that is left in a page. The first message always fits.
+struct Space {
+    messages: usize,
+    bytes: u64,
+}
+
+impl Space {
+    fn admits(&mut self, found: &Found) -> bool {
+        let bytes = self.bytes + found.stored.len() as u64;
+        let fits = self.messages > 0 && (self.bytes == 0 || bytes <= PAGE_BYTES_MAX);
+        (self.messages, self.bytes) = (if fits { self.messages - 1 } else { 0 }, bytes);
+        fits
+    }
+}
+
+/// Which messages a scan returns.
+struct Selection<'a> {
+    consumer: Option<&'a Bytes>,
+    filters: &'a [Bytes],
+    last_until: u64,
+}
+
+impl StreamState {
+    pub(crate) fn describe(&self) -> Described {
+        Described {
+            options: self.options,
+            extras: self.extras().cloned(),
+            birth: self.birth,
+            first: self.first,
+            next: self.next,
+            messages: self.count(),
+            bytes: self.bytes,
+            oldest: self.oldest,
+            newest: self.added.newest,
+            subjects: self.extended.as_ref().map_or(0, |it| it.subjects),
+            consumers: self.pull_consumers() as u64,
+            edits: self.extended.as_ref().map_or(0, |it| it.edits),
+        }
+    }
+
+    fn consumer_page(&self, from: &Bytes, limit: u64, now: Timestamp) -> PullResponse {
+        let all = self.consumers.range(from.clone()..);
+        let all = all.filter_map(|(name, found)| pull_info(name, found, now));
+        let mut bytes = 0;
+        let page = all.take(limit.min(CONSUMERS_PER_PAGE) as usize).take_while(|info| {
+            bytes += info.cost();
+            bytes <= PAGE_BYTES_MAX
+        });
+        PullResponse::Consumers(page.collect())
+    }
+
+    fn last(&self, lookup: Lookup<'_>, filter: &Bytes) -> Result<Option<Message>, Stop> {
+        let filters = std::slice::from_ref(filter);
+        self.check_extended(lookup.name)?;
+        check_filters(filters)?;
+        let Some(offset) = self.last_match(lookup, filters)? else { return Ok(None) };
+        Ok(Some(message(lookup, lookup.message(offset)?)?))
+    }
+
+    fn subject_page(
+        &self,
+        lookup: Lookup<'_>,
+        filter: &Bytes,
+        after: &[u8],
+    ) -> Result<PullResponse, Stop> {
+        self.check_extended(lookup.name)?;
+        check_filters(std::slice::from_ref(filter))?;
+        check_size("subject", after.len() as u64, SUBJECT_BYTES_MAX as u64)?;
+        let (mut counts, mut bytes) = (Vec::new(), 0);
+        for (pair, seen) in lookup.summaries(filter, &successor(after)).zip(1..) {
+            let (subject, summary) = pair?;
+            bytes += subject.len() as u64;
+            if matches(filter, &subject) {
+                counts.push((subject.clone(), summary.count));
+            }
+            if seen == SUBJECTS_PER_PAGE || bytes >= PAGE_BYTES_MAX {
+                return Ok(PullResponse::Subjects { counts, resume: Some(subject) });
+            }
+        }
+        Ok(PullResponse::Subjects { counts, resume: None })
+    }
+
+    fn seen(&self, name: &Bytes, select: &Select, now: Timestamp) -> Result<Seen, Failure> {
+        let Select::Consumer(consumer) = select else {
+            return Ok(Seen { next: self.next, ..Seen::default() });
+        };
+        let (found, pull) = self.pull_consumer((name, consumer))?;
+        let (version, open) = (pull.version, found.open().len() as u64);
+        Ok(Seen { next: self.next, version, open, next_due: pull.next_due(now) })
+    }
+
+    /// The subjects of the messages from an offset on; `None` if there are many messages.
+    fn subjects_from(
+        &self,
+        lookup: Lookup<'_>,
+        from: u64,
+    ) -> Result<Option<BTreeSet<Bytes>>, MachineError> {
+        let (mut subjects, mut effort) = (BTreeSet::new(), Effort::new(NEW_MESSAGES_MAX));
+        for found in self.candidates(lookup, &[], from..self.next) {
+            let found = found?;
+            if !effort.admits(&found) {
+                return Ok(None);
+            }
+            subjects.insert(found.subject);
+        }
+        Ok(Some(subjects))
+    }
+
+    fn scan(
+        &self,
+        lookup: Lookup<'_>,
+        select: &Select,
+        (mut from, limit): (u64, u64),
+        (now, rules): (Timestamp, FormatRules),
+    ) -> Result<Scanned, Stop> {
+        let mut space = Space { messages: limit.min(TAKEN_MAX as u64) as usize, bytes: 0 };
+        let (mut due, mut fresh) = (Vec::new(), Vec::new());
+        let selection = match select {
+            Select::Filters(filters) => {
+                check_filters(filters)?;
+                Selection { consumer: None, filters, last_until: 0 }
+            }
+            Select::Consumer(consumer) => {
+                let (found, pull) = self.pull_consumer((lookup.name, consumer))?;
+                for offset in pull.due(now) {
+                    let found = lookup.message(offset)?;
+                    if !space.admits(&found) {
+                        break;
+                    }
+                    due.push(message(lookup, found)?);
+                }
+                space.messages = space.messages.min(self.room(found, pull, now, rules));
+                from = from.max(found.cursor);
+                let (filters, last_until) = (&pull.options.filters, pull.last_until);
+                Selection { consumer: Some(consumer), filters, last_until }
+            }
+        };
+        let (mut resume, mut more, mut counted_to) = (None, 0, self.next);
+        let mut effort = Effort::new(SEARCHED_MAX);
+        for found in self.candidates(lookup, selection.filters, from..self.next) {
+            let found = found?;
+            if !effort.admits(&found) {
+                counted_to = found.offset;
+                break;
+            }
+            if !self.selects(lookup, &selection, &found)? {
+                continue;
+            }
+            if space.admits(&found) {
+                fresh.push(message(lookup, found)?);
+                continue;
+            }
+            resume.get_or_insert(found.offset);
+            if more == 0 && self.selects_all_from(lookup, &selection, found.offset)? {
+                more = self.next - found.offset;
+                break;
+            }
+            more += 1;
+        }
+        let (seen, resume) = (self.seen(lookup.name, select, now)?, resume.unwrap_or(counted_to));
+        Ok(Scanned { seen, now, due, fresh, resume, more, counted_to })
+    }
+
+    fn selects(
+        &self,
+        lookup: Lookup<'_>,
+        &Selection { consumer, filters, last_until }: &Selection<'_>,
+        Found { offset, subject, stored }: &Found,
+    ) -> Result<bool, MachineError> {
+        if !is_selected(filters, subject) {
+            return Ok(false);
+        }
+        if *offset < last_until && lookup.summary(subject)?.is_some_and(|it| it.last > *offset) {
+            let mut later = lookup.offsets(subject, offset + 1..last_until, Direction::Forward);
+            if later.next().transpose()?.is_some() {
+                return Ok(false);
+            }
+        }
+        let Some(own) = consumer.filter(|_| *offset < self.added.redriven_end) else {
+            return Ok(true);
+        };
+        // STREAM-9.
+        let (message, _) = decode(lookup.scope, *offset, stored.clone())?;
+        let target = redriven_for(&message.headers);
+        Ok(target.is_none_or(|target| target == own || !self.consumers.contains_key(target)))
+    }
+
+    /// Whether each offset from `from` on is known to have a selected message, so that they need
+    /// not be read to be counted.
+    fn selects_all_from(
+        &self,
+        lookup: Lookup<'_>,
+        selection: &Selection<'_>,
+        from: u64,
+    ) -> Result<bool, MachineError> {
+        if from < self.added.gaps_end.max(self.added.redriven_end).max(selection.last_until) {
+            return Ok(false);
+        }
+        if selection.filters.is_empty() {
+            return Ok(true);
+        }
+        if self.extended.as_ref().is_none_or(|it| it.subjects > FEW_SUBJECTS) {
+            return Ok(false);
+        }
+        for pair in lookup.summaries(b">", &[]) {
+            let (subject, summary) = pair?;
+            if summary.last >= from && !is_selected(selection.filters, &subject) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

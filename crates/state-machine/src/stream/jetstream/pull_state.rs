@@ -1,0 +1,118 @@
+//! What a pull consumer has beyond the cursor and the open messages of any consumer.
+
+use std::collections::BTreeSet;
+
+use atoll_api::pull_op::{PullOptions, matches};
+use atoll_base::Timestamp;
+use bytes::Bytes;
+
+/// The due time of a message that stays open after it was reported as used up.
+pub(crate) const REPORTED: Timestamp = Timestamp(0);
+
+/// The state of a pull consumer.
+#[derive(Default, Debug)]
+pub(crate) struct PullState {
+    pub(crate) options: PullOptions,
+    /// A serial number of the shard, so that a consumer that is created again has another one.
+    pub(crate) version: u64,
+    /// Deliveries so far.
+    pub(crate) sequence: u64,
+    /// Below this offset it gets only the last message of each subject.
+    pub(crate) last_until: u64,
+    /// The stamp of its last command, or a later one at which an open message had not been due.
+    pub(crate) active_at: Timestamp,
+    /// How far the clock has gone back between its commands, in all. Due times are stamps plus
+    /// this, so that a clock that was ahead makes no message wait for long.
+    pub(crate) lag_ms: u64,
+    /// Whether the consumer's record changed since the last flush.
+    pub(crate) is_changed: bool,
+    /// Open messages with deliveries left, by due time.
+    pub(crate) waiting: BTreeSet<(Timestamp, u64)>,
+    /// The other open messages, by the end of the wait after their last delivery.
+    pub(crate) exhausted: BTreeSet<(Timestamp, u64)>,
+}
+
+impl PullState {
+    /// The time of a stamp on the scale of due times.
+    pub(crate) fn time(&self, stamp: Timestamp) -> Timestamp {
+        Timestamp(stamp.0.saturating_add(self.lag_ms))
+    }
+
+    /// Records a command.
+    pub(crate) fn note_active(&mut self, now: Timestamp) {
+        self.lag_ms = self.lag_ms.saturating_add(self.active_at.0.saturating_sub(now.0));
+        (self.active_at, self.is_changed) = (now, true);
+    }
+
+    /// The messages that a scan offers. If the clock has gone back, the first one is among them:
+    /// the `Take` that follows corrects the lag.
+    pub(crate) fn due(&self, now: Timestamp) -> impl Iterator<Item = u64> {
+        let first = self.waiting.first().filter(|_| now < self.active_at).map(|(due, _)| *due);
+        let end = self.time(now).max(first.unwrap_or_default());
+        self.waiting.range(..=(end, u64::MAX)).map(|(_, offset)| *offset)
+    }
+
+    pub(crate) fn index(&mut self, offset: u64, due: Timestamp, deliveries: u64) {
+        match (1..=deliveries).contains(&self.options.deliveries_max) {
+            true => self.exhausted.insert((due, offset)),
+            false => self.waiting.insert((due, offset)),
+        };
+    }
+
+    pub(crate) fn unindex(&mut self, offset: u64, due: Timestamp) {
+        self.waiting.remove(&(due, offset));
+        self.exhausted.remove(&(due, offset));
+    }
+
+    /// When a message that has had so many deliveries, the last one `now`, is due again.
+    pub(crate) fn due_after(&self, deliveries: u64, now: Timestamp) -> Timestamp {
+        let waits = &self.options.wait_ms;
+        let wait = waits.get(deliveries.saturating_sub(1) as usize).or(waits.last());
+        Timestamp(self.time(now).0.saturating_add(wait.copied().unwrap_or(0)))
+    }
+
+    /// The ends of the waits after a last delivery that are not over.
+    fn last_waits(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+        self.exhausted.range((self.time(now), u64::MAX)..).map(|(due, _)| *due)
+    }
+
+    /// The messages without deliveries left that are not reported, by the end of their last wait.
+    pub(crate) fn unreported(&self) -> impl Iterator<Item = (Timestamp, u64)> {
+        self.exhausted.range((Timestamp(REPORTED.0 + 1), 0)..).copied()
+    }
+
+    /// The open messages that wait for a verdict or for another delivery.
+    pub(crate) fn pending(&self, now: Timestamp) -> usize {
+        self.waiting.len() + self.last_waits(now).count()
+    }
+
+    /// The stamp at which a message is due or stops being pending.
+    pub(crate) fn next_due(&self, now: Timestamp) -> Option<Timestamp> {
+        let due = self.waiting.first().map(|(due, _)| *due);
+        let next = due.into_iter().chain(self.last_waits(now).next()).min()?;
+        Some(Timestamp(next.0.saturating_sub(self.lag_ms)))
+    }
+
+    /// Counts the waits of its open messages as activity, up to `now`.
+    ///
+    /// This changes the stored state instead of [`Self::expiry`], which must not become earlier
+    /// when a message is removed: replicas would notice that at different times.
+    pub(crate) fn note_waits(&mut self, now: Timestamp) {
+        let last = self.waiting.last().max(self.exhausted.last());
+        let end = last.map(|(due, _)| Timestamp(due.0.saturating_sub(self.lag_ms)).min(now));
+        if let Some(end) = end.filter(|end| *end > self.active_at) {
+            self.note_active(end);
+        }
+    }
+
+    /// When the consumer is deleted unless a command comes.
+    pub(crate) fn expiry(&self) -> Option<Timestamp> {
+        let idle_ms = self.options.idle_ms;
+        (idle_ms > 0).then(|| Timestamp(self.active_at.0.saturating_add(idle_ms)))
+    }
+}
+
+/// Whether one of the filters matches, or there is none.
+pub(crate) fn is_selected(filters: &[Bytes], subject: &[u8]) -> bool {
+    filters.is_empty() || filters.iter().any(|filter| matches(filter, subject))
+}

@@ -1,0 +1,9 @@
+//! The sequence of messages: appending, deduplicating, reading and removing them.
+
+pub(super) mod clean;
+pub(super) mod deduplication;
+pub(super) mod gaps;
+pub(super) mod ids;
+pub(super) mod publish;
+pub(super) mod read;
+pub(super) mod stored_ids;

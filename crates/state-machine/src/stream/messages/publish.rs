@@ -1,0 +1,237 @@
+//! Appending messages.
+
+use std::collections::BTreeMap;
+
+use atoll_api::stream_op::DELAY_MS_MAX;
+use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
+use atoll_base::{Code, Feature, Timestamp};
+use bytes::Bytes;
+
+use crate::kv::{Stop, check_size, refuse};
+use crate::lock::Step;
+use crate::stream::consumers::dead_letters::for_all_consumers;
+use crate::stream::jetstream::subjects::{Found, Lookup};
+use crate::stream::records::record;
+use crate::stream::state::StreamState;
+use crate::stream::table::{StreamTable, full, text};
+use crate::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+
+/// An encoded message, with the fields that the stream's state tracks.
+pub(crate) struct Encoded {
+    id: Option<Bytes>,
+    stamp: Timestamp,
+    delay_ms: u64,
+    pub(crate) bytes: Bytes,
+}
+
+impl Encoded {
+    /// The message's delay begins at `sent`, and so does its time to live if the stream allows one.
+    pub(crate) fn new(
+        message: &NewMessage,
+        stamp: Timestamp,
+        sent: Timestamp,
+        allows_ttl: bool,
+    ) -> Self {
+        let bytes = record::encode_message(message, stamp, sent, allows_ttl).into();
+        Self { id: message.id.clone(), stamp, delay_ms: message.delay_ms, bytes }
+    }
+}
+
+impl StreamTable {
+    pub(crate) fn publish(
+        &mut self,
+        name: &Bytes,
+        messages: &[NewMessage],
+        step: &mut Step<'_, '_>,
+    ) -> Result<Vec<Appended>, Stop> {
+        let (appended, records) = self.prepare(name, messages, step)?;
+        for record in records {
+            self.append(name, record, step)?;
+        }
+        self.deliver_all(name, step)?;
+        Ok(appended)
+    }
+
+    /// Validates and encodes a publish and computes its offsets, without changing the stream.
+    pub(crate) fn prepare(
+        &self,
+        name: &Bytes,
+        messages: &[NewMessage],
+        step: &Step<'_, '_>,
+    ) -> Result<(Vec<Appended>, Vec<Encoded>), Stop> {
+        if is_dead_letters(name) {
+            let home = stream_home(name);
+            let text = format!("only consumers of {} add to {}", text(&home), text(name));
+            return refuse(Code::InvalidArgument, text);
+        }
+        check_messages(messages.iter())?;
+        let stream = self.live(name)?;
+        let (mut next, stamp, clock) = (stream.next, stream.next_stamp(step), step.clock);
+        let mut fresh: BTreeMap<&Bytes, u64> = BTreeMap::new();
+        let (mut appended, mut records) = (Vec::with_capacity(messages.len()), Vec::new());
+        for message in messages {
+            let known = match &message.id {
+                Some(id) => {
+                    stream.ids.find(id, Lookup::of(name, step), clock)?.or(fresh.get(id).copied())
+                }
+                None => None,
+            };
+            if let Some(offset) = known {
+                atoll_base::cov_mark!("a message was published twice and appended once");
+                appended.push(Appended { offset, duplicate: true });
+                continue;
+            }
+            if let Some(id) = &message.id {
+                fresh.insert(id, next);
+            }
+            appended.push(Appended { offset: next, duplicate: false });
+            let message = for_all_consumers(message, step);
+            records.push(Encoded::new(&message, stamp, clock, stream.allows_ttl()));
+            next += 1;
+        }
+        let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();
+        check_space(name, stream, (records.len() as u64, bytes))?;
+        if stream.extended.is_some() {
+            let fresh = messages.iter().zip(&appended).filter(|(_, it)| !it.duplicate);
+            check_extras(stream, fresh.map(|(message, _)| message), Lookup::of(name, step))?;
+        }
+        Ok((appended, records))
+    }
+
+    /// Appends one encoded message. The caller must then deliver to workers.
+    pub(crate) fn append(
+        &mut self,
+        name: &Bytes,
+        message: Encoded,
+        step: &mut Step<'_, '_>,
+    ) -> Result<u64, Stop> {
+        let Encoded { id, stamp, delay_ms, bytes: record } = message;
+        let clock = step.clock;
+        let stream = self.live_mut(name)?;
+        let offset = stream.next;
+        stream.next += 1;
+        stream.bytes += record.len() as u64;
+        if delay_ms > 0 {
+            let due = Timestamp(clock.0.saturating_add(delay_ms));
+            stream.delayed_until = stream.delayed_until.max(due);
+        }
+        stream.oldest.get_or_insert(stamp);
+        if step.counters.rules.has(Feature::NewestMessageStamps) {
+            stream.added.newest = Some(stamp);
+        }
+        let indexed = stream.extended.as_ref().map(|_| record.clone());
+        step.overlay.put(step.scope.messages(), record::message_key(name, offset), record);
+        if let Some(stored) = indexed {
+            let subject = record::message_subject(&stored);
+            let subject = subject.map_err(|e| step.scope.record("message", e))?;
+            stream.index(name, Found { offset, subject, stored }, step)?;
+        }
+        let stores_ids = step.counters.rules.has(Feature::StoredMessageIds);
+        if let Some(id) = id.filter(|_| !stores_ids || !is_dead_letters(name)) {
+            stream.ids.add(name, &id, offset, step);
+            // An id in the engine expires at the same rate as its message.
+            self.handled += u64::from(stores_ids);
+        }
+        self.handled += 1;
+        self.note_age(name);
+        self.removable.insert(name.clone());
+        Ok(offset)
+    }
+}
+
+/// Refuses messages that exceed the limits that extras add.
+fn check_extras<'m>(
+    stream: &StreamState,
+    messages: impl Iterator<Item = &'m NewMessage>,
+    lookup: Lookup<'_>,
+) -> Result<(), Stop> {
+    let (name, mut added) = (text(lookup.name), AddedBySubject::default());
+    for message in messages {
+        if stream.is_too_large(message) {
+            return refuse(Code::TooLarge, format!("message or subject is too large for {name}"));
+        }
+        if stream.extras().is_some_and(|extras| extras.discard_new_per_subject) {
+            added.add(stream, &message.subject, lookup)?;
+        }
+    }
+    Ok(())
+}
+
+/// The number of messages that a command will append, by subject.
+#[derive(Default)]
+pub(crate) struct AddedBySubject(BTreeMap<Bytes, u64>);
+
+impl AddedBySubject {
+    /// Counts a message. Refuses it if it would displace another one of its subject.
+    pub(crate) fn add(
+        &mut self,
+        stream: &StreamState,
+        subject: &Bytes,
+        lookup: Lookup<'_>,
+    ) -> Result<(), Stop> {
+        let name = text(lookup.name);
+        if stream.is_too_long(subject) {
+            return refuse(Code::TooLarge, format!("subject is too long for {name}"));
+        }
+        let limit = stream.extras().map(|extras| extras.per_subject_max);
+        let Some(limit @ 1..) = limit else { return Ok(()) };
+        let added = self.0.entry(subject.clone()).or_default();
+        *added += 1;
+        if lookup.summary(subject)?.map_or(0, |summary| summary.count) + *added > limit {
+            let subject = text(subject);
+            return Err(full(format!("subject {subject} of {name} is full: limit {limit}")));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn check_messages<'m>(
+    messages: impl ExactSizeIterator<Item = &'m NewMessage> + Clone,
+) -> Result<(), Stop> {
+    let count = messages.len() as u64;
+    if count == 0 || count > MESSAGES_PER_PUBLISH_MAX {
+        let text =
+            format!("publish has {count} messages, 1 to {MESSAGES_PER_PUBLISH_MAX} are allowed");
+        return refuse(Code::InvalidArgument, text);
+    }
+    if let Some(delay) = messages.clone().map(|it| it.delay_ms).find(|ms| *ms > DELAY_MS_MAX) {
+        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
+        return refuse(Code::InvalidArgument, text);
+    }
+    let what = if count == 1 { "message" } else { "publish" };
+    Ok(check_size(what, messages.map(NewMessage::cost).sum(), PUBLISH_BYTES_MAX)?)
+}
+
+/// Refuses messages that don't fit into a stream that keeps its old ones, or that alone exceed the
+/// size limit. A sealed stream has no space.
+pub(crate) fn check_space(
+    name: &Bytes,
+    stream: &StreamState,
+    (more, bytes): (u64, u64),
+) -> Result<(), Stop> {
+    if more > 0 && stream.extras().is_some_and(|extras| extras.is_sealed) {
+        return refuse(Code::PreconditionFailed, format!("stream {} is sealed", text(name)));
+    }
+    let limit = stream.options.max_bytes;
+    if bytes > limit {
+        let text = format!("{bytes} bytes do not fit into {}, its limit is {limit}", text(name));
+        return refuse(Code::TooLarge, text);
+    }
+    if !stream.refuses_when_full() || more == 0 {
+        return Ok(());
+    }
+    if stream.bytes + bytes > limit {
+        return Err(full(format!(
+            "stream {} is full: {} bytes, limit {limit}",
+            text(name),
+            stream.bytes
+        )));
+    }
+    let count = stream.count();
+    match stream.options.max_messages {
+        Some(limit) if count + more > limit => {
+            Err(full(format!("stream {} is full: {count} messages, limit {limit}", text(name))))
+        }
+        _ => Ok(()),
+    }
+}

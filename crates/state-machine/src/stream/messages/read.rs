@@ -1,0 +1,241 @@
+//! Read-only queries on streams.
+
+use atoll_api::pull_op::PullOptions;
+use atoll_api::{
+    Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Token,
+    Worker,
+};
+use atoll_base::{Code, Failure, Timestamp};
+use atoll_storage::{Direction, Engine, ReadView};
+use bytes::Bytes;
+
+use crate::keys::{Scope, borrowed};
+use crate::limits::ITEM_BYTES;
+use crate::state_machine::{StateMachine, damaged};
+use crate::stream::jetstream::subjects::Lookup;
+use crate::stream::records::record;
+use crate::stream::records::stored::{decode, offset_since, read_message};
+use crate::stream::table::not_joined;
+
+impl StateMachine {
+    /// Returns the state of a stream and its consumers, without the offsets of deferred messages.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist.
+    pub fn stream_info(&self, name: &Bytes) -> Result<StreamInfo, Failure> {
+        let stream = self.streams.live(name)?;
+        let consumers = stream.consumers.iter();
+        Ok(StreamInfo {
+            options: stream.options,
+            birth: stream.birth,
+            first: stream.first,
+            next: stream.next,
+            bytes: stream.bytes,
+            oldest: stream.oldest,
+            consumers: consumers
+                .map(|(name, found)| found.info(name, stream.next, stream.count()))
+                .collect(),
+        })
+    }
+
+    /// Returns the state of a stream with the number of its messages.
+    ///
+    /// # Errors
+    /// As [`StateMachine::stream_info`].
+    pub fn stream_status(&self, name: &Bytes) -> Result<StreamStatus, Failure> {
+        Ok(StreamStatus::new(self.stream_info(name)?, self.streams.live(name)?.count()))
+    }
+
+    /// Adds the offsets of deferred messages to the consumers of `info`.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist; `TooLarge` if its consumers together have more than
+    /// `limit` of them; `Damaged` when the engine fails.
+    pub fn list_deferred(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        info: &mut StreamInfo,
+        limit: usize,
+    ) -> Result<(), Failure> {
+        let stream = self.streams.live(name)?;
+        let count: u64 = stream.consumers.values().map(|it| it.backlog.count()).sum();
+        if count > limit as u64 {
+            let text = format!(
+                "the consumers of {} have {count} waiting messages, at most {limit} can be listed: \
+                 ask for counts only, or back up with a newer program",
+                name.escape_ascii()
+            );
+            return Err(Failure::new(Code::TooLarge, text));
+        }
+        let view: &dyn ReadView = &*engine.view();
+        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        for consumer in &mut info.consumers {
+            let Some(found) = stream.consumers.get(&consumer.name) else { continue };
+            for offset in found.backlog.offsets(lookup, 0) {
+                consumer.unacknowledged.push(offset.map_err(|e| damaged(&e))?);
+            }
+            consumer.unacknowledged.sort();
+        }
+        Ok(())
+    }
+
+    /// The names of all streams of the shard.
+    pub fn stream_names(&self) -> impl Iterator<Item = &Bytes> {
+        self.streams.streams.iter().filter(|(_, s)| !s.is_deleted).map(|(name, _)| name)
+    }
+
+    /// The bytes of the messages of all streams of the shard.
+    #[must_use]
+    pub fn stream_bytes(&self) -> u64 {
+        self.streams.streams.values().filter(|it| !it.is_deleted).map(|it| it.bytes).sum()
+    }
+
+    /// An estimate of the bytes of the message ids that the streams of the shard remember.
+    #[must_use]
+    pub fn message_id_bytes(&self) -> u64 {
+        let streams = self.streams.streams.values().filter(|it| !it.is_deleted);
+        streams.map(|it| it.ids.stored_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// An estimate of the bytes of the records that consumers have for their deferred messages.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> u64 {
+        let bytes = self.streams.streams.iter().map(|(name, stream)| {
+            let count: u64 = stream.consumers.values().map(|it| it.backlog.count()).sum();
+            // A message has about three records, each with the stream's name in its key.
+            count.saturating_mul(3 * (name.len() as u64 + 40))
+        });
+        bytes.fold(0, u64::saturating_add)
+    }
+
+    /// About the bytes of the shard's consumers and their workers, without their open messages.
+    pub(crate) fn consumer_bytes(&self) -> u64 {
+        let consumers = self.streams.streams.values().flat_map(|it| &it.consumers);
+        let bytes = consumers.map(|(name, consumer)| {
+            let options = consumer.pull.as_ref().map_or(0, |pull| {
+                let PullOptions { filters, target, metadata, .. } = &pull.options;
+                filters.iter().chain([target, metadata]).map(Bytes::len).sum()
+            });
+            (name.len() + options) as u64 + ITEM_BYTES * (1 + consumer.members().len() as u64)
+        });
+        bytes.sum()
+    }
+
+    /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about
+    /// `bytes_max` bytes, but at least one if any exists. `birth` comes from an earlier page.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist or was recreated; `Damaged` when the engine fails.
+    pub fn messages(
+        &self,
+        engine: &dyn Engine,
+        (name, birth): (&Bytes, Option<u64>),
+        from: u64,
+        (limit, bytes_max): (u64, u64),
+    ) -> Result<MessagePage, Failure> {
+        let stream = self.streams.live(name)?;
+        if birth.is_some_and(|birth| birth != stream.birth) {
+            let text =
+                format!("stream {} was deleted and created again since", name.escape_ascii());
+            return Err(Failure::new(Code::NotFound, text));
+        }
+        let mut page = MessagePage {
+            birth: stream.birth,
+            first: stream.first,
+            next: stream.next,
+            messages: Vec::new(),
+        };
+        let from = from.max(stream.first);
+        if from >= stream.next || limit == 0 {
+            return Ok(page);
+        }
+        let (view, span) = (engine.view(), Scope::messages_from(name, from));
+        let mut bytes = 0;
+        for pair in view.scan(self.scope.messages(), borrowed(&span), Direction::Forward) {
+            let (key, value) = pair.map_err(|e| damaged(&self.scope.engine(e)))?;
+            let offset = record::offset_of(&key).unwrap_or_default();
+            let message = self.decode(offset, value)?;
+            bytes += message.cost();
+            if bytes > bytes_max && !page.messages.is_empty() {
+                break;
+            }
+            page.messages.push(message);
+            if page.messages.len() as u64 >= limit {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    fn decode(&self, offset: u64, stored: Bytes) -> Result<Message, Failure> {
+        decode(&self.scope, offset, stored).map(|(message, _)| message).map_err(|e| damaged(&e))
+    }
+
+    /// The offset of the first message that was appended at `since` or later.
+    ///
+    /// # Errors
+    /// As [`StateMachine::messages`].
+    pub fn offset_since(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        since: Timestamp,
+    ) -> Result<u64, Failure> {
+        let stream = self.streams.live(name)?;
+        let view: &dyn ReadView = &*engine.view();
+        offset_since(&self.scope, &view, name, stream, since).map_err(|e| damaged(&e))
+    }
+
+    /// The state of a delivery.
+    #[must_use]
+    pub fn delivery_state(&self, delivery: &DeliveryId) -> DeliveryState {
+        let DeliveryId { stream, consumer, offset, token } = delivery;
+        let stream = self.streams.live(stream).ok();
+        match stream.and_then(|stream| stream.consumers.get(consumer)) {
+            Some(found) if found.is_held(*offset, *token) => DeliveryState::Held,
+            Some(found) if found.is_paused(*offset, *token) => DeliveryState::Paused,
+            _ => DeliveryState::Over,
+        }
+    }
+
+    /// Returns a worker's deliveries with tokens above `after`, in token order: about `bytes_max`
+    /// bytes, but at least one if any exists.
+    ///
+    /// # Errors
+    /// `NotFound` when the worker has left or never joined; `Damaged` when the engine fails.
+    pub fn deliveries(
+        &self,
+        engine: &dyn Engine,
+        (name, consumer): (&Bytes, &Bytes),
+        worker: Worker,
+        (after, bytes_max): (Token, u64),
+    ) -> Result<Vec<Delivery>, Failure> {
+        let stream = self.streams.live(name)?;
+        let found = stream.consumers.get(consumer);
+        let member = found.and_then(|found| Some((found, found.member(worker)?)));
+        let (found, member) = member.ok_or_else(|| not_joined(name, consumer, worker))?;
+        let mut deliveries = Vec::new();
+        let (view, mut bytes) = (engine.view(), 0);
+        for (token, offset) in member.held.range(Token(after.0.saturating_add(1))..) {
+            let stored = read_message(&self.scope, &&*view, name, *offset);
+            let message = self.decode(*offset, stored.map_err(|e| damaged(&e))?)?;
+            bytes += message.cost();
+            if bytes > bytes_max && !deliveries.is_empty() {
+                break;
+            }
+            let open = found.open().get(offset);
+            let (failures, is_suspect) = open.map_or((0, false), |it| (it.failures, it.is_suspect));
+            let (hold_ms, by_key) = (found.hold_ms, found.by_key);
+            deliveries.push(Delivery {
+                token: *token,
+                failures,
+                message,
+                hold_ms,
+                by_key,
+                is_suspect,
+            });
+        }
+        Ok(deliveries)
+    }
+}

@@ -1,0 +1,5 @@
+//! How streams are encoded and stored in the engine.
+
+pub(super) mod lookup;
+pub(super) mod record;
+pub(super) mod stored;

@@ -1,0 +1,474 @@
+//! The keys and encoding of stream records: see `docs/formats/commands.md`.
+
+use std::ops::Bound;
+
+use atoll_api::message_ttl::MessageTtl;
+use atoll_api::pull_op::{Extras, PullOptions};
+use atoll_api::stream_codec::{decode_headers, encode_headers};
+use atoll_api::{
+    Message, NewMessage, StreamOptions, Token, Worker, dead_letters_of, is_dead_letters,
+    stream_home,
+};
+use atoll_base::Timestamp;
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::ordkey::{KeyReader, KeyWriter};
+use atoll_storage::Tree;
+use bytes::Bytes;
+
+use crate::keys::{self, Scope, Span};
+use crate::stream::consumers::backlog::Backlog;
+use crate::stream::consumers::consumer::{Consumer, Member, Open, State};
+use crate::stream::consumers::progress::Progress;
+use crate::stream::jetstream::pull_state::PullState;
+use crate::stream::state::{Extended, Format3Fields, Restore, StreamState};
+
+const VERSION: u8 = 1;
+/// A stream or message with the fields of format 3.
+const VERSION_EXTENDED: u8 = 2;
+const VERSION_WITH_EXTRAS: u8 = 3;
+const VERSION_PULL_CONSUMER: u8 = 2;
+const VERSION_CONSUMER_WITH_BACKLOG: u8 = 3;
+const VERSION_REPORTING_WORKER: u8 = 2;
+
+const READY: u8 = 0;
+const HELD: u8 = 1;
+const PAUSED: u8 = 2;
+const SPENT: u8 = 3;
+const DELAYED: u8 = 4;
+const DELAYED_SINCE: u8 = 5;
+const SENT: u8 = 6;
+/// Precedes the state of a suspect.
+const SUSPECT: u8 = 7;
+
+/// The offsets that share a record in a pull consumer, whose commands change many at once.
+const OFFSETS_PER_RECORD: u64 = 32;
+
+/// A stream and its dead letters have adjacent keys, so that no split separates them.
+fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
+    key.string(&stream_home(stream)).u8(u8::from(is_dead_letters(stream)))
+}
+
+fn parse_stream(r: &mut KeyReader<'_>) -> Option<Bytes> {
+    let home = r.string()?;
+    match r.u8()? {
+        0 => Some(Bytes::copy_from_slice(&home)),
+        1 => Some(dead_letters_of(&home)),
+        _ => None,
+    }
+}
+
+impl Scope {
+    pub(crate) fn messages(&self) -> Tree {
+        Tree::Messages(self.keyspace)
+    }
+
+    pub(crate) fn stream_key(&self, stream: &Bytes) -> Vec<u8> {
+        stream_part(self.meta(keys::STREAM), stream).finish()
+    }
+
+    pub(crate) fn consumer_key(&self, stream: &Bytes, consumer: &Bytes) -> Vec<u8> {
+        stream_part(self.meta(keys::CONSUMER), stream).string(consumer).finish()
+    }
+
+    pub(crate) fn worker_key(&self, stream: &Bytes, consumer: &Bytes, place: u64) -> Vec<u8> {
+        stream_part(self.meta(keys::WORKER), stream).string(consumer).u64(place).finish()
+    }
+
+    pub(crate) fn open_key(&self, stream: &Bytes, consumer: &Bytes, offset: u64) -> Vec<u8> {
+        stream_part(self.meta(keys::OPEN), stream).string(consumer).u64(offset).finish()
+    }
+
+    /// The keys of all records of open messages that a consumer may have in the engine.
+    pub(crate) fn open_keys(
+        &self,
+        stream: &Bytes,
+        name: &Bytes,
+        consumer: &Consumer,
+    ) -> Vec<Vec<u8>> {
+        let offsets = consumer.open().keys().chain(&consumer.changed_open).copied();
+        open_records(consumer, offsets)
+            .into_iter()
+            .map(|at| self.open_key(stream, name, at))
+            .collect()
+    }
+
+    pub(crate) fn message_id_key(&self, stream: &Bytes, offset: u64) -> Vec<u8> {
+        stream_part(self.meta(keys::MESSAGE_ID), stream).u64(offset).finish()
+    }
+
+    /// The messages from `offset` on.
+    pub(crate) fn messages_from(stream: &Bytes, offset: u64) -> Span {
+        let from = Bytes::from(message_key(stream, offset));
+        (Bound::Included(from), Bound::Included(Bytes::from(message_key(stream, u64::MAX))))
+    }
+}
+
+/// The key of a message in the `Messages` tree.
+pub(crate) fn message_key(stream: &Bytes, offset: u64) -> Vec<u8> {
+    stream_part(KeyWriter::with_capacity(stream.len() + 12), stream).u64(offset).finish()
+}
+
+/// The parsed key of a stream's record in `Meta`.
+pub(crate) enum Place {
+    Stream(Bytes),
+    Consumer(Bytes, Bytes),
+    /// With the worker's place.
+    Worker(Bytes, Bytes, u64),
+    /// With the offset.
+    Open(Bytes, Bytes, u64),
+    /// With the offset.
+    MessageId(Bytes, u64),
+}
+
+pub(crate) fn parse_key(bytes: &[u8]) -> Option<Place> {
+    let (tag, mut r) = (*bytes.get(8)?, KeyReader::new(bytes.get(9..)?));
+    let stream = parse_stream(&mut r)?;
+    let place = match tag {
+        keys::STREAM => Place::Stream(stream),
+        keys::MESSAGE_ID => Place::MessageId(stream, r.u64()?),
+        _ => {
+            let consumer = Bytes::copy_from_slice(&r.string()?);
+            match tag {
+                keys::CONSUMER => Place::Consumer(stream, consumer),
+                keys::WORKER => Place::Worker(stream, consumer, r.u64()?),
+                keys::OPEN => Place::Open(stream, consumer, r.u64()?),
+                _ => return None,
+            }
+        }
+    };
+    r.tail().is_empty().then_some(place)
+}
+
+/// Reads a version, and returns whether the record has the fields of format 3.
+fn read_is_extended(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
+    match r.u8(what)? {
+        VERSION => Ok(false),
+        VERSION_EXTENDED => Ok(true),
+        other => Err(unknown(what, other)),
+    }
+}
+
+pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
+    let mut w = Writer::default();
+    let version = match stream.extended {
+        Some(_) => VERSION_WITH_EXTRAS,
+        None if stream.added != Format3Fields::default() => VERSION_EXTENDED,
+        None => VERSION,
+    };
+    stream.options.encode(w.u8(version));
+    w.varint(stream.birth).varint(stream.first).varint(stream.next).varint(stream.bytes);
+    w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
+    if version >= VERSION_EXTENDED {
+        let Format3Fields { newest, gaps, gaps_end, sweep_from, redriven_end } = stream.added;
+        w.optional(newest.map(|stamp| stamp.0), Writer::varint).varint(gaps).varint(gaps_end);
+        w.optional(sweep_from, Writer::varint).varint(redriven_end);
+    }
+    if let Some(Extended { extras, subjects, edits, restore, aged_until, .. }) =
+        stream.extended.as_deref()
+    {
+        extras.encode(w.varint(*subjects).varint(*edits).u8(*restore as u8));
+        if extras.allows_ttl {
+            w.varint(*aged_until);
+        }
+    }
+    w.finish()
+}
+
+pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
+    let mut r = Reader::new(bytes);
+    let version = r.u8("stream version")?;
+    if !(VERSION..=VERSION_WITH_EXTRAS).contains(&version) {
+        return Err(unknown("stream version", version));
+    }
+    let options = StreamOptions::decode(&mut r)?;
+    let mut stream = StreamState::new(options, r.varint("stream birth")?);
+    stream.first = r.varint("first offset")?;
+    stream.next = r.varint("next offset")?;
+    stream.bytes = r.varint("stream bytes")?;
+    stream.is_deleted = r.bool("stream state")?;
+    stream.delayed_until = Timestamp(r.varint("last due time")?);
+    if version >= VERSION_EXTENDED {
+        stream.added = Format3Fields {
+            newest: r.optional("last stamp", Reader::varint)?.map(Timestamp),
+            gaps: r.varint("gaps")?,
+            gaps_end: r.varint("end of the gaps")?,
+            sweep_from: r.optional("offset of the sweep", Reader::varint)?,
+            redriven_end: r.varint("end of the redriven messages")?,
+        };
+    }
+    if version == VERSION_WITH_EXTRAS {
+        let (subjects, edits) = (r.varint("subjects")?, r.varint("edits")?);
+        let restore = r.one_of("restore", &[Restore::Done, Restore::Loading, Restore::Sweeping])?;
+        let extras = Extras::decode(&mut r)?;
+        let aged_until = if extras.allows_ttl { r.varint("end of the old messages")? } else { 0 };
+        stream.extended = Some(Box::new(Extended {
+            subjects,
+            edits,
+            restore,
+            aged_until,
+            ..Extended::default()
+        }));
+        stream.set_extras(extras);
+    }
+    r.finish("stream")?;
+    if stream.first == 0 || stream.first > stream.next {
+        return Err(unknown("first offset", stream.first));
+    }
+    if stream.added.gaps > stream.next - stream.first {
+        return Err(unknown("gaps", stream.added.gaps));
+    }
+    Ok(stream)
+}
+
+pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
+    let mut w = Writer::default();
+    w.u8(match consumer.pull {
+        Some(_) => VERSION_PULL_CONSUMER,
+        None if consumer.backlog.count() > 0 => VERSION_CONSUMER_WITH_BACKLOG,
+        None => VERSION,
+    });
+    w.u8(u8::from(consumer.by_key)).varint(consumer.tries).varint(consumer.hold_ms);
+    w.varint(consumer.cursor).varint(consumer.lost).varint(consumer.failures);
+    if let Some(pull) = &consumer.pull {
+        w.varint(pull.version).varint(pull.sequence).varint(pull.last_until);
+        pull.options.encode(w.varint(pull.active_at.0).varint(pull.lag_ms));
+    } else if consumer.backlog.count() > 0 {
+        consumer.backlog.encode(&mut w);
+    }
+    w.finish()
+}
+
+pub(crate) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
+    let mut r = Reader::new(bytes);
+    let version = r.u8("consumer version")?;
+    if !(VERSION..=VERSION_CONSUMER_WITH_BACKLOG).contains(&version) {
+        return Err(unknown("consumer version", version));
+    }
+    let by_key = r.bool("consumer flags")?;
+    let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
+    let mut consumer = Consumer::new(by_key, r.varint("cursor")?);
+    (consumer.tries, consumer.hold_ms) = (tries, hold_ms);
+    (consumer.lost, consumer.failures) = (r.varint("lost")?, r.varint("failures")?);
+    if version == VERSION_CONSUMER_WITH_BACKLOG {
+        consumer.backlog = Backlog::decode(&mut r)?;
+    } else if version == VERSION_PULL_CONSUMER {
+        consumer.pull = Some(Box::new(PullState {
+            version: r.varint("version")?,
+            sequence: r.varint("sequence")?,
+            last_until: r.varint("end of the last messages")?,
+            active_at: Timestamp(r.varint("last activity")?),
+            lag_ms: r.varint("lag")?,
+            options: PullOptions::decode(&mut r)?,
+            ..PullState::default()
+        }));
+    }
+    r.finish("consumer")?;
+    Ok(consumer)
+}
+
+pub(crate) fn encode_member(member: &Member) -> Vec<u8> {
+    let (mut w, reports) = (Writer::default(), member.progress != Progress::WITHOUT_REPORTS);
+    member.worker.encode(w.u8(if reports { VERSION_REPORTING_WORKER } else { VERSION }));
+    w.varint(member.prefetch);
+    if reports {
+        let Progress { started, reserved, report, is_busy } = member.progress;
+        w.varint(started.0).varint(reserved.0).varint(report).u8(u8::from(is_busy));
+    }
+    w.finish()
+}
+
+/// Returns the worker, its prefetch and its progress.
+pub(crate) fn decode_member(bytes: Bytes) -> Result<(Worker, u64, Progress), DecodeError> {
+    let mut r = Reader::new(bytes);
+    let version = r.u8("worker version")?;
+    let (worker, prefetch) = (Worker::decode(&mut r)?, r.varint("prefetch")?);
+    let progress = match version {
+        VERSION => Progress::WITHOUT_REPORTS,
+        VERSION_REPORTING_WORKER => Progress {
+            started: Token(r.varint("started token")?),
+            reserved: Token(r.varint("reserved token")?),
+            report: r.varint("number of a report")?,
+            is_busy: r.bool("state of a worker")?,
+        },
+        other => return Err(unknown("worker version", other)),
+    };
+    r.finish("worker")?;
+    Ok((worker, prefetch, progress))
+}
+
+/// Returns the offsets in the keys of the records that hold these open messages.
+pub(crate) fn open_records(
+    consumer: &Consumer,
+    offsets: impl IntoIterator<Item = u64>,
+) -> Vec<u64> {
+    let width = if consumer.pull.is_some() { OFFSETS_PER_RECORD } else { 1 };
+    let mut all: Vec<_> = offsets.into_iter().map(|offset| offset - offset % width).collect();
+    all.dedup();
+    all
+}
+
+/// Returns the record with this offset in its key; `None` if it has no open message.
+pub(crate) fn encode_open(consumer: &Consumer, at: u64) -> Option<Vec<u8>> {
+    let mut w = Writer::default();
+    if consumer.pull.is_none() {
+        let open = consumer.open().get(&at)?;
+        write_open(open, &mut w).raw(&open.key);
+    } else {
+        for (offset, open) in consumer.open().range(at..at + OFFSETS_PER_RECORD) {
+            write_open(open, w.varint(offset - at));
+        }
+    }
+    Some(w.finish()).filter(|bytes| !bytes.is_empty())
+}
+
+fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
+    if open.is_suspect {
+        w.u8(SUSPECT);
+    }
+    match open.state {
+        State::Ready => w.u8(READY),
+        State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
+        State::Paused { token, pause_ms } => w.u8(PAUSED).varint(token.0).varint(pause_ms),
+        State::Spent => w.u8(SPENT),
+        State::Sent { due, sequence } => w.u8(SENT).varint(due.0).varint(sequence),
+        State::Delayed { due, since: None } => w.u8(DELAYED).varint(due.0),
+        State::Delayed { due, since: Some(since) } => {
+            w.u8(DELAYED_SINCE).varint(due.0).varint(since.0)
+        }
+    };
+    w.varint(open.failures)
+}
+
+/// Adds the open messages of a record to the consumer.
+pub(crate) fn decode_open(
+    consumer: &mut Consumer,
+    at: u64,
+    bytes: Bytes,
+) -> Result<(), DecodeError> {
+    let mut r = Reader::new(bytes);
+    if consumer.pull.is_none() {
+        let open = read_open(&mut r)?;
+        // Copy the key, or it would keep a block of the engine in memory.
+        consumer.insert(at, Open { key: Bytes::copy_from_slice(&r.rest()), ..open });
+        return Ok(());
+    }
+    while r.remaining() > 0 {
+        let offset = at.saturating_add(r.varint("offset of an open message")?);
+        consumer.insert(offset, read_open(&mut r)?);
+    }
+    Ok(())
+}
+
+fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
+    let first = r.u8("state of a message")?;
+    let is_suspect = first == SUSPECT;
+    let state = match if is_suspect { r.u8("state of a suspect")? } else { first } {
+        READY => State::Ready,
+        HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
+        PAUSED => State::Paused { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? },
+        SPENT => State::Spent,
+        SENT => {
+            State::Sent { due: Timestamp(r.varint("due time")?), sequence: r.varint("sequence")? }
+        }
+        DELAYED => State::Delayed { due: Timestamp(r.varint("due time")?), since: None },
+        DELAYED_SINCE => State::Delayed {
+            due: Timestamp(r.varint("due time")?),
+            since: Some(Timestamp(r.varint("start of a delay")?)),
+        },
+        other => return Err(unknown("state of a message", other)),
+    };
+    Ok(Open { state, failures: r.varint("failures")?, is_suspect, key: Bytes::new() })
+}
+
+pub(crate) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {
+    let mut w = Writer::default();
+    w.varint(at.0).raw(id);
+    w.finish()
+}
+
+pub(crate) fn decode_message_id(bytes: Bytes) -> Result<(Timestamp, Bytes), DecodeError> {
+    let mut r = Reader::new(bytes);
+    Ok((Timestamp(r.varint("stamp of an id")?), r.rest()))
+}
+
+/// `at` is the message's stamp; its delay begins at `sent`, which is not later. So does its time to
+/// live, if the stream allows one.
+pub(crate) fn encode_message(
+    message: &NewMessage,
+    at: Timestamp,
+    sent: Timestamp,
+    allows_ttl: bool,
+) -> Vec<u8> {
+    let has_ttl = allows_ttl && MessageTtl::of(&message.headers).is_some();
+    let mut w = Writer::with_capacity(message.body.len() + 64);
+    match (message.delay_ms > 0 || has_ttl) && sent != at {
+        true => w.u8(VERSION_EXTENDED).varint(at.0).varint(sent.0),
+        false => w.u8(VERSION).varint(at.0),
+    };
+    w.varint(message.delay_ms).bytes(&message.subject).bytes(&message.key);
+    encode_headers(&message.headers, &mut w);
+    w.raw(&message.body);
+    w.finish()
+}
+
+/// Reads a message's stamp and the start of its delay.
+fn decode_stamps(r: &mut Reader) -> Result<(Timestamp, Timestamp), DecodeError> {
+    let is_extended = read_is_extended(r, "message version")?;
+    let at = Timestamp(r.varint("message stamp")?);
+    Ok((at, if is_extended { Timestamp(r.varint("start of a delay")?) } else { at }))
+}
+
+/// When a stored message was appended.
+pub(crate) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
+    decode_stamps(&mut Reader::new(bytes.clone())).map(|(at, _)| at)
+}
+
+pub(crate) fn message_subject(bytes: &Bytes) -> Result<Bytes, DecodeError> {
+    let mut r = Reader::new(bytes.clone());
+    decode_stamps(&mut r)?;
+    r.varint("message delay")?;
+    r.bytes("message subject")
+}
+
+/// Returns the message and the start of its delay.
+pub(crate) fn decode_message(
+    offset: u64,
+    bytes: Bytes,
+) -> Result<(Message, Timestamp), DecodeError> {
+    let mut r = Reader::new(bytes);
+    let (appended_at, sent) = decode_stamps(&mut r)?;
+    let message = Message {
+        offset,
+        appended_at,
+        delay_ms: r.varint("message delay")?,
+        subject: r.bytes("message subject")?,
+        key: r.bytes("message key")?,
+        headers: decode_headers(&mut r)?,
+        body: r.rest(),
+    };
+    Ok((message, sent))
+}
+
+/// The offset at the end of a message's key.
+pub(crate) fn offset_of(key: &[u8]) -> Option<u64> {
+    key.last_chunk::<8>().map(|word| u64::from_be_bytes(*word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_stream_records() {
+        atoll_fuzz::check(decode_stream);
+        atoll_fuzz::check(decode_member);
+        atoll_fuzz::check(decode_message_id);
+        atoll_fuzz::check(|bytes| message_stamp(&bytes));
+        atoll_fuzz::check(|bytes| message_subject(&bytes));
+        atoll_fuzz::check(|bytes| decode_message(1, bytes));
+        atoll_fuzz::check(|bytes| decode_open(&mut Consumer::default(), 1, bytes));
+        atoll_fuzz::check(|bytes| {
+            decode_open(&mut decode_consumer(bytes.clone())?, 1, bytes.slice(1..))
+        });
+    }
+}
