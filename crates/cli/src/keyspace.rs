@@ -7,8 +7,8 @@ use atoll_client::{
     Role, ShardId, ShardOptions,
 };
 use atoll_cluster::Catalog;
-use atoll_cluster::balance::SPREAD_KEYS_MIN;
 use atoll_cluster::plan::{SHARDS_MAX, can_split};
+use atoll_controller::balance::SPREAD_KEYS_MIN;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

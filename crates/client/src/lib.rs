@@ -91,8 +91,8 @@ pub use atoll_base::{
 pub use atoll_cluster::auth::{
     Action, Auth, AuthChange, AuthMode, Password, Permission, ROOT, RoleRecord, Secret, UserRecord,
 };
-pub use atoll_cluster::balance::{
-    BalanceSettings, HotShard, KeyspacePolicy, MoveStatus, NodeMode, NodePolicy, Pin,
+pub use atoll_cluster::catalog::balance::{
+    BalanceSettings, KeyspacePolicy, NodeMode, NodePolicy, Pin,
 };
 pub use atoll_cluster::catalog::quota::Quota;
 pub use atoll_cluster::catalog::region::{Region, RegionPolicy};
@@ -108,6 +108,7 @@ pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,
 };
+pub use atoll_controller::balance::{HotShard, MoveStatus};
 pub use atoll_job::Job;
 pub use atoll_transport::{Tls, TlsError};
 pub use barrier::{Barrier, Latch};

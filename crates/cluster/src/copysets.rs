@@ -21,14 +21,14 @@ use crate::catalog::balance::BalanceRecords;
 use crate::catalog::rebalance::CopysetId;
 
 /// The nodes of a core, and the most votes of a shard that belongs to a copyset.
-pub(crate) const CORE: usize = 3;
+pub const CORE: usize = 3;
 
 /// A zone, named by its first node. A node without a zone is one of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) struct Zone(NodeId);
+pub struct Zone(NodeId);
 
 /// The zone of each node. Zones of different regions differ, whatever their names.
-pub(crate) fn zones(
+pub fn zones(
     records: &BalanceRecords,
     nodes: impl Iterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, Zone> {
@@ -41,10 +41,10 @@ pub(crate) fn zones(
 }
 
 /// The nodes of each copyset.
-pub(crate) type Copysets = BTreeMap<CopysetId, Vec<NodeId>>;
+pub type Copysets = BTreeMap<CopysetId, Vec<NodeId>>;
 
 /// Divides the nodes that may get replicas, which `zones` lists.
-pub(crate) fn divide(records: &BalanceRecords, zones: &BTreeMap<NodeId, Zone>) -> Copysets {
+pub fn divide(records: &BalanceRecords, zones: &BTreeMap<NodeId, Zone>) -> Copysets {
     let recorded = |id: NodeId| records.copysets.get(id.0).copied();
     let spread = zones.values().collect::<BTreeSet<_>>().len().min(CORE);
     let mut pool = Pool { zones, spread, nodes: BTreeSet::new() };

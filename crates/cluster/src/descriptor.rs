@@ -183,7 +183,7 @@ impl Descriptor {
     }
 
     /// The role of a node that takes over from `from`, or else is added as a voter.
-    pub(crate) fn role_after(&self, from: Option<NodeId>) -> Role {
+    pub fn role_after(&self, from: Option<NodeId>) -> Role {
         from.and_then(|from| self.role_of(from)).unwrap_or(Role::Voter)
     }
 
@@ -197,7 +197,7 @@ impl Descriptor {
 }
 
 /// The members that vote and hold data.
-pub(crate) fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
+pub fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
     shard.members.iter().filter(|m| m.role == Role::Voter).map(|m| m.node)
 }
 

@@ -8,9 +8,8 @@
 //! - [`shared_map`]: the map that makes copies of that view cheap.
 //! - [`auth`]: users, roles, and the permission that each request needs.
 //! - [`plan`], [`placement`]: changes of the catalog, as transactions.
-//! - [`balance`]: which replicas move and which shards split or merge.
+//! - [`report`]: what nodes tell the balancer about their replicas.
 //! - [`usage`]: the bytes and the load of shards and nodes.
-//! - [`operation`]: commands that take several steps, such as adding a node.
 //! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
 //! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
@@ -20,21 +19,20 @@
 
 mod answer_form;
 pub mod auth;
-pub mod balance;
 pub mod cache;
 pub mod call;
 pub mod catalog;
-mod copysets;
+pub mod copysets;
 pub mod description;
 pub mod descriptor;
 pub mod job;
 mod key_ranges;
 pub mod leaderless;
 pub mod lease_walk;
-pub mod operation;
 pub mod placement;
 pub mod plan;
 pub mod quota;
+pub mod report;
 pub mod request;
 pub mod reservation;
 mod response_size;

@@ -398,7 +398,7 @@ pub enum ResponseBody {
     /// The result of a request about a view of streams.
     StreamView(ViewResponse),
     /// The replicas of a lane.
-    Report(crate::balance::LaneReport),
+    Report(crate::report::LaneReport),
     /// How the node is connected.
     NodeHealth(NodeHealth),
     /// The result of a step of a check.

@@ -77,8 +77,7 @@ pub struct ClusterUsage {
 
 impl ClusterUsage {
     /// No node has reported.
-    pub(crate) const UNKNOWN: &'static Self =
-        &Self { nodes: BTreeMap::new(), shards: BTreeMap::new() };
+    pub const UNKNOWN: &'static Self = &Self { nodes: BTreeMap::new(), shards: BTreeMap::new() };
 
     /// Sums the reports of lanes.
     #[must_use]

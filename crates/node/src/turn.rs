@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId, Time, Timestamp};
-use atoll_cluster::balance::WAITING_FOR_DISK;
+use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::{DiskState, Sink};

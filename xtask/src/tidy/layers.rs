@@ -18,6 +18,7 @@ const LAYERS: &[(&str, u8)] = &[
     ("job", 2),
     ("cluster", 3),
     ("wire", 3),
+    ("controller", 4),
     ("node", 4),
     ("transport", 4),
     ("client", 5),
@@ -40,8 +41,18 @@ const EDGES: &[(&str, &str, &str)] = &[
 ];
 
 /// Crates without IO; `lints` checks their clippy rules.
-pub(super) const PURE: &[&str] =
-    &["base", "api", "raft", "replica", "state-machine", "cluster", "wire", "node", "sim"];
+pub(super) const PURE: &[&str] = &[
+    "base",
+    "api",
+    "raft",
+    "replica",
+    "state-machine",
+    "cluster",
+    "controller",
+    "wire",
+    "node",
+    "sim",
+];
 
 /// Dependencies that pure crates must not have. `storage` does IO but has no runtime either.
 const SHELL: &[&str] = &[

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, Role, ShardId};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
 use atoll_cluster::catalog::{Catalog, NodeRecord};
-use atoll_cluster::operation::{self, Goal, MemberGoal, Operation, OperationPlanner};
 use atoll_cluster::plan::members;
+use atoll_cluster::plan::operation;
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
+use atoll_controller::operation::OperationPlanner;
 
 use crate::client::Client;
 use crate::rpc::call::{RETRY_LATER, unexpected};

@@ -2,7 +2,7 @@
 
 use atoll_base::Failure;
 use atoll_cluster::Descriptor;
-use atoll_cluster::operation::Goal;
+use atoll_cluster::catalog::operation::Goal;
 use bytes::Bytes;
 
 use crate::client::Client;

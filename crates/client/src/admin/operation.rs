@@ -1,13 +1,14 @@
-//! Submits, follows, lists and cancels [operations](atoll_cluster::operation), and drives their
+//! Submits, follows, lists and cancels [operations](atoll_controller::operation), and drives their
 //! planners.
 
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Feature, Happened, ShardId, Time};
 use atoll_cluster::Catalog;
-use atoll_cluster::operation::{
-    self, Goal, Operation, OperationPlanner, Query, Request, Response, Step, Submission,
-};
+use atoll_cluster::catalog::operation::{Goal, Operation};
+use atoll_cluster::plan::operation;
+use atoll_cluster::plan::operation::Submission;
+use atoll_controller::operation::{OperationPlanner, Query, Request, Response, Step};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

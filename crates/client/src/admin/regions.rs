@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_cluster::Catalog;
-use atoll_cluster::balance::MoveStatus;
 use atoll_cluster::catalog::region::{Region, RegionPolicy};
 use atoll_cluster::placement::Placement;
 use atoll_cluster::plan::region::place;
+use atoll_controller::balance::MoveStatus;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 use futures_util::future::{join_all, select_ok};

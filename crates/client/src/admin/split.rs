@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::Descriptor;
-use atoll_cluster::operation::{self, Goal, OperationPlanner};
+use atoll_cluster::catalog::operation::Goal;
+use atoll_cluster::plan::operation;
+use atoll_controller::operation::OperationPlanner;
 use bytes::Bytes;
 
 use crate::client::Client;

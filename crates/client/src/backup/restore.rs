@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use atoll_api::TxnOp;
 use atoll_base::Feature;
-use atoll_cluster::balance::KeyspacePolicy;
+use atoll_cluster::catalog::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
 use super::error::BackupError;

@@ -202,7 +202,7 @@ pub(crate) struct MoveRecord {
 
 /// All records of one kind by id, each with the fields of later versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Table<T>(SharedMap<u64, At<(T, Bytes)>>);
+pub struct Table<T>(SharedMap<u64, At<(T, Bytes)>>);
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
@@ -215,11 +215,11 @@ impl<T: Kind> Table<T> {
         Bytes::from(format!("balance/{}/{id:016x}", T::KIND))
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<&T> {
+    pub fn get(&self, id: u64) -> Option<&T> {
         self.0.get(&id).map(|at| &at.record.0)
     }
 
-    pub(crate) fn revision(&self, id: u64) -> Option<Revision> {
+    pub fn revision(&self, id: u64) -> Option<Revision> {
         self.0.get(&id).map(|at| at.revision)
     }
 
@@ -228,7 +228,7 @@ impl<T: Kind> Table<T> {
         self.0.differences(&other.0).into_iter().copied().collect()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.0.iter().map(|(id, at)| (*id, &at.record.0))
     }
 
@@ -263,13 +263,13 @@ pub struct BalanceRecords {
     pub(crate) keyspaces: Table<KeyspacePolicy>,
     pub(crate) shards: Table<ShardPolicy>,
     pub(crate) moves: Table<MoveRecord>,
-    pub(crate) operations: Table<Operation>,
+    pub operations: Table<Operation>,
     pub(crate) limits: Table<Limits>,
     pub(crate) copysets: Table<CopysetId>,
-    pub(crate) steps: Table<Step>,
+    pub steps: Table<Step>,
     pub(crate) regions: Table<Region>,
     /// A cleared policy keeps its record, so that the balancer removes its learners.
-    pub(crate) placements: Table<RegionPolicy>,
+    pub placements: Table<RegionPolicy>,
     pub(crate) cleaned: Table<Cleaned>,
     pub(crate) schedules: Table<Schedule>,
     pub(crate) quotas: Table<Quota>,
@@ -343,7 +343,7 @@ impl BalanceRecords {
     }
 
     /// Whether the shard is in a move whose target stays a learner.
-    pub(crate) fn moves_learner(&self, id: ShardId) -> bool {
+    pub fn moves_learner(&self, id: ShardId) -> bool {
         self.moves.get(id.0).is_some_and(|record| record.is_for_learner)
     }
 
@@ -353,7 +353,7 @@ impl BalanceRecords {
     }
 
     /// The last steps of shards, with the revisions of their records.
-    pub(crate) fn steps(&self) -> impl Iterator<Item = (ShardId, Step, Revision)> {
+    pub fn steps(&self) -> impl Iterator<Item = (ShardId, Step, Revision)> {
         self.steps.0.iter().map(|(id, at)| (ShardId(*id), at.record.0, at.revision))
     }
 

@@ -402,7 +402,7 @@ mod tests {
     use atoll_base::{Epoch, NodeId, ShardId};
 
     use super::*;
-    use crate::plan::tests::{carry_out, cluster};
+    use crate::plan::test_catalog::{carry_out, cluster};
     use crate::plan::{self, KeyspaceSpec, members};
 
     fn refusal(catalog: &Catalog, txn: TxnOp) -> String {

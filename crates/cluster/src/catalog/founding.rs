@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
     use crate::catalog::check::check_change;
-    use crate::plan::tests::{carry_out, cluster};
+    use crate::plan::test_catalog::{carry_out, cluster};
     use crate::plan::{self, members};
 
     #[test]

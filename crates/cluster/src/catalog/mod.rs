@@ -24,11 +24,11 @@ pub mod balance;
 pub mod check;
 mod founding;
 mod in_sync;
-pub(crate) mod operation;
+pub mod operation;
 pub mod partitions;
 pub mod quota;
 mod raw;
-pub(crate) mod rebalance;
+pub mod rebalance;
 mod record;
 pub mod region;
 pub mod replica_goal;
@@ -373,7 +373,7 @@ impl Catalog {
     }
 
     /// The record of a shard that is not dropped, or `NotFound`.
-    pub(crate) fn require_shard(&self, id: ShardId) -> Result<&At<ShardRecord>, Failure> {
+    pub fn require_shard(&self, id: ShardId) -> Result<&At<ShardRecord>, Failure> {
         let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
         self.shard(id).filter(|at| !at.record.descriptor.dropped).ok_or_else(missing)
     }

@@ -38,7 +38,7 @@ pub enum MemberGoal {
 
 /// What an operation has done to its current shard. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Stage {
+pub enum Stage {
     Unchanged = 0,
     Changed = 1,
     /// It added the node, and removes it again if it fails.
@@ -55,10 +55,10 @@ pub struct Operation {
     /// How long a split or merge waits to begin, and a removal for a node that is down.
     pub wait: Duration,
     /// The shard in progress. Lower ids are done.
-    pub(crate) shard: ShardId,
-    pub(crate) stage: Stage,
+    pub shard: ShardId,
+    pub stage: Stage,
     /// Set once it has taken its node from the balancer: whether the node was manual before.
-    pub(crate) was_manual: Option<bool>,
+    pub was_manual: Option<bool>,
     /// How many progress reports it has made.
     pub reports: u64,
     /// The last of them.
@@ -85,7 +85,7 @@ impl Operation {
         }
     }
 
-    pub(crate) fn report(&mut self, shard: ShardId, text: impl Into<String>) {
+    pub fn report(&mut self, shard: ShardId, text: impl Into<String>) {
         self.reports = self.reports.saturating_add(1);
         self.progress.push((shard, text.into()));
         self.progress.drain(..self.progress.len().saturating_sub(PROGRESS_MAX));

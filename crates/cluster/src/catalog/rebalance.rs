@@ -30,39 +30,39 @@ impl Default for Limits {
 
 /// The copyset of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) struct CopysetId(pub(crate) u64);
+pub struct CopysetId(pub(crate) u64);
 
 /// What nodes are balanced by besides counts. The numbers index arrays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Metric {
+pub enum Metric {
     Bytes = 0,
     Load = 1,
 }
 
 impl Metric {
     /// In order of priority.
-    pub(crate) const ALL: [Self; 2] = [Self::Bytes, Self::Load];
+    pub const ALL: [Self; 2] = [Self::Bytes, Self::Load];
 }
 
 /// The last move or leader transfer that evened out usage, or began a change of the copyset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Step {
+pub struct Step {
     /// `None`: the numbers of replicas.
-    pub(crate) cause: Option<Metric>,
+    pub cause: Option<Metric>,
     /// The usage of the source, in percent of the mean.
-    pub(crate) percent: u64,
-    pub(crate) from: NodeId,
+    pub percent: u64,
+    pub from: NodeId,
     /// The shard belongs to the copyset of this node.
-    pub(crate) to: NodeId,
+    pub to: NodeId,
     /// A replica has moved since the record was created.
-    pub(crate) has_moved: bool,
+    pub has_moved: bool,
     /// Leader transfers since the last move; 0 if this step is a move.
-    pub(crate) transfers: u8,
+    pub transfers: u8,
 }
 
 impl Step {
     /// As in `load: 1.8 times the mean`.
-    pub(crate) fn reason(&self) -> Option<String> {
+    pub fn reason(&self) -> Option<String> {
         let name = if self.cause? == Metric::Load { "load" } else { "bytes" };
         Some(format!("{name}: {:.1} times the mean", self.percent as f64 / 100.0))
     }

@@ -152,7 +152,7 @@ pub struct At<T> {
 }
 
 /// A kind of record: `balance/<KIND>/<id>`.
-pub(crate) trait Kind: Clone + PartialEq {
+pub trait Kind: Clone + PartialEq {
     const KIND: &'static str;
     fn write(&self, w: &mut Writer);
     fn read(r: &mut Reader) -> Result<Self, DecodeError>;

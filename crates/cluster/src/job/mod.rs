@@ -22,7 +22,7 @@
 //! this under faults.
 
 mod check;
-mod choose;
+pub mod choose;
 pub mod plan;
 mod record;
 mod regions;

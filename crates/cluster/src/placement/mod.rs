@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 use atoll_base::NodeId;
 
 pub use self::report::{Placement, PlacementProblem};
-pub(crate) use self::rules::{Defects, Rules, SURVIVAL_MIN, usable_nodes};
+pub use self::rules::{Defects, Rules};
+pub(crate) use self::rules::{SURVIVAL_MIN, usable_nodes};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode};
 use crate::copysets::{self, CORE, Zone};

@@ -82,7 +82,7 @@ impl Rules<'_> {
     }
 
     /// The most serious way in which the shard differs from the policy.
-    pub(crate) fn problem(&self, shard: &Descriptor) -> Option<String> {
+    pub fn problem(&self, shard: &Descriptor) -> Option<String> {
         let open = self.records.move_of(shard.shard);
         // A move counts as done when its source has left.
         let arriving = open.filter(|it| it.from.is_none_or(|from| shard.role_of(from).is_some()));

@@ -26,32 +26,32 @@ static SURVIVAL: RegionPolicy = RegionPolicy {
 
 /// How far a set of members is from its policy, in order of priority. All zero if it holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) struct Defects {
+pub struct Defects {
     /// Members outside `only`.
-    pub(crate) outside: usize,
+    pub outside: usize,
     /// The votes that regions with half of them or more would have to give up, if no other region
     /// got them; and the votes of nodes without a region.
-    pub(crate) exposed: usize,
+    pub exposed: usize,
     /// Votes outside the home. With a survival goal, 1 if no voter is in the home.
-    pub(crate) away: usize,
+    pub away: usize,
     /// Regions of `read_in` without the data.
-    pub(crate) unread: usize,
+    pub unread: usize,
 }
 
 /// The policy of one keyspace, with the regions of the nodes.
 #[derive(Clone, Copy)]
-pub(crate) struct Rules<'a> {
-    pub(crate) records: &'a BalanceRecords,
-    pub(crate) policy: &'a RegionPolicy,
+pub struct Rules<'a> {
+    pub records: &'a BalanceRecords,
+    pub policy: &'a RegionPolicy,
     /// The votes that a shard should have at least.
-    pub(crate) replicas: usize,
+    pub replicas: usize,
     /// False for the catalog's default, which only guides the balancer and refuses nothing.
-    pub(crate) is_explicit: bool,
+    pub is_explicit: bool,
 }
 
 impl<'a> Rules<'a> {
     /// `None` if the keyspace has never had a policy.
-    pub(crate) fn of(catalog: &'a Catalog, keyspace: KeyspaceId) -> Option<Self> {
+    pub fn of(catalog: &'a Catalog, keyspace: KeyspaceId) -> Option<Self> {
         let (records, owner) = (catalog.balance(), catalog.owner(keyspace));
         let recorded = records.placements.get(owner.0.into());
         let is_default = keyspace == KeyspaceId::SYSTEM
@@ -65,22 +65,22 @@ impl<'a> Rules<'a> {
     }
 
     /// As [`Self::of`], without the catalog's default.
-    pub(crate) fn explicit(catalog: &'a Catalog, keyspace: KeyspaceId) -> Option<Self> {
+    pub fn explicit(catalog: &'a Catalog, keyspace: KeyspaceId) -> Option<Self> {
         Self::of(catalog, keyspace).filter(|it| it.is_explicit)
     }
 
-    pub(crate) fn allows(&self, node: NodeId) -> bool {
+    pub fn allows(&self, node: NodeId) -> bool {
         self.policy.allows(self.records.region(node))
     }
 
     /// True for all nodes if there is no home.
-    pub(crate) fn is_home(&self, node: NodeId) -> bool {
+    pub fn is_home(&self, node: NodeId) -> bool {
         self.policy.home.as_ref().is_none_or(|home| self.records.region(node) == Some(home))
     }
 
     /// Whether the member is a learner that the balancer manages: neither the operator's, nor the
     /// target of a move.
-    pub(crate) fn is_reader(&self, shard: &Descriptor, node: NodeId) -> bool {
+    pub fn is_reader(&self, shard: &Descriptor, node: NodeId) -> bool {
         self.is_explicit
             && shard.role_of(node) == Some(Role::Learner)
             && self.records.node(node).mode != NodeMode::Manual
@@ -89,7 +89,7 @@ impl<'a> Rules<'a> {
     }
 
     /// Whether the member is such a learner, and the policy does not need it.
-    pub(crate) fn is_surplus(&self, shard: &Descriptor, node: NodeId) -> bool {
+    pub fn is_surplus(&self, shard: &Descriptor, node: NodeId) -> bool {
         self.is_reader(shard, node)
             && self.after(shard, Some(node), None).unread == self.now(shard).unread
     }
@@ -120,12 +120,12 @@ impl<'a> Rules<'a> {
         defects
     }
 
-    pub(crate) fn now(&self, shard: &Descriptor) -> Defects {
+    pub fn now(&self, shard: &Descriptor) -> Defects {
         self.after(shard, None, None)
     }
 
     /// Judges the members after `from` has left and `to` has got its role.
-    pub(crate) fn after(
+    pub fn after(
         &self,
         shard: &Descriptor,
         from: Option<NodeId>,
@@ -137,7 +137,7 @@ impl<'a> Rules<'a> {
     }
 
     /// Whether members with these defects would break REGION-2.
-    pub(crate) fn weakens(&self, shard: &Descriptor, after: Defects) -> bool {
+    pub fn weakens(&self, shard: &Descriptor, after: Defects) -> bool {
         self.is_explicit
             && after.exposed > 0
             && votes(shard) >= self.replicas
@@ -153,7 +153,7 @@ impl<'a> Rules<'a> {
     }
 
     /// Refuses a command that would take the members further from the policy.
-    pub(crate) fn check(
+    pub fn check(
         &self,
         shard: &Descriptor,
         from: Option<NodeId>,

@@ -161,12 +161,7 @@ pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
 }
 
 /// As [`start_move`], for a target that gets `role`.
-pub(crate) fn start_move_as(
-    catalog: &Catalog,
-    shard: &Descriptor,
-    it: Move,
-    role: Role,
-) -> Planned {
+pub fn start_move_as(catalog: &Catalog, shard: &Descriptor, it: Move, role: Role) -> Planned {
     let id = shard.shard;
     let is_reader =
         |to| Rules::of(catalog, shard.keyspace).is_some_and(|it| it.is_reader(shard, to));
@@ -204,14 +199,14 @@ pub(crate) fn start_move_as(
 }
 
 /// Adds the record of a move to a change of the shard.
-pub(crate) fn with_move(catalog: &Catalog, shard: ShardId, it: Move, mut txn: TxnOp) -> TxnOp {
+pub fn with_move(catalog: &Catalog, shard: ShardId, it: Move, mut txn: TxnOp) -> TxnOp {
     let record = MoveRecord { it, is_for_learner: false };
     set(&mut txn, &catalog.balance().moves, shard.0, Some(&record));
     txn
 }
 
 /// Makes a change of a shard replace the record of its last step.
-pub(crate) fn set_step(catalog: &Catalog, shard: ShardId, step: Option<Step>, txn: &mut TxnOp) {
+pub fn set_step(catalog: &Catalog, shard: ShardId, step: Option<Step>, txn: &mut TxnOp) {
     let steps = &catalog.balance().steps;
     if step.as_ref() != steps.get(shard.0) {
         set(txn, steps, shard.0, step.as_ref());
@@ -219,14 +214,14 @@ pub(crate) fn set_step(catalog: &Catalog, shard: ShardId, step: Option<Step>, tx
 }
 
 /// Plans to delete the records of the last steps of a batch of these shards.
-pub(crate) fn delete_steps(catalog: &Catalog, shards: &[ShardId]) -> Option<TxnOp> {
+pub fn delete_steps(catalog: &Catalog, shards: &[ShardId]) -> Option<TxnOp> {
     let mut txn = TxnOp::default();
     shards.iter().take(BATCH_MAX).for_each(|shard| set_step(catalog, *shard, None, &mut txn));
     (!txn.then.is_empty()).then_some(txn)
 }
 
 /// Plans to record a batch of the copysets that have changed, each of them whole.
-pub(crate) fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<TxnOp> {
+pub fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<TxnOp> {
     let (table, mut txn) = (&catalog.balance().copysets, TxnOp::default());
     for (id, nodes) in copysets {
         if txn.then.len() < BATCH_MAX {
@@ -238,7 +233,7 @@ pub(crate) fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<
 }
 
 /// Plans to delete the record of a move, unless the shard has changed.
-pub(crate) fn finish_move(catalog: &Catalog, shard: ShardId) -> TxnOp {
+pub fn finish_move(catalog: &Catalog, shard: ShardId) -> TxnOp {
     let revision = catalog.shard(shard).map(|at| at.revision);
     let compares = vec![unchanged(&RecordKey::Shard(shard), revision)];
     let mut txn = TxnOp { compares, ..TxnOp::default() };
@@ -247,7 +242,7 @@ pub(crate) fn finish_move(catalog: &Catalog, shard: ShardId) -> TxnOp {
 }
 
 /// Plans to delete a batch of records whose node, keyspace or shard no longer exists.
-pub(crate) fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
+pub fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
     fn sweep<T: Kind>(txn: &mut TxnOp, table: &Table<T>, exists: impl Fn(u64) -> bool) {
         for (id, _) in table.iter().filter(|(id, _)| !exists(*id)).take(BATCH_MAX) {
             set(txn, table, id, None);

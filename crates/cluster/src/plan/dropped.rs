@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
     use crate::catalog::check::check_change;
-    use crate::plan::tests::{carry_out, cluster};
+    use crate::plan::test_catalog::{carry_out, cluster};
     use crate::plan::{KeyspaceSpec, create_keyspace, drop_keyspace};
 
     #[test]

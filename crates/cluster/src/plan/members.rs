@@ -117,7 +117,7 @@ pub fn remove(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<
 }
 
 /// Plans to give `to` the role and the place of `from` in one step, which only Raft can follow.
-pub(crate) fn replace(
+pub fn replace(
     catalog: &Catalog,
     shard: ShardId,
     from: NodeId,
@@ -138,7 +138,7 @@ pub(crate) fn replace(
 
 /// Plans to give the descriptor the members that its group has, which undoes a change that the group
 /// has not made. Members that return come last, so none is the preferred leader.
-pub(crate) fn restore(
+pub fn restore(
     catalog: &Catalog,
     shard: ShardId,
     group: &[Member],
@@ -169,7 +169,7 @@ pub(crate) fn restore(
 }
 
 /// How many of this number of voters must work for the shard to serve.
-pub(crate) fn quorum(catalog: &Catalog, shard: &Descriptor, voters: usize) -> usize {
+pub fn quorum(catalog: &Catalog, shard: &Descriptor, voters: usize) -> usize {
     match shard.protocol {
         Protocol::PrimaryBackup => {
             catalog.in_sync(shard.shard).map_or(1, |record| record.min_in_sync.max(1) as usize)

@@ -74,11 +74,7 @@ pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<Txn
 
 /// The next change that brings `right` to the nodes of `left`, and the role that it concerns.
 /// Witnesses stay a minority after each one.
-pub(crate) fn next_move(
-    catalog: &Catalog,
-    left: &Descriptor,
-    right: &Descriptor,
-) -> Option<(Move, Role)> {
+pub fn next_move(catalog: &Catalog, left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
     if let Some(step) =
         Rules::explicit(catalog, left.keyspace).and_then(|it| swap(&it, left, right))
     {

@@ -5,14 +5,14 @@
 //! The functions are pure. Ids and places come from the catalog, a cluster's id from the caller.
 
 pub mod balance;
-mod bootstrap;
+pub mod bootstrap;
 mod change;
 pub mod dropped;
 pub mod in_sync;
 mod keyspace;
 pub mod members;
 pub mod merge;
-pub(crate) mod operation;
+pub mod operation;
 pub mod partitions;
 pub mod quota;
 pub mod region;
@@ -20,10 +20,12 @@ mod replacement;
 pub mod schedule;
 mod shards;
 mod spec;
+#[cfg(any(test, feature = "test-catalog"))]
+pub mod test_catalog;
 #[cfg(test)]
-pub(crate) mod tests;
-pub(crate) mod txn;
-mod upgrade;
+mod tests;
+pub mod txn;
+pub mod upgrade;
 
 use atoll_base::{Code, Failure, Happened};
 

@@ -1,4 +1,4 @@
-//! Plans to record, end and cancel [operations](crate::operation).
+//! Plans to record, end and cancel operations.
 
 use std::time::Duration;
 
@@ -158,7 +158,7 @@ pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
 }
 
 /// Refuses a role that the region policy of the shard is against.
-pub(crate) fn check_regions(
+pub fn check_regions(
     catalog: &Catalog,
     shard: &Descriptor,
     node: NodeId,
@@ -177,7 +177,7 @@ pub(crate) fn check_regions(
 
 /// The shards that the balancer moves only off draining and lost nodes: those that operations work
 /// on, and those to whose nodes a neighbour is moving for a merge.
-pub(crate) fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> {
+pub fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> {
     let used = catalog.balance().running().flat_map(|it| match it.goal {
         Goal::Members(_, only, _) => vec![only.unwrap_or(it.shard)],
         _ => shards(catalog, &it.goal).iter().map(|d| d.shard).collect(),
@@ -188,7 +188,7 @@ pub(crate) fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> 
 }
 
 /// The operation that has changed the members in the shard's descriptor, and waits for the group.
-pub(crate) fn changing_members(catalog: &Catalog, shard: ShardId) -> Option<&Operation> {
+pub fn changing_members(catalog: &Catalog, shard: ShardId) -> Option<&Operation> {
     catalog.balance().running().find(|it| {
         matches!(it.goal, Goal::Members(..)) && it.shard == shard && it.stage > Stage::Unchanged
     })
@@ -196,7 +196,7 @@ pub(crate) fn changing_members(catalog: &Catalog, shard: ShardId) -> Option<&Ope
 
 /// Plans the last step of an operation. A failed one takes back what it has begun in its current
 /// shard. A node that has become a learner or witness stays manual.
-pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) -> TxnOp {
+pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) -> TxnOp {
     let (is_done, is_begun) = (outcome.is_ok(), it.stage > Stage::Unchanged);
     it.outcome = Some(outcome);
     let Goal::Members(node, only, goal) = it.goal else {
@@ -237,7 +237,7 @@ pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Fai
 }
 
 /// Adds the new state of an operation to its step, if it has a record.
-pub(crate) fn with_record(catalog: &Catalog, operation: &Operation, mut txn: TxnOp) -> TxnOp {
+pub fn with_record(catalog: &Catalog, operation: &Operation, mut txn: TxnOp) -> TxnOp {
     if operation.id != 0 {
         set(&mut txn, &catalog.balance().operations, operation.id, Some(operation));
     }
@@ -245,7 +245,7 @@ pub(crate) fn with_record(catalog: &Catalog, operation: &Operation, mut txn: Txn
 }
 
 /// Plans to end an operation with this reason.
-pub(crate) fn fail(catalog: &Catalog, mut operation: Operation, text: String) -> TxnOp {
+pub fn fail(catalog: &Catalog, mut operation: Operation, text: String) -> TxnOp {
     let txn = end(catalog, &mut operation, Err(Failure::new(Code::PreconditionFailed, text)));
     with_record(catalog, &operation, txn)
 }

@@ -1,70 +1,16 @@
 use std::collections::BTreeMap;
 
-use atoll_api::{Compare, CompareTarget, Relation, TxnOp, TxnStep};
+use atoll_api::{TxnOp, TxnStep};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, Rng, Role,
     ShardId,
 };
 use bytes::Bytes;
 
+use super::test_catalog::{carry_out, cluster, nodes};
 use super::*;
 use crate::catalog::{Catalog, NodeRecord, Record};
 use crate::placement;
-
-/// Carries a plan out as shard 1 would: compares against mod revisions, then applies in one
-/// revision.
-pub(crate) fn carry_out(
-    catalog: &mut Catalog,
-    txn: &TxnOp,
-    present: &mut BTreeMap<Bytes, Revision>,
-) -> bool {
-    let holds = |c: &Compare| {
-        let at = present.get(&c.key).copied();
-        match c.target {
-            CompareTarget::Version(0) => at.is_none(),
-            CompareTarget::Mod(revision) if c.relation == Relation::Less => {
-                let mut within = present.iter().filter(|(key, _)| c.end.contains(&c.key, key));
-                within.all(|(_, at)| *at < revision)
-            }
-            CompareTarget::Mod(revision) => at == Some(revision),
-            _ => panic!("plans use no other compare: {c:?}"),
-        }
-    };
-    if !txn.compares.iter().all(holds) {
-        return false;
-    }
-    let revision = catalog.revision().next();
-    for step in &txn.then {
-        match step {
-            TxnStep::Put(op) => {
-                catalog.put(&op.key, &op.value, revision).unwrap();
-                present.insert(op.key.clone(), revision);
-            }
-            TxnStep::Delete(op) => {
-                catalog.delete(&op.key, revision).unwrap();
-                present.remove(&op.key);
-            }
-            other => panic!("plans use no other step: {other:?}"),
-        }
-    }
-    true
-}
-
-fn nodes(n: u64) -> Vec<BootstrapNode> {
-    let node = |i| BootstrapNode {
-        id: NodeId(i),
-        client_address: format!("h{i}:1"),
-        peer_address: format!("h{i}:2"),
-        http_address: String::new(),
-    };
-    (1..=n).map(node).collect()
-}
-
-pub(crate) fn cluster(n: u64) -> (Catalog, BTreeMap<Bytes, Revision>) {
-    let (mut catalog, mut present) = (Catalog::new(), BTreeMap::new());
-    assert!(carry_out(&mut catalog, &bootstrap(77, &nodes(n)).unwrap(), &mut present));
-    (catalog, present)
-}
 
 #[test]
 fn a_cluster_begins_with_two_keyspaces() {

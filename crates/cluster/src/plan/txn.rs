@@ -15,7 +15,7 @@ pub(super) fn write(record: &Record, revision: Option<Revision>) -> TxnOp {
 }
 
 /// Writes a descriptor at its next epoch.
-pub(crate) fn change(at: &At<ShardRecord>, mut descriptor: Descriptor) -> TxnOp {
+pub fn change(at: &At<ShardRecord>, mut descriptor: Descriptor) -> TxnOp {
     descriptor.epoch = descriptor.epoch.next();
     let record = ShardRecord { descriptor, unknown: at.record.unknown.clone() };
     write(&Record::Shard(record), Some(at.revision))
@@ -31,7 +31,7 @@ pub(super) fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Op
 }
 
 /// Adds a transaction that writes other records.
-pub(crate) fn join(txn: &mut TxnOp, other: TxnOp) {
+pub fn join(txn: &mut TxnOp, other: TxnOp) {
     txn.compares.extend(other.compares);
     txn.then.extend(other.then);
 }

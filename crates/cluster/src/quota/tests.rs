@@ -10,7 +10,7 @@ use atoll_base::{Epoch, Failure, Feature, LeaseId, NodeId, Revision, Time};
 use super::*;
 use crate::catalog::quota::Quota;
 use crate::catalog::{ClusterRecord, Record};
-use crate::plan::tests::{carry_out, cluster};
+use crate::plan::test_catalog::{carry_out, cluster};
 use crate::usage::ReplicaUsage;
 use crate::{CallerId, Catalog, RequestBody, ShardRequest, plan};
 

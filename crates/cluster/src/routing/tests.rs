@@ -5,7 +5,7 @@ use atoll_base::{Code, Failure, Incarnation, ShardId, Time};
 use super::*;
 use crate::plan::balance::update_node;
 use crate::plan::region::set_region;
-use crate::plan::tests::{carry_out, cluster};
+use crate::plan::test_catalog::{carry_out, cluster};
 use crate::{Catalog, Consistency, ReplicaMember, ReplicaStatus, RequestBody, ResponseBody};
 
 const STALE: Consistency = Consistency::Stale { max: None };

@@ -1,7 +1,7 @@
 //! A lane's report to the balancer. It wakes no group and changes no replicated state.
 
 use atoll_cluster::ResponseBody;
-use atoll_cluster::balance::{
+use atoll_cluster::report::{
     LaneReport, ReplicaReport, WAITING_FOR_ANOTHER_SNAPSHOT, WAITING_FOR_RESIZE,
 };
 use atoll_cluster::usage::LaneUsage;

@@ -8,7 +8,7 @@
 //! updates. A crash after that resumes at `Retiring`.
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time};
-use atoll_cluster::balance::WAITING_FOR_ANOTHER_SNAPSHOT;
+use atoll_cluster::report::WAITING_FOR_ANOTHER_SNAPSHOT;
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ShardRequest};
 use atoll_raft::Member;
 use atoll_replica::CoreWrite;

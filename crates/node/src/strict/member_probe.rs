@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, Time, injected_bug};
-use atoll_cluster::balance::with_silent_nodes;
+use atoll_cluster::report::with_silent_nodes;
 use atoll_raft::quorum::majority;
 use atoll_raft::{Membership, Progress, RaftCore, SendState};
 

@@ -22,7 +22,7 @@
 use std::collections::BTreeSet;
 
 use atoll_base::{Code, Failure, Feature, LogIndex, NodeId};
-use atoll_cluster::balance::with_silent_nodes;
+use atoll_cluster::report::with_silent_nodes;
 use atoll_cluster::{Descriptor, ResponseBody};
 use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
 use atoll_state_machine::BatchWriter;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
-use atoll_cluster::balance::WAITING_FOR_RESIZE;
+use atoll_cluster::report::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, Rng};
-use atoll_cluster::balance::ShardSize;
+use atoll_cluster::report::ShardSize;
 use atoll_cluster::usage::StoredSize;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{

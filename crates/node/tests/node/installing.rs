@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId};
-use atoll_cluster::balance::WAITING_FOR_ANOTHER_SNAPSHOT;
 use atoll_cluster::plan::{self, KeyspaceSpec};
+use atoll_cluster::report::WAITING_FOR_ANOTHER_SNAPSHOT;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Body;

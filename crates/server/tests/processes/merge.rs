@@ -314,5 +314,5 @@ async fn balancer_leaves_the_left_shard_of_a_merge_in_place() {
     let merged = client.merge("p", "m").await.unwrap();
     assert_eq!(nodes(&merged), nodes(&shards[0]));
     let pin = client.catalog().balance().shard(merged.shard).pin;
-    assert_eq!(pin, atoll_cluster::balance::Pin::None);
+    assert_eq!(pin, atoll_cluster::catalog::balance::Pin::None);
 }

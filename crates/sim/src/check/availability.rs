@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Epoch, InSyncRecord, NodeId, ShardId, Term};
-use atoll_cluster::balance::has_silent_nodes;
+use atoll_cluster::report::has_silent_nodes;
 use atoll_cluster::{CallerId, Catalog, ReplicaStatus, ShardResponse};
 use atoll_raft::quorum::majority;
 use atoll_raft::{Membership, RaftCore, Role};

@@ -5,10 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{InSyncRecord, NodeId, ShardId};
-use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports, progress};
 use atoll_cluster::catalog::NodeRecord;
-use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
+use atoll_cluster::catalog::balance::{MoveReason, NodeMode};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
+use atoll_cluster::plan::operation::unfinished as operations;
+use atoll_cluster::report::Reports;
 use atoll_cluster::{Catalog, Descriptor, Protocol};
+use atoll_controller::balance::{COPIES_PER_NODE_MAX, progress};
 use atoll_raft::Role;
 
 use super::Violation;
@@ -218,7 +221,7 @@ fn is_needed(catalog: &Catalog, shard: ShardId, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use atoll_cluster::balance::Pin;
+    use atoll_cluster::catalog::balance::Pin;
     use atoll_cluster::plan::{self, BootstrapNode, balance};
     use atoll_state_machine::{TxnOp, TxnStep};
 

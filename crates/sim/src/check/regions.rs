@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId, Time};
-use atoll_cluster::balance::MoveReason;
+use atoll_cluster::catalog::balance::MoveReason;
 use atoll_cluster::placement::Placement;
 use atoll_cluster::{Catalog, Descriptor, ReplicaStatus};
 

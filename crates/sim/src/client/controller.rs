@@ -10,13 +10,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Rng, ShardId, Time, cov_mark};
-use atoll_cluster::balance::{Action, NodeReport, Planner, Reports, SplitAt};
-use atoll_cluster::operation::{
-    ActionStep, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
-};
+use atoll_cluster::catalog::operation::Operation;
+use atoll_cluster::plan::operation::unfinished;
+use atoll_cluster::report::{NodeReport, Reports};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage};
 use atoll_cluster::{Catalog, Consistency, LaneAddress, RequestBody, ResponseBody};
+use atoll_controller::balance::{Action, Planner, SplitAt};
+use atoll_controller::operation::{ActionStep, OperationPlanner, Query, Request, Response, Step};
 use atoll_state_machine::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
 

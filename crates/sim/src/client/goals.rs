@@ -4,7 +4,7 @@
 //! with half failures, and the leaderless shard of a run that concentrates on it.
 
 use atoll_base::{NodeId, Rng, ShardId};
-use atoll_cluster::operation::{Goal, MemberGoal};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal};
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_raft::Role;
 

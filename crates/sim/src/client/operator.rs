@@ -6,9 +6,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, ShardId, Time};
-use atoll_cluster::balance::{NodeMode, NodePolicy};
+use atoll_cluster::catalog::balance::{NodeMode, NodePolicy};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal};
 use atoll_cluster::catalog::region::RegionPolicy;
-use atoll_cluster::operation::{self, Goal, MemberGoal, Submission};
+use atoll_cluster::plan::operation;
+use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
 use atoll_cluster::{Catalog, Consistency, Protocol, RequestBody, ResponseBody};
 use atoll_raft::Role;

@@ -55,7 +55,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use atoll_base::{NodeId, ShardId, Time};
-use atoll_cluster::operation::MemberGoal;
+use atoll_cluster::catalog::operation::MemberGoal;
 
 use crate::faults::Planned;
 use crate::network::NetworkProfile;

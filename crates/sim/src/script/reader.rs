@@ -5,7 +5,7 @@ use std::str::{FromStr, SplitWhitespace};
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId, Time};
-use atoll_cluster::operation::MemberGoal;
+use atoll_cluster::catalog::operation::MemberGoal;
 use atoll_raft::Role;
 
 use super::{Change, Operating, SETTINGS, Script, ScriptError, regions};

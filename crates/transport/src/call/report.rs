@@ -1,7 +1,7 @@
 //! Reports of lanes to the balancer.
 
 use atoll_base::{Epoch, NodeId, ShardId};
-use atoll_cluster::balance::{LaneReport, ReplicaReport, ShardSize};
+use atoll_cluster::report::{LaneReport, ReplicaReport, ShardSize};
 use atoll_wire::v1 as pb;
 
 pub(super) fn encode(report: LaneReport) -> pb::ReportResponse {

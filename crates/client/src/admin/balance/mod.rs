@@ -10,12 +10,11 @@ mod usage;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId};
-use atoll_cluster::balance::{
-    Action, BalanceSettings, KeyspacePolicy, NodeMode, SplitAt, spread_splits,
-};
-use atoll_cluster::operation::ActionStep;
+use atoll_cluster::catalog::balance::{BalanceSettings, KeyspacePolicy, NodeMode};
 use atoll_cluster::plan::balance;
 use atoll_cluster::{Catalog, Descriptor};
+use atoll_controller::balance::{Action, SplitAt, spread_splits};
+use atoll_controller::operation::ActionStep;
 use bytes::Bytes;
 use tokio::time::Instant;
 

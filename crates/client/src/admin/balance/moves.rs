@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::Catalog;
-use atoll_cluster::balance::{MoveStatus, NodeMode, Reports, progress, transfers_since};
+use atoll_cluster::catalog::balance::NodeMode;
+use atoll_cluster::report::Reports;
+use atoll_controller::balance::{MoveStatus, progress, transfers_since};
 use tokio::time::Instant;
 
 use crate::client::Client;

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{Failure, Time};
-use atoll_cluster::balance::{Action, Planner};
-use atoll_cluster::operation::{OperationPlanner, unfinished};
+use atoll_cluster::plan::operation::unfinished;
+use atoll_controller::balance::{Action, Planner};
+use atoll_controller::operation::OperationPlanner;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

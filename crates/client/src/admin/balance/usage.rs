@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use atoll_base::{Code, Failure, Feature, NodeId};
-use atoll_cluster::balance::{HotShard, NodeReport, Reports, hot_shards};
+use atoll_cluster::report::{NodeReport, Reports};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::{ClusterUsage, LaneUsage, Traffic};
 use atoll_cluster::{LaneAddress, RequestBody, ResponseBody};
+use atoll_controller::balance::{HotShard, hot_shards};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Duration, Instant};
 

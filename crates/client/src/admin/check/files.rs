@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Failure, NodeId, Role, ShardId};
-use atoll_cluster::balance::Reports;
+use atoll_cluster::report::Reports;
 use atoll_cluster::scrub::{CheckOutcome, ScrubRequest, ScrubResponse};
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use tokio::time::Instant;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use atoll_base::NodeId;
 use atoll_cluster::Catalog;
-use atoll_cluster::balance::waiting_drains;
 use atoll_cluster::placement::Placement;
+use atoll_controller::balance::waiting_drains;
 use atoll_text::finding::{Finding, Level};
 
 use crate::admin::ClusterStatus;

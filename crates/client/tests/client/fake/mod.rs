@@ -20,9 +20,9 @@ use atoll_client::link::{
     Answers, BoxFuture, Connection, Connector, InProcessNode, Link, LocalLink,
 };
 use atoll_client::{Client, ClientBuilder, Options};
-use atoll_cluster::balance::{LaneReport, ReplicaReport};
 use atoll_cluster::plan::region::set_region;
 use atoll_cluster::plan::{BootstrapNode, bootstrap};
+use atoll_cluster::report::{LaneReport, ReplicaReport};
 use atoll_cluster::{
     CallerId, Catalog, Consistency, Descriptor, Include, ReplicaStatus, RequestBody, ResponseBody,
     ShardRequest, ShardResponse, WatchEvents, WatchSpec,

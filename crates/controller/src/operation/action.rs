@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Epoch, Failure, LogIndex, ShardId};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::operation::{Goal, Operation};
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::plan::members;
+use atoll_cluster::report::has_silent_nodes;
+use atoll_cluster::request::ResponseBody;
 use bytes::Bytes;
 
 use super::pass::{Query, Request, Response};
 use super::planner::OperationPlanner;
-use crate::balance::{Action, SplitAt, has_silent_nodes};
-use crate::catalog::Catalog;
-use crate::catalog::operation::{Goal, Operation};
-use crate::descriptor::Descriptor;
-use crate::plan::members;
-use crate::request::ResponseBody;
+use crate::balance::{Action, SplitAt};
 
 /// How an [`Action`] is carried out.
 #[derive(Debug)]

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Role, ShardId};
+use atoll_cluster::catalog::balance::MoveReason;
+use atoll_cluster::catalog::operation::{Goal, Operation, Stage};
+use atoll_cluster::descriptor::{Descriptor, Merge};
+use atoll_cluster::placement::Rules;
+use atoll_cluster::plan::merge::{self, Step};
+use atoll_cluster::plan::{self, balance, members, operation};
+use atoll_cluster::request::ResponseBody;
 use bytes::Bytes;
 
 use super::pass::{
     CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, replicas, wait,
 };
-use crate::catalog::balance::MoveReason;
-use crate::catalog::operation::{Goal, Operation, Stage};
-use crate::descriptor::{Descriptor, Merge};
-use crate::placement::Rules;
-use crate::plan::merge::{self, Step};
-use crate::plan::{self, balance, members, operation};
-use crate::request::ResponseBody;
 
 /// A merge is cancelled if the right shard is not closed on every member after this long.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

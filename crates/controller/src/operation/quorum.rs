@@ -4,13 +4,13 @@
 //! follow keeps every other change of the shard waiting, and a leaderless shard has no leader.
 
 use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_cluster::call::is_unreachable;
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::plan::members::quorum;
+use atoll_cluster::report::WAITING_FOR_DISK;
+use atoll_cluster::request::ResponseBody;
 
 use super::pass::{CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Response, Stop, wait};
-use crate::balance::WAITING_FOR_DISK;
-use crate::call::is_unreachable;
-use crate::descriptor::Descriptor;
-use crate::plan::members::quorum;
-use crate::request::ResponseBody;
 
 impl Pass<'_> {
     /// Stops the removal of a voter without which the shard would not serve any more.

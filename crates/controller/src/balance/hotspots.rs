@@ -16,15 +16,15 @@
 use std::collections::BTreeSet;
 
 use atoll_base::{NodeId, cov_mark};
+use atoll_cluster::catalog::rebalance::{CopysetId, Metric, Step};
+use atoll_cluster::descriptor::{Descriptor, Protocol, voters};
+use atoll_cluster::plan;
+use atoll_cluster::routing::first_voter;
 
 use super::gauge::{Amounts, BAND, Gauge, ROOM};
 use super::homes::{Home, Homes};
 use super::round::{Action, Round};
 use super::timers::Condition;
-use crate::catalog::rebalance::{CopysetId, Metric, Step};
-use crate::descriptor::{Descriptor, Protocol, voters};
-use crate::plan;
-use crate::routing::first_voter;
 
 /// A hot node sheds until it has this multiple of the mean.
 const COOLED: f64 = 1.05;

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, ShardId, Time};
-
-use crate::catalog::Catalog;
-use crate::catalog::operation::{Goal, Operation};
-use crate::descriptor::Descriptor;
-use crate::plan;
-use crate::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::operation::{Goal, Operation};
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::plan;
+use atoll_cluster::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
 
 /// How long a member may be unreachable: the connection to a restarted node opens with a delay.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -190,7 +189,7 @@ pub(super) fn wait(shard: ShardId, text: String) -> Stop {
 
 /// Refuses replicas that a drain would move away again.
 pub(super) fn check_not_draining(catalog: &Catalog, node: NodeId) -> Result<(), Failure> {
-    if catalog.balance().node(node).mode != crate::catalog::balance::NodeMode::Draining {
+    if catalog.balance().node(node).mode != atoll_cluster::catalog::balance::NodeMode::Draining {
         return Ok(());
     }
     let text = format!("node {node} is draining: run atoll cluster drain {node} --cancel first");

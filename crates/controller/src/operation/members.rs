@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, NodeId, Role, ShardId};
+use atoll_cluster::call::is_unreachable;
+use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
+use atoll_cluster::descriptor::{Descriptor, Protocol};
+use atoll_cluster::plan::{balance, members, operation};
+use atoll_cluster::report::Reports;
+use atoll_cluster::request::ResponseBody;
 
 use super::pass::{
     CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait,
 };
-use crate::balance::{Reports, replacement};
-use crate::call::is_unreachable;
-use crate::catalog::balance::{Move, MoveReason, NodeMode, Pin};
-use crate::catalog::operation::{Goal, MemberGoal, Stage};
-use crate::descriptor::{Descriptor, Protocol};
-use crate::plan::{balance, members, operation};
-use crate::request::ResponseBody;
+use crate::balance::replacement;
 
 impl Pass<'_> {
     pub(super) fn change_members(

@@ -10,16 +10,22 @@ use std::time::Duration;
 use atoll_api::TxnOp;
 use atoll_base::member::Member;
 use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, Role, ShardId, Time};
+use atoll_cluster::catalog::NodeRecord;
+use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, NodePolicy, Pin};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
+use atoll_cluster::descriptor::{voters, votes};
+use atoll_cluster::plan::test_catalog::{carry_out, cluster};
+use atoll_cluster::plan::{self, KeyspaceSpec, balance, members};
+use atoll_cluster::report::{
+    LaneReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT, has_silent_nodes,
+    with_silent_nodes,
+};
+use atoll_cluster::usage::ReplicaUsage;
+use atoll_cluster::{Catalog, Descriptor, Protocol, placement};
 use bytes::Bytes;
 
 use super::*;
-use crate::catalog::NodeRecord;
-use crate::descriptor::{voters, votes};
-use crate::operation::{Goal, MemberGoal, Operation, OperationPlanner};
-use crate::plan::tests::{carry_out, cluster};
-use crate::plan::{self, KeyspaceSpec, balance, members};
-use crate::usage::ReplicaUsage;
-use crate::{Catalog, Descriptor, Protocol, placement};
+use crate::operation::OperationPlanner;
 
 const ROUND: Duration = Duration::from_secs(5);
 const DEFAULT: ShardId = ShardId(2);

@@ -1,12 +1,12 @@
 //! The progress of moves, splits and merges, derived from the catalog and the reports.
 
 use atoll_base::{NodeId, Revision, Role, ShardId};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::descriptor::{Descriptor, Merge, votes};
+use atoll_cluster::report::{Reports, WAITING_FOR_ANOTHER_SNAPSHOT};
 
-use super::report::{Reports, WAITING_FOR_ANOTHER_SNAPSHOT};
 use super::view::View;
-use crate::catalog::Catalog;
-use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Merge, votes};
 
 /// The cause of a move that a region policy asks for.
 const REGION: &str = "region";

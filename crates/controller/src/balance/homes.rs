@@ -10,15 +10,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{KeyspaceId, NodeId};
+use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::catalog::rebalance::{CopysetId, Metric, Step};
+use atoll_cluster::copysets::CORE;
+use atoll_cluster::descriptor::{Descriptor, voters};
+use atoll_cluster::plan;
 
 use super::gauge::{Amounts, Gauge};
 use super::round::{Action, Round};
 use super::view::Counts;
-use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::catalog::rebalance::{CopysetId, Metric, Step};
-use crate::copysets::CORE;
-use crate::descriptor::{Descriptor, voters};
-use crate::plan;
 
 /// A shard that rebalancing may change now.
 #[derive(Clone, Copy)]

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Feature, KeyspaceId, NodeId, Role, ShardId, injected_bug};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::{Move, NodeMode, NodePolicy};
+use atoll_cluster::catalog::rebalance::{CopysetId, Metric};
+use atoll_cluster::catalog::region::Region;
+use atoll_cluster::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
+use atoll_cluster::copysets::{self, CORE, Copysets, Zone};
+use atoll_cluster::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
+use atoll_cluster::placement::{Defects, Rules};
+use atoll_cluster::plan::members;
+use atoll_cluster::report::{ReplicaReport, Reports, ShardSize};
+use atoll_cluster::routing::first_voter;
+use atoll_cluster::usage::{ClusterUsage, NodeUsage};
 
 use super::gauge::{Amounts, BAND, Cost, Gauge};
-use super::report::{ReplicaReport, Reports, ShardSize};
-use crate::catalog::Catalog;
-use crate::catalog::balance::{Move, NodeMode, NodePolicy};
-use crate::catalog::rebalance::{CopysetId, Metric};
-use crate::catalog::region::Region;
-use crate::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
-use crate::copysets::{self, CORE, Copysets, Zone};
-use crate::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
-use crate::placement::{Defects, Rules};
-use crate::plan::members;
-use crate::routing::first_voter;
-use crate::usage::{ClusterUsage, NodeUsage};
 
 /// A disk gets a smaller share of the bytes if it has less than this multiple of their mean.
 const AMPLE_DISK_FACTOR: u64 = 4;

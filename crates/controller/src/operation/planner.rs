@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use atoll_api::TxnOp;
 use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId, Time};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::operation::{Goal, Operation};
+use atoll_cluster::plan::operation::{end, with_record};
 
 use super::pass::{Memory, Pass, Request, Response, Stop};
-use crate::catalog::Catalog;
-use crate::catalog::operation::{Goal, Operation};
-use crate::plan::operation::{end, with_record};
 
 /// What the driver of an [`OperationPlanner`] does before it calls `next` again.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,13 +1,13 @@
 //! Region policies in the same model.
 
 use atoll_base::Code;
+use atoll_cluster::catalog::check::check_change;
+use atoll_cluster::catalog::region::{Region, RegionPolicy};
+use atoll_cluster::job::JobRegions;
+use atoll_cluster::placement::Placement;
+use atoll_cluster::plan::region::{create_keyspace, place, set_region, set_replicas};
 
 use super::*;
-use crate::catalog::check::check_change;
-use crate::catalog::region::{Region, RegionPolicy};
-use crate::job::JobRegions;
-use crate::placement::Placement;
-use crate::plan::region::{create_keyspace, place, set_region, set_replicas};
 
 const NINE: &str = "eu eu eu us us us ap ap ap";
 
@@ -17,12 +17,12 @@ fn policy(text: &str) -> RegionPolicy {
         let names = text.split(' ').find_map(|it| it.strip_prefix(word));
         names.into_iter().flat_map(|it| it.split(',')).map(|it| it.parse().unwrap()).collect()
     };
-    RegionPolicy {
-        home: list("home=").pop_first(),
-        only: list("only="),
-        survives_region: text.contains("survive"),
-        read_in: list("read="),
-    }
+    let mut policy = RegionPolicy::default();
+    policy.home = list("home=").pop_first();
+    policy.only = list("only=");
+    policy.survives_region = text.contains("survive");
+    policy.read_in = list("read=");
+    policy
 }
 
 impl Model {
@@ -310,8 +310,10 @@ fn commands_are_refused_or_skip_the_shard() {
     for (node, goal, expected) in cases {
         let refused = model.command(Goal::Members(NodeId(node), Some(shard), goal)).unwrap_err();
         assert!(refused.message.contains(expected), "{refused}");
-        let all =
-            crate::operation::shards(&model.catalog, &Goal::Members(NodeId(node), None, goal));
+        let all = atoll_cluster::plan::operation::shards(
+            &model.catalog,
+            &Goal::Members(NodeId(node), None, goal),
+        );
         assert!(all.iter().all(|d| d.shard != shard));
     }
     model.create_in("b", 1, "home=eu survive");
@@ -328,7 +330,9 @@ fn plans_from_an_older_catalog_cannot_break_only() {
     let shard = model.of_keyspace("a")[0].shard;
     let add = |model: &Model, id| members::add(&model.catalog, shard, NodeId(id), Role::Learner);
     let refusal = |model: &Model, txn: &TxnOp| {
-        assert!(crate::catalog::check::change_of(&atoll_api::Op::Txn(txn.clone())).is_some());
+        assert!(
+            atoll_cluster::catalog::check::change_of(&atoll_api::Op::Txn(txn.clone())).is_some()
+        );
         check_change(&model.catalog, txn, &|_| Ok(true)).unwrap_err().message
     };
     let outside = add(&model, 4).unwrap().unwrap();
@@ -382,7 +386,9 @@ fn load_is_evened_out_within_the_home() {
     let busy: Vec<ShardId> = busy.map(|d| d.shard).collect();
     for shard in model.shards().iter().map(|d| d.shard) {
         let reads = if busy.contains(&shard) { 9_000 } else { 0 };
-        model.usage.insert(shard, ReplicaUsage { reads, ..ReplicaUsage::default() });
+        let mut usage = ReplicaUsage::default();
+        usage.reads = reads;
+        model.usage.insert(shard, usage);
     }
     model.settle();
     let leader = |id: &ShardId| model.catalog.live_shard(*id).unwrap().members[0].node.0;

@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{KeyspaceId, Role, ShardId};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::Pin;
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::placement::Rules;
+use atoll_cluster::plan;
+use atoll_cluster::report::Reports;
 
-use super::report::Reports;
 use super::round::{Action, Round, SplitAt};
 use super::timers::{Condition, Rates};
 use super::view::View;
-use crate::catalog::Catalog;
-use crate::catalog::balance::Pin;
-use crate::descriptor::Descriptor;
-use crate::placement::Rules;
-use crate::plan;
 
 /// Neighbours merge when together they are under this fraction of the limits for splits.
 const MERGE_DIVISOR: u64 = 8;

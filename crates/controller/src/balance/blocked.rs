@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use atoll_base::{Feature, injected_bug};
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::plan::operation;
+use atoll_cluster::report::has_silent_nodes;
 
-use super::report::has_silent_nodes;
 use super::round::{Action, Round};
 use super::timers::Condition;
-use crate::descriptor::Descriptor;
-use crate::plan::operation;
 
 /// A change that is still wanted waits this long for a node that restarts.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);

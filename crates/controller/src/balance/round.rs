@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use atoll_api::TxnOp;
 use atoll_base::{Epoch, NodeId, Role, ShardId, Time};
+use atoll_cluster::catalog::balance::{BalanceSettings, Move};
+use atoll_cluster::catalog::rebalance::Step;
+use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::plan;
 use bytes::Bytes;
 
 use super::gauge::Amounts;
 use super::timers::{Condition, Hotspots, Timers};
 use super::view::View;
-use crate::catalog::balance::{BalanceSettings, Move};
-use crate::catalog::rebalance::Step;
-use crate::descriptor::Descriptor;
-use crate::plan;
 
 /// Replicas that are copied to one node at once.
 pub const COPIES_PER_NODE_MAX: usize = 2;
@@ -30,7 +30,7 @@ pub enum Action {
     Change {
         /// The shard that changes.
         shard: ShardId,
-        /// The epoch that [`RequestBody::Members`](crate::RequestBody::Members) must return.
+        /// The epoch that [`RequestBody::Members`](atoll_cluster::RequestBody::Members) must return.
         epoch: Epoch,
         /// The change.
         txn: TxnOp,

@@ -11,14 +11,14 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, Role, cov_mark, injected_bug};
+use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
+use atoll_cluster::plan::balance::{finish_move, with_move};
+use atoll_cluster::plan::{in_sync, members};
+use atoll_cluster::report::WAITING_FOR_RESIZE;
 
-use super::report::WAITING_FOR_RESIZE;
 use super::round::{Action, Round};
 use super::timers::Condition;
-use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
-use crate::plan::balance::{finish_move, with_move};
-use crate::plan::{in_sync, members};
 
 /// A move whose target does not respond for this long is rolled back.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,11 +1,12 @@
 //! Operations in the same model, while the balancer runs. Each step has a new planner.
 
 use atoll_base::{Code, LogIndex};
+use atoll_cluster::catalog::check::check_change;
+use atoll_cluster::plan::operation::{self, *};
+use atoll_cluster::{ReplicaStatus, ResponseBody};
 
 use super::*;
-use crate::catalog::check::check_change;
-use crate::operation::{self, *};
-use crate::{ReplicaStatus, ResponseBody};
+use crate::operation::*;
 
 const WAIT: Duration = Duration::from_secs(60);
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{NodeId, Revision, ShardId, Time};
+use atoll_cluster::catalog::rebalance::{CopysetId, Metric};
 
 use super::view::View;
-use crate::catalog::rebalance::{CopysetId, Metric};
 
 /// Rates are measured over at least this long, however short rounds are.
 const RATE_WINDOW: Duration = Duration::from_secs(1);

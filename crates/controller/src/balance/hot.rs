@@ -3,18 +3,18 @@
 use std::cmp::Reverse;
 
 use atoll_base::{NodeId, ShardId};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::Pin;
+use atoll_cluster::catalog::rebalance::Metric;
+use atoll_cluster::descriptor::{Descriptor, voters};
+use atoll_cluster::plan;
+use atoll_cluster::report::Reports;
+use atoll_cluster::usage::{ClusterUsage, ShardUsage};
 
 use super::gauge::BAND;
 use super::hotspots::REST_FACTOR;
-use super::report::Reports;
 use super::resize::OVERSIZED_DIVISOR;
 use super::view::View;
-use crate::catalog::Catalog;
-use crate::catalog::balance::Pin;
-use crate::catalog::rebalance::Metric;
-use crate::descriptor::{Descriptor, voters};
-use crate::plan;
-use crate::usage::{ClusterUsage, ShardUsage};
 
 /// A shard that has load.
 #[derive(Clone, PartialEq, Eq, Debug)]

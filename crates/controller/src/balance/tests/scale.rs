@@ -1,25 +1,27 @@
 //! Copysets, and balancing by bytes and load.
 
+use atoll_cluster::usage::{ClusterUsage, LaneUsage, NodeUsage};
+
 use super::*;
-use crate::usage::{ClusterUsage, LaneUsage, NodeUsage};
 
 impl Model {
     pub(super) fn measure(&self) -> ClusterUsage {
         let lane = |node: NodeId| {
             let capacity_bytes = self.capacities.get(node.0 as usize - 1).copied().unwrap_or(0);
-            LaneUsage { node, lanes: 1, capacity_bytes, ..LaneUsage::default() }
+            let mut lane = LaneUsage::default();
+            lane.node = node;
+            lane.lanes = 1;
+            lane.capacity_bytes = capacity_bytes;
+            lane
         };
         let up = self.catalog.nodes().filter(|it| !self.down.contains(&it.id.0));
         let mut lanes: BTreeMap<_, _> = up.map(|it| (it.id, lane(it.id))).collect();
         for d in self.shards() {
             let Some(leader) = voters(&d).find(|id| lanes.contains_key(id)) else { continue };
-            let it = self.usage.get(&d.shard).copied().unwrap_or_default();
-            let it = ReplicaUsage {
-                shard: d.shard,
-                is_leader: true,
-                bytes: it.bytes.or(Some(0)).filter(|_| !self.is_counting),
-                ..it
-            };
+            let mut it = self.usage.get(&d.shard).copied().unwrap_or_default();
+            it.shard = d.shard;
+            it.is_leader = true;
+            it.bytes = it.bytes.or(Some(0)).filter(|_| !self.is_counting);
             lanes.get_mut(&leader).unwrap().replicas.push(it);
         }
         ClusterUsage::new(&self.catalog, &lanes.into_values().collect::<Vec<_>>())
@@ -56,7 +58,10 @@ impl Model {
     }
 
     fn set_usage(&mut self, shard: ShardId, writes: u64, bytes: u64) {
-        self.usage.insert(shard, ReplicaUsage { writes, bytes: Some(bytes), ..Default::default() });
+        let mut usage = ReplicaUsage::default();
+        usage.writes = writes;
+        usage.bytes = Some(bytes);
+        self.usage.insert(shard, usage);
     }
 
     /// The most nodes that one shares a shard of the keyspace with.

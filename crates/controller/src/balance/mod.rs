@@ -29,7 +29,6 @@ mod planner;
 mod progress;
 mod rebalance;
 mod regions;
-mod report;
 mod resize;
 mod round;
 #[cfg(test)]
@@ -41,14 +40,6 @@ pub use hot::{HotShard, hot_shards};
 pub use planner::Planner;
 pub use progress::{MoveStatus, progress, transfers_since};
 pub use regions::waiting_drains;
-pub use report::{
-    LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT,
-    WAITING_FOR_DISK, WAITING_FOR_RESIZE, has_silent_nodes, with_silent_nodes,
-};
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};
 pub use view::replacement;
-
-pub use crate::catalog::balance::{
-    BalanceSettings, KeyspacePolicy, Move, MoveReason, NodeMode, NodePolicy, Pin,
-};

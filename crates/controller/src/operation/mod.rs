@@ -24,8 +24,3 @@ mod resize;
 pub use action::ActionStep;
 pub use pass::{Query, Request, Response};
 pub use planner::{OperationPlanner, Step};
-
-pub use crate::catalog::operation::{Goal, MemberGoal, Operation};
-pub use crate::plan::operation::{
-    RECORDS_MAX, RUNNING_MAX, Submission, cancel, shards, submit, unfinished,
-};

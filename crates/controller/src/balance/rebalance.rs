@@ -15,14 +15,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use atoll_base::NodeId;
+use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::catalog::rebalance::Metric;
+use atoll_cluster::descriptor::{Descriptor, Protocol, voters};
+use atoll_cluster::routing::first_voter;
 
 use super::homes::{Homes, Placed};
 use super::round::Round;
 use super::view::{Counts, NodeView};
-use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::catalog::rebalance::Metric;
-use crate::descriptor::{Descriptor, Protocol, voters};
-use crate::routing::first_voter;
 
 /// After this many nodes of a zone have found no replica to take, a round skips the others.
 const FAILURES_PER_ZONE_MAX: usize = 5;

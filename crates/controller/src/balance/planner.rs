@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{Feature, ShardId, Time};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::plan;
+use atoll_cluster::report::Reports;
+use atoll_cluster::usage::ClusterUsage;
 
-use super::report::Reports;
 use super::round::{Action, Round};
 use super::timers::{Condition, Hotspots, Rates, Timers};
 use super::view::View;
-use crate::catalog::Catalog;
-use crate::plan;
-use crate::usage::{ClusterUsage, ShardUsage};
 
 /// Splits and merges in progress at once; a larger cluster has one for every two nodes.
 const RESIZES_MAX: usize = 4;
@@ -105,7 +105,10 @@ impl Planner {
             // A new leader has yet to count.
             let bytes = new.bytes.or(old.bytes);
             let has_dipped = self.moved_at.contains_key(id) && new.load() < old.load();
-            *new = ShardUsage { bytes, ..if has_dipped { *old } else { *new } };
+            if has_dipped {
+                *new = *old;
+            }
+            new.bytes = bytes;
         }
         self.usage = usage;
     }

@@ -6,16 +6,16 @@
 use std::cmp::Reverse;
 
 use atoll_base::{NodeId, Role, ShardId, cov_mark};
+use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::descriptor::{Descriptor, Protocol, ReplicaMember, voters};
+use atoll_cluster::placement::{Defects, Rules};
+use atoll_cluster::plan::members;
+use atoll_cluster::report::Reports;
+use atoll_cluster::routing::first_voter;
 
-use super::report::Reports;
 use super::round::Round;
 use super::view::View;
-use crate::catalog::Catalog;
-use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol, ReplicaMember, voters};
-use crate::placement::{Defects, Rules};
-use crate::plan::members;
-use crate::routing::first_voter;
 
 /// The replicas on draining nodes for which their region policy allows none of the nodes `up`.
 #[must_use]
