@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-pub(crate) use atoll_client::backup::files::blocks::{from_millis, millis};
+pub(crate) use atoll_backup_files::blocks::{from_millis, millis};
 pub(crate) use atoll_client::rfc3339 as show;
 use serde_json::{Value, json};
 

@@ -1,15 +1,13 @@
 //! The state of a cluster and of its jobs as JSON.
 
 use atoll_base::NodeId;
+use atoll_client_lite::{ClusterStatus, KeyspaceUsage, LeaseOwner, Quota};
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::job::{JobId, JobState};
 use atoll_cluster::placement::Placement;
 use atoll_cluster::usage::ClusterUsage;
 use atoll_cluster::{Catalog, ReplicaStatus};
 use serde_json::{Value, json};
-
-use crate::admin::ClusterStatus;
-use crate::{KeyspaceUsage, LeaseOwner, Quota};
 
 /// Describes a keyspace as `atoll keyspace usage --output json` and the console show it.
 #[must_use]

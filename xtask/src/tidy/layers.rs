@@ -13,24 +13,28 @@ const LAYERS: &[(&str, u8)] = &[
     ("raft", 1),
     ("storage", 1),
     ("text", 1),
+    ("s3", 2),
     ("replica", 2),
     ("state-machine", 2),
     ("job", 2),
     ("cluster", 3),
     ("wire", 3),
+    ("backup-files", 4),
     ("controller", 4),
     ("node", 4),
     ("transport", 4),
-    ("client", 5),
-    ("cli", 6),
-    ("service", 6),
-    ("server", 7),
+    ("client-connection", 5),
+    ("client-lite", 6),
+    ("client", 7),
+    ("cli", 8),
+    ("service", 8),
+    ("server", 9),
     ("sim", DEV),
     ("bench", DEV),
 ];
 
 /// The layer of development tools, which may depend on everything.
-const DEV: u8 = 8;
+const DEV: u8 = u8::MAX;
 
 /// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use atoll_backup_files::series::{Listed, Series, State};
 use atoll_base::Timestamp;
 use atoll_client::backup::Recipient;
-use atoll_client::backup::series::{Listed, Series, State};
 use atoll_cluster::catalog::schedule::Schedule;
 use atoll_text::quantity;
 use clap::Subcommand;

@@ -176,7 +176,7 @@ pub(super) fn print_log<'a>(log: impl Iterator<Item = &'a str>) {
 
 /// The functions of a job, with access to `s3://`.
 pub(super) fn functions(job: &Job) -> Result<Functions, JobError> {
-    Ok(job.functions()?.with_object_store(atoll_client::s3::store()))
+    Ok(job.functions()?.with_object_store(atoll_s3::store()))
 }
 
 /// Converts a job error, which decides the exit code.

@@ -6,12 +6,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_backup_files::blocks::BlockWriter;
+use atoll_backup_files::folder::Folder;
+use atoll_backup_files::manifest::{Base, DataFile, Manifest, SavedKeyspace, VERSION};
+use atoll_backup_files::series::{Owner, Series};
 use atoll_client::Revision;
 use atoll_client::backup::BackupError;
-use atoll_client::backup::files::blocks::BlockWriter;
-use atoll_client::backup::files::folder::Folder;
-use atoll_client::backup::files::manifest::{Base, DataFile, Manifest, SavedKeyspace, VERSION};
-use atoll_client::backup::series::{Owner, Series};
 use atoll_cluster::catalog::schedule::Schedule;
 use tempfile::TempDir;
 

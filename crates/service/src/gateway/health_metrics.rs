@@ -49,7 +49,10 @@ pub(super) fn start(
 async fn check_when_scraped(checks: Arc<Checks>, client: Client) {
     loop {
         checks.scraped.notified().await;
-        let findings = client.health().await.map(|(_, findings)| findings).unwrap_or_default();
+        let findings = atoll_client::health::check(&client)
+            .await
+            .map(|(_, findings)| findings)
+            .unwrap_or_default();
         let mut problems = BTreeMap::new();
         for finding in findings {
             for level in [Level::Warn, Level::Bad] {

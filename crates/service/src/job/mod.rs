@@ -47,7 +47,7 @@ pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
         results: results_folder(&config.data),
         folders: config.job_folders,
         buckets: config.job_buckets,
-        store: atoll_client::s3::store(),
+        store: atoll_s3::store(),
         allows_programs: config.job_programs,
         variables: config.job_variables,
     };

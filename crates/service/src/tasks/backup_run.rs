@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail, ensure};
+use atoll_backup_files::series::{Owner, Series, State};
 use atoll_base::{Feature, Revision, Timestamp};
 use atoll_client::Client;
-use atoll_client::backup::series::{Owner, Series, State};
 use atoll_client::backup::{Backup, Contents, Interrupted, Missing};
 use atoll_cluster::catalog::schedule::{HIDDEN_LOCATION, KEYSPACES_MAX, Run, Schedule};
 use atoll_cluster::{Catalog, plan};

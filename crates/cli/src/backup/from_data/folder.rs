@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_client::backup::files::blocks::failed;
+use atoll_backup_files::blocks::failed;
 use atoll_client::{ClusterFormat, NodeId};
 use atoll_node::offline::OfflineCluster;
 use atoll_storage::{LogOptions, LogWriter, LsmEngine, LsmOptions, RealDisk};

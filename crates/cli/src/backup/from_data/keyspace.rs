@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use atoll_backup_files::blocks::{BlockWriter, SavedPair, failed};
+use atoll_backup_files::folder::Folder;
+use atoll_backup_files::manifest::{DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange};
 use atoll_base::Timestamp;
-use atoll_client::backup::files::blocks::{BlockWriter, SavedPair, failed};
-use atoll_client::backup::files::folder::Folder;
-use atoll_client::backup::files::manifest::{
-    DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange,
-};
 use atoll_client::backup::offline::{SavedStream, pair, stream_files};
 use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery};
 use atoll_cluster::Catalog;

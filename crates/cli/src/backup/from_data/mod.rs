@@ -9,12 +9,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use atoll_backup_files::blocks::failed;
+use atoll_backup_files::folder::Folder;
+use atoll_backup_files::local;
+use atoll_backup_files::manifest::Manifest;
+use atoll_backup_files::names::COPIES;
 use atoll_base::Feature;
-use atoll_client::backup::Recipient;
-use atoll_client::backup::files::blocks::failed;
-use atoll_client::backup::files::folder::Folder;
-use atoll_client::backup::files::manifest::Manifest;
-use atoll_client::backup::offline::{self, COPIES};
+use atoll_client::backup::{Recipient, offline};
 use atoll_client::{
     Bytes, Descriptor, KeyEnd, KeyspaceId, KeyspaceInfo, KeyspaceRecord, Protocol, RangeQuery,
     Role, ShardId,
@@ -44,8 +45,8 @@ pub(super) fn create(
     let nodes: Vec<_> =
         data.iter().map(|path| StoppedNode::open(path)).collect::<Result<_, _>>()?;
     check_folders(folder, &nodes)?;
-    let _lock = offline::lock(folder)?;
-    let mut manifest = offline::clear(folder)?;
+    let _lock = local::lock(folder)?;
+    let mut manifest = local::clear(folder)?;
     let copies = folder.join(COPIES);
     fs::DirBuilder::new().mode(0o700).create(&copies).map_err(failed("creation", &copies))?;
     let missing = write(folder, &nodes, &mut manifest);

@@ -12,9 +12,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use atoll_client::backup::files::blocks::BlockWriter;
-use atoll_client::backup::files::folder::Folder;
-use atoll_client::backup::files::manifest::{
+use atoll_backup_files::blocks::BlockWriter;
+use atoll_backup_files::folder::Folder;
+use atoll_backup_files::manifest::{
     DataFile, Key, Manifest, SavedKeyspace, SavedLease, SavedRange,
 };
 use atoll_client::backup::offline;

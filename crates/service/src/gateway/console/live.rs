@@ -140,7 +140,9 @@ impl Live {
     }
 
     async fn sample(&self) -> Value {
-        let all = async { tokio::join!(self.client.health(), self.client.usage_and_traffic()) };
+        let all = async {
+            tokio::join!(atoll_client::health::check(&self.client), self.client.usage_and_traffic())
+        };
         let (mut cluster, findings, measured) = match tokio::time::timeout(SAMPLE_TIMEOUT, all)
             .await
         {

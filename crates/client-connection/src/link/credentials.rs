@@ -1,0 +1,206 @@
+//! Token authentication: obtains a token and adds it to each call's metadata.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use atoll_base::{Code, Failure};
+use atoll_cluster::auth::Secret;
+use atoll_cluster::catalog::region::Region;
+use atoll_transport::Tls;
+use atoll_transport::limits::{CLIENT_NAME, REGION};
+use atoll_transport::node_token::{
+    MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
+};
+use atoll_transport::status::from_status;
+use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
+use atoll_wire::etcd::etcdserverpb::AuthenticateRequest;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+/// How long a connection waits for the login of another, whose node may be silent.
+const LOGIN_WAIT: Duration = Duration::from_millis(500);
+/// The rest of a client's name is left out.
+const NAME_CHARS_MAX: usize = 100;
+
+/// Obtains tokens and renews them. The default has none.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    source: Option<Arc<Source>>,
+    name: Option<AsciiMetadataValue>,
+    region: Option<AsciiMetadataValue>,
+}
+
+enum Source {
+    Password {
+        user: String,
+        password: Secret,
+        token: Mutex<CallToken>,
+        /// Held during a login, so that all connections share one.
+        login: tokio::sync::Mutex<()>,
+    },
+    Node(Option<Tls>, Option<Box<dyn Fn() -> String + Send + Sync>>),
+}
+
+/// The token of one call, if it has one.
+#[derive(Clone, PartialEq, Default)]
+pub struct CallToken {
+    token: Option<AsciiMetadataValue>,
+    member: Option<AsciiMetadataValue>,
+    name: Option<AsciiMetadataValue>,
+    region: Option<AsciiMetadataValue>,
+}
+
+impl CallToken {
+    fn new(text: &str) -> Self {
+        Self { token: text.parse().ok(), ..Self::default() }
+    }
+
+    /// Returns a request that carries the token.
+    pub fn request<T>(self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(member) = self.member {
+            request.metadata_mut().insert(MEMBER_METADATA, member);
+        }
+        if let Some(name) = self.name {
+            request.metadata_mut().insert(CLIENT_NAME, name);
+        }
+        if let Some(region) = self.region {
+            request.metadata_mut().insert(REGION, region);
+        }
+        if let Some(mut token) = self.token {
+            token.set_sensitive(true);
+            request.metadata_mut().insert("token", token);
+        }
+        request
+    }
+}
+
+impl Credentials {
+    /// Logs in as a user, if the cluster has users enabled.
+    #[must_use]
+    pub fn password(user: String, password: Secret) -> Self {
+        Self::of(Source::Password { user, password, token: Mutex::default(), login: ().into() })
+    }
+
+    /// Calls as a node: proven by its certificate, or without TLS by access to the peer port.
+    #[must_use]
+    pub fn node(tls: Option<Tls>) -> Self {
+        Self::of(Source::Node(tls, None))
+    }
+
+    /// As [`Credentials::node`], for a running node: other clusters refuse its calls. `member`
+    /// returns the value of [`MEMBER_METADATA`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn member(tls: Option<Tls>, member: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self::of(Source::Node(tls, Some(Box::new(member))))
+    }
+
+    fn of(source: Source) -> Self {
+        Self { source: Some(Arc::new(source)), ..Self::default() }
+    }
+
+    /// Also names the caller's region in each call.
+    #[must_use]
+    pub fn in_region(self, region: Option<&Region>) -> Self {
+        Self { region: region.and_then(|it| it.as_str().parse().ok()), ..self }
+    }
+
+    /// Also names the client in each call. Without a name, the variable `ATOLL_CLIENT_NAME` counts,
+    /// or else the program's name and process id.
+    pub fn named(self, name: Option<String>) -> Self {
+        let name = name.or_else(|| std::env::var("ATOLL_CLIENT_NAME").ok()).unwrap_or_else(|| {
+            let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+            format!("{}[{}]", program.file_name().unwrap_or_default().display(), std::process::id())
+        });
+        let name: String =
+            name.chars().filter(|it| !it.is_control()).take(NAME_CHARS_MAX).collect();
+        Self { name: AsciiMetadataValue::try_from(name.as_bytes()).ok(), ..self }
+    }
+
+    pub fn is_node(&self) -> bool {
+        matches!(self.source.as_deref(), Some(Source::Node(..)))
+    }
+
+    /// Makes a call on `channel`, and once more with a new token if the node rejects the first.
+    ///
+    /// # Errors
+    /// Those of the call and of the login.
+    pub async fn call<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        channel: &Channel,
+        call: impl Fn(CallToken) -> F,
+    ) -> Result<T, Failure> {
+        let call = |token| {
+            call(CallToken { name: self.name.clone(), region: self.region.clone(), ..token })
+        };
+        let Some(source) = &self.source else {
+            return call(CallToken::default()).await.map_err(failure);
+        };
+        let token = source.token(channel, &CallToken::default()).await?;
+        let rejection = match call(token.clone()).await {
+            Err(status) if from_status(&status).code == Code::Unauthenticated => status,
+            done => return done.map_err(failure),
+        };
+        let peer = rejection.metadata().get(PEER_ADDRESS_METADATA).and_then(|v| v.to_str().ok());
+        let token = match (&**source, peer) {
+            (Source::Node(tls, _), Some(peer)) => {
+                source.node_token(&request_node_token(peer, tls.as_ref()).await?)
+            }
+            _ => source.token(channel, &token).await?,
+        };
+        call(token).await.map_err(failure)
+    }
+}
+
+impl Source {
+    fn node_token(&self, text: &str) -> CallToken {
+        let member = match self {
+            Self::Node(_, Some(member)) => member().parse().ok(),
+            _ => None,
+        };
+        CallToken { member, ..CallToken::new(text) }
+    }
+
+    /// Returns the current token, after a login if that is the `unusable` one.
+    async fn token(&self, channel: &Channel, unusable: &CallToken) -> Result<CallToken, Failure> {
+        let Self::Password { user, password, token, login } = self else {
+            return Ok(self.node_token(NODE_CLAIM));
+        };
+        let token = || token.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = tokio::time::timeout(LOGIN_WAIT, login.lock()).await;
+        if *token() == *unusable {
+            let (name, password) = (user.clone(), password.expose().to_owned());
+            let mut auth = AuthClient::new(channel.clone());
+            let new = match auth.authenticate(AuthenticateRequest { name, password }).await {
+                Ok(response) => CallToken::new(&response.get_ref().token),
+                // Users are not enabled.
+                Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                    CallToken::default()
+                }
+                Err(status) => return Err(failure(status)),
+            };
+            *token() = new;
+        }
+        Ok(token().clone())
+    }
+}
+
+/// Names the cause of a broken connection: a refused certificate shows only at the first call.
+fn failure(status: Status) -> Failure {
+    let mut failure = from_status(&status);
+    if let Some(source) = std::error::Error::source(&status) {
+        failure.message = root_cause(source);
+    }
+    failure
+}
+
+/// The message of the innermost error, which is the most specific one.
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    cause.to_string()
+}

@@ -1,0 +1,58 @@
+//! What a client knows of other ways to a node whose client address it can't reach.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use atoll_base::NodeId;
+use atoll_cluster::catalog::NodeRecord;
+use tonic::transport::Channel;
+
+use crate::ids::random;
+
+/// How many nodes are asked at once to relay a session.
+const RELAYS_MAX: usize = 2;
+
+/// The nodes of the cluster and the open connections, both by client address.
+#[derive(Default)]
+pub(super) struct Directory(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The id and the peer address.
+    nodes: BTreeMap<String, (NodeId, String)>,
+    connections: BTreeMap<String, Weak<Channel>>,
+}
+
+impl Directory {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_nodes(&self, nodes: &mut dyn Iterator<Item = &NodeRecord>) {
+        let entry = |it: &NodeRecord| (it.client_address.clone(), (it.id, it.peer_address.clone()));
+        self.lock().nodes = nodes.map(entry).collect();
+    }
+
+    /// The id and the peer address of the node with this client address.
+    pub(super) fn node(&self, address: &str) -> Option<(NodeId, String)> {
+        self.lock().nodes.get(address).cloned()
+    }
+
+    /// Offers a direct connection as a relay, for as long as the result is kept.
+    pub(super) fn on_connected(&self, address: &str, channel: Channel) -> Arc<Channel> {
+        let (mut state, channel) = (self.lock(), Arc::new(channel));
+        state.connections.retain(|_, known| known.strong_count() > 0);
+        state.connections.insert(address.to_owned(), Arc::downgrade(&channel));
+        channel
+    }
+
+    /// Some open connections to other addresses, chosen at random.
+    pub(super) fn relays(&self, address: &str) -> Vec<Channel> {
+        let state = self.lock();
+        let others = state.connections.iter().filter(|(other, _)| *other != address);
+        let mut open: Vec<_> = others.filter_map(|(_, channel)| channel.upgrade()).collect();
+        let first = random() as usize % open.len().max(1);
+        open.rotate_left(first);
+        open.iter().take(RELAYS_MAX).map(|channel| Channel::clone(channel)).collect()
+    }
+}

@@ -1,0 +1,514 @@
+//! The keyspace handle: single-key reads and writes, and the entry point to other operations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, Owner, PutOp, Reply};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
+use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::leaderless::session::LeaderlessOptions;
+use crate::client::Client;
+use crate::rpc::call::{Applied, Inner, Where, unexpected};
+use crate::rpc::keys::Keys;
+use crate::rpc::map::KeyspaceRef;
+
+/// A handle to a keyspace. Cloning is cheap.
+///
+/// Calls are exactly-once within their timeout: all retries carry the same idempotency key, across
+/// nodes and connections. On an error, [`Failure::happened`] reports whether the call took effect.
+///
+/// Cancel safe: a dropped write may or may not be applied; nothing else is affected.
+#[derive(Clone)]
+pub struct Keyspace {
+    pub(crate) client: Client,
+    pub(crate) name: Arc<str>,
+    /// Set in the handles of scans, locks and other things that outlive a call. They never reach
+    /// another keyspace that has taken the name.
+    pub(crate) bound_id: Option<KeyspaceId>,
+    timeout: Option<Duration>,
+    guards: Arc<[Guard]>,
+    pub(crate) user: Option<Arc<str>>,
+    /// The caller for whom a gateway grants leases and creates partitions.
+    pub(crate) owner: Option<Arc<Owner>>,
+    pub(crate) leaderless: LeaderlessOptions,
+}
+
+/// The result of a put.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PutResponse {
+    /// The shard that applied it.
+    pub shard: ShardId,
+    /// The shard's revision of the change.
+    pub revision: Revision,
+    /// The previous key-value pair, if requested.
+    pub previous: Option<KeyValue>,
+}
+
+/// The result of a delete.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DeleteResponse {
+    /// The number of deleted keys.
+    pub count: u64,
+    /// The deleted pairs in key order, if requested.
+    pub previous: Vec<KeyValue>,
+    /// The resulting revision of each affected shard.
+    pub revisions: Vec<(ShardId, Revision)>,
+}
+
+/// The result of a get.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GetResponse {
+    /// The key-value pair, if the key exists.
+    pub kv: Option<KeyValue>,
+    /// The shard that was read.
+    pub shard: ShardId,
+    /// The revision of the shard.
+    pub revision: Revision,
+    /// Upper bound on the staleness when the response was created; zero for linearizable reads.
+    /// Very large (centuries) if the replica does not know its staleness.
+    pub staleness: Duration,
+}
+
+/// Options of a get.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadOptions {
+    /// The consistency level.
+    pub consistency: Consistency,
+    /// The shard revision to read at; `None` for the latest.
+    pub at: Option<Revision>,
+}
+
+impl Default for ReadOptions {
+    fn default() -> Self {
+        Self { consistency: Consistency::Linearizable, at: None }
+    }
+}
+
+impl Client {
+    /// Returns a handle to a keyspace. Sends no request: a missing keyspace fails on first use.
+    #[must_use]
+    pub fn keyspace(&self, name: &str) -> Keyspace {
+        Keyspace {
+            client: self.clone(),
+            name: Arc::from(name),
+            bound_id: None,
+            timeout: None,
+            guards: Arc::new([]),
+            user: None,
+            owner: None,
+            leaderless: LeaderlessOptions::default(),
+        }
+    }
+}
+
+impl Keyspace {
+    /// The keyspace name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The client that this handle belongs to.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn target(&self) -> KeyspaceRef<'_> {
+        KeyspaceRef { name: &self.name, id: self.bound_id }
+    }
+
+    /// A handle whose requests go to the keyspace with this id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bound_to(&self, id: KeyspaceId) -> Self {
+        Self { bound_id: Some(id), ..self.clone() }
+    }
+
+    /// Whether a request to keyspace `id` has failed only because this handle means another one by
+    /// now. It should then be repeated.
+    pub(crate) fn has_moved_from(&self, id: KeyspaceId, failure: &Failure) -> bool {
+        (failure.code, failure.happened) == (Code::NotFound, Happened::No)
+            && self.inner().map.load().id_of(self.target()).is_ok_and(|now| now != id)
+    }
+
+    /// Reports a lock or a delivery as lost if it has gone with its keyspace.
+    pub(crate) fn lost_if_replaced(&self, mut failure: Failure) -> Failure {
+        let is_dropped = |id| self.inner().map.load().catalog.has_dropped(id);
+        if failure.code == Code::NotFound && self.bound_id.is_some_and(is_dropped) {
+            failure.code = Code::PreconditionFailed;
+        }
+        failure
+    }
+
+    /// Sets the timeout of calls through this handle, including retries.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Makes every put, delete, transaction and batch through this handle conditional on the lock
+    /// being held with this fencing token. The server checks it. All added guards must hold.
+    ///
+    /// A failed guard returns `PreconditionFailed` with the lock, the given token and the known
+    /// state. A lock with several holders should only guard keys in its own shard: elsewhere the
+    /// highest token fences out the other holders.
+    #[must_use]
+    pub fn guarded_by(mut self, guard: Guard) -> Self {
+        self.guards = self.guards.iter().cloned().chain([guard]).collect();
+        self
+    }
+
+    /// For gateways: transactions through this handle use client ids reserved for `user`. A ticket
+    /// reveals its client id, which gives access to the stored replies. Permissions are unchanged.
+    #[must_use]
+    pub fn on_behalf_of(mut self, user: &str) -> Self {
+        self.user = Some(user.into());
+        self
+    }
+
+    /// Wraps a write in the handle's guards.
+    pub(crate) fn guard(&self, op: Op) -> Op {
+        if self.guards.is_empty() {
+            return op;
+        }
+        Op::Guarded(GuardedOp { guards: self.guards.to_vec(), op: Box::new(op) })
+    }
+
+    pub(crate) fn guards(&self) -> &[Guard] {
+        &self.guards
+    }
+
+    pub(crate) fn inner(&self) -> &Arc<Inner> {
+        self.client.inner()
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        match self.timeout {
+            Some(timeout) => Instant::now() + timeout,
+            None => self.client.default_deadline(),
+        }
+    }
+
+    /// Sets a key. Costs one round trip to a majority of the shard's replicas.
+    ///
+    /// # Errors
+    /// Errors from the shard; `DeadlineExceeded` or `Indeterminate` if the outcome is unknown.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: atoll_client_lite::Client) -> Result<(), atoll_client_lite::Failure> {
+    /// let orders = client.keyspace("orders");
+    /// let put = orders.put("order/17", "paid").await?;
+    /// println!("revision {}", put.revision);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<PutResponse, Failure> {
+        let (key, value) = (key.into(), value.into());
+        self.put_with(PutOp { key, value, ..PutOp::default() }).await
+    }
+
+    /// Sets a key with options, such as a lease or returning the previous value.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`].
+    pub async fn put_with(&self, op: PutOp) -> Result<PutResponse, Failure> {
+        self.send_put(op.key.clone(), Op::Put(op)).await
+    }
+
+    pub(crate) async fn send_put(&self, key: Bytes, op: Op) -> Result<PutResponse, Failure> {
+        let Applied { shard, reply } = self.command(&key, op).await?;
+        match reply {
+            Reply::Put { revision, previous } => Ok(PutResponse { shard, revision, previous }),
+            other => Err(unexpected("a put", &other)),
+        }
+    }
+
+    /// Reads a key. In a strict keyspace the read is linearizable: it sees all acknowledged writes.
+    ///
+    /// # Errors
+    /// `NotFound` when there is no such keyspace; a missing key is `None`, not an error.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: atoll_client_lite::Client) -> Result<(), atoll_client_lite::Failure> {
+    /// if let Some(order) = client.keyspace("orders").get("order/17").await? {
+    ///     println!("{:?} at revision {}", order.value, order.mod_revision);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Failure> {
+        Ok(self.get_with(key, ReadOptions::default()).await?.kv)
+    }
+
+    /// Reads a key from any replica that is at most `age` stale, or without a bound for `None`. The
+    /// response reports the staleness. A replica that cannot prove the bound checks with its leader
+    /// before it rejects the read.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`], and a retryable error while no replica is fresh enough.
+    pub async fn get_stale(
+        &self,
+        key: impl Into<Bytes>,
+        age: Option<Duration>,
+    ) -> Result<GetResponse, Failure> {
+        let consistency = Consistency::Stale { max: age };
+        self.get_with(key, ReadOptions { consistency, at: None }).await
+    }
+
+    /// Reads a key with the given consistency or at a past revision.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`]; `Compacted` and `FutureRevision` for a revision that cannot be read.
+    pub async fn get_with(
+        &self,
+        key: impl Into<Bytes>,
+        options: ReadOptions,
+    ) -> Result<GetResponse, Failure> {
+        let key = key.into();
+        let dest = Where::Key { keyspace: self.target(), key: &key };
+        let ReadOptions { at, consistency } = options;
+        let body = RequestBody::Get { key: key.clone(), at, consistency };
+        match self.send(dest, body, self.deadline()).await? {
+            (shard, ResponseBody::Get { kv, revision, staleness }) => {
+                Ok(GetResponse { kv, shard, revision, staleness })
+            }
+            (_, other) => Err(unexpected("a get", &other)),
+        }
+    }
+
+    /// Deletes a key. Returns whether it existed.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`].
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Failure> {
+        Ok(self.delete_with(key, Previous::Drop).await?.count > 0)
+    }
+
+    /// Deletes a key and optionally returns its previous value.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`].
+    pub async fn delete_with(
+        &self,
+        key: impl Into<Bytes>,
+        previous: Previous,
+    ) -> Result<DeleteResponse, Failure> {
+        let key = key.into();
+        let op = DeleteOp { key: key.clone(), end: KeyEnd::Single, prev_kv: previous.wanted() };
+        deleted(self.command(&key, Op::Delete(op)).await?)
+    }
+
+    /// Deletes a range of keys, atomically per shard. Shards are processed in key order, so a
+    /// failure may leave the later ones unchanged.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`], with `Happened::Maybe` if an earlier shard was processed.
+    pub async fn delete_range(
+        &self,
+        keys: Keys,
+        previous: Previous,
+    ) -> Result<DeleteResponse, Failure> {
+        let mut all = DeleteResponse { count: 0, previous: Vec::new(), revisions: Vec::new() };
+        match self.delete_by_shard(keys, previous, &mut all).await {
+            Ok(()) => Ok(all),
+            Err(failure) if all.revisions.is_empty() => Err(failure),
+            Err(failure) => Err(failure.with_happened(Happened::Maybe)),
+        }
+    }
+
+    async fn delete_by_shard(
+        &self,
+        keys: Keys,
+        previous: Previous,
+        all: &mut DeleteResponse,
+    ) -> Result<(), Failure> {
+        let deadline = self.deadline();
+        let delete = |part: &Keys| {
+            let (key, end) = (part.start().clone(), part.key_end());
+            self.guard(Op::Delete(DeleteOp { key, end, prev_kv: previous.wanted() }))
+        };
+        let mut rest = Some(keys);
+        while let Some(keys) = rest.take() {
+            let shards = self.shards(&keys, deadline).await?;
+            let Some(shard) = shards.first() else { break };
+            if shard.protocol.is_hashed() {
+                // Each shard may hold any of the keys.
+                for shard in self.hashed_shards(&keys).await? {
+                    let dest = Where::Shard(shard);
+                    all.add(self.send_command(dest, delete(&keys), deadline).await?)?;
+                }
+                break;
+            }
+            let part = keys.clip(&shard.start, shard.end.as_ref());
+            let dest = Where::Keys { keyspace: self.target(), keys: &part };
+            match self.send_command(dest, delete(&part), deadline).await {
+                Ok(applied) => all.add(applied)?,
+                // The shard was split meanwhile.
+                Err(failure) if failure.code == Code::StaleEpoch => {
+                    rest = Some(keys);
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            }
+            rest = shard.end.as_ref().map(|end| keys.clip(end, None)).filter(|k| !k.is_empty());
+        }
+        Ok(())
+    }
+
+    /// Compacts each shard's history to its last `keep` revisions. Returns the oldest readable
+    /// revision of each shard.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`].
+    pub async fn compact(&self, keep: u64) -> Result<Vec<(ShardId, Revision)>, Failure> {
+        let deadline = self.deadline();
+        loop {
+            match self.compact_shards(keep, deadline).await {
+                // A shard was merged meanwhile.
+                Err(failure) if failure.code == Code::StaleEpoch => {}
+                done => return done,
+            }
+        }
+    }
+
+    async fn compact_shards(
+        &self,
+        keep: u64,
+        deadline: Instant,
+    ) -> Result<Vec<(ShardId, Revision)>, Failure> {
+        let mut done = Vec::new();
+        for shard in self.shards(&Keys::all(), deadline).await? {
+            let revision = self.shard_revision(&shard, deadline).await?;
+            let revision = Revision(revision.0.saturating_sub(keep));
+            if revision == Revision::ZERO {
+                done.push((shard.shard, revision));
+                continue;
+            }
+            let dest = Where::Shard(shard.shard);
+            match self.inner().command(dest, Op::Compact { revision }, deadline).await {
+                Ok(Applied { reply: Reply::Compact { compacted, .. }, .. }) => {
+                    done.push((shard.shard, compacted));
+                }
+                Ok(other) => {
+                    return Err(unexpected("a compaction", &other.reply));
+                }
+                // The history is already compacted past this revision.
+                Err(failure) if failure.code == Code::Compacted => {
+                    done.push((shard.shard, revision));
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(done)
+    }
+
+    pub(crate) async fn shard_revision(
+        &self,
+        shard: &Descriptor,
+        deadline: Instant,
+    ) -> Result<Revision, Failure> {
+        let consistency = Consistency::Linearizable;
+        // Any key works: the response includes the shard's revision.
+        let key =
+            if shard.start.is_empty() { Bytes::from_static(&[0]) } else { shard.start.clone() };
+        let body = RequestBody::Get { key, at: None, consistency };
+        match self.inner().read(Where::Shard(shard.shard), body, deadline).await? {
+            (_, ResponseBody::Get { revision, .. }) => Ok(revision),
+            (_, other) => Err(unexpected("a get", &other)),
+        }
+    }
+
+    /// The shards that hold a range, in key order.
+    pub(crate) async fn shards(
+        &self,
+        keys: &Keys,
+        deadline: Instant,
+    ) -> Result<Vec<Descriptor>, Failure> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        // Finding the first key's shard makes sure that the map knows the keyspace.
+        let dest = Where::Key { keyspace: self.target(), key: keys.start() };
+        self.inner().locate(dest, deadline).await?;
+        let map = self.inner().map.load();
+        map.find_range(self.target(), keys.start(), keys.end().map(|e| &e[..]))
+    }
+
+    /// Applies a command with a caller-supplied id to the shard that holds `key`. Intended for
+    /// gateways whose clients send their own idempotency keys. Retries reuse the id.
+    ///
+    /// Not part of the stable API: its argument and result are internal types that may change.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`]; `SessionExpired` if the shard has dropped the id's session.
+    pub async fn carry_out(&self, key: &Bytes, command: Command) -> Result<Reply, Failure> {
+        let dest = Where::Key { keyspace: self.target(), key };
+        let Command { id, op } = command;
+        let op = match op {
+            op @ (Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
+            Op::Lease(op) => {
+                let home = self.part_key(key).await?;
+                return self.send_lease_op(&home, (id, op)).await;
+            }
+            op => op,
+        };
+        Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
+    }
+
+    async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
+        let dest = Where::Key { keyspace: self.target(), key };
+        self.send_command(dest, self.guard(op), self.deadline()).await
+    }
+}
+
+/// Whether a write returns the previous value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Previous {
+    /// Return it.
+    Return,
+    /// Do not return it.
+    Drop,
+}
+
+impl Previous {
+    fn wanted(self) -> bool {
+        self == Self::Return
+    }
+}
+
+impl DeleteResponse {
+    fn add(&mut self, applied: Applied) -> Result<(), Failure> {
+        let part = deleted(applied)?;
+        self.count += part.count;
+        self.previous.extend(part.previous);
+        self.revisions.extend(part.revisions);
+        Ok(())
+    }
+}
+
+fn deleted(applied: Applied) -> Result<DeleteResponse, Failure> {
+    let Applied { shard, reply } = applied;
+    match reply {
+        Reply::Delete { revision, deleted, previous } => {
+            Ok(DeleteResponse { count: deleted, previous, revisions: vec![(shard, revision)] })
+        }
+        other => Err(unexpected("a delete", &other)),
+    }
+}
+
+/// Whether a keyspace belongs to the cluster. Backups leave it out, and it can't be rewound.
+#[must_use]
+pub fn is_internal(keyspace: &str) -> bool {
+    keyspace == "system" || keyspace.starts_with("atoll.")
+}

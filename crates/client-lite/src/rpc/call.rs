@@ -1,0 +1,445 @@
+//! The request loop: locates the shard, sends the request, and waits or refreshes the shard map
+//! as the [`Call`] decides.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use atoll_api::refusal::Refusal;
+use atoll_api::{Command, Guard, Op, PartKey, Reply};
+use atoll_base::{
+    Code, Epoch, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
+};
+use atoll_client_connection::ids::{CommandIdGuard, random};
+use atoll_client_connection::link::{Connector, RemoteLinks};
+use atoll_client_connection::node_connection::{CallSpec, WatchStream};
+use atoll_client_connection::options::Options;
+use atoll_cluster::call::{Call, Next, Retries};
+use atoll_cluster::leaderless::{only_leaderless, unsupported};
+use atoll_cluster::retry::Target;
+use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+pub(crate) use atoll_cluster::call::unexpected;
+
+use super::bulk::is_waiting_for_rate_quotas;
+use super::keys::Keys;
+use super::map::{KeyspaceRef, Outcome, Route, ShardMap};
+
+/// Delay between shard map refreshes while a lookup keeps failing.
+const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
+
+/// The advice for a refusal that holds only until a node is back or has caught up.
+pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
+
+/// Timeout for one replica of a leaderless shard, after which another is tried.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// State shared by all handles of a client.
+pub(crate) struct Inner {
+    pub(crate) options: Options,
+    pub(crate) links: Arc<dyn Connector>,
+    /// What `links` uses for other processes, unless the program has given links of its own.
+    pub(crate) network: RemoteLinks,
+    /// The node in whose process this client runs.
+    pub(crate) own_node: Option<NodeId>,
+    pub(crate) map: ArcSwap<ShardMap>,
+    /// Wakes the catalog watcher for a refresh.
+    pub(crate) refresh: Notify,
+    /// The result of the watcher's last catalog read.
+    pub(crate) outcome: watch::Receiver<Outcome>,
+    refreshes: AtomicU64,
+    calls: AtomicU64,
+    retries: Mutex<Retries>,
+    /// The number of unfinished cross-shard transactions.
+    pub(crate) transactions: watch::Sender<usize>,
+    /// The runtime of the client's tasks. A handle may be dropped on a thread that has none.
+    pub(crate) runtime: Handle,
+}
+
+/// Selects the shard of a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Where<'a> {
+    /// The shard serving this key.
+    Key { keyspace: KeyspaceRef<'a>, key: &'a Bytes },
+    /// The shard serving this key, by keyspace id.
+    Part(&'a PartKey),
+    /// The shard that owns this key in the catalog, even while its parent still serves it. For
+    /// requests that carry no key: the epoch then guarantees the range.
+    Owner(&'a PartKey),
+    /// The single shard that holds the whole range.
+    Keys { keyspace: KeyspaceRef<'a>, keys: &'a Keys },
+    /// A shard by id.
+    Shard(ShardId),
+}
+
+/// The reply to a command and the shard that applied it.
+pub(crate) struct Applied {
+    pub(crate) shard: ShardId,
+    pub(crate) reply: Reply,
+}
+
+impl Inner {
+    pub(crate) fn new(
+        options: Options,
+        (links, network): (Arc<dyn Connector>, RemoteLinks),
+        own_node: Option<NodeId>,
+        map: ShardMap,
+        outcome: watch::Receiver<Outcome>,
+    ) -> Self {
+        Self {
+            retries: Mutex::new(Retries::new(options.retry, Rng::new(random()))),
+            options,
+            links,
+            network,
+            own_node,
+            map: ArcSwap::from_pointee(map),
+            refresh: Notify::new(),
+            outcome,
+            refreshes: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
+            transactions: watch::Sender::new(0),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Runs a call to its end. `body` makes the request of each attempt.
+    pub(crate) async fn run(
+        &self,
+        call: &mut Call,
+        dest: Where<'_>,
+        mut deadline: Instant,
+        body: impl Fn(&Route) -> RequestBody,
+    ) -> Result<(ShardId, ResponseBody), Failure> {
+        let mut id_guard: Option<CommandIdGuard> = None;
+        // An earlier request with the same deadline may have waited for a quota.
+        let is_bulk = is_waiting_for_rate_quotas();
+        if is_bulk && deadline <= Instant::now() {
+            deadline = Instant::now() + self.options.timeout;
+        }
+        loop {
+            let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
+            let mut body = body(&route);
+            let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
+            call.on_keyspace(route.keyspace)?;
+            if let RequestBody::Command(Command { op: Op::Guarded(op), .. }) = &body {
+                self.check_guards(&op.guards).map_err(|it| call.on_no_route(it))?;
+            }
+            call.on_route((route.shard, route.protocol), &mut body, take_id)?;
+            if route.has_regions
+                && !matches!(body, RequestBody::Command(_))
+                && let Some(response) = Box::pin(self.read_near(&route, &body, deadline)).await
+            {
+                return Ok((route.shard, response));
+            }
+            let until =
+                call.attempt_timeout().map_or(deadline, |it| deadline.min(Instant::now() + it));
+            let failure = match self.attempt(&route, body, until).await {
+                Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
+                Ok(response) => return Ok((route.shard, response)),
+            };
+            if atoll_client_connection::observer::is_awaited() {
+                call.end_at_quota();
+            }
+            let now = Instant::now();
+            if is_bulk
+                && let Some(Refusal::RateQuota { .. } | Refusal::WritesSlowed { .. }) =
+                    Refusal::of(&failure)
+            {
+                deadline = deadline.max(now + self.options.timeout);
+            }
+            let remaining = deadline.saturating_duration_since(now);
+            let next =
+                match failure.code == Code::DeadlineExceeded && until <= now && until < deadline {
+                    true => call.on_timeout(failure, remaining, &mut self.retries()),
+                    false => call.on_failure(failure, remaining, &mut self.retries()),
+                };
+            if let Some(expired) = id_guard.take_if(|it| Some(it.id) == next.expired_id) {
+                expired.retire();
+            }
+            self.follow(next, &route, deadline).await?;
+        }
+    }
+
+    /// A lock ends with its keyspace. A shard can't tell, since it compares only tokens of one id.
+    pub(crate) fn check_guards(&self, guards: &[Guard]) -> Result<(), Failure> {
+        let Some(guard) = guards.iter().find(|it| self.map.load().catalog.has_dropped(it.keyspace))
+        else {
+            return Ok(());
+        };
+        let lock = guard.lock.escape_ascii();
+        let text = format!("guard refused: lock {lock}, its keyspace was dropped or replaced");
+        Err(Failure::new(Code::PreconditionFailed, text))
+    }
+
+    /// Sends a read or another idempotent request, with retries.
+    pub(crate) async fn read(
+        &self,
+        dest: Where<'_>,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<(ShardId, ResponseBody), Failure> {
+        self.run(&mut Call::of(&body), dest, deadline, |_| body.clone()).await
+    }
+
+    /// Executes a write exactly once.
+    pub(crate) fn command(
+        &self,
+        dest: Where<'_>,
+        op: Op,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Applied, Failure>> {
+        self.execute(dest, Command::anonymous(op), deadline)
+    }
+
+    /// As `command`, under the command's own id if it has one.
+    pub(crate) async fn execute(
+        &self,
+        dest: Where<'_>,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Applied, Failure> {
+        let mut call = Call::command(&command);
+        match self.run(&mut call, dest, deadline, |_| RequestBody::Command(command.clone())).await?
+        {
+            (shard, ResponseBody::Command(reply)) => Ok(Applied { shard, reply }),
+            (_, other) => Err(unexpected("a command", &other)),
+        }
+    }
+
+    /// Sends a request once.
+    pub(crate) async fn attempt(
+        &self,
+        route: &Route,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<ResponseBody, Failure> {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        let map = self.map.load();
+        if body.has_expiry() {
+            // A node of an older build would ignore the TTL.
+            map.catalog.format().require_feature(Feature::ExpiryTimes)?;
+        }
+        if let RequestBody::Command(command) = &body
+            && let description = command.op.describe()
+            && description.is_sent_encoded()
+        {
+            // A node of an older build would only report an unknown call.
+            description.check_format(map.catalog.format())?;
+        }
+        let mut deadline = deadline;
+        if route.protocol == Protocol::Leaderless {
+            let is_repeatable = match &body {
+                RequestBody::Leaderless(request) => request.op.is_repeatable(),
+                RequestBody::Members(_) | RequestBody::Status => true,
+                body => LeaderlessOp::of(body)
+                    .map_err(|what| unsupported(map.holder(route.shard), what))?
+                    .is_repeatable(),
+            };
+            if is_repeatable {
+                // Time out early, since any other replica can serve the request.
+                deadline = deadline.min(Instant::now() + REPLICA_TIMEOUT);
+            }
+        } else if let RequestBody::Leaderless(_) = body {
+            return Err(only_leaderless(map.holder(route.shard)));
+        }
+        let sessions = Arc::clone(map.node(route.node)?);
+        drop(map);
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        sessions.session().call_leader(request, || Box::pin(self.new_leader(route))).await
+    }
+
+    /// Starts a watch or an observation, once.
+    pub(crate) fn watch(
+        &self,
+        route: &Route,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<WatchStream, Failure> {
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        self.map.load().node(route.node)?.session().watch(request)
+    }
+
+    /// Sends a request to one node's replica, without retries.
+    pub(crate) async fn call_node(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<ResponseBody, Failure> {
+        let sessions = Arc::clone(self.map.load().node(node)?);
+        sessions.session().call(CallSpec { shard, epoch: Epoch::ZERO, deadline, body }).await
+    }
+
+    /// Finds the shard and the node to contact. Refreshes the shard map on a miss.
+    pub(crate) async fn locate(
+        &self,
+        dest: Where<'_>,
+        deadline: Instant,
+    ) -> Result<Route, Failure> {
+        let mut refreshes = 0_u32;
+        loop {
+            let failure = match self.look_up(dest) {
+                Ok(route) => return Ok(route),
+                Err(failure) => failure,
+            };
+            // Retrying cannot help if the range was split or the shard was merged away.
+            let is_resharded = matches!(dest, Where::Keys { .. } | Where::Shard(_))
+                && failure.code == Code::StaleEpoch;
+            let is_retryable = failure.code != Code::NotFound && !is_resharded;
+            if refreshes > 0 && !is_retryable {
+                return Err(failure);
+            }
+            match self.refresh_map(deadline).await {
+                Err(failure) if Instant::now() >= deadline => return Err(failure),
+                // The catalog is unavailable; the watcher keeps retrying.
+                Err(_) => tokio::time::sleep(REFRESH_BACKOFF).await,
+                Ok(()) if refreshes > 0 => tokio::time::sleep(REFRESH_BACKOFF).await,
+                Ok(()) => refreshes += 1,
+            }
+        }
+    }
+
+    /// Resolves a keyspace name to its id.
+    pub(crate) async fn keyspace_id(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<KeyspaceId, Failure> {
+        let id = || self.map.load().catalog.require_keyspace(name).map(|it| it.record.id);
+        if let Ok(id) = id() {
+            return Ok(id);
+        }
+        let any = Bytes::from_static(&[0]);
+        self.locate(Where::Key { keyspace: name.into(), key: &any }, deadline).await?;
+        id()
+    }
+
+    fn look_up(&self, dest: Where<'_>) -> Result<Route, Failure> {
+        let map = self.map.load();
+        match dest {
+            Where::Key { keyspace, key } => map.route_for_keys(map.find(keyspace, key)?),
+            Where::Part(part) => map.route_for_keys(map.find_in(part.keyspace, &part.key)?),
+            Where::Owner(part) => map.route(map.find_in(part.keyspace, &part.key)?),
+            Where::Keys { keyspace, keys } => {
+                let end = keys.end().map(|end| &end[..]);
+                match &map.find_range(keyspace, keys.start(), end)?[..] {
+                    [one] => map.route_for_keys(one),
+                    shards => {
+                        let text = format!("the keys lie in {} shards now", shards.len());
+                        Err(Failure::new(Code::StaleEpoch, text))
+                    }
+                }
+            }
+            Where::Shard(shard) => map.route(map.shard(shard)?),
+        }
+    }
+
+    /// The number of refreshes requested so far.
+    pub(crate) fn refreshes_requested(&self) -> u64 {
+        self.refreshes.load(Ordering::Acquire)
+    }
+
+    /// Waits until the watcher has read the latest catalog, at most until the deadline.
+    pub(crate) async fn refresh_map(&self, deadline: Instant) -> Result<(), Failure> {
+        let ticket = self.refreshes.fetch_add(1, Ordering::AcqRel) + 1;
+        self.refresh.notify_one();
+        let mut outcome = self.outcome.clone();
+        let served = outcome.wait_for(|o| o.served >= ticket);
+        let late = || {
+            let text = "deadline passed while the shard map was fetched";
+            Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No)
+        };
+        let served = tokio::time::timeout_at(deadline, served).await.map_err(|_| late())?;
+        match served {
+            Ok(outcome) => outcome
+                .failure
+                .clone()
+                .map_or(Ok(()), |failure| Err(failure.with_happened(Happened::No))),
+            Err(_) => Err(Failure::new(Code::ShuttingDown, "the client was closed")),
+        }
+    }
+
+    /// As `refresh_map`, but waits until the deadline for an election, a starting node or a
+    /// reconnect.
+    pub(crate) async fn newest_map(&self, deadline: Instant) -> Result<(), Failure> {
+        let mut cause = None;
+        loop {
+            let Err(failure) = self.refresh_map(deadline).await else { return Ok(()) };
+            let is_unknown =
+                failure.code == Code::Unreachable && self.map.load().catalog.cluster().is_none();
+            if failure.retry == Retry::Never || is_unknown {
+                return Err(failure);
+            }
+            if Instant::now() >= deadline {
+                return Err(cause.unwrap_or(failure));
+            }
+            cause = Some(failure);
+            tokio::time::sleep(REFRESH_BACKOFF).await;
+        }
+    }
+
+    /// For calls that send by themselves, such as watches: returns the failure that ends the call,
+    /// or picks the next node and backs off.
+    pub(crate) async fn after(
+        &self,
+        failure: Failure,
+        call: &mut Call,
+        route: &Route,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let next = call.on_failure(failure, remaining, &mut self.retries());
+        self.follow(next, route, deadline).await
+    }
+
+    fn retries(&self) -> MutexGuard<'_, Retries> {
+        let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
+        retries.observe(self.calls.load(Ordering::Relaxed));
+        retries
+    }
+
+    async fn follow(&self, next: Next, route: &Route, deadline: Instant) -> Result<(), Failure> {
+        let Next { target, wait, end, .. } = next;
+        tracing::trace!(shard = %route.shard, node = %route.node, ?wait, ?target, ?end, "retry");
+        match target {
+            Target::Same => {}
+            Target::Node(node) => route.state.learn_leader(Some(node)),
+            Target::Another => route.state.learn_leader(self.another(route)),
+            Target::Refreshed => {
+                route.child.iter().for_each(|child| child.leave_parent());
+                route.state.learn_leader(None);
+                let soon = deadline.min(Instant::now() + Duration::from_secs(1));
+                // A failed refresh is not fatal: the retry may still succeed.
+                let _ = self.refresh_map(soon).await;
+            }
+        }
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        end.map_or(Ok(()), Err)
+    }
+
+    /// The next replica to try, or the one that a concurrent call has already switched to.
+    fn another(&self, route: &Route) -> Option<NodeId> {
+        let current = route.state.leader();
+        if current.is_some_and(|leader| leader != route.node) {
+            return current;
+        }
+        let map = self.map.load();
+        let descriptor: &Descriptor = map.shard(route.shard).ok()?;
+        match map.proximity().filter(|_| route.protocol.is_hashed()) {
+            Some(proximity) => {
+                let order = proximity.voters(descriptor, map.on_seed(descriptor));
+                let next = order.iter().skip_while(|node| **node != route.node).nth(1);
+                next.or(order.first()).copied()
+            }
+            None => routing::next_member(descriptor, route.node),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Batches published messages. One request per stream is in flight, and messages that arrive
+//! meanwhile form the next one, which preserves their order. The queue of a partitioned stream
+//! passes its messages on to those of the partitions, so a slow partition delays no other.
+
+use std::collections::BTreeMap;
+
+use atoll_api::{Appended, NewMessage};
+use atoll_base::{Code, Failure};
+use atoll_client_connection::ids::random;
+use atoll_cluster::catalog::partitions::{Partitions, partition_of};
+use tokio::sync::oneshot;
+
+use super::Stream;
+use super::partitions::is_missing;
+use super::queues::{Name, Waiting};
+
+/// Queues a message and waits for the result of its batch.
+pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
+    super::check_message(&message)?;
+    let Some(known) = stream.known() else { return send(stream, message).await };
+    match send(stream, message.clone()).await {
+        // The stream was created again or restored, with other partitions.
+        Err(failure)
+            if is_missing(&failure)
+                && Box::pin(stream.confirmed()).await.as_ref() != Some(&known) =>
+        {
+            send(stream, message).await
+        }
+        result => result,
+    }
+}
+
+async fn send(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
+    let (sender, appended) = oneshot::channel();
+    enqueue(stream, (message, sender));
+    let deadline = stream.keyspace.deadline();
+    let late = || {
+        let text = "deadline passed while the message waited to be published";
+        Failure::new(Code::DeadlineExceeded, text)
+    };
+    let appended = tokio::time::timeout_at(deadline, appended).await.map_err(|_| late())?;
+    appended.unwrap_or_else(|_| Err(Failure::new(Code::ShuttingDown, "the client was closed")))
+}
+
+fn enqueue(stream: &Stream, waiting: Waiting) {
+    let name = (stream.keyspace.name.clone(), stream.name.clone());
+    if stream.keyspace.client.publishers().push(&name, waiting) {
+        tokio::spawn(publish_queue(stream.clone(), name));
+    }
+}
+
+async fn publish_queue(stream: Stream, name: Name) {
+    let client = stream.keyspace.client.clone();
+    loop {
+        let batch = client.publishers().take(&name);
+        if batch.is_empty() {
+            return;
+        }
+        if let Some(record) = stream.known() {
+            forward(&stream, &record, batch);
+            continue;
+        }
+        let result = stream.append(batch.iter().map(|it| it.0.clone()).collect()).await;
+        if result.as_ref().is_err_and(is_missing)
+            && let Some(record) = Box::pin(stream.confirmed()).await
+        {
+            forward(&stream, &record, batch);
+            continue;
+        }
+        for (at, (_, sender)) in batch.into_iter().enumerate() {
+            // The caller may have been cancelled.
+            let _ = sender.send(result.as_ref().map(|all| all[at]).map_err(Clone::clone));
+        }
+    }
+}
+
+fn forward(stream: &Stream, record: &Partitions, batch: Vec<Waiting>) {
+    let (mut partitions, any) = (BTreeMap::new(), random());
+    for waiting in batch {
+        let at = partition_of(&waiting.0, record.count, any);
+        enqueue(partitions.entry(at).or_insert_with(|| stream.at(record, at)), waiting);
+    }
+}

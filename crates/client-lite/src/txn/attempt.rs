@@ -1,0 +1,226 @@
+//! One attempt of a transaction: divides it by shard and takes the cheapest way to commit it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply, TxnStep};
+use atoll_base::{Code, Failure, Feature, Happened, Retry, ShardId};
+use atoll_client_connection::ids::random;
+use atoll_cluster::call::{Call, IdPool, moved};
+use atoll_cluster::catalog::partitions::PartitionedStreams;
+use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use tokio::time::Instant;
+
+use super::terms::Terms;
+use super::ticket::with_ticket;
+use crate::rpc::call::{Inner, Where, unexpected};
+
+/// How long the report of a missing stream waits for the catalog.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Inner {
+    /// Makes one commit attempt.
+    pub(crate) async fn attempt_plan(
+        self: &Arc<Self>,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<Outcome, Failure> {
+        // A repeat of the caller's id must find its first outcome instead.
+        if terms.once.is_none() {
+            self.check_guards(&plan.guards)?;
+        }
+        let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
+        if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {
+            return self.attempt_routed(plan, terms).await;
+        }
+        let known = self.map.load().catalog.partitioned().clone();
+        let routed = to_partitions(plan, &known)?;
+        let outcome = Box::pin(self.attempt_routed(&routed, terms)).await;
+        // A stream may be missing because this client does not know yet where it is.
+        if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
+            && (failure.code, failure.happened) == (Code::NotFound, Happened::No)
+            && self.refresh_map(terms.deadline.min(Instant::now() + REFRESH_TIMEOUT)).await.is_ok()
+            && *self.map.load().catalog.partitioned() != known
+        {
+            return Ok(Outcome::Repeat(moved()));
+        }
+        outcome
+    }
+
+    async fn attempt_routed(
+        self: &Arc<Self>,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<Outcome, Failure> {
+        let Terms { selected, user, once, priority, deadline, .. } = terms;
+        let (division, has_regions) = {
+            let map = self.map.load();
+            let find = |keyspace, key: &[u8]| map.find_strict(keyspace, key);
+            let division = match once {
+                Some((_, anchor)) => plan.divide_at(anchor, find),
+                None => plan.divide(find),
+            };
+            (division, map.has_regions)
+        };
+        if has_regions
+            && once.is_none()
+            && priority.is_none()
+            && matches!(division, Ok(Division::Several(_) | Division::ReadFirst))
+            && let Some(outcome) = Box::pin(self.delegate(plan, terms)).await
+        {
+            return Ok(outcome);
+        }
+        let outcome = match division {
+            Ok(Division::One { key, op }) => {
+                let route = self.locate(Where::Part(&key), deadline).await?;
+                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
+                if let Some(priority) = priority {
+                    let attempt = Some(id_guard.id.into());
+                    priority.reserve([(route.shard, &key, &op)], attempt, deadline).await;
+                }
+                let op = match plan.guards.clone() {
+                    guards if guards.is_empty() => Op::Txn(op),
+                    guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
+                };
+                let done =
+                    self.commit_in_one((id_guard.id, route.shard), &key, op, selected, deadline);
+                let outcome = done.await.unwrap_or_else(Outcome::of_failure);
+                Ok(with_ticket(self, outcome, &id_guard, &key, selected))
+            }
+            Ok(Division::Several(parts)) => match self.attempt_txn(parts, terms).await {
+                // An earlier attempt for the caller's id may be why the conditions do not hold.
+                Ok(Outcome::Done { succeeded: false, .. })
+                    if once.is_some() && selected.is_none() =>
+                {
+                    Box::pin(self.commit_nothing(terms)).await
+                }
+                outcome => outcome,
+            },
+            // A range that was read lies in several shards now.
+            Ok(Division::ReadFirst) if selected.is_some() => Err(moved()),
+            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, terms)).await,
+            Err(failure) => Err(failure),
+        };
+        match outcome {
+            Err(failure)
+                if (failure.code, failure.happened) == (Code::StaleEpoch, Happened::No) =>
+            {
+                Ok(Outcome::Repeat(failure))
+            }
+            other => other,
+        }
+    }
+
+    async fn commit_in_one(
+        &self,
+        (id, shard): (CommandId, ShardId),
+        key: &PartKey,
+        op: Op,
+        selected: Option<bool>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let mut call = Call::txn(id);
+        if selected.is_some() {
+            // The lock's holder most likely changes what was read, so read again first.
+            call = call.ending_on(Code::Conflict);
+        }
+        let body = |_: &_| RequestBody::Command(Command::anonymous(op.clone()));
+        loop {
+            match self.run(&mut call, Where::Part(key), deadline, body).await {
+                Ok((shard, response)) => return done(shard, response),
+                Err(failure) if !is_lost_in_move(&failure) => return Err(failure),
+                // Such a cluster has neither splits nor outcome queries.
+                Err(_)
+                    if !self.map.load().catalog.format().has(Feature::CrossShardTransactions) => {}
+                Err(_) => {
+                    let reply = self.recorded_reply(id.into(), key, deadline).await?;
+                    return done(shard, ResponseBody::Command(reply.ok_or_else(moved)?));
+                }
+            }
+        }
+    }
+
+    /// Stores for the caller's id that its conditions did not hold, unless it has an outcome.
+    async fn commit_nothing(self: &Arc<Self>, terms: Terms<'_>) -> Result<Outcome, Failure> {
+        let terms = Terms { selected: Some(false), ..terms };
+        let mut outcome = self.attempt_plan(&Plan::default(), terms).await?;
+        if let Outcome::Done { succeeded, .. } = &mut outcome {
+            *succeeded = false;
+        }
+        Ok(outcome)
+    }
+
+    /// Reads the compared keys, selects the branch and commits its steps.
+    async fn commit_branch(
+        self: &Arc<Self>,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<Outcome, Failure> {
+        let mut branch = Branch::new(plan);
+        while let Some(read) = branch.next_read() {
+            branch.on_read(self.read_range(read, terms.deadline).await?);
+        }
+        let terms = Terms { selected: Some(branch.succeeded()), ..terms };
+        let outcome = self.attempt_plan(branch.plan(), terms).await?;
+        Ok(branch.outcome(outcome))
+    }
+
+    /// Reads the whole range. On failure, the transaction has had no effect.
+    pub(crate) async fn read_range(
+        &self,
+        mut read: RangeRead,
+        deadline: Instant,
+    ) -> Result<RangeRead, Failure> {
+        let mut call = Call::read().ending_if_moved();
+        loop {
+            let next = {
+                let map = self.map.load();
+                read.next_query(|keyspace, key| map.find_strict(keyspace, key))?
+            };
+            let Some((key, query)) = next else { return Ok(read) };
+            let body =
+                RequestBody::Range { query: query.clone(), consistency: Consistency::Linearizable };
+            match self.read_in_one(&key, body, &mut call, deadline).await? {
+                Some(ResponseBody::Range { page, .. }) => read.on_page(query, page)?,
+                Some(other) => return Err(unexpected("a read", &other)),
+                None => {}
+            }
+        }
+    }
+
+    /// Reads keys of one shard; `None` when they may no longer lie in one.
+    pub(crate) async fn read_in_one(
+        &self,
+        key: &PartKey,
+        body: RequestBody,
+        call: &mut Call,
+        deadline: Instant,
+    ) -> Result<Option<ResponseBody>, Failure> {
+        match self.run(call, Where::Part(key), deadline, |_| body.clone()).await {
+            Ok((_, response)) => Ok(Some(response)),
+            Err(it) if it.code == Code::StaleEpoch && it.retry != Retry::Never => Ok(None),
+            Err(failure) => Err(failure.with_happened(Happened::No)),
+        }
+    }
+}
+
+/// The plan with its steps on partitioned streams sent to their partitions.
+fn to_partitions(plan: &Plan, streams: &PartitionedStreams) -> Result<Plan, Failure> {
+    let (mut plan, any) = (plan.clone(), random());
+    for step in plan.then.iter_mut().chain(&mut plan.otherwise) {
+        if let Some(routed) = streams.route(step, any)? {
+            *step = routed;
+        }
+    }
+    Ok(plan)
+}
+
+fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {
+    match response {
+        ResponseBody::Command(Reply::Txn { revision, succeeded, results }) => {
+            Ok(Outcome::Done { shard, revision, succeeded, results })
+        }
+        other => Err(unexpected("a transaction", &other)),
+    }
+}

@@ -1,0 +1,144 @@
+//! What a transaction does between attempts that meet conflicts: it backs off, and once it has lost
+//! for a while it reserves its keys (`atoll_cluster::reservation`).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use atoll_api::{PartKey, TxnId, TxnOp};
+use atoll_base::{Code, Failure, Happened, ShardId, Timestamp};
+use atoll_client_connection::ids::random;
+use atoll_cluster::RequestBody;
+use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::rpc::backoff::Backoff;
+use crate::rpc::call::{Inner, Where};
+
+/// A transaction reserves its keys after this many conflicts, once it is this old.
+const CONFLICTS_MIN: u32 = 3;
+const AGE_MIN: Duration = Duration::from_millis(100);
+
+/// The conflicts of one transaction.
+pub(super) struct Contention {
+    inner: Arc<Inner>,
+    began: Instant,
+    backoff: Backoff,
+    conflicts: u32,
+    last_conflict: Option<(Failure, Instant)>,
+    priority: Option<Priority>,
+}
+
+/// The reservations of one transaction. Dropping it releases them.
+pub(crate) struct Priority {
+    inner: Arc<Inner>,
+    seniority: Seniority,
+    /// By shard: a key that locates the shard, and the keys of the last attempt there.
+    keys: Mutex<Keys>,
+}
+
+type Keys = BTreeMap<ShardId, (PartKey, ReservedKeys)>;
+
+impl Contention {
+    pub(super) fn new(inner: &Arc<Inner>) -> Self {
+        let (inner, began, backoff) = (Arc::clone(inner), Instant::now(), Backoff::new());
+        Self { inner, began, backoff, conflicts: 0, last_conflict: None, priority: None }
+    }
+
+    /// Set if the next attempt must reserve its keys.
+    pub(super) fn priority(&self) -> Option<&Priority> {
+        self.priority.as_ref()
+    }
+
+    /// Waits after an attempt that had no effect; fails when there is no time for another one.
+    pub(super) async fn pause(
+        &mut self,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if failure.code == Code::Conflict {
+            self.conflicts += 1;
+            self.last_conflict = Some((failure.clone(), Instant::now()));
+        }
+        let age = self.began.elapsed();
+        if self.priority.is_none() && self.conflicts >= CONFLICTS_MIN && age >= AGE_MIN {
+            let began = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age);
+            let seniority =
+                Seniority { began: Timestamp(began.as_millis() as u64), number: random() };
+            let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
+            self.priority = Some(Priority { inner, seniority, keys });
+            // Others wait from now on.
+            self.backoff.shorten();
+        }
+        self.backoff.pause(&self.inner, failure, deadline).await?;
+        if let Some(priority) = &self.priority {
+            // The keys must not change while the next attempt reads them.
+            priority.renew(None, deadline).await;
+        }
+        Ok(())
+    }
+
+    /// Reports the conflicts as the cause if they have used up the time for the last attempt.
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
+        let is_late = (failure.code, failure.happened) == (Code::DeadlineExceeded, Happened::No);
+        match &self.last_conflict {
+            Some((conflict, at)) if is_late && at.elapsed() <= 2 * RESERVED_FOR => {
+                let (count, why) = (self.conflicts, &conflict.message);
+                let text = format!("transaction gave up after {count} attempts: {why}");
+                Failure::new(Code::Conflict, text)
+            }
+            _ => failure,
+        }
+    }
+}
+
+impl Priority {
+    /// Reserves the keys of these parts for an attempt, and waits for older transactions. Failures
+    /// are ignored: the attempt is correct without a reservation.
+    pub(super) async fn reserve<'p>(
+        &self,
+        parts: impl IntoIterator<Item = (ShardId, &'p PartKey, &'p TxnOp)>,
+        attempt: Option<TxnId>,
+        deadline: Instant,
+    ) {
+        for (shard, key, part) in parts {
+            self.lock().insert(shard, (key.clone(), ReservedKeys::of(part)));
+        }
+        self.renew(attempt, deadline).await;
+    }
+
+    async fn renew(&self, attempt: Option<TxnId>, deadline: Instant) {
+        let keys = self.lock().clone();
+        Box::pin(send(&self.inner, (self.seniority, attempt), keys, deadline)).await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Priority {
+    fn drop(&mut self) {
+        let (inner, seniority) = (Arc::clone(&self.inner), self.seniority);
+        let mut keys = std::mem::take(&mut *self.lock());
+        keys.values_mut().for_each(|(_, keys)| *keys = ReservedKeys::default());
+        let deadline = Instant::now() + RESERVED_FOR;
+        let release = async move { send(&inner, (seniority, None), keys, deadline).await };
+        self.inner.runtime.spawn(release);
+    }
+}
+
+async fn send(
+    inner: &Inner,
+    (seniority, attempt): (Seniority, Option<TxnId>),
+    keys: Keys,
+    deadline: Instant,
+) {
+    let deadline = deadline.min(Instant::now() + RESERVED_FOR);
+    let requests = keys.into_values().map(|(key, keys)| async move {
+        let body = RequestBody::Reserve(Box::new(Reservation { seniority, attempt, keys }));
+        inner.read(Where::Part(&key), body, deadline).await
+    });
+    join_all(requests).await;
+}

@@ -1,0 +1,351 @@
+//! Transactions over any keys of strict keyspaces.
+
+pub(crate) mod attempt;
+mod changes;
+mod contention;
+pub(crate) mod coordinator;
+mod delegate;
+pub(crate) mod once;
+pub(crate) mod publication;
+pub(crate) mod scan;
+mod terms;
+pub(crate) mod ticket;
+pub(crate) mod transaction;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use atoll_api::released::{TxnOp, TxnStep};
+use atoll_api::{
+    Compare, Expiry, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnResult, TxnStep as Step,
+};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId, Timestamp};
+use atoll_client_connection::clock::millis;
+use atoll_cluster::txn::Plan;
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use self::changes::span;
+use self::terms::Terms;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::keys::Keys;
+use crate::stream::{Delivery, Settlement};
+
+/// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
+/// otherwise. It is atomic across shards and keyspaces.
+///
+/// Within one shard it costs as much as a put. Across shards it takes two round trips, during which
+/// its keys are locked and other requests to them wait.
+///
+/// ```no_run
+/// # use atoll_client_lite::{Client, Failure, when};
+/// # async fn example(client: Client) -> Result<(), Failure> {
+/// let done = client
+///     .keyspace("orders")
+///     .txn()
+///     .when(when::missing("order/18"))
+///     .put("order/18", "new")
+///     .keyspace("audit")
+///     .put("2024-05-17/18", "created")
+///     .commit()
+///     .await?;
+/// println!("created: {}", done.succeeded);
+/// # Ok(())
+/// # }
+/// ```
+pub struct Txn {
+    home: Keyspace,
+    /// The keyspaces used so far.
+    keyspaces: Vec<Arc<str>>,
+    /// Index of the keyspace for new conditions and steps.
+    current: usize,
+    branch: Branch,
+    compares: Vec<(usize, Compare)>,
+    then: Vec<(usize, Step)>,
+    otherwise: Vec<(usize, Step)>,
+    /// The deliveries acknowledged in each branch.
+    acknowledged: Vec<(Branch, Arc<Settlement>)>,
+    /// The keyspaces in which the acknowledged messages were delivered.
+    delivered_in: Vec<Keyspace>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Branch {
+    Then,
+    Otherwise,
+}
+
+/// The result of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxnResponse {
+    /// The shard that decided the outcome: usually that of the first key written.
+    pub shard: ShardId,
+    /// That shard's revision after the transaction.
+    pub revision: Revision,
+    /// Whether the conditions held.
+    pub succeeded: bool,
+    /// One result per executed step, in order.
+    pub results: Vec<TxnResult>,
+}
+
+impl Keyspace {
+    /// Starts a transaction, with this keyspace selected.
+    #[must_use]
+    pub fn txn(&self) -> Txn {
+        Txn {
+            keyspaces: vec![Arc::clone(&self.name)],
+            home: self.clone(),
+            current: 0,
+            branch: Branch::Then,
+            compares: Vec::new(),
+            then: Vec::new(),
+            otherwise: Vec::new(),
+            acknowledged: Vec::new(),
+            delivered_in: Vec::new(),
+        }
+    }
+
+    /// Commits a prebuilt transaction.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`].
+    pub async fn transact(&self, op: TxnOp) -> Result<TxnResponse, Failure> {
+        self.transact_op(op.into()).await
+    }
+
+    /// For nodes: as [`Keyspace::transact`], with all kinds of steps.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`].
+    #[doc(hidden)]
+    pub async fn transact_op(&self, op: atoll_api::TxnOp) -> Result<TxnResponse, Failure> {
+        let mut txn = self.txn();
+        txn.compares = op.compares.into_iter().map(|compare| (0, compare)).collect();
+        txn.then = op.then.into_iter().map(|step| (0, step)).collect();
+        txn.otherwise = op.otherwise.into_iter().map(|step| (0, step)).collect();
+        txn.commit().await
+    }
+}
+
+impl Txn {
+    /// Selects the keyspace for the following conditions and steps.
+    #[must_use]
+    pub fn keyspace(mut self, name: &str) -> Self {
+        let known = self.keyspaces.iter().position(|known| **known == *name);
+        self.current = known.unwrap_or_else(|| {
+            self.keyspaces.push(Arc::from(name));
+            self.keyspaces.len() - 1
+        });
+        self
+    }
+
+    /// Adds a condition; all must hold. See [`when`] for the usual ones.
+    #[must_use]
+    pub fn when(mut self, condition: Compare) -> Self {
+        self.compares.push((self.current, condition));
+        self
+    }
+
+    /// Starts the else branch: the following steps run if a condition does not hold.
+    #[must_use]
+    pub fn otherwise(mut self) -> Self {
+        self.branch = Branch::Otherwise;
+        self
+    }
+
+    /// Adds any step.
+    #[must_use]
+    pub fn step(self, step: TxnStep) -> Self {
+        self.push(step.into())
+    }
+
+    fn push(mut self, step: Step) -> Self {
+        match self.branch {
+            Branch::Then => self.then.push((self.current, step)),
+            Branch::Otherwise => self.otherwise.push((self.current, step)),
+        }
+        self
+    }
+
+    /// Adds a put. A transaction may set each key only once.
+    #[must_use]
+    pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.step(TxnStep::put(key, value))
+    }
+
+    /// Adds a put of a key that is deleted after `ttl`. Needs cluster format 5.
+    #[must_use]
+    pub fn put_with_ttl(
+        self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Self {
+        self.put_op_with_ttl(
+            PutOp { key: key.into(), value: value.into(), ..PutOp::default() },
+            ttl,
+        )
+    }
+
+    /// As [`Txn::put_with_ttl`], with the options of a put except `lease`.
+    #[must_use]
+    pub fn put_op_with_ttl(self, op: PutOp, ttl: Duration) -> Self {
+        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, Expiry::After(millis(ttl))))
+    }
+
+    /// As [`Txn::put_op_with_ttl`], for a key that expires at `time`.
+    #[must_use]
+    pub fn put_op_until(self, op: PutOp, time: SystemTime) -> Self {
+        self.push(Step::ExpiringPut(PutOp { lease: None, ..op }, expiry_at(time)))
+    }
+
+    /// Adds a delete.
+    #[must_use]
+    pub fn delete(self, keys: Keys) -> Self {
+        let (key, end) = span(&keys);
+        self.step(TxnStep::delete(key, end))
+    }
+
+    /// Adds a read of one key.
+    #[must_use]
+    pub fn get(self, key: impl Into<Bytes>) -> Self {
+        self.step(TxnStep::Range(RangeQuery::new(key.into(), KeyEnd::Single)))
+    }
+
+    /// Adds a range read.
+    #[must_use]
+    pub fn range(self, keys: Keys) -> Self {
+        let (start, end) = span(&keys);
+        self.step(TxnStep::Range(RangeQuery::new(start, end)))
+    }
+
+    /// Adds a step that appends a message to a stream. Its result tells whether the message was left
+    /// out as a duplicate.
+    #[must_use]
+    pub fn publish(self, stream: impl Into<Bytes>, message: NewMessage) -> Self {
+        self.push(Step::Stream(StreamStep::Publish { stream: stream.into(), message }))
+    }
+
+    /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
+    /// transaction fails with `PreconditionFailed`.
+    #[must_use]
+    pub fn ack(self, delivery: &Delivery) -> Self {
+        self.settle(delivery, StreamStep::Ack(delivery.own_id()))
+    }
+
+    /// Adds a step that gives a message back until `pause` is over, as [`Delivery::nak`] does. It
+    /// fails like [`Txn::ack`]. Needs cluster format 5.
+    #[must_use]
+    pub fn nak(self, delivery: &Delivery, pause: Option<Duration>) -> Self {
+        self.settle(delivery, nak_step(delivery, pause))
+    }
+
+    fn settle(mut self, delivery: &Delivery, step: StreamStep) -> Self {
+        self.acknowledged.push((self.branch, delivery.settlement()));
+        self.delivered_in.push(delivery.keyspace().clone());
+        let current = self.current;
+        Self { current, ..self.keyspace(delivery.keyspace().name()).push(Step::Stream(step)) }
+    }
+
+    /// Marks the deliveries of the executed branch as acknowledged.
+    fn note_acknowledged(&self, succeeded: bool) {
+        let done = if succeeded { Branch::Then } else { Branch::Otherwise };
+        for (_, settled) in self.acknowledged.iter().filter(|(branch, _)| *branch == done) {
+            settled.mark_settled();
+        }
+    }
+
+    /// Commits the transaction. Cancel safe: a dropped commit is applied completely or not at all.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`]; `Conflict` if conflicts persist until the deadline; `TooLarge` for
+    /// more than 64 shards. A failed condition is not an error. If the outcome is unknown, the
+    /// failure contains a [`TxnTicket`](crate::TxnTicket). `ReplyForgotten` if it was applied
+    /// but its results are lost, as when the node that coordinated it in another region fails.
+    pub async fn commit(self) -> Result<TxnResponse, Failure> {
+        let deadline = self.home.deadline();
+        let plan = self.plan(deadline).await?;
+        let terms = Terms { user: self.home.user.as_deref(), ..Terms::until(deadline) };
+        let response = self.home.inner().decide(&plan, terms).await?;
+        self.note_acknowledged(response.succeeded);
+        Ok(response)
+    }
+
+    /// Builds the plan, resolving keyspace names to ids.
+    async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
+        let mut ids: Vec<KeyspaceId> = Vec::new();
+        for name in &self.keyspaces {
+            let id = self.home.inner().keyspace_id(name, deadline).await?;
+            check_deliveries(&self.delivered_in, name, id)?;
+            ids.push(id);
+        }
+        let steps = |steps: &[(usize, Step)]| -> Vec<(KeyspaceId, Step)> {
+            steps.iter().map(|(at, step)| (ids[*at], step.clone())).collect()
+        };
+        Ok(Plan {
+            compares: self.compares.iter().map(|(at, c)| (ids[*at], c.clone())).collect(),
+            then: steps(&self.then),
+            otherwise: steps(&self.otherwise),
+            guards: self.home.guards().to_vec(),
+        })
+    }
+}
+
+fn expiry_at(time: SystemTime) -> Expiry {
+    Expiry::At(Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())))
+}
+
+fn nak_step(delivery: &Delivery, pause: Option<Duration>) -> StreamStep {
+    StreamStep::Nak { delivery: delivery.own_id(), pause_ms: pause.map(millis) }
+}
+
+/// Refuses the acknowledgement of a message that was delivered in an earlier keyspace of this name.
+fn check_deliveries(delivered_in: &[Keyspace], name: &str, id: KeyspaceId) -> Result<(), Failure> {
+    if delivered_in.iter().all(|it| it.name() != name || it.bound_id == Some(id)) {
+        return Ok(());
+    }
+    let text = format!("ack refused: keyspace {name} was replaced after the message was delivered");
+    Err(Failure::new(Code::PreconditionFailed, text))
+}
+
+/// The usual conditions of transactions.
+pub mod when {
+    use atoll_api::{Compare, CompareTarget, KeyEnd, Relation};
+    use atoll_base::Revision;
+    use bytes::Bytes;
+
+    fn one(key: impl Into<Bytes>, relation: Relation, target: CompareTarget) -> Compare {
+        Compare { key: key.into(), end: KeyEnd::Single, target, relation }
+    }
+
+    /// The key exists.
+    #[must_use]
+    pub fn exists(key: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Greater, CompareTarget::Version(0))
+    }
+
+    /// The key does not exist.
+    #[must_use]
+    pub fn missing(key: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Version(0))
+    }
+
+    /// The range contains exactly `count` keys.
+    #[must_use]
+    pub fn count_is(keys: &crate::Keys, count: u64) -> Compare {
+        let (key, end) = super::span(keys);
+        Compare { key, end, target: CompareTarget::Count(count), relation: Relation::Equal }
+    }
+
+    /// The key was last changed at this revision.
+    #[must_use]
+    pub fn unchanged_since(key: impl Into<Bytes>, revision: Revision) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Mod(revision))
+    }
+
+    /// The key exists and has this value.
+    #[must_use]
+    pub fn value_is(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Value(value.into()))
+    }
+}

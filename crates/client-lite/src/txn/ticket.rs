@@ -1,0 +1,255 @@
+//! Resolves the outcome of an indeterminate transaction.
+//!
+//! The deciding shard keeps its reply under the command id. After an unknown outcome the client
+//! retires that client id, so the reply is never acknowledged and stays until the session expires.
+
+use std::fmt;
+use std::str::FromStr;
+
+use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
+use atoll_base::{ClientId, Code, Failure, Feature, Happened, KeyspaceId, Sequence};
+use atoll_client_connection::ids::CommandIdGuard;
+use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::rpc::call::{Inner, Where};
+
+/// How long a shard keeps the replies of an idle client.
+const KEPT_SECONDS: u64 = 3600;
+
+/// Identifies a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of
+/// the failure's message, and its text can be stored or passed to another client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxnTicket {
+    txn: TxnId,
+    anchor: PartKey,
+    /// Whether the conditions held, where the client evaluated them. The conditions that the shard
+    /// saw then only validate the client's reads.
+    selected: Option<bool>,
+    /// Seconds since 1970. Tickets of older builds have no time.
+    issued_at: Option<u64>,
+}
+
+/// The final outcome of a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TxnOutcome {
+    /// It was applied.
+    Applied {
+        /// Whether its conditions held; if not, its else branch was applied.
+        succeeded: bool,
+    },
+    /// It had no effect and never will. It is safe to run it again.
+    Aborted,
+}
+
+impl TxnTicket {
+    /// The ticket in the failure of a transaction that may have happened.
+    #[must_use]
+    pub fn of(failure: &Failure) -> Option<Self> {
+        refusal::ticket(failure)?.parse().ok()
+    }
+
+    /// The key that locates the deciding shard. A query needs read or write permission for it.
+    #[must_use]
+    pub fn anchor(&self) -> &PartKey {
+        &self.anchor
+    }
+
+    pub(crate) fn new(inner: &Inner, txn: TxnId, anchor: &PartKey, selected: Option<bool>) -> Self {
+        // Nodes of older formats can't parse a ticket with a time.
+        let has_time = inner.map.load().catalog.format().has(Feature::TicketTimes);
+        let issued_at = has_time.then(wall_seconds);
+        Self { txn, anchor: anchor.clone(), selected, issued_at }
+    }
+
+    /// Appends this ticket to a failure, instead of any other.
+    pub(crate) fn attach(&self, mut failure: Failure) -> Failure {
+        refusal::set_ticket(&mut failure, self);
+        failure
+    }
+}
+
+/// Appends the ticket to an unknown outcome, and retires the id if the outcome calls for that.
+pub(crate) fn with_ticket(
+    inner: &Inner,
+    mut outcome: Outcome,
+    id_guard: &CommandIdGuard,
+    anchor: &PartKey,
+    selected: Option<bool>,
+) -> Outcome {
+    if outcome.retires_id() {
+        id_guard.retire();
+        if let Outcome::Failed(failure) = &mut outcome {
+            let ticket = TxnTicket::new(inner, id_guard.id.into(), anchor, selected);
+            refusal::set_ticket(failure, ticket);
+        }
+    }
+    outcome
+}
+
+/// The failure of a transaction that writes nothing: its outcome does not matter.
+pub(crate) fn without_effect(mut failure: Failure) -> Failure {
+    refusal::remove_ticket(&mut failure);
+    failure.with_happened(Happened::No)
+}
+
+impl fmt::Display for TxnTicket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { txn: TxnId { client, sequence }, anchor, selected, issued_at } = self;
+        let selected = selected.map_or(2, u8::from);
+        write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
+        anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        issued_at.map_or(Ok(()), |time| write!(f, "-{time:x}"))
+    }
+}
+
+impl FromStr for TxnTicket {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        parse(text).ok_or_else(|| {
+            Failure::new(Code::InvalidArgument, format!("{text:?} is not a transaction ticket"))
+        })
+    }
+}
+
+fn parse(text: &str) -> Option<TxnTicket> {
+    let fields: Vec<&str> = text.split('-').collect();
+    let [client, sequence, selected, keyspace, key, ref time @ ..] = fields[..] else {
+        return None;
+    };
+    let number = |digits| u64::from_str_radix(digits, 16).ok();
+    let byte = |at| u8::from_str_radix(key.get(at..at + 2)?, 16).ok();
+    Some(TxnTicket {
+        txn: TxnId {
+            client: ClientId(number(client)?),
+            sequence: Sequence(number(sequence).filter(|n| *n > 0)?),
+        },
+        anchor: PartKey {
+            keyspace: KeyspaceId(number(keyspace)?.try_into().ok()?),
+            key: (0..key.len()).step_by(2).map(byte).collect::<Option<_>>()?,
+        },
+        selected: match selected {
+            "0" => Some(false),
+            "1" => Some(true),
+            "2" => None,
+            _ => return None,
+        },
+        issued_at: match time {
+            [] => None,
+            [time] => Some(number(time)?),
+            _ => return None,
+        },
+    })
+}
+
+fn wall_seconds() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+impl Inner {
+    /// Returns the recorded reply to a transaction's deciding command. If there is none, aborts the
+    /// transaction and returns `None`.
+    pub(crate) async fn recorded_reply(
+        &self,
+        txn: TxnId,
+        anchor: &PartKey,
+        deadline: Instant,
+    ) -> Result<Option<Reply>, Failure> {
+        let response = self.read(Where::Part(anchor), outcome_query(txn, anchor), deadline).await;
+        recorded_reply(response.map(|(_, body)| body))
+    }
+
+    /// Ensures that a committed transaction is applied outside its anchor's keyspace.
+    pub(crate) async fn confirm(
+        &self,
+        txn: TxnId,
+        anchor: &PartKey,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let mut confirmation = Coordinator::confirm(txn, anchor.clone());
+        match self.coordinate(&mut confirmation, deadline).await {
+            Some(Outcome::Failed(failure)) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Client {
+    /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a
+    /// transaction that has not been applied yet is aborted. May be called repeatedly and by any
+    /// client, until the shard expires the idle session of the transaction's client.
+    ///
+    /// # Errors
+    /// `SessionExpired` when the shard no longer knows; `ReplyForgotten` when it was applied and
+    /// its reply was too large to keep; as [`Keyspace::put`](crate::Keyspace::put).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client_lite::{Client, Failure, TxnTicket};
+    /// # async fn example(client: Client) -> Result<(), Failure> {
+    /// let txn = client.keyspace("accounts").txn().put("alice", "90").put("bob", "110");
+    /// if let Err(failure) = txn.commit().await {
+    ///     let ticket = TxnTicket::of(&failure).ok_or(failure)?;
+    ///     println!("{:?}", client.txn_outcome(&ticket).await?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn txn_outcome(&self, ticket: &TxnTicket) -> Result<TxnOutcome, Failure> {
+        let deadline = self.default_deadline();
+        let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
+        let committed = match reply {
+            Ok(Some(Reply::CommittedOnce { attempt, .. })) => Some(attempt),
+            Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) => {
+                Some(ticket.txn)
+            }
+            _ => None,
+        };
+        if let Some(txn) = committed {
+            self.inner().confirm(txn, &ticket.anchor, deadline).await?;
+        }
+        let held = match reply? {
+            // A shard takes a client that it has forgotten long ago for one that it never saw.
+            None if ticket
+                .issued_at
+                .is_some_and(|at| wall_seconds() > at.saturating_add(KEPT_SECONDS)) =>
+            {
+                let text = format!(
+                    "the outcome is unknown: the shard has no reply, and the ticket is older than \
+                     the {KEPT_SECONDS} s for which replies are kept"
+                );
+                return Err(Failure::new(Code::SessionExpired, text));
+            }
+            None => return Ok(TxnOutcome::Aborted),
+            Some(Reply::Intent(IntentReply::Outcome(_))) => true,
+            Some(
+                Reply::Txn { succeeded, .. }
+                | Reply::CommittedOnce { succeeded, .. }
+                | Reply::Intent(IntentReply::Committed { succeeded, .. }),
+            ) => succeeded,
+            Some(_) => {
+                let text = format!("ticket {ticket} belongs to a request of another kind");
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+        };
+        Ok(match ticket.selected {
+            Some(_) if !held => TxnOutcome::Aborted,
+            selected => TxnOutcome::Applied { succeeded: selected.unwrap_or(held) },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_ticket() {
+        atoll_fuzz::check_text(
+            &["1f-2-1-3-6b6579", "1f-2-1-3-6b-6b2f00aa"],
+            str::parse::<TxnTicket>,
+        );
+    }
+}

@@ -1,0 +1,358 @@
+//! Optimistic transactions, written as closures that are retried on conflict.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use atoll_api::{
+    Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, StreamStep,
+    TxnResult,
+};
+use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
+use atoll_client_connection::clock::millis;
+use atoll_cluster::call::Call;
+use atoll_cluster::txn::{Outcome, Plan, RangeRead};
+use atoll_cluster::{RequestBody, ResponseBody};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use super::changes::Changes;
+use super::contention::Contention;
+use super::publication::Publication;
+use super::terms::Terms;
+use super::ticket::without_effect;
+use crate::client::Client;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::keys::Keys;
+use crate::stream::{Delivery, Settlement};
+use crate::txn::{check_deliveries, expiry_at, nak_step};
+
+/// The handle through which a closure reads and writes; see [`Client::transaction`].
+#[derive(Clone)]
+pub struct Transaction {
+    client: Client,
+    deadline: Instant,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    keyspaces: BTreeMap<String, Changes>,
+    /// The read set, as conditions that the commit validates.
+    unchanged: Vec<(KeyspaceId, Compare)>,
+    guards: Vec<Guard>,
+    /// To be set for deliveries once their acks are committed.
+    settled: Vec<Arc<Settlement>>,
+    /// The keyspaces in which those messages were delivered.
+    delivered_in: Vec<Keyspace>,
+    /// Why a write of the closure can't be committed.
+    refusal: Option<Failure>,
+}
+
+impl Client {
+    /// Runs a closure that reads and writes keys of any strict keyspaces, and commits it
+    /// atomically. On a conflict the closure runs again, so it must have no side effects. One that
+    /// keeps losing gets priority over younger writers. Takes at most
+    /// [`Options::timeout`](crate::Options::timeout).
+    ///
+    /// Cancel safe: a dropped transaction is applied completely or not at all.
+    ///
+    /// # Errors
+    /// The closure's error, if its reads were consistent; `Conflict` if conflicts persist until the
+    /// deadline; otherwise as [`Txn::commit`](crate::Txn::commit).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client_lite::{Client, Failure};
+    /// # async fn example(client: Client) -> Result<(), Failure> {
+    /// let visits = client
+    ///     .transaction(async |t| {
+    ///         let visits = t.get("default", "visits").await?.unwrap_or_default();
+    ///         let visits = std::str::from_utf8(&visits).ok().and_then(|v| v.parse().ok());
+    ///         let visits: u64 = visits.unwrap_or(0) + 1;
+    ///         t.put("default", "visits", visits.to_string());
+    ///         Ok(visits)
+    ///     })
+    ///     .await?;
+    /// println!("visit {visits}");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn transaction<T, F>(&self, run: impl Fn(Transaction) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let deadline = self.default_deadline();
+        let mut contention = Contention::new(self.inner());
+        loop {
+            let transaction = Transaction { client: self.clone(), deadline, state: Arc::default() };
+            let result = run(transaction.clone()).await;
+            let mut state = std::mem::take(&mut *transaction.lock());
+            let result = result.and_then(|value| state.refusal.take().map_or(Ok(value), Err));
+            let terms = Terms { priority: contention.priority(), ..Terms::until(deadline) };
+            let outcome = match result.is_ok() {
+                true => self.commit(state, terms).await,
+                // The error may be caused by inconsistent reads.
+                false => self.check(state.unchanged, terms).await,
+            };
+            match outcome {
+                Ok(None) => return result.map_err(|failure| contention.explain(failure)),
+                Ok(Some(failure)) => contention.pause(failure, deadline).await?,
+                Err(failure) => return Err(contention.explain(failure)),
+            }
+        }
+    }
+
+    /// Commits the transaction. Returns `Some` with the reason if it must be retried.
+    async fn commit(&self, state: State, terms: Terms<'_>) -> Result<Option<Failure>, Failure> {
+        let State { keyspaces, unchanged, guards, settled, delivered_in, .. } = state;
+        let (mut then, mut publications) = (Vec::new(), Vec::new());
+        for (name, mut changes) in keyspaces {
+            let id = self.inner().keyspace_id(&name, terms.deadline).await?;
+            check_deliveries(&delivered_in, &name, id)?;
+            publications.append(&mut changes.publications);
+            then.extend(changes.into_steps().into_iter().map(|step| (id, step)));
+        }
+        if then.is_empty() {
+            return self.check(unchanged, terms).await;
+        }
+        let plan = Plan { compares: unchanged, then, otherwise: Vec::new(), guards };
+        let attempt = self.commit_plan(&plan, terms).await?;
+        if let Ok(results) = &attempt {
+            settled.iter().for_each(|it| it.mark_settled());
+            Publication::complete(&publications, results);
+        }
+        Ok(attempt.err())
+    }
+
+    /// Returns the results of the steps, or the reason to retry.
+    async fn commit_plan(
+        &self,
+        plan: &Plan,
+        terms: Terms<'_>,
+    ) -> Result<Result<Vec<TxnResult>, Failure>, Failure> {
+        let terms = Terms { selected: Some(true), needs_results: false, ..terms };
+        match self.inner().attempt_plan(plan, terms).await? {
+            Outcome::Done { succeeded: true, results, .. } => Ok(Ok(results)),
+            Outcome::Done { .. } => Ok(Err(changed())),
+            Outcome::Repeat(failure) => Ok(Err(failure)),
+            Outcome::Failed(failure) => Err(failure),
+        }
+    }
+
+    /// Checks that all reads were valid at one point in time. Returns the reason to retry if not.
+    ///
+    /// A key with the same revision as before had it all the time in between. A key that is still
+    /// missing may have existed in between, so its absence is known only for the moment of the
+    /// check. One shard with such reads is checked first and fixes the moment; several need locks.
+    async fn check(
+        &self,
+        unchanged: Vec<(KeyspaceId, Compare)>,
+        terms: Terms<'_>,
+    ) -> Result<Option<Failure>, Failure> {
+        let deadline = terms.deadline;
+        let is_read = |(_, it): &&(_, Compare)| matches!(it.target, CompareTarget::Mod(_));
+        if unchanged.iter().filter(is_read).count() < 2 {
+            return Ok(None);
+        }
+        let mut shards: BTreeMap<ShardId, (PartKey, Vec<Compare>)> = BTreeMap::new();
+        for (keyspace, compare) in &unchanged {
+            let part = PartKey { keyspace: *keyspace, key: compare.key.clone() };
+            let shard = self.inner().locate(Where::Part(&part), deadline).await?.shard;
+            shards.entry(shard).or_insert((part, Vec::new())).1.push(compare.clone());
+        }
+        let is_absence = |it: &Compare| {
+            it.end != KeyEnd::Single || it.target == CompareTarget::Mod(Revision::ZERO)
+        };
+        let (first, second): (Vec<_>, Vec<_>) =
+            shards.into_values().partition(|(_, compares)| compares.iter().any(is_absence));
+        // Only a commit reserves keys.
+        if first.len() > 1 || terms.priority.is_some() {
+            let plan = Plan { compares: unchanged, ..Plan::default() };
+            let again = self.commit_plan(&plan, terms).await;
+            return again.map(Result::err).map_err(without_effect);
+        }
+        let holds =
+            self.all_hold(first, deadline).await? && self.all_hold(second, deadline).await?;
+        Ok((!holds).then(changed))
+    }
+
+    async fn all_hold(
+        &self,
+        shards: Vec<(PartKey, Vec<Compare>)>,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let checks = shards.into_iter().map(|(part, compares)| async move {
+            let (body, mut call) =
+                (RequestBody::Check { compares }, Call::read().ending_if_moved());
+            self.inner().read_in_one(&part, body, &mut call, deadline).await
+        });
+        let mut checks = FuturesUnordered::from_iter(checks);
+        while let Some(response) = checks.next().await {
+            match response? {
+                Some(ResponseBody::Checked(true)) => {}
+                Some(ResponseBody::Checked(false)) | None => return Ok(false),
+                Some(other) => return Err(unexpected("a check", &other)),
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn changed() -> Failure {
+    Failure::new(Code::Conflict, "a key that the transaction has read was changed")
+}
+
+impl Transaction {
+    /// Reads a key, including this transaction's own writes.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`](crate::Keyspace::get).
+    pub async fn get(
+        &self,
+        keyspace: &str,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<Bytes>, Failure> {
+        let key = key.into();
+        if let Some(known) = self.with(keyspace, |changes| changes.known(&key)) {
+            return Ok(known);
+        }
+        let read = RangeRead::new(self.keyspace_id(keyspace).await?, key.clone(), KeyEnd::Single);
+        let value = self.read(read).await?.kvs.pop().map(|kv| kv.value);
+        self.with(keyspace, |changes| changes.read.insert(key, value.clone()));
+        Ok(value)
+    }
+
+    /// Sets a key when the transaction is committed. The key loses its lease or expiry time.
+    pub fn put(&self, keyspace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        let put = PutOp { key: key.into(), value: value.into(), ..PutOp::default() };
+        self.put_with(keyspace, put);
+    }
+
+    /// As [`Transaction::put`], and attaches the key to a lease of its shard.
+    pub fn put_with_lease(
+        &self,
+        keyspace: &str,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        lease: LeaseId,
+    ) {
+        let put =
+            PutOp { key: key.into(), value: value.into(), lease: Some(lease), ..PutOp::default() };
+        self.put_with(keyspace, put);
+    }
+
+    /// As [`Transaction::put`], with the options of [`Keyspace::put_with`] except `prev_kv`.
+    /// `ignore_lease` keeps the key's lease or expiry time; the transaction then fails with
+    /// `NotFound` if the key does not exist.
+    pub fn put_with(&self, keyspace: &str, op: PutOp) {
+        self.buffer_put(keyspace, op, None);
+    }
+
+    /// As [`Transaction::put`], for a key that is deleted after `ttl`. Needs cluster format 5.
+    pub fn put_with_ttl(
+        &self,
+        keyspace: &str,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) {
+        let put = PutOp { key: key.into(), value: value.into(), ..PutOp::default() };
+        self.put_op_with_ttl(keyspace, put, ttl);
+    }
+
+    /// As [`Transaction::put_with_ttl`], with the options of [`Transaction::put_with`] except
+    /// `lease`.
+    pub fn put_op_with_ttl(&self, keyspace: &str, op: PutOp, ttl: Duration) {
+        self.buffer_put(keyspace, PutOp { lease: None, ..op }, Some(Expiry::After(millis(ttl))));
+    }
+
+    /// As [`Transaction::put_op_with_ttl`], for a key that expires at `time`.
+    pub fn put_op_until(&self, keyspace: &str, op: PutOp, time: SystemTime) {
+        self.buffer_put(keyspace, PutOp { lease: None, ..op }, Some(expiry_at(time)));
+    }
+
+    fn buffer_put(&self, keyspace: &str, op: PutOp, expiry: Option<Expiry>) {
+        if let Err(failure) = self.with(keyspace, |changes| changes.put(op, expiry)) {
+            self.lock().refusal.get_or_insert(failure);
+        }
+    }
+
+    /// Deletes a key when the transaction is committed.
+    pub fn delete(&self, keyspace: &str, key: impl Into<Bytes>) {
+        self.delete_range(keyspace, Keys::one(key));
+    }
+
+    /// Deletes a range when the transaction is committed, except for keys that it puts later.
+    pub fn delete_range(&self, keyspace: &str, keys: Keys) {
+        self.with(keyspace, |changes| changes.delete(keys));
+    }
+
+    /// Appends a message to a stream when the transaction is committed. A message with a recent id
+    /// is left out, which [`Transaction::publish_with_result`] reports.
+    pub fn publish(&self, keyspace: &str, stream: impl Into<Bytes>, message: NewMessage) {
+        self.publish_with_result(keyspace, stream, message);
+    }
+
+    /// As [`Transaction::publish`], and returns what has the message's result after the commit.
+    pub fn publish_with_result(
+        &self,
+        keyspace: &str,
+        stream: impl Into<Bytes>,
+        message: NewMessage,
+    ) -> Publication {
+        let publication = Publication::new();
+        self.with(keyspace, |changes| {
+            changes.messages.push(StreamStep::Publish { stream: stream.into(), message });
+            changes.publications.push(publication.clone());
+        });
+        publication
+    }
+
+    /// Acknowledges a message when the transaction is committed. If another worker has it by then,
+    /// the transaction fails with `PreconditionFailed`.
+    pub fn ack(&self, delivery: &Delivery) {
+        self.settle(delivery, StreamStep::Ack(delivery.own_id()));
+    }
+
+    /// Postpones a message when the transaction is committed: it comes again after `pause`, as
+    /// after [`Delivery::nak`]. Fails like [`Transaction::ack`]. Needs cluster format 5.
+    pub fn nak(&self, delivery: &Delivery, pause: Option<Duration>) {
+        self.settle(delivery, nak_step(delivery, pause));
+    }
+
+    fn settle(&self, delivery: &Delivery, step: StreamStep) {
+        self.with(delivery.keyspace().name(), |changes| changes.messages.push(step));
+        let mut state = self.lock();
+        state.settled.push(delivery.settlement());
+        state.delivered_in.push(delivery.keyspace().clone());
+    }
+
+    /// Makes the writes conditional on a lock, as
+    /// [`Keyspace::guarded_by`](crate::Keyspace::guarded_by) does.
+    pub fn guarded_by(&self, guard: Guard) {
+        self.lock().guards.push(guard);
+    }
+
+    pub(super) async fn keyspace_id(&self, keyspace: &str) -> Result<KeyspaceId, Failure> {
+        self.client.inner().keyspace_id(keyspace, self.deadline).await
+    }
+
+    /// Carries out a read, and adds it to the read set.
+    pub(super) async fn read(&self, read: RangeRead) -> Result<RangeRead, Failure> {
+        let mut read = self.client.inner().read_range(read, self.deadline).await?;
+        self.lock().unchanged.append(&mut read.unchanged);
+        Ok(read)
+    }
+
+    pub(super) fn with<T>(&self, keyspace: &str, change: impl FnOnce(&mut Changes) -> T) -> T {
+        change(self.lock().keyspaces.entry(keyspace.to_owned()).or_default())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

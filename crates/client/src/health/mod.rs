@@ -1,0 +1,73 @@
+//! The checks of a cluster. `atoll doctor`, the console's headline and the metric that the alerts
+//! read all report these, so that they can't disagree.
+
+mod backups;
+mod history;
+mod links;
+mod list;
+mod nodes;
+mod quotas;
+mod regions;
+mod scrub;
+mod shards;
+
+use std::time::Duration;
+
+use atoll_base::{Failure, Feature, ShardId};
+use atoll_client_lite::{Client, ClusterStatus, by_keyspace};
+use atoll_cluster::scrub::ScrubRequest;
+use atoll_cluster::usage::{ClusterUsage, LaneUsage};
+use atoll_cluster::{Catalog, RequestBody, ResponseBody};
+use atoll_text::finding::Finding;
+use futures_util::future::join_all;
+
+use self::links::Links;
+
+/// How long a node has to report its health.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks all nodes, and checks the cluster. It works without any leader.
+///
+/// # Errors
+/// As [`Client::cluster_status`].
+pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Failure> {
+    client.ready().await?;
+    let catalog = client.catalog();
+    let (status, links, lanes) =
+        tokio::join!(client.cluster_status(), links(client), lanes(client, &catalog));
+    let usage = by_keyspace(&catalog, &ClusterUsage::new(&catalog, &lanes));
+    let status = status?;
+    let mut findings = nodes::check(&status);
+    findings.extend(links.check(&catalog));
+    findings.extend(links.check_faults());
+    findings.extend(shards::check(&status, &catalog, &links));
+    findings.extend(nodes::check_hosts(&status));
+    findings.extend(regions::check(&status, &catalog));
+    findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
+    findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
+    findings.extend(backups::check_unscheduled(&catalog, &usage));
+    findings.extend(quotas::check(&usage));
+    findings.extend(history::check(&catalog, &lanes));
+    Ok((status, findings))
+}
+
+/// The usage of the nodes that respond. Other checks report those that don't.
+async fn lanes(client: &Client, catalog: &Catalog) -> Vec<LaneUsage> {
+    match catalog.format().has(Feature::KeyspaceUsage) {
+        true => client.lane_usage(ScrubRequest::Usage).await.unwrap_or_default(),
+        false => Vec::new(),
+    }
+}
+
+async fn links(client: &Client) -> Links {
+    let reports = client.known_nodes().into_iter().map(|node| async move {
+        match client
+            .ask_node(node.id, ShardId::SYSTEM, RequestBody::NodeHealth, STATUS_TIMEOUT)
+            .await
+        {
+            Ok(ResponseBody::NodeHealth(health)) => Some((node.id, health)),
+            _ => None,
+        }
+    });
+    Links(join_all(reports).await.into_iter().flatten().collect())
+}
