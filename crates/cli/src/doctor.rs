@@ -98,11 +98,11 @@ impl DoctorArgs {
 }
 
 async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
-    let (_, findings) = atoll_client::health::check(&client).await?;
+    let (_, findings) = atoll_client::health::check(client).await?;
     let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
     if !findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
         return Ok(findings);
     }
     tokio::time::sleep(RECHECK_AFTER).await;
-    Ok(atoll_client::health::check(&client).await?.1)
+    Ok(atoll_client::health::check(client).await?.1)
 }

@@ -1,8 +1,8 @@
 //! The requests that a node describes, for the test that tries each of them.
 
-use crate::gateway::nats::jetstream::CALLS;
-use crate::rpc::http_route::HttpRoute;
-use crate::rpc::method::describe;
+use atoll_gateway::http_route::HttpRoute;
+use atoll_gateway::method::describe;
+use atoll_gateway_nats::jetstream::CALLS;
 
 /// Returns whether the gRPC method with this path has a description.
 #[must_use]

@@ -5,9 +5,9 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use atoll_runtime::config::{self, NodeConfig};
 use atoll_text::finding::{Finding, check_free_space};
 
-use crate::config::{self, NodeConfig};
 use crate::open_files;
 
 /// The disk is probed with this many writes, or for this long.
@@ -58,7 +58,8 @@ fn memory_limit() -> Option<u64> {
 }
 
 fn check_memory(config: &NodeConfig, limit: u64) -> Finding {
-    let buffers = config.request_memory_bytes + crate::job::slots(config) * config.job_memory;
+    let buffers =
+        config.request_memory_bytes + atoll_runtime::job::slots(config) * config.job_memory;
     let needed = config.engine_cache_bytes + 3 * config.engine_write_buffer_bytes + buffers as u64;
     let text = format!("the settings allow {} MiB, the limit is {} MiB", needed >> 20, limit >> 20);
     if needed <= limit {

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_gateway::peer_port::PeerPort;
+use atoll_gateway::site::VERSION;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::diagnostics::Kind;
+use atoll_runtime::driver::{Node, NodeContext, StartError};
 use tokio::net::TcpListener;
 
-use crate::config::NodeConfig;
-use crate::diagnostics::Kind;
-use crate::driver::{Node, NodeContext, StartError};
-use crate::gateway::metrics::VERSION;
 use crate::gateway::{self, Gateways};
-use crate::rpc::peer_port::PeerPort;
 use crate::tasks::Tasks;
 use crate::tasks::event_file::EventFile;
 

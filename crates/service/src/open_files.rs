@@ -1,10 +1,9 @@
 //! The limit of open files. Connections are capped so that the log and the engine always have
 //! enough.
 
+use atoll_runtime::config::NodeConfig;
 use atoll_storage::engine::cached_files_max;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::config::NodeConfig;
 
 /// Files that a node keeps for its log, its links and its engine, beside the cached tables.
 const OWN_FILES: u64 = 272;

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::Client;
-
-use crate::config::NodeConfig;
-use crate::driver::{NodeContext, Readiness};
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::driver::{NodeContext, Readiness};
 
 /// How long the local replica of shard 1 may lack a leader before other nodes are used.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,16 +3,16 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
+use atoll_runtime::config::{self, LogFormat, NodeConfig};
+use atoll_runtime::driver::NetworkThreads;
+use atoll_runtime::restart::{self, restart};
+use atoll_runtime::spawn::{Scope, spawn};
 use atoll_transport::Tls;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::config::{self, LogFormat, NodeConfig};
-use crate::driver::NetworkThreads;
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
-use crate::restart::{self, restart};
-use crate::spawn::{Scope, spawn};
 use crate::systemd::Notifier;
 
 /// The flags of `atoll serve`: one per setting.

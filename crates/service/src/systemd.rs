@@ -6,11 +6,11 @@
 use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
+
+use atoll_runtime::driver::NodeContext;
 #[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-
-use crate::driver::NodeContext;
 
 /// The socket that `NOTIFY_SOCKET` names. Without that variable nothing is sent.
 pub(crate) struct Notifier {

@@ -15,7 +15,8 @@ const CYCLE_FILES_MAX: usize = 3;
 const ORDER: &[(&str, &str)] = &[
     ("atoll_client_lite", "rpc kv locks stream txn subjects admin job backup"),
     ("atoll_node", "config health records strict leaderless lane offline"),
-    ("atoll_service", "fnv config diagnostics driver job tasks rpc gateway instance serve dev"),
+    ("atoll_runtime", "fnv config diagnostics driver job"),
+    ("atoll_service", "systemd tasks gateway instance serve dev"),
 ];
 
 type Graph = BTreeMap<Path, BTreeSet<Path>>;
@@ -104,9 +105,10 @@ mod tests {
 
     #[test]
     fn an_import_against_the_order_is_found() {
-        let lib = ("crates/service/src/lib.rs", "mod gateway; mod rpc;");
-        let (rpc, gateway) = ("crates/service/src/rpc.rs", "crates/service/src/gateway.rs");
-        assert_eq!(findings(&[lib, (rpc, "use crate::gateway;"), (gateway, "")]), 1);
-        assert_eq!(findings(&[lib, (rpc, ""), (gateway, "use crate::rpc;")]), 0);
+        let lib = ("crates/runtime/src/lib.rs", "mod config; mod driver;");
+        let config = "crates/runtime/src/config.rs";
+        let driver = "crates/runtime/src/driver.rs";
+        assert_eq!(findings(&[lib, (config, "use crate::driver;"), (driver, "")]), 1);
+        assert_eq!(findings(&[lib, (config, ""), (driver, "use crate::config;")]), 0);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_base::NodeId;
 use atoll_client::Client;
+use atoll_runtime::spawn::{Scope, spawn};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::supervisor::{Action, Supervisor};
 use crate::gateway::{console, http};
-use crate::spawn::{Scope, spawn};
 
 /// Refresh interval, short enough to show an election, which takes about a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

@@ -17,6 +17,10 @@ use anyhow::{Context, bail};
 use atoll_base::{Feature, NodeId};
 use atoll_client::{Client, Options};
 use atoll_cluster::catalog::region::Region;
+use atoll_runtime::config::{self, Bootstrap, Member, NodeConfig};
+use atoll_runtime::driver::NetworkThreads;
+use atoll_runtime::spawn::{Scope, spawn};
+use atoll_text::{note, show};
 use clap::Args;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -24,13 +28,9 @@ use tokio::sync::watch;
 use self::proxy::Network;
 use self::supervisor::Supervisor;
 use self::topology::{RoundTrip, Topology};
-use crate::config::{self, Bootstrap, Member, NodeConfig};
-use crate::driver::NetworkThreads;
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
 use crate::serve::{StopSignals, start_logging};
-use crate::spawn::{Scope, spawn};
-use atoll_text::{note, show};
 
 /// Timeout for the first successful request.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);

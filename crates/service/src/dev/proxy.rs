@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_cluster::catalog::region::Region;
+use atoll_runtime::spawn::{Scope, spawn};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +21,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::dialer::{Dialer, GREETING_BYTES_MAX};
 use super::topology::Topology;
-use crate::spawn::{Scope, spawn};
 
 const READ_BYTES: usize = 64 << 10;
 /// Reads that may wait in one direction of a connection. Then its sender has to wait.

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use atoll_base::NodeId;
 use atoll_cluster::catalog::region::Region;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::spawn::{Scope, spawn, spawn_in};
+use atoll_text::note;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::task::AbortHandle;
 
 use super::proxy::Network;
-use crate::config::NodeConfig;
 use crate::instance::{Addresses, Instance, Listeners};
-use crate::spawn::{Scope, spawn, spawn_in};
-use atoll_text::note;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use atoll_base::{NodeId, ShardId};
 use atoll_client::{Client, ClusterStatus};
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_runtime::driver::NodeContext;
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -17,8 +18,6 @@ use axum::response::Json;
 use axum::routing::get;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-
-use crate::driver::NodeContext;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 

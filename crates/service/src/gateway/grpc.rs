@@ -7,6 +7,17 @@ use std::time::Duration;
 
 use atoll_client::Client;
 use atoll_client::link::LocalLink;
+use atoll_gateway::access::Access;
+use atoll_gateway::etcd::handled::HandledCalls;
+use atoll_gateway::in_flight::InFlight;
+use atoll_gateway::peer_port::PeerPort;
+use atoll_gateway::service::Service;
+use atoll_gateway::site::Site;
+use atoll_gateway_atoll::Services;
+use atoll_gateway_etcd::Etcd;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::driver::NodeContext;
+use atoll_runtime::job::results_folder;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::stub::v1 as stub;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
@@ -16,17 +27,7 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::atoll::Services;
-use super::etcd::Etcd;
 use super::in_process_endpoint::InProcessEndpoint;
-use crate::config::NodeConfig;
-use crate::driver::NodeContext;
-use crate::job::results_folder;
-use crate::rpc::access::Access;
-use crate::rpc::etcd::handled::HandledCalls;
-use crate::rpc::in_flight::InFlight;
-use crate::rpc::peer_port::PeerPort;
-use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
 /// Service names for gRPC health checks. The empty name means the whole node.
@@ -47,7 +48,7 @@ pub(super) fn serve(
     config: NodeConfig,
     access: Arc<Access>,
     (listener, peer_port): (TcpListener, PeerPort),
-    (monitoring, site, handled): (axum::Router, Arc<super::http::Site>, HandledCalls),
+    (monitoring, site, handled): (axum::Router, Arc<Site>, HandledCalls),
     flight: InFlight,
     stop: watch::Receiver<bool>,
     tasks: &mut Tasks,
@@ -55,7 +56,7 @@ pub(super) fn serve(
     let (ctx, client) = (access.ctx.clone(), access.client.clone());
     let limits = wire_limits(&config);
     let (reporter, health) = tonic_health::server::health_reporter();
-    let old_clients = super::atoll::compat::OldClients::new(ctx.clone(), client.clone());
+    let old_clients = atoll_gateway_atoll::compat::OldClients::new(ctx.clone(), client.clone());
     let atoll = Arc::new(Services {
         ctx: ctx.clone(),
         client: client.clone(),
@@ -73,21 +74,21 @@ pub(super) fn serve(
     tasks.spawn("access control", access.clone().run());
     tasks.spawn("the task for old clients", old_clients.run());
     let etcd = Etcd::new(&config, ctx.clone(), client, stop.clone());
-    let site = super::etcd::http::routes(ctx.clone(), monitoring);
+    let site = atoll_gateway_etcd::http::routes(ctx.clone(), monitoring);
     let clients = ctx.health.clients.clone();
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let mut routes = Routes::new(health);
     add_atoll_services(&atoll, config.message_bytes_max, &mut routes);
     etcd.add_to(&mut routes);
     let router = routes.into_axum_router().merge(reflection::routes()).merge(site);
-    let routes = router.fallback(super::etcd::http::not_found).into();
+    let routes = router.fallback(atoll_gateway_etcd::http::not_found).into();
     let service =
         Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
     let service = Arc::new(service);
     peer_port.open(&service);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls, clients);
-    crate::rpc::serving::serve(limits, incoming, service, stop)
+    atoll_gateway::serving::serve(limits, incoming, service, stop)
 }
 
 fn add_atoll_services(atoll: &Arc<Services>, bytes_max: usize, routes: &mut Routes) {

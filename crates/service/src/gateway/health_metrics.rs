@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use atoll_client::Client;
+use atoll_runtime::driver::{Fault, NodeContext};
+use atoll_runtime::mutex::lock;
 use atoll_text::finding::Level;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -13,8 +15,6 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
-use crate::driver::{Fault, NodeContext};
-use crate::mutex::lock;
 use crate::tasks::Tasks;
 
 /// The least time between two checks of the cluster, each of which asks every replica.

@@ -6,6 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_gateway::accept::accept_all;
+use atoll_gateway::access::http::HttpPeer;
+use atoll_gateway::site::{Site, VERSION};
+use atoll_runtime::driver::{Pool, RequestBudget};
 use atoll_transport::{Callers, Tls, TlsIdentity};
 use axum::Router;
 use axum::extract::{Request, State};
@@ -17,17 +21,11 @@ use hyper::body::Body as _;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use prometheus_client::encoding::text::{encode_eof, encode_registry};
-use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::accept::accept_all;
 use super::console::ApiError;
-use super::metrics::VERSION;
-use crate::driver::{NodeContext, Pool, RequestBudget};
-use crate::rpc::access::http::HttpPeer;
 
 /// Timeout for reading the headers of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,28 +35,6 @@ const LIFE_MAX: Duration = Duration::from_secs(300);
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit of a request's headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-
-/// What a node reports about itself.
-pub(super) struct Site {
-    ctx: Arc<NodeContext>,
-    /// Atoll's metrics, and those with etcd's names.
-    registries: [Registry; 2],
-}
-
-impl Site {
-    pub(super) fn new(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Arc<Self> {
-        Arc::new(Self { ctx, registries })
-    }
-
-    /// Returns all metrics in the format of OpenMetrics.
-    pub(super) async fn metrics(&self) -> Result<String, std::fmt::Error> {
-        let mut text = String::new();
-        self.ctx.raft_counts.gather(&self.ctx.lanes).await;
-        self.registries.iter().try_for_each(|it| encode_registry(&mut text, it))?;
-        encode_eof(&mut text)?;
-        Ok(text)
-    }
-}
 
 /// The monitoring routes.
 pub(super) fn routes(site: Arc<Site>) -> Router {
@@ -117,7 +93,7 @@ async fn serve_connection(
     tokio::select! {
         // Protocol errors and disconnects are routine and not logged.
         _ = connection.as_mut() => return,
-        () = crate::rpc::deadline::stopped(stop) => {}
+        () = atoll_gateway::deadline::stopped(stop) => {}
         () = tokio::time::sleep(LIFE_MAX) => {}
     }
     connection.as_mut().graceful_shutdown();

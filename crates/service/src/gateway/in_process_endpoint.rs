@@ -7,11 +7,10 @@ use atoll_base::{Failure, ShardId, Time};
 use atoll_client::link::{Answers, InProcessNode};
 use atoll_client::observer::as_reply;
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_runtime::driver::{Attached, NodeContext, WatchCredit, observe};
+use atoll_runtime::mutex::lock;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
-
-use crate::driver::{Attached, NodeContext, WatchCredit, observe};
-use crate::mutex::lock;
 
 pub(super) struct InProcessEndpoint {
     ctx: Arc<NodeContext>,

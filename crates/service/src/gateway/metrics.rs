@@ -3,15 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use atoll_gateway::site::resident_bytes;
+use atoll_runtime::driver::{NodeContext, deprecated, described};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-
-use crate::driver::{NodeContext, deprecated, described};
-
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Registers the metrics that are collected at scrape time.
 pub(crate) fn register(registry: &mut Registry, ctx: &Arc<NodeContext>) {
@@ -107,11 +105,4 @@ impl Collector for NodeCollector {
         crate::tasks::backups::encode_gauges(&mut encoder, &ctx)?;
         ctx.stream_stats.encode(&mut encoder, &ctx.catalog, ctx.health.time())
     }
-}
-
-/// Resident memory of the process; 0 if unknown.
-pub(crate) fn resident_bytes() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages: u64 = statm.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);
-    pages * rustix::param::page_size() as u64
 }

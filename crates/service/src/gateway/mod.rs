@@ -1,38 +1,34 @@
 //! The client-facing servers: gRPC, HTTP and NATS. They translate requests and hold no state of the
 //! store.
 
-mod accept;
-pub(crate) mod atoll;
 mod caught_up;
 mod certificates;
 pub(crate) mod console;
-mod cut_off;
-mod etcd;
 mod grpc;
 mod health_metrics;
 pub(crate) mod http;
 mod in_process_endpoint;
 pub(crate) mod metrics;
-pub(crate) mod nats;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::Client;
+use atoll_gateway::etcd::handled::HandledCalls;
+use atoll_gateway::in_flight::InFlight;
+use atoll_gateway::peer_port::PeerPort;
+use atoll_gateway::site::Site;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::diagnostics::Background;
+use atoll_runtime::driver::NodeContext;
+use atoll_runtime::spawn::{Scope, spawn};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 pub(crate) use self::grpc::own_client;
-pub(crate) use crate::rpc::in_flight::InFlight;
 
-use crate::config::NodeConfig;
-use crate::diagnostics::Background;
-use crate::driver::NodeContext;
-use crate::rpc::etcd::handled::HandledCalls;
-use crate::rpc::peer_port::PeerPort;
-use crate::spawn::{Scope, spawn};
 use crate::tasks::Tasks;
 
 /// The servers of one node.
@@ -65,7 +61,8 @@ impl Gateways {
             certificates::start_reloading(tls.clone(), &mut registry, tasks);
         }
         let bound = nats.as_ref().and_then(|listener| listener.local_addr().ok());
-        let advertised = bound.map(|bound| nats::advertised(config, bound)).unwrap_or_default();
+        let advertised =
+            bound.map(|bound| atoll_gateway_nats::advertised(config, bound)).unwrap_or_default();
         let announce = crate::tasks::register_node::announce(
             config.clone(),
             advertised,
@@ -74,20 +71,21 @@ impl Gateways {
         );
         tasks.spawn("node registration", Background::run(&ctx.diagnostics, announce));
         let access =
-            crate::rpc::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
+            atoll_gateway::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         health_metrics::start(&ctx, own.clone(), &mut registry, tasks);
         let handled = HandledCalls::new();
-        let registries = [registry, etcd::metrics::registry(config, &ctx, handled.clone())];
-        let site = http::Site::new(ctx.clone(), registries);
+        let registries =
+            [registry, atoll_gateway_etcd::metrics::registry(config, &ctx, handled.clone())];
+        let site = Site::new(ctx.clone(), registries);
         let monitoring = http::routes(site.clone()).merge(caught_up::routes(ctx, own.clone()));
         let monitoring =
-            crate::rpc::access::http::protect_metrics(monitoring, &config.metrics_role);
+            atoll_gateway::access::http::protect_metrics(monitoring, &config.metrics_role);
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
         let budget = access.ctx.request_budget.clone();
         let limit = axum::middleware::from_fn_with_state(budget, http::limit_http);
         let console = console::routes(live).layer(limit);
         let routes =
-            crate::rpc::access::http::protect(monitoring.clone().merge(console), access.clone());
+            atoll_gateway::access::http::protect(monitoring.clone().merge(console), access.clone());
         let grpc = grpc::serve(
             config.clone(),
             access.clone(),
@@ -102,8 +100,13 @@ impl Gateways {
         let http = http::serve(routes, http, config.tls.clone(), connections_max, stop.subscribe());
         servers.push(spawn(Scope::Shared("the HTTP server"), http));
         if let Some(listener) = nats {
-            let handshake = nats::Handshake { access, tls: config.tls.clone() };
-            let nats = nats::serve(handshake, listener, config.connections_max, stop.subscribe());
+            let handshake = atoll_gateway_nats::Handshake { access, tls: config.tls.clone() };
+            let nats = atoll_gateway_nats::serve(
+                handshake,
+                listener,
+                config.connections_max,
+                stop.subscribe(),
+            );
             servers.push(spawn(Scope::Shared("the NATS server"), nats));
         }
         Self { servers, flight, stop }

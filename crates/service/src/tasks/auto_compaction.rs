@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use atoll_base::{Revision, ShardId, Time};
 use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_runtime::config::{NodeConfig, Retention};
+use atoll_runtime::driver::{LocalCaller, NodeContext};
 use atoll_state_machine::Command;
-
-use crate::config::{NodeConfig, Retention};
-use crate::driver::{LocalCaller, NodeContext};
 
 /// The longest time between two samples, and the pause after a compaction by count, as in etcd.
 const INTERVAL_MAX: Duration = Duration::from_mins(5);

@@ -16,15 +16,15 @@ use atoll_client::Client;
 use atoll_client::backup::{Backup, Contents, Interrupted, Missing};
 use atoll_cluster::catalog::schedule::{HIDDEN_LOCATION, KEYSPACES_MAX, Run, Schedule};
 use atoll_cluster::{Catalog, plan};
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::driver::{Fault, NodeContext};
+use atoll_runtime::spawn::{Scope, spawn};
 use atoll_storage::objects::is_url;
 use time::UtcDateTime;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::block_in_place;
 
 use super::backup_regions::{self, has_better_region, has_left_out_more};
-use crate::config::NodeConfig;
-use crate::driver::{Fault, NodeContext};
-use crate::spawn::{Scope, spawn};
 
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// A run is given up after this time without progress. Listings, removals and the upload of

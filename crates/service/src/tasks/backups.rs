@@ -13,13 +13,13 @@ use std::time::Duration;
 use atoll_base::{NodeId, Revision, Time, Timestamp};
 use atoll_client::Client;
 use atoll_cluster::catalog::schedule::Schedule;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::driver::{Fault, NodeContext, family};
+use atoll_runtime::spawn::{Scope, spawn_in};
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::task::JoinSet;
 
 use super::backup_run::{Fitness, Runner, heartbeat_interval};
-use crate::config::NodeConfig;
-use crate::driver::{Fault, NodeContext, family};
-use crate::spawn::{Scope, spawn_in};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is not first in line waits for the time of so many heartbeats.

@@ -9,8 +9,7 @@ use atoll_client::Client;
 use atoll_cluster::plan::dropped;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
 use atoll_node::records;
-
-use crate::driver::NodeContext;
+use atoll_runtime::driver::NodeContext;
 
 /// The time from a change of the catalog to a pass, and between the attempts of a pass.
 const PAUSE: Duration = Duration::from_secs(5);

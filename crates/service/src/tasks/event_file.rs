@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::diagnostics::Diagnostics;
-use crate::driver::replace_file;
-use crate::mutex::lock;
+use atoll_runtime::diagnostics::Diagnostics;
+use atoll_runtime::driver::replace_file;
+use atoll_runtime::mutex::lock;
 
 const NAME: &str = "EVENTS";
 /// The least time between two writes.

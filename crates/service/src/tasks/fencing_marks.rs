@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use atoll_client::Client;
-
-use crate::driver::NodeContext;
+use atoll_runtime::driver::NodeContext;
 
 pub(super) async fn run(ctx: Arc<NodeContext>, client: Client) {
     let mut requests = ctx.marks_to_sweep.subscribe();

@@ -14,14 +14,14 @@ mod unfinished_streams;
 use std::sync::Arc;
 
 use atoll_client::Client;
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::diagnostics::Background;
+use atoll_runtime::driver::{NodeContext, balance, follow_quotas, write_in_sync};
+use atoll_runtime::job;
+use atoll_runtime::spawn::{Scope, spawn_in};
 use tokio::task::JoinSet;
 
-use crate::config::NodeConfig;
-use crate::diagnostics::Background;
-use crate::driver::balance;
-use crate::driver::{NodeContext, follow_quotas, write_in_sync};
-use crate::spawn::{Scope, spawn_in};
-use crate::{job, remote_catalog};
+use crate::remote_catalog;
 
 /// Running tasks. They are cancelled when this is dropped.
 pub(crate) struct Tasks(JoinSet<()>);

@@ -10,11 +10,10 @@ use atoll_base::{ClusterFormat, Failure, Incarnation, ShardId};
 use atoll_client::{Client, NodeRecord, when};
 use atoll_cluster::catalog::{Founding, Record, RecordKey};
 use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_runtime::backoff::Backoff;
+use atoll_runtime::config::{Member, NodeConfig};
+use atoll_runtime::driver::{LocalCaller, NodeContext};
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
-
-use crate::backoff::Backoff;
-use crate::config::{Member, NodeConfig};
-use crate::driver::{LocalCaller, NodeContext};
 
 /// The pause before another attempt.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -5,9 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_base::Feature;
 use atoll_client::{CheckOutcome, CheckReport, Client};
-
-use crate::config::NodeConfig;
-use crate::driver::{NodeContext, Readiness};
+use atoll_runtime::config::NodeConfig;
+use atoll_runtime::driver::{NodeContext, Readiness};
 
 /// The longest wait for the first scrub, and for the next one after problems were left.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3600);

@@ -8,8 +8,7 @@ use atoll_client::{Client, ShardId};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_cluster::plan::partitions::is_orphan;
-
-use crate::driver::NodeContext;
+use atoll_runtime::driver::NodeContext;
 
 /// How long a stream is left to its creator.
 const DELAY: Duration = Duration::from_secs(2);

@@ -282,7 +282,9 @@ async fn every_request_is_refused_recorded_and_limited() {
     let exemptions = std::fs::read_to_string(exemptions).unwrap();
     let mut requests = grpc_methods();
     requests.extend(jetstream_calls());
-    requests.extend(http_routes(&folder.join("../service/src/gateway")));
+    for source in ["service/src/gateway", "gateway/src", "gateway-atoll/src", "gateway-etcd/src"] {
+        requests.extend(http_routes(&folder.join("..").join(source)));
+    }
     assert!(requests.iter().any(|request| request.name == "/metrics"));
 
     let node = Node::start().await;

@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use atoll_gateway::access::Login;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, HOST};
@@ -14,7 +15,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::Live;
-use crate::rpc::access::Login;
 
 /// The header that only the console's own page sends.
 const OWN_HEADER: &str = "atoll-console";

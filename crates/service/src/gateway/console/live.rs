@@ -8,6 +8,10 @@ use atoll_client::json::{add_regions, add_usage, placement_json, status_json};
 use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Placement};
 use atoll_cluster::Catalog;
 use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
+use atoll_gateway::deadline::stopped;
+use atoll_runtime::diagnostics::VIEWS_MAX;
+use atoll_runtime::mutex::lock;
+use atoll_runtime::spawn::{Scope, spawn};
 use atoll_text::finding::Level;
 use axum::body::Body;
 use axum::extract::FromRequestParts;
@@ -26,10 +30,6 @@ use super::escape::escape;
 use super::guard::name_of;
 use super::plot::Plot;
 use super::user::ConsoleUser;
-use crate::diagnostics::VIEWS_MAX;
-use crate::mutex::lock;
-use crate::rpc::deadline::stopped;
-use crate::spawn::{Scope, spawn};
 
 /// Limit on concurrent reads of keys; further ones wait.
 const READS_MAX: usize = 8;

@@ -6,6 +6,7 @@ use atoll_client::{
     diagnostics,
 };
 use atoll_cluster::quota::Readable;
+use atoll_gateway::access::Login;
 use atoll_state_machine::stream_home;
 use atoll_wire::v1 as pb;
 use axum::response::Json;
@@ -15,7 +16,6 @@ use serde_json::{Value, json};
 
 use super::checked::{CheckedKey, CheckedRange};
 use super::error::ApiError;
-use crate::rpc::access::Login;
 
 /// The name of the console's requests in the audit log.
 const CALL: &str = "console";

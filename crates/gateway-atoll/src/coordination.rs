@@ -1,0 +1,239 @@
+//! The gRPC service for leases, locks, semaphores and elections, for clients that manage their own
+//! sessions. Any node forwards a request to the shard's leader.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened};
+use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
+use atoll_cluster::KeepAliveResponse;
+use atoll_gateway::access::grpc::login_of;
+use atoll_gateway::access::{Login, in_order};
+use atoll_gateway::cut_off::Awaited;
+use atoll_gateway::response::RpcResult;
+use atoll_gateway::streaming::{self, Answers, Responder, on_stop};
+use atoll_state_machine::{KeyEnd, Op, Reply};
+use atoll_transport::call::{
+    command_id, decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant,
+    decode_lease_revoke, decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive,
+    encode_lease_status, encode_lock_info, encode_observed, encode_reply,
+};
+use atoll_transport::stub::v1::coordination_server;
+use atoll_wire::v1 as pb;
+use pb::response::Body;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Services;
+use super::kv::{TIMEOUT_MAX, execute, invalid, keyspace_of, mismatch, refused, time_to_serve};
+
+/// The error that ends a waiting call on shutdown.
+fn stopping() -> Failure {
+    let text = "this node is stopping, retry on another one; a waiting request keeps its place";
+    Failure::new(Code::ShuttingDown, text).with_happened(Happened::Maybe)
+}
+
+fn lock_of(keyspace: &Keyspace, name: &Bytes) -> Awaited {
+    Awaited::Keys(keyspace.name().to_owned(), name.clone(), KeyEnd::Single)
+}
+
+/// The routing key of a lease. An empty key selects the first shard.
+fn key_of(key: Bytes) -> Bytes {
+    if key.is_empty() { Bytes::from_static(&[0]) } else { key }
+}
+
+/// Executes a command on a lock. The response is empty unless it reports a token or a holder.
+async fn lock(
+    keyspace: &Keyspace,
+    id: Option<pb::CommandId>,
+    op: LockOp,
+) -> Result<Option<pb::AcquireResponse>, Status> {
+    let key = op.lock().cloned().unwrap_or_default();
+    match execute(keyspace, key, id.map(command_id), Op::Lock(op)).await? {
+        Body::Acquire(acquired) => Ok(Some(acquired)),
+        Body::LockDone(_) => Ok(None),
+        _ => Err(mismatch()),
+    }
+}
+
+/// Serves a keepalive stream, one request at a time.
+async fn keep(
+    client: Client,
+    login: Login,
+    mut requests: Streaming<pb::KeepAliveRequest>,
+    out: Responder<pb::KeepAliveResponse>,
+) -> Result<(), Status> {
+    while let Ok(Some(mut wire)) = requests.message().await {
+        let name = std::mem::take(&mut wire.keyspace);
+        let keyspace = keyspace_of(&client, &Request::new(()), &name);
+        let key = key_of(std::mem::take(&mut wire.key));
+        let answer = async {
+            let (call, leases) = ("/atoll.v1.Coordination/KeepAlive", decode_keep_alive(wire)?);
+            let allowed = login.check_renewal(call, (keyspace.name(), &key), &leases).await?;
+            keyspace.keep_alive(&key, allowed).await.map(|kept| in_order(&leases, &kept))
+        };
+        let kept: Vec<KeepAliveResponse> = answer.await.map_err(refused)?;
+        out.send(encode_kept_alive(kept)).await?;
+    }
+    Ok(())
+}
+
+impl coordination_server::Coordination for Services {
+    type KeepAliveStream = Answers<pb::KeepAliveResponse>;
+    type ObserveStream = Answers<pb::ObserveResponse>;
+
+    async fn grant_lease(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> RpcResult<pb::LeaseGrantResponse> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let keyspace = keyspace.owned_by(owner);
+        let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
+        if key.is_empty() {
+            let lease = (wire.lease != 0).then_some(LeaseId(wire.lease));
+            let times = [wire.ttl_ms, wire.lock_delay_ms].map(Duration::from_millis).into();
+            let (lease, ttl) = keyspace.grant_lease(id, lease, times).await.map_err(refused)?;
+            let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+            return Ok(Response::new(pb::LeaseGrantResponse { lease: lease.0, ttl_ms }));
+        }
+        match execute(&keyspace, key, id, Op::Lease(decode_lease_grant(&wire))).await? {
+            Body::LeaseGrant(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn revoke_lease(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> RpcResult<pb::LeaseRevokeResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
+        let op = decode_lease_revoke(&wire).map_err(refused)?;
+        match execute(&keyspace, key, id, Op::Lease(op)).await? {
+            Body::LeaseRevoke(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn keep_alive(
+        &self,
+        request: Request<Streaming<pb::KeepAliveRequest>>,
+    ) -> RpcResult<Self::KeepAliveStream> {
+        let (client, login) = (self.client.clone(), login_of(&request)?);
+        let stopped = on_stop(self.stop.clone(), refused(stopping()));
+        Ok(streaming::spawn(stopped, |out| keep(client, login, request.into_inner(), out)))
+    }
+
+    async fn show_lease(
+        &self,
+        request: Request<pb::LeaseShowRequest>,
+    ) -> RpcResult<pb::LeaseShowResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        if wire.outside.is_some() {
+            let text = "request refused: the field outside is for the sessions of nodes";
+            return Err(invalid(text));
+        }
+        let keys = if wire.keys { Include::Yes } else { Include::No };
+        let status = keyspace.lease_status(&key_of(wire.key), LeaseId(wire.lease), keys).await;
+        Ok(Response::new(encode_lease_status(status.map_err(refused)?)))
+    }
+
+    async fn list_leases(
+        &self,
+        request: Request<pb::LeaseListRequest>,
+    ) -> RpcResult<pb::LeaseListResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let limit = match wire.limit {
+            0 => usize::MAX,
+            limit => usize::try_from(limit).unwrap_or(usize::MAX),
+        };
+        let after = (wire.after != 0).then_some(LeaseId(wire.after));
+        let leases = keyspace.leases_after(&key_of(wire.key), after, limit).await;
+        let leases = leases.map_err(refused)?.into_iter().map(|id| id.0).collect();
+        Ok(Response::new(pb::LeaseListResponse { leases }))
+    }
+
+    async fn acquire(
+        &self,
+        request: Request<pb::AcquireRequest>,
+    ) -> RpcResult<pb::AcquireResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wait_max = time_to_serve(&request).unwrap_or(TIMEOUT_MAX);
+        let mut wire = request.into_inner();
+        let id = wire.id.take().map(command_id);
+        let op = decode_acquire(wire).map_err(refused)?;
+        let end = self.call_end(lock_of(&keyspace, &op.claim.lock), refused(stopping()));
+        let asked = async {
+            if id.is_some() {
+                let (key, op) = (op.claim.lock.clone(), Op::Lock(LockOp::Acquire(op)));
+                return execute(&keyspace.with_timeout(wait_max), key, id, op).await;
+            }
+            let reply = keyspace.claim(&op, wait_max).await;
+            reply.map(Reply::Lock).and_then(encode_reply).map_err(refused)
+        };
+        let reply = tokio::select! {
+            reply = asked => reply?,
+            status = end => return Err(status),
+        };
+        match reply {
+            Body::Acquire(acquired) => Ok(Response::new(acquired)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn release(
+        &self,
+        request: Request<pb::ReleaseRequest>,
+    ) -> RpcResult<pb::ReleaseResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_release(wire).map_err(refused)?).await?;
+        Ok(Response::new(pb::ReleaseResponse {}))
+    }
+
+    async fn cancel_acquire(
+        &self,
+        request: Request<pb::CancelAcquireRequest>,
+    ) -> RpcResult<pb::CancelAcquireResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let acquired =
+            lock(&keyspace, wire.id.take(), decode_cancel(wire).map_err(refused)?).await?;
+        Ok(Response::new(pb::CancelAcquireResponse { token: acquired.map_or(0, |a| a.token) }))
+    }
+
+    async fn show_lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let info = keyspace.lock_info(&request.into_inner().lock).await.map_err(refused)?;
+        Ok(Response::new(encode_lock_info(info)))
+    }
+
+    async fn set_semaphore(
+        &self,
+        request: Request<pb::SetSemaphoreRequest>,
+    ) -> RpcResult<pb::SetSemaphoreResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_set_semaphore(wire)).await?;
+        Ok(Response::new(pb::SetSemaphoreResponse {}))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> RpcResult<pb::ProclaimResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_proclaim(wire).map_err(refused)?).await?;
+        Ok(Response::new(pb::ProclaimResponse {}))
+    }
+
+    async fn observe(
+        &self,
+        request: Request<pb::ObserveRequest>,
+    ) -> RpcResult<Self::ObserveStream> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let end = self.call_end(lock_of(&keyspace, &request.get_ref().lock), refused(stopping()));
+        let mut observation = keyspace.election(request.into_inner().lock).observe();
+        Ok(streaming::spawn(end, |out| async move {
+            loop {
+                out.send(encode_observed(observation.next().await.map_err(refused)?)).await?;
+            }
+        }))
+    }
+}

@@ -1,0 +1,490 @@
+//! The gRPC service for keys, ranges and transactions. Any node accepts a call and routes it
+//! through the client library.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Revision, ShardId};
+use atoll_client::{
+    Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
+    Token, TxnOutcome, TxnTicket, Watch, WatchBuilder,
+};
+use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::{Consistency, WatchEvents};
+use atoll_gateway::access::Login;
+use atoll_gateway::cut_off::Awaited;
+use atoll_gateway::deadline::request_timeout;
+use atoll_gateway::response::RpcResult;
+use atoll_gateway::streaming::{self, Answers, Responder};
+use atoll_state_machine::{
+    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
+};
+use atoll_transport::call::{
+    check_steps, command_id, decode_delete, decode_leaderless, decode_put_op, decode_range,
+    decode_txn, encode_leaderless, encode_page, encode_reply, encode_watch_events, key_value,
+    range_end,
+};
+use atoll_transport::status::to_status_with_ticket;
+use atoll_transport::stub::v1::kv_server;
+use atoll_wire::v1 as pb;
+use pb::response::Body;
+use tonic::{Request, Response, Status};
+
+use super::Services;
+use super::compat::has_several_keys;
+use super::expiry::{self, expires_at_ms};
+
+/// Upper bound on a caller's timeout.
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Bounds of the part of a caller's timeout that is left for sending it an error.
+const RESPONSE_TIME_MIN: Duration = Duration::from_millis(40);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
+/// Default number of keys per page.
+const PAGE_KEYS: u64 = 1000;
+
+impl Services {
+    /// Builds the scan for a request that reads or counts its whole range.
+    async fn whole_scan(
+        &self,
+        keyspace: &Keyspace,
+        wire: &pb::RangeRequest,
+    ) -> Result<Scan, Status> {
+        let scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+        if wire.at_revision != 0 && wire.end.is_some() {
+            self.old_clients.on_single_shard_call(keyspace);
+        }
+        scan.check_revision().await.map_err(refused)?;
+        Ok(scan)
+    }
+
+    /// Returns the message of a request, and the keyspace that its field `name` selects.
+    pub(super) fn unpack<T>(&self, request: Request<T>, name: fn(&T) -> &str) -> (Keyspace, T) {
+        (keyspace_of(&self.client, &request, name(request.get_ref())), request.into_inner())
+    }
+}
+
+/// Opens a request's keyspace with the caller's timeout.
+pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) -> Keyspace {
+    let name = if name.is_empty() { "default" } else { name };
+    let keyspace = client.keyspace(name);
+    match time_to_serve(request) {
+        Some(timeout) => keyspace.with_timeout(timeout),
+        None => keyspace,
+    }
+}
+
+/// Less than the caller's timeout, so that it still learns whether its request took effect.
+pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
+    let timeout = request_timeout(request)?;
+    let reserved = (timeout / 10).clamp(RESPONSE_TIME_MIN, RESPONSE_TIME_MAX).min(timeout / 4);
+    Some((timeout - reserved).min(TIMEOUT_MAX))
+}
+
+/// Applies a request's guards, which identify their keyspaces by name or id.
+async fn guarded(keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
+    Ok(guards_of(&keyspace, guards).await?.into_iter().fold(keyspace, Keyspace::guarded_by))
+}
+
+pub(super) async fn guards_of(
+    keyspace: &Keyspace,
+    wire: Vec<pb::Guard>,
+) -> Result<Vec<Guard>, Status> {
+    let mut guards = Vec::new();
+    for guard in wire {
+        let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
+            (0, "") => keyspace.id().await.map_err(refused)?,
+            (id, "") => KeyspaceId(id),
+            (_, name) => keyspace.client().keyspace(name).id().await.map_err(refused)?,
+        };
+        if ![0, id.0].contains(&guard.keyspace_id) {
+            return Err(invalid("guard refused: keyspace and keyspace_id differ"));
+        }
+        let (lock, token) = (guard.lock, Token(guard.token));
+        guards.push(Guard { keyspace: id, lock, token });
+    }
+    Ok(guards)
+}
+
+pub(super) fn refused(failure: Failure) -> Status {
+    let ticket = TxnTicket::of(&failure).map(|it| it.to_string());
+    to_status_with_ticket(&failure, ticket.as_deref())
+}
+
+pub(super) fn invalid(text: impl Into<String>) -> Status {
+    refused(Failure::new(Code::InvalidArgument, text))
+}
+
+pub(super) fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
+    match end {
+        KeyEnd::Single => Keys::one(start),
+        KeyEnd::Until(end) => Keys::between(start, end),
+        KeyEnd::ToEnd => Keys::from(start),
+    }
+}
+
+/// Executes the command of a unary call. With an `id` it goes unchanged to the shard of `key`, so
+/// that the caller's retries are deduplicated; without one the client library assigns its own.
+pub(super) async fn execute(
+    keyspace: &Keyspace,
+    key: Bytes,
+    id: Option<CommandId>,
+    op: Op,
+) -> Result<Body, Status> {
+    let reply = match (id, op) {
+        (None, Op::Put(op)) => {
+            let done = keyspace.put_with(op).await;
+            done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
+        }
+        (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
+        (None, Op::Delete(op)) => delete(keyspace, op).await,
+        (None, Op::Txn(op)) => keyspace.transact_op(op).await.map(|done| Reply::Txn {
+            revision: done.revision,
+            succeeded: done.succeeded,
+            results: done.results,
+        }),
+        (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
+        (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
+        (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_))
+            if keyspace.protocol().await.map_err(refused)?.is_hashed() =>
+        {
+            Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
+        }
+        (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
+    };
+    reply.and_then(encode_reply).map_err(refused)
+}
+
+/// The error for a response of the wrong kind.
+pub(super) fn mismatch() -> Status {
+    invalid("the request's id belongs to an earlier request of another kind")
+}
+
+async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
+    let previous = if op.prev_kv { Previous::Return } else { Previous::Drop };
+    let done = match op.end {
+        KeyEnd::Single => keyspace.delete_with(op.key, previous).await?,
+        end => keyspace.delete_range(keys_of(op.key, end), previous).await?,
+    };
+    // Revisions of several shards are not comparable, so none is reported.
+    let revision = if let [(_, revision)] = done.revisions[..] { revision } else { Revision::ZERO };
+    Ok(Reply::Delete { revision, deleted: done.count, previous: done.previous })
+}
+
+/// The key by which a transaction is routed.
+fn first_key(op: &TxnOp) -> Option<Bytes> {
+    let step = |step: &TxnStep| match step {
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(put.key.clone()),
+        TxnStep::Delete(delete) => Some(delete.key.clone()),
+        TxnStep::Range(query) => Some(query.start.clone()),
+        TxnStep::Stream(step) => Some(stream_home(step.stream())),
+        TxnStep::Txn(inner) => first_key(inner),
+    };
+    let compared = op.compares.first().map(|c| c.key.clone());
+    compared.or_else(|| op.then.iter().chain(&op.otherwise).find_map(step))
+}
+
+/// Builds the scan for a request. Its `limit` applies to the whole scan.
+fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
+    scan_with(request, |keys| keyspace.scan(keys))
+}
+
+pub(super) fn scan_with(
+    request: pb::RangeRequest,
+    scan: impl FnOnce(Keys) -> Scan,
+) -> Result<Scan, Failure> {
+    let with_expiry = request.with_expiry;
+    let (query, consistency) = decode_range(request)?;
+    let mut scan = scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
+    if query.direction == atoll_client::Direction::Backward {
+        scan = scan.descending();
+    }
+    if let Some(limit) = query.limit {
+        scan = scan.limit(limit).page_keys(limit.min(PAGE_KEYS));
+    }
+    if let Some(bytes) = query.bytes_max {
+        scan = scan.page_bytes(bytes);
+    }
+    if with_expiry {
+        scan = scan.with_expiry();
+    }
+    if query.keys_only {
+        scan = scan.keys_only();
+    }
+    if let Consistency::Stale { max } = consistency {
+        scan = scan.stale(max);
+    }
+    if let Some(revision) = query.at {
+        scan = scan.at(revision);
+    }
+    Ok(scan)
+}
+
+/// The first page of a scan, with the count of the whole range. The page's shard is counted at the
+/// page's revision.
+async fn counted_page(
+    keyspace: Keyspace,
+    scan: &mut Scan,
+    request: pb::RangeRequest,
+) -> Result<Option<pb::RangeResponse>, Failure> {
+    let is_descending = request.descending;
+    let counting = scan_of(keyspace, request)?;
+    let Some(first) = page(scan, is_descending).await? else { return Ok(None) };
+    let count = counting.at_revision_of(scan).count().await?;
+    Ok(Some(pb::RangeResponse { count, ..first }))
+}
+
+/// The next page of a scan; `None` after the last.
+pub(super) async fn page(
+    scan: &mut Scan,
+    is_descending: bool,
+) -> Result<Option<pb::RangeResponse>, Failure> {
+    let Some(page) = scan.next_page().await? else { return Ok(None) };
+    let rest = scan.remaining();
+    let more = if is_descending { rest.and_then(Keys::end) } else { rest.map(Keys::start) };
+    let whole = RangePage {
+        more: more.cloned(),
+        count: page.kvs.len() as u64,
+        kvs: page.kvs,
+        revision: page.revision,
+        ..RangePage::default()
+    };
+    let mut wire = encode_page(whole, page.staleness, page.shard);
+    wire.kvs.iter_mut().for_each(|kv| kv.expires_at_ms = expires_at_ms(scan.expires_at(&kv.key)));
+    Ok(Some(wire))
+}
+
+impl kv_server::Kv for Services {
+    type ScanStream = Answers<pb::RangeResponse>;
+    type WatchStream = Answers<pb::WatchResponse>;
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        let (keyspace, mut put) = self.unpack(request, |it| &it.keyspace);
+        let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
+        let id = put.id.take().map(command_id);
+        let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
+        match execute(&keyspace, key, id, op).await? {
+            Body::Put(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
+        let (keyspace, get) = self.unpack(request, |it| &it.keyspace);
+        let as_range = pb::RangeRequest {
+            consistency: get.consistency,
+            max_staleness_ms: get.max_staleness_ms,
+            on_follower: get.on_follower,
+            at_revision: get.at_revision,
+            ..Default::default()
+        };
+        let (query, consistency) = decode_range(as_range).map_err(refused)?;
+        let options = ReadOptions { consistency, at: query.at };
+        let (read, time) = match get.with_expiry {
+            true => Box::pin(keyspace.get_with_expiry(get.key, options)).await.map_err(refused)?,
+            false => (keyspace.get_with(get.key, options).await.map_err(refused)?, None),
+        };
+        let expires_at_ms = expires_at_ms(time);
+        Ok(Response::new(pb::GetResponse {
+            kv: read.kv.map(|kv| pb::KeyValue { expires_at_ms, ..key_value(kv) }),
+            revision: read.revision.0,
+            staleness_ms: u64::try_from(read.staleness.as_millis()).unwrap_or(u64::MAX),
+        }))
+    }
+
+    async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
+        let id = wire.id.take().map(command_id);
+        let op = decode_delete(wire);
+        if id.is_some() && op.end != KeyEnd::Single {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
+            Body::Delete(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let (count_only, is_descending) = (wire.count_only, wire.descending);
+        let mut scan = match count_only || wire.count_total {
+            true => self.whole_scan(&keyspace, &wire).await?,
+            false => scan_of(keyspace.clone(), wire.clone()).map_err(refused)?,
+        };
+        if count_only {
+            let count = scan.count().await.map_err(refused)?;
+            return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
+        }
+        let page = match wire.count_total {
+            true => counted_page(keyspace, &mut scan, wire).await,
+            false => page(&mut scan, is_descending).await,
+        };
+        Ok(Response::new(page.map_err(refused)?.unwrap_or_default()))
+    }
+
+    async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
+        if request.get_ref().count_only {
+            let count = self.range(request).await?.into_inner();
+            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
+        }
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let is_descending = wire.descending;
+        let mut scan = self.whole_scan(&keyspace, &wire).await?;
+        let first = match wire.count_total {
+            true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
+            false => None,
+        };
+        let flight_guard = self.flight.begin();
+        Ok(streaming::spawn(std::future::pending(), move |out| async move {
+            let _flight_guard = flight_guard;
+            if let Some(first) = first {
+                out.send(first).await?;
+            }
+            while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
+                out.send(page).await?;
+            }
+            Ok(())
+        }))
+    }
+
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
+        let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
+        let keyspace =
+            keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
+        let mut wire = request.into_inner();
+        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
+        let id = wire.id.take().map(command_id);
+        check_steps(&wire, keyspace.name()).map_err(refused)?;
+        let op = decode_txn(wire).map_err(refused)?;
+        if id.is_some() && op.has_stream_steps() {
+            let (parent, catalog) = (keyspace.id().await.map_err(refused)?, self.client.catalog());
+            let what = "a transaction with a command id";
+            catalog.partitioned().check_unused(parent, &op, what).map_err(refused)?;
+        }
+        if id.is_some() && has_several_keys(&op) {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        // A transaction without keys has no shard that could record its id.
+        let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
+        match execute(&keyspace, key, id, Op::Txn(op)).await? {
+            Body::Txn(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn transact(
+        &self,
+        request: Request<pb::TransactRequest>,
+    ) -> RpcResult<pb::TransactResponse> {
+        self.ctx.metrics.transactions.inc();
+        super::transact::run(&self.client, request).await.map(Response::new)
+    }
+
+    async fn leaderless(
+        &self,
+        request: Request<pb::LeaderlessRequest>,
+    ) -> RpcResult<pb::LeaderlessResponse> {
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
+        let is_local = std::mem::take(&mut wire.local);
+        if !wire.among.is_empty() {
+            return Err(invalid("request refused: among is for sessions, use local"));
+        }
+        let request = decode_leaderless(wire).map_err(refused)?;
+        let keyspace = match (is_local, request.copies) {
+            (false, copies) => keyspace.copies(copies),
+            (true, atoll_client::Copies::Quorum) => keyspace.local_copies(),
+            (true, _) => return Err(invalid("request refused: local needs copies QUORUM")),
+        };
+        let keyspace = keyspace.resume_session(token);
+        let response = encode_leaderless(keyspace.execute(request.op).await.map_err(refused)?);
+        let token = keyspace.session_token().encode();
+        Ok(Response::new(pb::LeaderlessResponse { token, ..response }))
+    }
+
+    async fn txn_outcome(
+        &self,
+        request: Request<pb::TxnOutcomeRequest>,
+    ) -> RpcResult<pb::TxnOutcomeResponse> {
+        let keyspace = keyspace_of(&self.client, &request, "");
+        let ticket = request.into_inner().ticket.parse().map_err(refused)?;
+        let outcome = keyspace.client().txn_outcome(&ticket).await.map_err(refused)?;
+        Ok(Response::new(pb::TxnOutcomeResponse {
+            applied: outcome != TxnOutcome::Aborted,
+            succeeded: outcome == TxnOutcome::Applied { succeeded: true },
+        }))
+    }
+
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
+            // After a split, one revision can't resume a watch of both halves.
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        let from = request.get_ref().from_revision;
+        if from != 0 && !request.get_ref().resume_after.is_empty() {
+            return Err(invalid("watch refused: it has both from_revision and resume_after"));
+        }
+        let pb::WatchRequest { start, end, .. } = request.get_ref().clone();
+        let awaited = Awaited::Keys(keyspace.name().into(), start.clone(), range_end(&start, end));
+        let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
+        // Only revision 1 means the same in every shard.
+        if let (2.., shards @ 2..) = (from, watch.from().len()) {
+            return Err(invalid(format!(
+                "from_revision {from} belongs to one shard, but the keys span {shards} shards: use \
+                 resume_after, or 1 for all history"
+            )));
+        }
+        let text = "watch ended: this node is stopping, resume it at another one";
+        let end = self.call_end(awaited, refused(Failure::new(Code::ShuttingDown, text)));
+        Ok(streaming::spawn(end, |out| forward_watch(watch, out)))
+    }
+}
+
+fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
+    let end = range_end(&wire.start, wire.end);
+    let mut watch = keyspace.watch(keys_of(wire.start, end));
+    if wire.from_revision != 0 {
+        watch = watch.from(Revision(wire.from_revision));
+    }
+    if !wire.resume_after.is_empty() {
+        let next =
+            |it: &pb::ShardRevision| (ShardId(it.shard), Revision(it.revision.saturating_add(1)));
+        watch = watch.resume(wire.resume_after.iter().map(next).collect());
+    }
+    if wire.prev_kv {
+        watch = watch.with_previous();
+    }
+    if wire.keys_only {
+        watch = watch.keys_only();
+    }
+    if wire.no_puts {
+        watch = watch.no_puts();
+    }
+    if wire.no_deletes {
+        watch = watch.no_deletes();
+    }
+    if wire.progress {
+        watch = watch.with_progress();
+    }
+    watch
+}
+
+/// Sends a watch's start revision for each shard, then its events.
+async fn forward_watch(mut watch: Watch, out: Responder<pb::WatchResponse>) -> Result<(), Status> {
+    for (shard, from) in watch.from().clone() {
+        let started = pb::WatchResponse {
+            started: true,
+            shard: shard.0,
+            through_revision: from.prev().0,
+            ..Default::default()
+        };
+        out.send(started).await?;
+    }
+    while let Some(changes) = watch.next().await.transpose().map_err(refused)? {
+        let events = WatchEvents { events: changes.events, through: changes.through };
+        out.send(pb::WatchResponse { shard: changes.shard.0, ..encode_watch_events(events) })
+            .await?;
+    }
+    Ok(())
+}

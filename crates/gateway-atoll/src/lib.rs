@@ -1,0 +1,61 @@
+//! Atoll's own gRPC services.
+
+mod admin;
+pub mod compat;
+mod coordination;
+mod diagnostics;
+mod expiry;
+mod jobs;
+mod kv;
+mod session;
+mod snapshots;
+mod streams;
+mod subjects;
+mod transact;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use atoll_client::Client;
+use atoll_gateway::cut_off::{Awaited, cut_off};
+use atoll_gateway::in_flight::InFlight;
+use atoll_gateway::site::Site;
+use atoll_runtime::config::buckets::Buckets;
+use atoll_runtime::driver::NodeContext;
+use tokio::sync::watch;
+use tonic::Status;
+
+use self::compat::OldClients;
+
+/// Implements all services of `atoll.v1`.
+pub struct Services {
+    pub ctx: Arc<NodeContext>,
+    /// Carries out calls, and forwards the requests of sessions to other nodes.
+    pub client: Client,
+    pub old_clients: OldClients,
+    pub requests_in_flight_max: usize,
+    pub message_bytes_max: usize,
+    pub job_buckets: Buckets,
+    pub job_folders: Vec<PathBuf>,
+    pub job_results: PathBuf,
+    /// The name, text and source of each setting.
+    pub settings: Vec<(&'static str, String, String)>,
+    pub site: Arc<Site>,
+    pub flight: InFlight,
+    pub stop: watch::Receiver<bool>,
+}
+
+impl Services {
+    /// Returns the status that ends a long-lived call: `stopping` when the node stops, or another
+    /// when it is cut off from what the call waits for.
+    fn call_end(&self, awaited: Awaited, stopping: Status) -> impl Future<Output = Status> + use<> {
+        let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
+        let stopped = atoll_gateway::deadline::stopped(self.stop.clone());
+        async move {
+            tokio::select! {
+                failure = cut_off => kv::refused(failure),
+                () = stopped => stopping,
+            }
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! The gRPC service for streams. Any node forwards requests to the shard's leader, and keeps a
+//! worker's lease alive for the duration of its call.
+
+mod deliveries;
+mod subjects;
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened};
+use atoll_client::observer::inherited;
+use atoll_client::{Appended, Consumer, Delivery, Keyspace, MessageReader, StreamPosition};
+use atoll_cluster::ReadFrom;
+use atoll_gateway::access::grpc::login_of;
+use atoll_gateway::cut_off::{Awaited, cut_off};
+use atoll_gateway::response::RpcResult;
+use atoll_gateway::streaming::{self, Answers, Responder, STREAM_QUEUE};
+use atoll_runtime::spawn::{Scope, spawn};
+use atoll_transport::call::{
+    decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
+    encode_stream_info,
+};
+use atoll_transport::stub::v1::streams_server;
+use atoll_wire::v1 as pb;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
+use pb::stream_consume_request::Request as IncomingCall;
+use tokio::sync::{mpsc, watch};
+use tonic::{Request, Response, Status, Streaming};
+
+use self::deliveries::Deliveries;
+use super::Services;
+use super::kv::{invalid, keyspace_of, refused};
+
+/// Acknowledgements of one call that are in progress at a time.
+const SETTLING_MAX: usize = 1024;
+/// Default limit on a worker's unacknowledged messages.
+const PREFETCH: u64 = 16;
+
+fn stopping() -> Status {
+    let text = "this node is stopping, retry on another one";
+    refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
+}
+
+impl streams_server::Streams for Services {
+    type ReadStream = Answers<pb::StreamReadResponse>;
+    type ConsumeStream = Answers<pb::StreamConsumeResponse>;
+
+    async fn create(
+        &self,
+        request: Request<pb::StreamCreateRequest>,
+    ) -> RpcResult<pb::StreamCreateResponse> {
+        let login = login_of(&request)?;
+        let owner = login.owner().map_err(refused)?;
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let options = decode_stream_options(wire.options);
+        let stream = keyspace.owned_by(owner).stream(wire.stream);
+        let created = match wire.partitions {
+            0 if wire.subjects.is_empty() => stream.create(options).await,
+            0 => subjects::create(&login, &stream, options, &wire.subjects).await,
+            count if wire.subjects.is_empty() => {
+                stream.create_with_partitions(options, count).await
+            }
+            _ => return Err(invalid("subjects can't feed a stream with partitions")),
+        };
+        created.map_err(refused)?;
+        Ok(Response::new(pb::StreamCreateResponse {}))
+    }
+
+    async fn update(
+        &self,
+        request: Request<pb::StreamUpdateRequest>,
+    ) -> RpcResult<pb::StreamUpdateResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let update = decode_stream_update(request.get_ref());
+        keyspace.stream(request.into_inner().stream).update(update).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamUpdateResponse {}))
+    }
+
+    async fn set_subjects(
+        &self,
+        request: Request<pb::StreamSetSubjectsRequest>,
+    ) -> RpcResult<pb::StreamSetSubjectsResponse> {
+        let login = login_of(&request)?;
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        subjects::replace(&login, &stream, &wire.subjects).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamSetSubjectsResponse {}))
+    }
+
+    async fn redrive(
+        &self,
+        request: Request<pb::StreamRedriveRequest>,
+    ) -> RpcResult<pb::StreamRedriveResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let limit = (wire.limit > 0).then_some(wire.limit);
+        let messages = keyspace.stream(wire.stream).redrive(limit).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamRedriveResponse { messages }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::StreamDeleteRequest>,
+    ) -> RpcResult<pb::StreamDeleteResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        keyspace.stream(request.into_inner().stream).delete().await.map_err(refused)?;
+        Ok(Response::new(pb::StreamDeleteResponse {}))
+    }
+
+    async fn publish(
+        &self,
+        request: Request<pb::StreamPublishRequest>,
+    ) -> RpcResult<pb::StreamPublishResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let messages = decode_new_messages(wire.messages);
+        let appended = keyspace.stream(wire.stream).publish_with_partitions(messages).await;
+        let encode = |(partition, Appended { offset, duplicate })| pb::PublishedMessage {
+            offset,
+            duplicate,
+            partition,
+        };
+        let messages = appended.map_err(refused)?.into_iter().map(encode).collect();
+        Ok(Response::new(pb::StreamPublishResponse { messages }))
+    }
+
+    async fn read(&self, request: Request<pb::StreamReadRequest>) -> RpcResult<Self::ReadStream> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let position = position(&request.get_ref().position).map_err(refused)?;
+        let query = decode_read(request.into_inner());
+        let awaited = Awaited::Stream(keyspace.name().to_owned(), query.stream.clone());
+        let read = keyspace.stream(query.stream).read().resume(position);
+        let read = match query.from {
+            ReadFrom::Offset(offset) => read.from(offset),
+            ReadFrom::Age(ms) => read.since(Duration::from_millis(ms)),
+            ReadFrom::Time(ms) => {
+                read.since_time(std::time::UNIX_EPOCH + Duration::from_millis(ms))
+            }
+            ReadFrom::End => read.from_end(),
+        };
+        let read = if query.waits { read.follow() } else { read };
+        let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
+        let end = self.call_end(awaited, stopping());
+        Ok(streaming::spawn(end, |out| send_messages(read.start(), query.limit, out)))
+    }
+
+    async fn info(
+        &self,
+        request: Request<pb::StreamInfoRequest>,
+    ) -> RpcResult<pb::StreamInfoResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let pb::StreamInfoRequest { stream, counts_only, .. } = request.into_inner();
+        let stream = keyspace.stream(stream);
+        let status =
+            if counts_only { stream.counts().await } else { stream.status_with_partitions().await };
+        let (total, partitions) = status.map_err(refused)?;
+        Ok(Response::new(pb::StreamInfoResponse {
+            subjects: stream.subjects(),
+            partitions: partitions.into_iter().map(encode_stream_info).collect(),
+            ..encode_stream_info(total)
+        }))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::StreamListRequest>,
+    ) -> RpcResult<pb::StreamListResponse> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let mut streams = keyspace.streams().await.map_err(refused)?;
+        login_of(&request)?.retain_readable(keyspace.name(), &mut streams).map_err(refused)?;
+        Ok(Response::new(pb::StreamListResponse { streams }))
+    }
+
+    async fn delete_consumer(
+        &self,
+        request: Request<pb::StreamDeleteConsumerRequest>,
+    ) -> RpcResult<pb::StreamDeleteConsumerResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        stream.delete_consumer(wire.consumer).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
+    }
+
+    async fn consume(
+        &self,
+        request: Request<Streaming<pb::StreamConsumeRequest>>,
+    ) -> RpcResult<Self::ConsumeStream> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.and_then(|first| first.request);
+        let Some(IncomingCall::Join(join)) = first else {
+            let text = "the first request of a worker must join a consumer";
+            return Err(invalid(text));
+        };
+        let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace).owned_by(owner);
+        let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
+        let confirms = join.confirm;
+        let awaited = Awaited::Stream(keyspace.name().to_owned(), join.stream.clone());
+        let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
+        let consumer = start(&keyspace, join).await.map_err(refused)?;
+        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+        let responses = (sender.clone(), confirms);
+        let serves = consume(consumer, held, requests, responses, self.stop.clone());
+        let task = spawn(Scope::Isolated, async move {
+            tokio::select! {
+                () = serves => {}
+                // Nothing can be handed back: the messages go to others when the worker's lease ends.
+                failure = cut_off => drop(sender.send(Err(refused(failure))).await),
+            }
+        });
+        Ok(streaming::responses_of(task, answers))
+    }
+}
+
+/// Sends a reader's messages page by page.
+async fn send_messages(
+    mut reader: MessageReader,
+    mut left: u64,
+    out: Responder<pb::StreamReadResponse>,
+) -> Result<(), Status> {
+    while left > 0
+        && let Some(page) = reader.next_page().await
+    {
+        let (mut page, resume) = page.map_err(refused)?;
+        let count = usize::try_from(left).unwrap_or(usize::MAX);
+        let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
+        page.messages.truncate(count);
+        left -= page.messages.len() as u64;
+        let partition = reader.partition();
+        let position = reader.position().zip(partition).map(|(it, at)| it.with(at, resume));
+        let position = position.map(|it| it.to_string()).unwrap_or_default();
+        let page = atoll_transport::call::encode_messages(page, resume);
+        out.send(pb::StreamReadResponse { partition, position, ..page }).await?;
+    }
+    Ok(())
+}
+
+fn position(text: &str) -> Result<StreamPosition, Failure> {
+    if text.is_empty() { Ok(StreamPosition::default()) } else { text.parse() }
+}
+
+async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
+    if join.worker.is_some() {
+        let text = "join refused: the field worker is for sessions; here the node holds the lease";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    let mut consumer = keyspace.stream(join.stream).consumer(join.consumer);
+    consumer = consumer.from_position(position(&join.position)?).prefetch(match join.prefetch {
+        0 => PREFETCH,
+        prefetch => u64::from(prefetch),
+    });
+    if join.by_key {
+        consumer = consumer.by_key();
+    }
+    if let Some(offset) = join.from {
+        consumer = consumer.from(offset);
+    }
+    if let Some(tries) = join.tries {
+        consumer = consumer.tries(tries);
+    }
+    if let Some(ms) = join.hold_ms {
+        consumer = consumer.hold(Duration::from_millis(ms));
+    }
+    consumer.start().await
+}
+
+/// Serves one worker until its call ends.
+async fn consume(
+    mut consumer: Consumer,
+    mut held: Deliveries,
+    mut requests: Streaming<pb::StreamConsumeRequest>,
+    (sender, confirms): (mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>, bool),
+    stop: watch::Receiver<bool>,
+) {
+    let stopped = atoll_gateway::deadline::stopped(stop);
+    tokio::pin!(stopped);
+
+    let mut settling = FuturesOrdered::new();
+    let sender = &sender;
+    let confirm = |one| async move {
+        let answer = pb::StreamConsumeResponse { confirmations: vec![one], deliveries: vec![] };
+        if confirms {
+            // The loop notices a closed call.
+            let _ = sender.send(Ok(answer)).await;
+        }
+    };
+    let mut has_gap = false;
+    let mut prune_timer = tokio::time::interval(Duration::from_millis(200));
+    prune_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (is_broken, mut status) = loop {
+        tokio::select! {
+            next = consumer.next() => match next {
+                Some(Ok(mut delivery)) => {
+                    let answer = encode(&mut delivery);
+                    held.insert(delivery).await;
+                    if sender.send(Ok(answer)).await.is_err() {
+                        break (true, None);
+                    }
+                }
+                Some(Err(failure)) => break (true, Some(refused(failure))),
+                None => break (true, None),
+            },
+            request = requests.message(), if settling.len() < SETTLING_MAX => match request {
+                Ok(Some(request)) => match settle(request, &mut held) {
+                    Ok(settled) => settling.push_back(settled),
+                    Err(failure) => break (true, Some(refused(failure))),
+                },
+                Ok(None) => break (false, None),
+                Err(_) => break (true, None),
+            },
+            Some(settled) = settling.next() => match settled {
+                Ok(one) => confirm(one).await,
+                Err(failure) => {
+                    has_gap = true;
+                    break (true, Some(refused(failure)));
+                }
+            },
+            // A suspect may wait for a message that a transaction has acknowledged.
+            _ = prune_timer.tick(), if !held.is_empty() => {
+                if consumer.waits_for_settlement() {
+                    held.prune().await;
+                }
+            }
+            () = sender.closed() => break (true, None),
+            () = &mut stopped => break (false, Some(stopping())),
+        }
+    };
+    // Confirmations have no gaps: none follows a failure.
+    while let Some(settled) = settling.next().await {
+        match settled {
+            Ok(one) if !has_gap => confirm(one).await,
+            Ok(_) => {}
+            Err(failure) => (has_gap, status) = (true, status.or(Some(refused(failure)))),
+        }
+    }
+    let report = async {
+        if let Some(status) = status {
+            let _ = sender.send(Err(status)).await;
+        }
+    };
+    if is_broken || has_gap {
+        report.await;
+        fail(consumer, held).await;
+    } else {
+        leave(consumer, held).await;
+        report.await;
+    }
+}
+
+/// After a broken call, fails each unacknowledged delivery.
+async fn fail(consumer: Consumer, mut held: Deliveries) {
+    if let Err(failure) = consumer.close_after_crash(held.take_all().collect()).await {
+        tracing::debug!(%failure, "a worker's messages go to others when its session ends");
+    }
+}
+
+/// Returns the worker's messages without counting a failed delivery.
+async fn leave(consumer: Consumer, mut held: Deliveries) {
+    if let Err(failure) = consumer.close().await {
+        tracing::debug!(%failure, "a worker's messages go to others when its session ends");
+    }
+    held.take_all().for_each(Delivery::forget);
+}
+
+fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
+    let one = pb::StreamDelivery {
+        token: delivery.id().token.0,
+        failures: delivery.failures(),
+        hold_ms: delivery
+            .hold()
+            .map_or(0, |hold| u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)),
+        by_key: delivery.is_by_key(),
+        partition: delivery.partition(),
+        suspect: false,
+        message: Some(encode_message(delivery.take_message())),
+    };
+    pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }
+}
+
+/// Starts to acknowledge or fail a delivery. If another worker has the message by now, the call
+/// continues.
+fn settle(
+    request: pb::StreamConsumeRequest,
+    held: &mut Deliveries,
+) -> Result<impl Future<Output = Result<pb::StreamConfirmation, Failure>> + use<>, Failure> {
+    let malformed = |text: &str| Failure::new(Code::InvalidArgument, text);
+    let (ack, nak) = match request.request {
+        Some(IncomingCall::Ack(ack)) => (ack, None),
+        Some(IncomingCall::Nak(nak)) => (nak.delivery.unwrap_or_default(), Some(nak.pause_ms)),
+        Some(IncomingCall::Join(_)) => return Err(malformed("a call joins one consumer only")),
+        None => return Err(malformed("the request is empty or of an unknown type")),
+    };
+    let (token, delivery) = (ack.token, held.take(&ack)?);
+    // A task, so that it goes on while the call waits for a slow reader.
+    let task = spawn(
+        Scope::Isolated,
+        inherited(async move {
+            let Some(delivery) = delivery else { return Ok(false) };
+            let settled = match nak {
+                None => delivery.ack().await,
+                Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
+            };
+            match settled {
+                Err(failure) if failure.code == Code::PreconditionFailed => {
+                    tracing::debug!(%failure, "an acknowledgement was late");
+                    Ok(false)
+                }
+                other => other.map(|()| true),
+            }
+        }),
+    );
+    Ok(async move {
+        let applied = task.await.map_err(|it| Failure::new(Code::Internal, it.to_string()))??;
+        Ok(pb::StreamConfirmation { token, applied })
+    })
+}

@@ -1,0 +1,59 @@
+//! One call of the API: who makes it, and with which body.
+
+use std::sync::Arc;
+
+use atoll_base::Failure;
+use atoll_client::Stream;
+use atoll_cluster::Catalog;
+use atoll_cluster::subjects::Pattern;
+use atoll_gateway::access::Login;
+use serde::de::DeserializeOwned;
+
+use super::dispatchers::Dispatchers;
+use super::error::ApiResult;
+use super::json::parse;
+use super::stream_access::AUDIT_NAME;
+
+/// What a handler gets beside its checked streams.
+pub(super) struct ApiCall<'a> {
+    pub(super) node: &'a Arc<Dispatchers>,
+    pub(super) login: Login,
+    pub(super) body: &'a [u8],
+}
+
+impl ApiCall<'_> {
+    pub(super) fn request<T: DeserializeOwned + Default>(&self) -> ApiResult<T> {
+        parse(self.body)
+    }
+
+    /// Checks that the caller may replace the patterns that a stream has in `catalog` by `new`.
+    pub(super) fn check_subjects(
+        &self,
+        stream: &Stream,
+        new: &[Pattern],
+        catalog: &Catalog,
+    ) -> Result<(), Failure> {
+        self.login.check_stream_subjects(AUDIT_NAME, stream, new, catalog)
+    }
+
+    pub(super) async fn catalog(&self) -> ApiResult<Catalog> {
+        Ok(self.node.streams.newest_catalog().await?)
+    }
+
+    /// The copies that a stream has.
+    pub(super) fn replicas(&self, stream: &Stream) -> u32 {
+        let keyspace = stream.keyspace().name();
+        let wanted = |it: &Catalog| it.replicas_wanted(it.keyspace(keyspace)?.record.id);
+        self.node.ctx.catalog.with(wanted).map_or(1, |count| count as u32)
+    }
+}
+
+/// Returns the name of a stream that a subject can name.
+pub(super) fn name_of(stream: &Stream) -> &str {
+    str::from_utf8(stream.name()).unwrap_or_default()
+}
+
+/// Returns the patterns that feed a stream.
+pub(super) fn subjects_of<'a>(catalog: &'a Catalog, stream: &Stream) -> &'a [Pattern] {
+    catalog.stream_subjects().of(&stream.full_name())
+}

@@ -1,0 +1,102 @@
+//! Publish-subscribe over the NATS protocol.
+//!
+//! It has a port of its own, since here the server sends first. Each connection is one task: it
+//! reads operations ([`parser`]), executes them ([`connection`]) and writes the client's buffer,
+//! which other connections fill ([`client`]).
+//!
+//! Where this differs from nats-server: a PING is answered when the other nodes know of the
+//! connection's subscriptions, too. [`jetstream`] translates JetStream's API onto streams.
+
+mod client;
+mod connection;
+mod handshake;
+mod info;
+pub mod jetstream;
+mod parser;
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_gateway::accept::accept_all;
+use atoll_runtime::diagnostics::Port;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+pub use self::handshake::Handshake;
+pub use self::info::advertised;
+
+use self::connection::Connection;
+use self::jetstream::{Dispatchers, Session};
+
+/// How long a client may take for TLS, and then for its login.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves NATS clients until the node stops.
+pub async fn serve(
+    handshake: Handshake,
+    listener: TcpListener,
+    connections_max: usize,
+    stop: watch::Receiver<bool>,
+) {
+    let (handshake, mut number) = (Arc::new(handshake), 0);
+    let dispatchers = Dispatchers::new(&handshake.access, stop.clone());
+    let bind = jetstream::bind_subscriptions(dispatchers.clone());
+    let serve = |stream, address| {
+        number += 1;
+        let (handshake, dispatchers, stop) = (handshake.clone(), dispatchers.clone(), stop.clone());
+        async move {
+            let started = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake.run(stream, number));
+            let ended = match started.await.map_err(std::io::Error::from).flatten() {
+                Ok((stream, login, info)) => {
+                    let (queue, requests) = jetstream::queue();
+                    let ctx = &handshake.access.ctx;
+                    let remote = login.remote().clone();
+                    let connection = Connection::new(ctx, stream, login, info, queue);
+                    let client = connection.client();
+                    let session = Session::new(dispatchers, client.clone());
+                    let served = async {
+                        let ended = remote.serve(Port::Nats, Box::pin(connection.run(stop))).await;
+                        // Publishers may still hold the buffer, and with it the socket.
+                        client.outbox.disconnected();
+                        ended
+                    };
+                    tokio::join!(served, session.run(requests)).0.unwrap_or(Ok(()))
+                }
+                Err(error) => Err(error.into()),
+            };
+            if let Err(reason) = ended {
+                tracing::debug!(%address, %reason, "a NATS connection ended");
+            }
+        }
+    };
+    let what = "a NATS connection";
+    tokio::select! {
+        () = accept_all(listener, what, connections_max, stop.clone(), refuse, serve) => {}
+        () = bind => {}
+    }
+}
+
+/// Sends the reason on a best-effort basis, without blocking.
+fn refuse(stream: TcpStream) {
+    // `try_write` would fail: the runtime has not yet seen the new socket as writable.
+    let Ok(mut stream) = stream.into_std() else { return };
+    let _ = stream.write(b"-ERR 'maximum connections exceeded'\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_connection_receives_the_reason() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        refuse(listener.accept().await.unwrap().0);
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "-ERR 'maximum connections exceeded'\r\n");
+    }
+}

@@ -1,0 +1,249 @@
+//! The checks of a session's requests.
+//!
+//! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
+//! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use atoll_base::{Code, Failure, LeaseId, ShardId};
+use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::quota::QuotaResponse;
+use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
+use atoll_runtime::diagnostics::Requester;
+use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
+use bytes::Bytes;
+
+use super::Stage;
+use super::leases::left_out;
+use super::login::{CallerRights, Login};
+
+const CALL: &str = "/atoll.v1.Session/Open";
+const KEY_BYTES_SHOWN: usize = 48;
+
+/// The caller of one session.
+#[derive(Clone)]
+pub struct SessionAccess {
+    login: Login,
+    /// Read before `caller`.
+    stage: Stage,
+    /// An error while the node is starting.
+    caller: Result<Arc<CallerRights>, Failure>,
+}
+
+/// The result of a check that did not reject the request.
+pub enum Verdict {
+    Allowed,
+    /// `SessionAccess::check_lease` decides.
+    DependsOnLease(LeaseCheck),
+    /// Allowed, but `SessionAccess::filter` must see the response, which is of this keyspace.
+    Filtered(String),
+}
+
+impl SessionAccess {
+    pub fn new(login: Login) -> Self {
+        Self { stage: login.stage(), caller: login.caller(), login }
+    }
+
+    /// Returns the sender of the session's requests; `None` while the node is starting.
+    pub fn requester(&self) -> Option<&Arc<Requester>> {
+        self.caller.as_ref().ok().map(|caller| &caller.requester)
+    }
+
+    /// Returns false when the session must end.
+    pub fn refresh(&mut self) -> bool {
+        self.stage = self.login.stage();
+        match (&self.caller, self.login.caller()) {
+            (Ok(old), Ok(new)) if Arc::ptr_eq(old, &new) => true,
+            (Ok(old), Ok(new)) if *old != new => false,
+            (_, Err(failure)) => failure.code != Code::Unauthenticated,
+            (_, new) => {
+                self.caller = new;
+                true
+            }
+        }
+    }
+
+    /// Checks a request. A range of the catalog is first cut to what the caller may read.
+    pub fn check(&self, request: &mut ShardRequest) -> Result<Verdict, Failure> {
+        let caller = self.caller.as_ref().map_err(Failure::clone)?;
+        let access = self.login.access();
+        if self.stage < Stage::Confirmed
+            && self.stage < access.ctx.catalog.with(|it| Stage::of_request(request, it))
+        {
+            return Err(access.unconfirmed());
+        }
+        if request.shard == ShardId::SYSTEM {
+            skip_to(caller.rights.catalog_start(), &mut request.body);
+        }
+        if caller.mode != AuthMode::Off {
+            let view = &self.login.access().ctx.catalog;
+            let rule = |rights: &Rights| view.with(|catalog| check(rights, request, catalog));
+            let Some(checked) = rule(&caller.rights) else {
+                let text = format!("shard {} is not in the catalog of this node", request.shard);
+                return Err(Failure::new(Code::StaleEpoch, text));
+            };
+            if let Err(Denied::Lease(mut rest)) = checked {
+                let start =
+                    |it: &Catalog| Some(it.shard(request.shard)?.record.descriptor.start.clone());
+                let start = view.with(start).unwrap_or_default();
+                let without_key = rest.leases.iter_mut().filter(|(key, _)| key.is_empty());
+                without_key.for_each(|(key, _)| key.clone_from(&start));
+                return Ok(Verdict::DependsOnLease(rest));
+            }
+            self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
+            if request.body.describe().is_filtered && caller.rights.level() == Level::User {
+                let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
+                return Ok(Verdict::Filtered(keyspace.unwrap_or_default()));
+            }
+        }
+        if request.shard == ShardId::SYSTEM
+            && let RequestBody::Command(Command { op, .. }) = &request.body
+        {
+            self.audit(op);
+        }
+        if let RequestBody::Command(Command { op, .. }) = &request.body
+            && let Description { creates_stream: true, target: Target::Stream(stream), .. } =
+                op.describe()
+        {
+            // Older libraries don't know partitions, and would create a second stream of the name.
+            access.ctx.catalog.with(|it| match it.live_shard(request.shard) {
+                Some(shard) => it.partitioned().check_free(shard.keyspace, stream),
+                None => Ok(()),
+            })?;
+        }
+        Ok(Verdict::Allowed)
+    }
+
+    /// Makes the caller the owner of a lease that it asks for. Only a node may name another.
+    pub fn set_lease_owner(&self, request: &mut ShardRequest) {
+        if let (RequestBody::Command(command), Ok(caller)) = (&mut request.body, &self.caller)
+            && caller.rights.level() != Level::Node
+        {
+            command.op.replace_owner(|| self.login.owner_of(caller));
+        }
+    }
+
+    /// Completes a check. Returns the leases to leave out if the request is a keepalive.
+    pub async fn check_lease(
+        &self,
+        request: &ShardRequest,
+        rest: LeaseCheck,
+    ) -> Result<BTreeSet<LeaseId>, Failure> {
+        let caller = self.caller.as_ref().map_err(Failure::clone)?;
+        let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
+        let count =
+            if let RequestBody::KeepAlive { leases } = &request.body { leases.len() } else { 0 };
+        left_out(count, checked, |it| self.decide(caller, request, it, |_| Ok(())))
+    }
+
+    /// As [`Login::decide`]. A line in the audit log names the request.
+    fn decide(
+        &self,
+        caller: &CallerRights,
+        request: &ShardRequest,
+        checked: Result<(), Denied>,
+        rule: impl Fn(&Rights) -> Result<(), Denied>,
+    ) -> Result<(), Failure> {
+        if checked.is_ok() && caller.user.is_some() {
+            return Ok(());
+        }
+        let catalog = &self.login.access().ctx.catalog;
+        let keyspace = catalog.with(|it| keyspace_of(request, it).unwrap_or("?").to_owned());
+        let call = format!("{CALL} {} in {keyspace}", name_of(&request.body));
+        self.login.decide(caller, &call, checked, rule)
+    }
+
+    /// Removes from a response what the caller may not read.
+    pub fn filter(&self, keyspace: &str, response: &mut ResponseBody) -> Result<(), Failure> {
+        match response {
+            ResponseBody::Stream(StreamQueryResponse::Names(names)) => {
+                self.login.retain_readable(keyspace, names)?;
+            }
+            ResponseBody::Quota(QuotaResponse::Readable(all)) => self.login.narrow(all)?,
+            ResponseBody::Command(reply) => {
+                let caller = self.login.caller()?;
+                let (rights, mut may_read) = (&caller.rights, true);
+                reply.for_each_pair(&mut |pair| {
+                    may_read &= rights.allows(Action::Read, keyspace, &pair.key, &KeyEnd::Single);
+                });
+                if !may_read && caller.mode == AuthMode::On {
+                    reply.remove_pairs();
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Logs the records of users that a command on the catalog writes.
+    fn audit(&self, op: &Op) {
+        let steps = match op.describe().target {
+            Target::Txn(txn) => &txn.then[..],
+            Target::Put(put) => &[TxnStep::Put(put.clone())],
+            Target::Delete(delete) => &[TxnStep::Delete(delete.clone())],
+            _ => return,
+        };
+        let change = self.login.access().auth().unwrap_or_default().describe_steps(steps);
+        if !change.is_empty() {
+            self.login.audit_change(CALL, &change);
+        }
+    }
+}
+
+/// Returns `None` for a denial that may be due to an unknown shard.
+fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<Result<(), Denied>> {
+    let keyspace = keyspace_of(request, catalog);
+    // An unknown keyspace is treated as one of Atoll's own.
+    let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
+    Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
+}
+
+fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {
+    match request.shard {
+        ShardId::SYSTEM => Some("system"),
+        id => catalog.shard(id).and_then(|at| catalog.keyspace_name(at.record.descriptor.keyspace)),
+    }
+}
+
+/// Names a request by its variants, such as `Get` or `Stream.Delete`, and a transaction's first key.
+fn name_of(body: &RequestBody) -> String {
+    /// Stops the formatting before the first field, which may be large or secret.
+    struct Variants(String);
+    impl fmt::Write for Variants {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            match text {
+                "(" => self.0.push('.'),
+                _ if text.starts_with(char::is_uppercase) && !text.ends_with("Op") => {
+                    self.0 += text
+                }
+                _ => return Err(fmt::Error),
+            }
+            Ok(())
+        }
+    }
+    let mut name = Variants(String::new());
+    let _ = match body {
+        RequestBody::Command(Command { op: Op::Txn(txn), .. }) => {
+            let key = txn.first_key().map_or(&[][..], |key| &key[..key.len().min(KEY_BYTES_SHOWN)]);
+            return format!("Txn on {}", key.escape_ascii());
+        }
+        RequestBody::Command(command) => write!(name, "{:?}", command.op),
+        other => write!(name, "{other:?}"),
+    };
+    name.0.trim_end_matches('.').to_owned()
+}
+
+fn skip_to(first: &'static [u8], body: &mut RequestBody) {
+    let (start, end): (_, &KeyEnd) = match body {
+        RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+            (&mut query.start, &query.end)
+        }
+        RequestBody::Watch(watch) => (&mut watch.start, &watch.end),
+        _ => return,
+    };
+    if end.contains(start, first) {
+        *start = Bytes::from_static(first);
+    }
+}

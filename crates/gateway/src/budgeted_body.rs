@@ -1,0 +1,128 @@
+//! Counts request bodies against the node's budget before they are read.
+//!
+//! A gRPC message that does not fit ends its call. Waiting would bound nothing: each connection
+//! buffers a whole HTTP/2 window whether its calls read or not.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, ready};
+
+use atoll_base::Failure;
+use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
+use atoll_transport::status::to_status;
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
+use tonic::codegen::StdError;
+
+use super::frames::PREFIX;
+
+/// Holds the reservation for a call's first message. It is dropped when the response begins.
+pub(super) type CallReservation = Arc<OnceLock<Reservation>>;
+
+/// The body of a gRPC request.
+pub(super) struct BudgetedBody<B> {
+    body: B,
+    budget: Arc<RequestBudget>,
+    call: Weak<OnceLock<Reservation>>,
+    /// For the message of a stream that is arriving.
+    arriving: Option<Reservation>,
+    prefix: [u8; PREFIX],
+    prefix_read: usize,
+    /// Bytes of the current message that have yet to arrive.
+    missing: usize,
+    /// Set when the current message first has to be waited for.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl<B> BudgetedBody<B> {
+    pub(super) fn new(body: B, budget: Arc<RequestBudget>, call: &CallReservation) -> Self {
+        let call = Arc::downgrade(call);
+        Self {
+            body,
+            budget,
+            call,
+            arriving: None,
+            prefix: [0; PREFIX],
+            prefix_read: 0,
+            missing: 0,
+            deadline: None,
+        }
+    }
+
+    fn on_data(&mut self, mut data: &[u8]) -> Result<(), Failure> {
+        loop {
+            let arrived = self.missing.min(data.len());
+            self.missing -= arrived;
+            self.arriving.take_if(|_| self.missing == 0);
+            let Some((byte, rest)) = data[arrived..].split_first() else { return Ok(()) };
+            (self.prefix[self.prefix_read], data) = (*byte, rest);
+            self.prefix_read = (self.prefix_read + 1) % PREFIX;
+            if self.prefix_read > 0 {
+                continue;
+            }
+            self.deadline = None;
+            let [_, length @ ..] = self.prefix;
+            self.missing = u32::from_be_bytes(length) as usize;
+            if let Some(call) = std::mem::take(&mut self.call).upgrade() {
+                let _ = call.set(self.budget.reserve(Pool::Calls, self.missing)?);
+            } else if self.missing > data.len() {
+                self.arriving = Some(self.budget.reserve(Pool::Streams, self.missing)?);
+            }
+        }
+    }
+}
+
+impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for BudgetedBody<B> {
+    type Data = Bytes;
+    type Error = StdError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
+        let next = Pin::new(&mut self.body).poll_frame(cx);
+        if next.is_pending() && self.missing > 0 {
+            let limit = RequestBudget::ARRIVAL_TIMEOUT;
+            ready!(self.deadline.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx));
+            let text = format!("a message was still incomplete after {limit:?}");
+            return Poll::Ready(Some(Err(Status::deadline_exceeded(text).into())));
+        }
+        let frame = ready!(next).transpose().map_err(Into::into)?;
+        if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
+            self.on_data(data).map_err(|failure| to_status(&failure))?;
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BYTES: usize = 20_000;
+
+    #[test]
+    fn messages_are_counted_however_they_are_cut() {
+        let message = [&[0][..], &(BYTES as u32).to_be_bytes(), &[7; BYTES]].concat();
+        let stream = [&message[..], &[0; PREFIX], &message[..BYTES]].concat();
+        for chunk in [1, 3, 16 << 10, stream.len()] {
+            let budget = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
+            let is_free = |pool| budget.reserve(pool, BYTES).is_ok();
+            let call = CallReservation::default();
+            let mut body = BudgetedBody::new((), budget.clone(), &call);
+            stream.chunks(chunk).for_each(|data| body.on_data(data).unwrap());
+            assert!(!is_free(Pool::Calls) && !is_free(Pool::Streams));
+            assert!(is_free(Pool::Sessions) && budget.reserve(Pool::Calls, 100).is_ok());
+            body.on_data(&message[BYTES..]).unwrap();
+            assert!(!is_free(Pool::Calls) && is_free(Pool::Streams));
+            drop(call);
+            assert!(is_free(Pool::Calls));
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Serves one HTTP/2 connection.
+//!
+//! One task drives the connection and its [`CallBatch`], such as etcd's range reads that arrive
+//! together. Every other call gets its own task.
+//!
+//! An idle connection is pinged and closed if nothing arrives. Any received byte counts, so slow
+//! readers stay connected.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use atoll_transport::Accepted;
+use atoll_transport::limits::WireLimits;
+use bytes::Bytes;
+use h2::{Ping, PingPong};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
+
+use super::authority::Authorities;
+use super::service::{CallBatch, Service};
+use super::stream;
+use super::waiting_calls::WaitingCalls;
+
+/// Size limit of a request's headers.
+const HEAD_BYTES_MAX: u32 = 16 << 10;
+/// Send buffer per stream. A response body is not polled while it is full.
+const SEND_BYTES_MAX: usize = 400 << 10;
+/// The connection is closed after this many stream resets for the peer's protocol errors.
+const STREAM_ERRORS_MAX: usize = 1024;
+
+/// Serves a connection until it closes. After `stop`, finishes the calls in progress.
+pub(super) async fn serve(
+    accepted: Accepted,
+    service: Service,
+    limits: &WireLimits,
+    stop: watch::Receiver<bool>,
+) {
+    let received = Arc::new(AtomicBool::new(true));
+    let io = Authorities::new(accepted, received.clone());
+    let mut builder = h2::server::Builder::new();
+    builder
+        .initial_window_size(limits.window_bytes)
+        .initial_connection_window_size(limits.window_bytes.saturating_mul(2))
+        .max_concurrent_streams(limits.streams_max)
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_send_buffer_size(SEND_BYTES_MAX)
+        .max_pending_accept_reset_streams(limits.streams_max as usize)
+        // A client goes on sending to a refused call until it sees the refusal. That is no error.
+        .max_concurrent_reset_streams(limits.streams_max as usize)
+        .reset_stream_duration(limits.keepalive_timeout)
+        .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX));
+    // The acceptor has already seen the first bytes.
+    let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };
+    let Some(ping) = http.ping_pong() else { return };
+    let keepalive = Keepalive::new(ping, received, limits);
+    let waiting = WaitingCalls::new(limits.streams_max);
+    let mut connection = Connection {
+        http,
+        keepalive,
+        batch: (service.fast_paths.batch)(&service),
+        service,
+        waiting,
+    };
+    let mut stopped = pin!(super::deadline::stopped(stop));
+    let mut is_stopping = false;
+    std::future::poll_fn(|cx| {
+        if !is_stopping && stopped.as_mut().poll(cx).is_ready() {
+            is_stopping = true;
+            connection.http.graceful_shutdown();
+        }
+        connection.poll(cx)
+    })
+    .await;
+}
+
+struct Connection {
+    http: h2::server::Connection<Authorities<Accepted>, Bytes>,
+    keepalive: Keepalive,
+    service: Service,
+    batch: Box<dyn CallBatch>,
+    waiting: WaitingCalls,
+}
+
+impl Connection {
+    /// Returns `Ready` when the connection has closed.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.keepalive.poll(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        loop {
+            // Accepts requests and flushes pending frames.
+            loop {
+                match self.http.poll_accept(cx) {
+                    Poll::Ready(Some(Ok((request, respond)))) => {
+                        let (head, body) = request.into_parts();
+                        let call = stream::IncomingCall { head, body: body.into(), respond };
+                        if let Some(call) = self.batch.begin(call, cx) {
+                            self.waiting.spawn(&self.service, call);
+                        }
+                    }
+                    // Protocol errors and disconnects are routine and not logged.
+                    Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(()),
+                    Poll::Pending => break,
+                }
+            }
+            if self.batch.poll(&self.service, cx).is_pending() {
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+/// Detects a dead peer with pings.
+struct Keepalive {
+    ping: PingPong,
+    received: Arc<AtomicBool>,
+    next: Pin<Box<Sleep>>,
+    interval: Duration,
+    timeout: Duration,
+    /// Nothing was received since the last ping.
+    is_ping_pending: bool,
+}
+
+impl Keepalive {
+    fn new(ping: PingPong, received: Arc<AtomicBool>, limits: &WireLimits) -> Self {
+        let (interval, timeout) = (limits.keepalive_interval, limits.keepalive_timeout);
+        let next = Box::pin(tokio::time::sleep(interval));
+        Self { ping, received, next, interval, timeout, is_ping_pending: false }
+    }
+
+    /// Returns `Ready` when the peer has timed out.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_ping_pending && self.received.swap(false, Relaxed) {
+            self.is_ping_pending = false;
+            self.next.as_mut().reset(Instant::now() + self.interval);
+        }
+        while self.next.as_mut().poll(cx).is_ready() {
+            let pause = if self.received.swap(false, Relaxed) {
+                self.interval
+            } else if self.is_ping_pending {
+                return Poll::Ready(());
+            } else {
+                // Only one ping can be outstanding. Without a pong, the previous one remains.
+                let _ = self.ping.poll_pong(cx);
+                let _ = self.ping.send_ping(Ping::opaque());
+                self.is_ping_pending = true;
+                self.timeout
+            };
+            self.next.as_mut().reset(Instant::now() + pause);
+        }
+        Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+    use super::*;
+    use atoll_runtime::spawn::{Scope, spawn};
+
+    const LONG: Duration = Duration::from_secs(20);
+    const SOON: Duration = Duration::from_millis(5);
+    /// Types of frames, a flag, and the length of a frame's head (RFC 9113).
+    const PING: u8 = 6;
+    const ACK: u8 = 1;
+    const FRAME_HEAD: usize = 9;
+
+    /// Runs the server side of a connection until its keepalive times out.
+    async fn watched(near: DuplexStream, timeout: Duration) {
+        let received = Arc::new(AtomicBool::new(false));
+        let io = Authorities::new(near, received.clone());
+        let mut http = h2::server::handshake(io).await.unwrap();
+        let limits = WireLimits {
+            keepalive_interval: SOON,
+            keepalive_timeout: timeout,
+            ..WireLimits::default()
+        };
+        let mut keepalive = Keepalive::new(http.ping_pong().unwrap(), received, &limits);
+        std::future::poll_fn(|cx| {
+            assert!(
+                !matches!(http.poll_accept(cx), Poll::Ready(Some(Ok(_)))),
+                "no request is sent"
+            );
+            keepalive.poll(cx)
+        })
+        .await;
+    }
+
+    async fn greet(far: &mut DuplexStream) {
+        far.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        far.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn responsive_peer_is_pinged_again() {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let watched = spawn(Scope::Isolated, watched(near, LONG));
+        let answered = async {
+            greet(&mut far).await;
+            let mut pings = 0;
+            while pings < 3 {
+                let mut head = [0; FRAME_HEAD];
+                far.read_exact(&mut head).await.unwrap();
+                let mut payload = vec![0; usize::from(head[2])];
+                far.read_exact(&mut payload).await.unwrap();
+                if head[3] == PING && head[4] != ACK {
+                    pings += 1;
+                    head[4] = ACK;
+                    far.write_all(&[&head[..], &payload].concat()).await.unwrap();
+                }
+            }
+        };
+        tokio::time::timeout(LONG, answered).await.expect("three pings are sent");
+        assert!(!watched.is_finished());
+        watched.abort();
+    }
+
+    #[tokio::test]
+    async fn silent_peer_is_disconnected() {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        greet(&mut far).await;
+        tokio::time::timeout(LONG, watched(near, SOON)).await.expect("the keepalive times out");
+    }
+}

@@ -1,0 +1,207 @@
+//! etcd's API as JSON over HTTP, in the form of etcd 3.5's gRPC gateway.
+//!
+//! A request becomes a gRPC call, which passes the same access check, budget and services as any
+//! other. Messages are converted by the schema, without code for any of them. The body of a
+//! streaming call is a sequence of JSON objects in both directions.
+
+mod message;
+mod requests;
+
+use std::sync::{Arc, OnceLock};
+
+use atoll_runtime::driver::RequestBudget;
+use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use prost_reflect::MethodDescriptor;
+use serde_json::json;
+use tonic::body::Body;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Code, Status};
+
+use self::requests::Requests;
+use super::methods::{METHODS, descriptor};
+use super::translate::KEYSPACE_METADATA;
+use crate::deadline::GRPC_TIMEOUT;
+use crate::frames::{ReadAhead, body_of};
+use crate::response::OutgoingBody;
+
+/// Returns the part of a path below the API's prefix, if it has that prefix.
+pub(crate) fn route(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+/// Refuses what a web page sends, since any site could otherwise write to a cluster that its
+/// visitor reaches. Browsers name the origin of each POST, also after DNS rebinding.
+pub(crate) fn refuse_browser<B>(request: &Request<B>) -> Option<Response<OutgoingBody>> {
+    let text = "request refused: it has an Origin header, and web pages may not call this port";
+    let is_refused = !request.method().is_safe() && request.headers().contains_key(ORIGIN);
+    is_refused.then(|| error_response(&Status::permission_denied(text)))
+}
+
+/// Responds to a request below the prefix by making a gRPC `call`. `bytes_max` returns the size
+/// limit of a JSON message for a gRPC path.
+pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
+    request: Request<Body>,
+    budget: Arc<RequestBudget>,
+    bytes_max: impl FnOnce(&str) -> usize,
+    call: impl FnOnce(Request<Body>) -> F,
+) -> Response<OutgoingBody> {
+    if let Some(refusal) = refuse_browser(&request) {
+        return refusal;
+    }
+    let (head, body) = request.into_parts();
+    let Some((path, method)) = method_of(head.uri.path()) else {
+        return text_response(StatusCode::NOT_FOUND);
+    };
+    if head.method != Method::POST {
+        let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED);
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
+        return response;
+    }
+    let requests = Requests::new(&method, &head.headers, body, budget, bytes_max(path));
+    let request_error = Arc::<OnceLock<Status>>::default();
+    let mut request = match requests.into_body(request_error.clone()).await {
+        Ok(body) => Request::new(body),
+        Err(status) => return error_response(&status),
+    };
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static(path);
+    *request.headers_mut() = metadata(&head.headers);
+    let (head, body) = call(request).await.into_parts();
+    let refusal = Status::from_header_map(&head.headers).filter(|it| it.code() != Code::Ok);
+    let responses = Responses { method, refusal, messages: ReadAhead::new(body), request_error };
+    responses.into_response().await
+}
+
+/// Returns the path of the gRPC method that the path of a JSON request stands for.
+pub(crate) fn grpc_path(json_path: &str) -> Option<&'static str> {
+    let route = route(json_path)?;
+    METHODS.iter().find(|(_, routes)| routes.contains(&route)).map(|(path, _)| *path)
+}
+
+fn method_of(json_path: &str) -> Option<(&'static str, MethodDescriptor)> {
+    let path = grpc_path(json_path)?;
+    Some((path, descriptor(path)?))
+}
+
+/// The headers that the gRPC call gets. `Grpc-Metadata-NAME` becomes `NAME`.
+fn metadata(headers: &HeaderMap) -> HeaderMap {
+    let passed = |name: &HeaderName| match name.as_str() {
+        GRPC_TIMEOUT | KEYSPACE_METADATA | "traceparent" => Some(name.clone()),
+        _ if name == AUTHORIZATION => Some(name.clone()),
+        other => other.strip_prefix("grpc-metadata-")?.parse().ok(),
+    };
+    let passed = headers.iter().filter_map(|(name, value)| Some((passed(name)?, value.clone())));
+    let mut metadata: HeaderMap = passed.collect();
+    metadata.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    metadata
+}
+
+/// The responses of a gRPC call.
+struct Responses {
+    method: MethodDescriptor,
+    /// The error in the call's headers.
+    refusal: Option<Status>,
+    messages: ReadAhead<OutgoingBody>,
+    /// Why a request was unreadable. Streaming services then end without an error of their own.
+    request_error: Arc<OnceLock<Status>>,
+}
+
+impl Responses {
+    /// Waits for the first message, so that an early error sets the HTTP status.
+    async fn into_response(mut self) -> Response<OutgoingBody> {
+        let first = match (self.next().await, self.method.is_server_streaming()) {
+            (Err(status), false) => return error_response(&status),
+            (Err(status), true) => return whole(http_status(&status), stream_error(&status)),
+            (Ok(Some(first)), true) => first,
+            (Ok(only), _) => {
+                // The call has ended only when its trailers are read.
+                return match self.next().await {
+                    Ok(_) => whole(StatusCode::OK, only.unwrap_or_default()),
+                    Err(status) => error_response(&status),
+                };
+            }
+        };
+        // Some clients expect exactly one message in each HTTP chunk.
+        let rest = stream::unfold(Some(self), |this| async {
+            let mut this = this?;
+            match this.next().await {
+                Ok(line) => Some((line?, Some(this))),
+                Err(status) => Some((stream_error(&status), None)),
+            }
+        });
+        json_response(StatusCode::OK, body_of(stream::iter([first]).chain(rest).map(Ok)))
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if let Some(status) = self.refusal.take() {
+            return Err(status);
+        }
+        match self.messages.next_message(usize::MAX).await? {
+            Some((_, encoded)) => message::to_json(self.method.clone(), encoded).await.map(Some),
+            None => self.request_error.get().cloned().map_or(Ok(None), Err),
+        }
+    }
+}
+
+/// The response to a call that has failed.
+pub(crate) fn error_response(status: &Status) -> Response<OutgoingBody> {
+    let (text, code) = (status.message(), status.code() as i32);
+    let body = json!({ "error": text, "code": code, "message": text });
+    whole(http_status(status), body.to_string().into())
+}
+
+/// The last line of a stream that fails.
+fn stream_error(status: &Status) -> Bytes {
+    let http = http_status(status);
+    let error = json!({
+        "grpc_code": status.code() as i32,
+        "http_code": http.as_u16(),
+        "message": status.message(),
+        "http_status": http.canonical_reason(),
+    });
+    format!("{{\"error\":{error}}}\n").into()
+}
+
+fn http_status(status: &Status) -> StatusCode {
+    match status.code() {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+fn text_response(status: StatusCode) -> Response<OutgoingBody> {
+    let text = format!("{}\n", status.canonical_reason().unwrap_or_default());
+    let mut response = whole(status, text.into());
+    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+fn whole(status: StatusCode, body: Bytes) -> Response<OutgoingBody> {
+    let length = body.len();
+    let mut response = json_response(status, Body::new(axum::body::Body::from(body)));
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    response
+}
+
+fn json_response(status: StatusCode, body: Body) -> Response<OutgoingBody> {
+    let mut response = Response::new(OutgoingBody::Other(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}

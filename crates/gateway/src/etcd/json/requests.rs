@@ -1,0 +1,172 @@
+//! Reads the JSON messages of a request body when the gRPC call asks for them, which is after the
+//! caller was identified.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
+use atoll_transport::status::to_status;
+use axum::http::HeaderMap;
+use axum::http::header::CONTENT_LENGTH;
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{TryStreamExt as _, try_unfold};
+use hyper::body::Body as _;
+use prost_reflect::{MessageDescriptor, MethodDescriptor};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::message;
+use crate::frames::body_of;
+
+/// The JSON body of one call.
+pub(super) struct Requests {
+    schema: MessageDescriptor,
+    /// The method takes any number of messages.
+    is_stream: bool,
+    /// The size that a single message was announced with, or 0.
+    announced_bytes: usize,
+    bytes_max: usize,
+    budget: Arc<RequestBudget>,
+    body: Body,
+    has_ended: bool,
+    read: BytesMut,
+    /// The only message of a unary call was returned.
+    is_done: bool,
+}
+
+impl Requests {
+    pub(super) fn new(
+        method: &MethodDescriptor,
+        headers: &HeaderMap,
+        body: Body,
+        budget: Arc<RequestBudget>,
+        bytes_max: usize,
+    ) -> Self {
+        let is_stream = method.is_client_streaming();
+        let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        Self {
+            schema: method.input(),
+            is_stream,
+            announced_bytes: length.filter(|_| !is_stream).unwrap_or(0),
+            bytes_max,
+            budget,
+            body,
+            has_ended: false,
+            read: BytesMut::new(),
+            is_done: false,
+        }
+    }
+
+    /// Returns the body of the gRPC call. If that fails, the reason is also put in `error`.
+    pub(super) async fn into_body(mut self, error: Arc<OnceLock<Status>>) -> Result<Body, Status> {
+        // A refusal before a small body has arrived would close an HTTP/1 connection.
+        in_time(self.read_chunk()).await?;
+        let messages = try_unfold(self, |mut this| async {
+            Ok::<_, Status>(this.next().await?.map(|message| (message, this)))
+        });
+        Ok(body_of(messages.inspect_err(move |status| drop(error.set(status.clone())))))
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        while self.is_stream && self.read.trim_ascii_start().is_empty() {
+            self.read.clear();
+            if self.has_ended {
+                return Ok(None);
+            }
+            self.read_chunk().await?;
+        }
+        if std::mem::replace(&mut self.is_done, !self.is_stream) {
+            return Ok(None);
+        }
+        let (text, _reservation) = in_time(self.read_message()).await?;
+        message::from_json(self.schema.clone(), text).await.map(Some)
+    }
+
+    async fn read_message(&mut self) -> Result<(Bytes, Option<Reservation>), Status> {
+        let (mut scanner, mut reservation, mut reserved) = (Scanner::default(), None, 0);
+        loop {
+            let end = if self.is_stream { scanner.end_of_value(&self.read) } else { None };
+            let end = end.or(self.has_ended.then_some(self.read.len()));
+            let bytes = end.unwrap_or(self.read.len().max(self.announced_bytes));
+            if bytes > self.bytes_max {
+                let text = format!("JSON request refused: it has over {} bytes", self.bytes_max);
+                return Err(Status::resource_exhausted(text));
+            }
+            if bytes > reserved {
+                drop(reservation.take());
+                let larger = self.budget.reserve(Pool::Streams, bytes);
+                (reservation, reserved) = (Some(larger.map_err(|f| to_status(&f))?), bytes);
+            }
+            if let Some(end) = end {
+                let text = self.read.split_to(end).freeze();
+                if self.read.len() < end {
+                    // The rest would keep the buffer of a large message.
+                    self.read = BytesMut::from(&self.read[..]);
+                }
+                return Ok((text, reservation));
+            }
+            self.read_chunk().await?;
+        }
+    }
+
+    async fn read_chunk(&mut self) -> Result<(), Status> {
+        let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()?;
+        self.has_ended = frame.is_none() || self.body.is_end_stream();
+        self.read.extend_from_slice(&frame.and_then(|it| it.into_data().ok()).unwrap_or_default());
+        Ok(())
+    }
+}
+
+async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let limit = RequestBudget::ARRIVAL_TIMEOUT;
+    let late = || Status::deadline_exceeded(format!("a message was incomplete after {limit:?}"));
+    tokio::time::timeout(limit, read).await.map_err(|_| late())?
+}
+
+/// Finds the end of a JSON object that arrives in parts. Parsing it again after each part would
+/// take quadratic time.
+#[derive(Default)]
+struct Scanner {
+    scanned: usize,
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl Scanner {
+    /// `text` begins with that of the previous call. Anything but an object ends at once.
+    fn end_of_value(&mut self, text: &[u8]) -> Option<usize> {
+        for byte in &text[self.scanned..] {
+            self.scanned += 1;
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => self.is_escaped = *byte == b'\\',
+                b'{' => self.depth += 1,
+                b'}' => self.depth = self.depth.saturating_sub(1),
+                _ => {}
+            }
+            if self.depth == 0 && !byte.is_ascii_whitespace() {
+                return Some(self.scanned);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_ends_at_its_last_brace_however_it_is_cut() {
+        let object = br#" {"a":{"b":"}\"}\\"},"c":[{}]}"#;
+        let text = [&object[..], b"{}"].concat();
+        assert_eq!(Scanner::default().end_of_value(&text), Some(object.len()));
+        let mut scanner = Scanner::default();
+        let end = (0..text.len()).find_map(|length| scanner.end_of_value(&text[..length]));
+        assert_eq!(end, Some(object.len()));
+        assert_eq!(Scanner::default().end_of_value(b"\n}{"), Some(2));
+    }
+}

@@ -1,0 +1,144 @@
+//! The bodies of gRPC responses.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use atoll_runtime::driver::ResponseMemory;
+use bytes::Bytes;
+use h2::server::SendResponse;
+use hyper::body::{Body as HttpBody, Frame};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Response, Status};
+
+use super::frames::framed;
+
+/// What the handler of a gRPC method returns.
+pub type RpcResult<T> = Result<Response<T>, Status>;
+
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
+
+/// Encodes a result as a gRPC response.
+pub(crate) fn respond<T: Message>(answer: RpcResult<T>) -> http::Response<OutgoingBody> {
+    let (metadata, message, extensions) = match answer {
+        Ok(answer) => answer.into_parts(),
+        Err(status) => return status.into_http(),
+    };
+    let mut response = http::Response::new(OutgoingBody::Whole(Whole::new(&message)));
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    *response.extensions_mut() = extensions;
+    response
+}
+
+/// A response body.
+pub enum OutgoingBody {
+    Whole(Whole),
+    Other(Body),
+}
+
+impl Default for OutgoingBody {
+    fn default() -> Self {
+        Self::Other(Body::empty())
+    }
+}
+
+impl HttpBody for OutgoingBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match &mut *self {
+            Self::Whole(whole) => Poll::Ready(whole.next().map(Ok)),
+            Self::Other(body) => Pin::new(body).poll_frame(cx),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Whole(whole) => whole.is_over,
+            Self::Other(body) => body.is_end_stream(),
+        }
+    }
+}
+
+/// A body of one message, followed by an OK status.
+pub struct Whole {
+    message: Option<Bytes>,
+    is_over: bool,
+}
+
+/// The headers of a successful response.
+pub fn grpc_head() -> http::Response<()> {
+    let mut head = http::Response::new(());
+    head.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    head
+}
+
+/// The trailers of a success.
+fn success() -> http::HeaderMap {
+    let mut trailers = http::HeaderMap::with_capacity(1);
+    trailers.insert(Status::GRPC_STATUS, http::HeaderValue::from_static("0"));
+    trailers
+}
+
+impl Whole {
+    /// Sends the response without waiting for flow control, since it is already in memory.
+    pub fn send(
+        self,
+        head: http::Response<()>,
+        mut respond: SendResponse<Bytes>,
+    ) -> Result<(), h2::Error> {
+        let mut stream = respond.send_response(head, false)?;
+        if let Some(message) = self.message {
+            stream.send_data(message, false)?;
+        }
+        stream.send_trailers(success())
+    }
+
+    pub fn new(message: &impl Message) -> Self {
+        Self { message: Some(ResponseMemory::track(framed(message))), is_over: false }
+    }
+
+    fn next(&mut self) -> Option<Frame<Bytes>> {
+        if let Some(message) = self.message.take() {
+            return Some(Frame::data(message));
+        }
+        if std::mem::replace(&mut self.is_over, true) {
+            return None;
+        }
+        Some(Frame::trailers(success()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use atoll_wire::etcd::etcdserverpb as pb;
+
+    use super::*;
+    use crate::frames::PREFIX;
+
+    #[tokio::test]
+    async fn an_answer_is_its_message_and_a_status() {
+        let answer = pb::PutResponse { header: None, prev_kv: None };
+        let response = respond(Ok(Response::new(answer)));
+        assert_eq!(response.headers()["content-type"], "application/grpc");
+        let mut body = response.into_body();
+        let mut next = async || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+        let data = next().await.unwrap().unwrap().into_data().unwrap();
+        assert_eq!(&data[..], [0; PREFIX]);
+        let trailers = next().await.unwrap().unwrap().into_trailers().unwrap();
+        assert_eq!(trailers["grpc-status"], "0");
+        assert!(next().await.is_none());
+        let refused = respond::<pb::PutResponse>(Err(Status::not_found("no lease")));
+        assert_eq!(refused.headers()["grpc-status"], "5");
+        assert_eq!(refused.headers()["grpc-message"], "no%20lease");
+    }
+}

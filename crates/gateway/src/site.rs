@@ -1,0 +1,39 @@
+//! What a node reports about itself through each API.
+
+use std::sync::Arc;
+
+use atoll_runtime::driver::NodeContext;
+use prometheus_client::encoding::text::{encode_eof, encode_registry};
+use prometheus_client::registry::Registry;
+
+/// The version of this build.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// What a node reports about itself.
+pub struct Site {
+    pub ctx: Arc<NodeContext>,
+    /// Atoll's metrics, and those with etcd's names.
+    registries: [Registry; 2],
+}
+
+impl Site {
+    pub fn new(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Arc<Self> {
+        Arc::new(Self { ctx, registries })
+    }
+
+    /// Returns all metrics in the format of OpenMetrics.
+    pub async fn metrics(&self) -> Result<String, std::fmt::Error> {
+        let mut text = String::new();
+        self.ctx.raft_counts.gather(&self.ctx.lanes).await;
+        self.registries.iter().try_for_each(|it| encode_registry(&mut text, it))?;
+        encode_eof(&mut text)?;
+        Ok(text)
+    }
+}
+
+/// Resident memory of the process; 0 if unknown.
+pub fn resident_bytes() -> u64 {
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages: u64 = statm.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);
+    pages * rustix::param::page_size() as u64
+}

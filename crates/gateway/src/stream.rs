@@ -1,0 +1,293 @@
+//! Serves one call on an HTTP/2 stream.
+//!
+//! If the client cancels the call or disconnects, the call's future is dropped.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+
+use atoll_runtime::driver::ResponseMemory;
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use hyper::body::{Body as HttpBody, Frame};
+use tonic::codegen::http;
+
+use super::response::OutgoingBody;
+
+/// A request with its response handle.
+pub struct IncomingCall {
+    pub head: http::request::Parts,
+    pub body: IncomingBody,
+    pub respond: SendResponse<Bytes>,
+}
+
+/// Runs a call and sends its response.
+pub(super) async fn answer(
+    call: impl Future<Output = http::Response<OutgoingBody>>,
+    mut respond: SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    let response = {
+        let mut call = pin!(call);
+        poll_fn(|cx| match call.as_mut().poll(cx) {
+            Poll::Ready(response) => Poll::Ready(Ok(response)),
+            Poll::Pending => respond.poll_reset(cx).map(|reset| Err(gone(reset))),
+        })
+        .await?
+    };
+    let (head, body) = response.into_parts();
+    let head = http::Response::from_parts(head, ());
+    match body {
+        OutgoingBody::Whole(whole) => whole.send(head, respond),
+        OutgoingBody::Other(body) if body.is_end_stream() => {
+            respond.send_response(head, true).map(drop)
+        }
+        OutgoingBody::Other(body) => send_body(body, respond.send_response(head, false)?).await,
+    }
+}
+
+fn gone(reset: Result<Reason, h2::Error>) -> h2::Error {
+    reset.map_or_else(|error| error, h2::Error::from)
+}
+
+/// Streams a body under flow control.
+async fn send_body(
+    mut body: tonic::body::Body,
+    mut stream: SendStream<Bytes>,
+) -> Result<(), h2::Error> {
+    loop {
+        let next = poll_fn(|cx| match stream.poll_reset(cx) {
+            Poll::Ready(reset) => Poll::Ready(Err(gone(reset))),
+            Poll::Pending => Pin::new(&mut body).poll_frame(cx).map(Ok),
+        });
+        let Some(frame) = next.await? else { return stream.send_data(Bytes::new(), true) };
+        let Ok(frame) = frame else {
+            stream.send_reset(Reason::INTERNAL_ERROR);
+            return Ok(());
+        };
+        match frame.into_data() {
+            Ok(data) => {
+                let (data, is_last) = (ResponseMemory::track(data), body.is_end_stream());
+                if !data.is_empty() {
+                    send_capacity(&mut stream).await?;
+                }
+                stream.send_data(data, is_last)?;
+                if is_last {
+                    return Ok(());
+                }
+            }
+            Err(frame) => {
+                // Frames are data or trailers.
+                let Ok(trailers) = frame.into_trailers() else { continue };
+                stream.reserve_capacity(0);
+                return stream.send_trailers(trailers);
+            }
+        }
+    }
+}
+
+/// Waits for send capacity. Reserves only one byte, so that streams share the connection's window.
+async fn send_capacity(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+    stream.reserve_capacity(1);
+    poll_fn(|cx| {
+        while stream.capacity() == 0 {
+            if let Poll::Ready(reset) = stream.poll_reset(cx) {
+                return Poll::Ready(Err(gone(reset)));
+            }
+            match ready!(stream.poll_capacity(cx)) {
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Err(error)),
+                None => return Poll::Ready(Err(Reason::CANCEL.into())),
+            }
+        }
+        Poll::Ready(Ok(()))
+    })
+    .await
+}
+
+/// A request body, with the chunk that was already read.
+pub struct IncomingBody {
+    pub first: Option<Bytes>,
+    pub rest: RecvStream,
+}
+
+impl From<RecvStream> for IncomingBody {
+    fn from(rest: RecvStream) -> Self {
+        Self { first: None, rest }
+    }
+}
+
+impl HttpBody for IncomingBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(Ok(Frame::data(first))));
+        }
+        match ready!(self.rest.poll_data(cx)) {
+            Some(Ok(data)) => {
+                let _ = self.rest.flow_control().release_capacity(data.len());
+                Poll::Ready(Some(Ok(Frame::data(data))))
+            }
+            // These resets end the stream normally.
+            Some(Err(error)) => match error.reason() {
+                Some(Reason::NO_ERROR | Reason::CANCEL) => Poll::Ready(None),
+                _ => Poll::Ready(Some(Err(error))),
+            },
+            None => match ready!(self.rest.poll_trailers(cx)) {
+                Ok(Some(trailers)) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+                Ok(None) => Poll::Ready(None),
+                Err(error) => Poll::Ready(Some(Err(error))),
+            },
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_none() && self.rest.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::VecDeque;
+    use std::future::{pending, ready};
+    use std::time::Duration;
+
+    use h2::client::SendRequest;
+    use tokio::sync::oneshot;
+    use tonic::Status;
+    use tonic::body::Body;
+
+    use super::*;
+    use atoll_runtime::spawn::{Scope, spawn};
+
+    const LONG: Duration = Duration::from_secs(20);
+
+    /// A body that comes in these frames.
+    pub(crate) struct Frames(VecDeque<Result<Frame<Bytes>, Status>>);
+
+    impl FromIterator<Result<Frame<Bytes>, Status>> for Frames {
+        fn from_iter<I: IntoIterator<Item = Result<Frame<Bytes>, Status>>>(frames: I) -> Self {
+            Self(frames.into_iter().collect())
+        }
+    }
+
+    impl HttpBody for Frames {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _cx: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            Poll::Ready(self.0.pop_front())
+        }
+    }
+
+    fn frames(frames: impl IntoIterator<Item = Result<Frame<Bytes>, Status>>) -> OutgoingBody {
+        OutgoingBody::Other(Body::new(frames.into_iter().collect::<Frames>()))
+    }
+
+    /// A client, and the first request of it as a server sees it.
+    async fn incoming(
+        body: &'static [&'static [u8]],
+    ) -> (h2::client::ResponseFuture, IncomingCall) {
+        let (near, far) = tokio::io::duplex(1 << 12);
+        let server = spawn(Scope::Isolated, async move {
+            let mut http = h2::server::handshake::<_>(near).await.unwrap();
+            let (request, respond) = http.accept().await.unwrap().unwrap();
+            spawn(Scope::Isolated, async move { while http.accept().await.is_some() {} });
+            let (head, body) = request.into_parts();
+            IncomingCall { head, body: body.into(), respond }
+        });
+        let (mut sender, connection): (SendRequest<Bytes>, _) =
+            h2::client::handshake(far).await.unwrap();
+        spawn(Scope::Isolated, connection);
+        let request = http::Request::post("http://here/").body(()).unwrap();
+        let (response, mut stream) = sender.send_request(request, body.is_empty()).unwrap();
+        for (n, piece) in (1..).zip(body) {
+            stream.send_data(Bytes::from_static(piece), n == body.len()).unwrap();
+        }
+        (response, tokio::time::timeout(LONG, server).await.unwrap().unwrap())
+    }
+
+    #[tokio::test]
+    async fn partly_read_body_is_replayed_whole() {
+        let (_response, mut incoming) = incoming(&[b"one", b"", b"two"]).await;
+        incoming.body.first = Some(Bytes::from_static(b"zero "));
+        let mut all = Vec::new();
+        let read = async {
+            while let Some(frame) = poll_fn(|cx| Pin::new(&mut incoming.body).poll_frame(cx)).await
+            {
+                all.extend(frame.unwrap().into_data().unwrap());
+            }
+        };
+        tokio::time::timeout(LONG, read).await.unwrap();
+        assert_eq!(all, b"zero onetwo");
+        assert!(incoming.body.is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn large_response_respects_flow_control() {
+        const PIECE: usize = 50_000;
+        let (response, incoming) = incoming(&[]).await;
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
+        let pieces = (0..20).map(|n| Ok(Frame::data(Bytes::from(vec![n; PIECE]))));
+        let said = frames(pieces.chain([Ok(Frame::trailers(trailers))]));
+        let answering =
+            spawn(Scope::Isolated, answer(ready(http::Response::new(said)), incoming.respond));
+        let mut body = response.await.unwrap().into_body();
+        let mut all = Vec::new();
+        while let Some(data) = tokio::time::timeout(LONG, body.data()).await.unwrap() {
+            let data = data.unwrap();
+            body.flow_control().release_capacity(data.len()).unwrap();
+            all.extend_from_slice(&data);
+        }
+        let is_right = |(at, byte): (usize, &u8)| usize::from(*byte) == at / PIECE;
+        assert!(all.len() == 20 * PIECE && all.iter().enumerate().all(is_right));
+        assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+        answering.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn disconnect_cancels_the_call() {
+        struct Under(Option<oneshot::Sender<()>>);
+        impl Drop for Under {
+            fn drop(&mut self) {
+                let _ = self.0.take().map(|gone| gone.send(()));
+            }
+        }
+        let (response, incoming) = incoming(&[]).await;
+        let (gone, is_gone) = oneshot::channel();
+        let under = Under(Some(gone));
+        let call = async move {
+            let _under = under;
+            pending().await
+        };
+        let answering = spawn(Scope::Isolated, answer(call, incoming.respond));
+        drop(response);
+        tokio::time::timeout(LONG, is_gone).await.expect("the call was dropped").unwrap();
+        assert!(answering.await.unwrap().is_err());
+    }
+
+    #[tokio::test]
+    async fn failed_body_resets_the_stream() {
+        let (response, incoming) = incoming(&[]).await;
+        let said = frames([Ok(Frame::data(Bytes::from_static(b"a"))), Err(Status::internal("b"))]);
+        answer(ready(http::Response::new(said)), incoming.respond).await.unwrap();
+        // The reset may discard unsent frames.
+        let Ok(response) = tokio::time::timeout(LONG, response).await.unwrap() else { return };
+        let mut body = response.into_body();
+        while let Some(data) = tokio::time::timeout(LONG, body.data()).await.unwrap() {
+            if data.is_err() {
+                return;
+            }
+        }
+        panic!("the body ended");
+    }
+}

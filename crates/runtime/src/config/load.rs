@@ -1,0 +1,280 @@
+//! Loads settings from flags, the environment and the configuration file.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use atoll_transport::Tls;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use super::deprecated::{self, REMOVED};
+use super::table::{Kind, NodeConfig, SETTINGS};
+use super::{Bootstrap, Member};
+
+/// Where a value came from.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Source {
+    Flag,
+    Variable,
+    File(PathBuf),
+    Default,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag => write!(f, "the command line"),
+            Self::Variable => write!(f, "the environment"),
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Default => write!(f, "the default"),
+        }
+    }
+}
+
+/// Why a node can't start with these settings.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ConfigError {
+    #[error("setting {name} refused: {value:?} from {from}: {why} (allowed: {allowed})")]
+    Refused { name: &'static str, value: String, from: Source, why: String, allowed: &'static str },
+    #[error(
+        "setting {name} is missing: give --{flag}, {variable} or {name} in the file (allowed: \
+        {allowed})"
+    )]
+    Missing { name: &'static str, flag: String, variable: String, allowed: &'static str },
+    #[error("file {path} refused: {why}")]
+    File { path: PathBuf, why: String },
+    #[error("settings refused: {0}")]
+    Conflict(String),
+}
+
+fn flag(name: &str) -> String {
+    name.replace('_', "-")
+}
+
+fn variable(name: &str) -> String {
+    format!("ATOLL_{}", name.to_uppercase())
+}
+
+/// Adds the settings' flags to a command.
+pub fn matches_of(command: Command) -> Command {
+    let mut command = command.arg(
+        Arg::new("config")
+            .long("config")
+            .value_name("FILE")
+            .help("Path to the configuration file [default: atoll.toml, if it exists]"),
+    );
+    for setting in SETTINGS {
+        let default = match setting.default {
+            Some("") | None => String::new(),
+            Some(default) => format!(" [default: {default}]"),
+        };
+        let arg = Arg::new(setting.name)
+            .long(flag(setting.name))
+            .help(format!("{} [{}]{default}", setting.about, setting.allowed));
+        command = command.arg(match setting.kind {
+            Kind::Value => arg.value_name("VALUE"),
+            Kind::Switch => arg
+                .num_args(0..=1)
+                .value_name("BOOL")
+                .require_equals(true)
+                .default_missing_value("true")
+                .action(ArgAction::Set),
+        });
+    }
+    for name in deprecated::names() {
+        let arg = Arg::new(name).long(flag(name)).hide(true).num_args(0..=1);
+        command = command.arg(arg.default_missing_value("true").action(ArgAction::Set));
+    }
+    command
+}
+
+/// Merges flags, `environment` and the file, in this order of precedence.
+///
+/// # Errors
+/// The first invalid value, a missing required setting, or conflicting settings.
+pub fn load(
+    flags: &ArgMatches,
+    environment: impl Fn(&str) -> Option<String>,
+) -> Result<NodeConfig, ConfigError> {
+    let named = flags.get_one::<String>("config").cloned().or_else(|| environment("ATOLL_CONFIG"));
+    let file = match &named {
+        Some(path) => read_file(Path::new(path))?,
+        None if Path::new("atoll.toml").exists() => read_file(Path::new("atoll.toml"))?,
+        None => BTreeMap::new(),
+    };
+    let path = PathBuf::from(named.unwrap_or_else(|| "atoll.toml".to_owned()));
+    gather(flags, environment, &file, &path)
+}
+
+fn gather(
+    flags: &ArgMatches,
+    environment: impl Fn(&str) -> Option<String>,
+    file: &BTreeMap<String, String>,
+    path: &Path,
+) -> Result<NodeConfig, ConfigError> {
+    let mut config = NodeConfig::default();
+    let given = |name: &str| {
+        let flag = || flags.get_one::<String>(name).map(|v| (v.clone(), Source::Flag));
+        // A file of variables from Windows leaves a carriage return.
+        let trimmed = |value: String| (value.trim_end_matches('\r').to_owned(), Source::Variable);
+        let variable = || environment(&variable(name)).map(trimmed);
+        let file = || file.get(name).map(|v| (v.clone(), Source::File(path.to_owned())));
+        flag().or_else(variable).or_else(file)
+    };
+    for name in REMOVED {
+        if let Some((_, from)) = given(name) {
+            config.deprecated.push(format!("setting {name} from {from} has no effect any more"));
+        }
+    }
+    for setting in SETTINGS {
+        let name = setting.name;
+        let by_old_name = || {
+            let old = deprecated::old_name(name)?;
+            let (value, from) = given(old)?;
+            Some((old, value, from))
+        };
+        let value = match (given(name), by_old_name()) {
+            (None, Some((old, value, from))) => {
+                config.deprecated.push(format!("setting {old} from {from} is called {name} now"));
+                Some((value, from))
+            }
+            (value, _) => value.or_else(|| Some((setting.default?.to_owned(), Source::Default))),
+        };
+        let allowed = setting.allowed;
+        let Some((value, from)) = value else {
+            let (flag, variable) = (flag(name), variable(name));
+            return Err(ConfigError::Missing { name, flag, variable, allowed });
+        };
+        refuse_secret(&format!("{name} from {from}"), &value)?;
+        config.texts.push((name, value.clone(), from.to_string()));
+        (setting.set)(&mut config, &value).map_err(|why| ConfigError::Refused {
+            name,
+            value,
+            from,
+            why,
+            allowed,
+        })?;
+    }
+    check_combination(config)
+}
+
+/// Settings are repeated in errors, in the log and in bundles.
+fn refuse_secret(what: &str, value: &str) -> Result<(), ConfigError> {
+    let mut checked = value.split(',').map(atoll_base::secret::check);
+    let refusal = checked.find_map(Result::err);
+    refusal.map_or(Ok(()), |it| Err(ConfigError::Conflict(format!("{what}: {}", it.message))))
+}
+
+/// Loads settings from flags and defaults only, ignoring the environment and files.
+///
+/// # Errors
+/// As [`load`].
+pub fn load_flags(flags: &ArgMatches) -> Result<NodeConfig, ConfigError> {
+    gather(flags, |_| None, &BTreeMap::new(), Path::new(""))
+}
+
+fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
+    refuse_secret("the name of the file", &path.to_string_lossy())?;
+    let refuse = |why: String| ConfigError::File { path: path.to_owned(), why };
+    let text = atoll_text::read_file(path).map_err(|e| refuse(e.to_string()))?;
+    let table: toml::Table = text.parse().map_err(|e: toml::de::Error| refuse(e.to_string()))?;
+    let mut values = BTreeMap::new();
+    for (written, value) in table {
+        let name = written.to_ascii_lowercase().replace('-', "_");
+        if !SETTINGS.iter().map(|s| s.name).chain(deprecated::names()).any(|known| known == name) {
+            let hint = if value.is_table() { "; the file has no sections" } else { "" };
+            return Err(refuse(format!("there is no setting {written:?}{hint}")));
+        }
+        let is_list = SETTINGS.iter().any(|s| s.name == name && s.allowed.contains("by commas"));
+        let text = match value {
+            toml::Value::Array(items) if is_list => {
+                items.into_iter().map(text_of).collect::<Result<Vec<_>, _>>().map(|it| it.join(","))
+            }
+            value => text_of(value),
+        };
+        let text = text.map_err(|kind| {
+            refuse(format!("{name} takes no {kind}: use a string, number or boolean"))
+        })?;
+        if values.insert(name.clone(), text).is_some() {
+            return Err(refuse(format!("{name} is given twice")));
+        }
+    }
+    Ok(values)
+}
+
+/// Fails with the name of the value's type.
+fn text_of(value: toml::Value) -> Result<String, &'static str> {
+    match value {
+        toml::Value::String(text) => Ok(text),
+        toml::Value::Integer(n) => Ok(n.to_string()),
+        toml::Value::Boolean(b) => Ok(b.to_string()),
+        other => Err(other.type_str()),
+    }
+}
+
+/// Checks constraints between settings and fills in derived values.
+fn check_combination(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
+    if config.heartbeat_interval * 3 > config.election_timeout {
+        return Err(ConfigError::Conflict(format!(
+            "heartbeat_interval {:?} is more than a third of election_timeout {:?}",
+            config.heartbeat_interval, config.election_timeout
+        )));
+    }
+    if config.bootstrap.members.is_empty() {
+        config.bootstrap = Bootstrap {
+            members: vec![Member {
+                node: config.node_id,
+                client: config.listen.clone(),
+                peer: config.peer_listen.clone(),
+                http: config.http_listen.clone(),
+            }],
+        };
+    }
+    if config.is_joining() && config.bootstrap.members.iter().any(|m| m.node != config.node_id) {
+        return Err(ConfigError::Conflict(format!(
+            "join and bootstrap {} conflict: with join, bootstrap may list only node {}",
+            config.bootstrap, config.node_id
+        )));
+    }
+    if config.bootstrap.member(config.node_id).is_none() {
+        return Err(ConfigError::Conflict(format!(
+            "node_id {} is not in bootstrap {}; it must list all initial members",
+            config.node_id, config.bootstrap
+        )));
+    }
+    config.tls = certificates(&config).map_err(ConfigError::Conflict)?;
+    let listens = [
+        ("listen", &config.listen),
+        ("peer_listen", &config.peer_listen),
+        ("http_listen", &config.http_listen),
+        ("nats_listen", &config.nats_listen),
+    ];
+    for (name, address) in listens.into_iter().filter(|(_, address)| !address.is_empty()) {
+        if !config.insecure_listen && config.tls.is_none() && !is_loopback(address) {
+            return Err(ConfigError::Conflict(format!(
+                "{name} {address} is reachable from other machines without encryption; give \
+                --tls-dir with certificates (atoll certs create makes them), --insecure-listen if \
+                the network is trusted, or listen on 127.0.0.1"
+            )));
+        }
+    }
+    Ok(config)
+}
+
+fn certificates(config: &NodeConfig) -> Result<Option<Tls>, String> {
+    let folders = [&config.tls_dir, &config.peer_tls_dir];
+    let (clients, peers) = match folders.map(|dir| (!dir.as_os_str().is_empty()).then_some(dir)) {
+        [None, None] => return Ok(None),
+        [None, Some(_)] => return Err("peer_tls_dir is given without tls_dir".to_owned()),
+        [Some(clients), peers] => (clients, peers.unwrap_or(clients)),
+    };
+    let tls = Tls::load_node(clients, peers, &config.tls_node_name).map_err(|e| e.to_string())?;
+    Ok(Some(if config.insecure_listen { tls.or_plain() } else { tls }))
+}
+
+pub fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}

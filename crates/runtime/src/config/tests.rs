@@ -1,0 +1,176 @@
+use std::fmt::Write as _;
+use std::path::Path;
+
+use clap::Command;
+
+use super::*;
+
+fn load_with(args: &[&str], environment: &[(&str, &str)]) -> Result<NodeConfig, String> {
+    let command = matches_of(Command::new("serve").no_binary_name(true));
+    let flags = command.try_get_matches_from(args).map_err(|e| e.to_string())?;
+    let find =
+        |name: &str| environment.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
+    load(&flags, find).map_err(|e| e.to_string())
+}
+
+const NEEDED: [&str; 4] = ["--node-id", "1", "--data", "d"];
+
+#[test]
+fn precedence_is_flags_environment_file_defaults() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("a.toml");
+    std::fs::write(&file, "lanes = 3\npersist_bytes = \"2MiB\"\nlog_level = \"debug\"").unwrap();
+    let file = file.to_str().unwrap();
+    let args = [&NEEDED[..], &["--config", file, "--log-level", "warn"]].concat();
+    let config = load_with(&args, &[("ATOLL_LANES", "4"), ("ATOLL_LOG_LEVEL", "error")]).unwrap();
+    assert_eq!(
+        (config.lanes, config.persist_bytes, config.log_level.as_str()),
+        (4, 2 << 20, "warn")
+    );
+    assert_eq!(config.connections_max, 10_000);
+}
+
+#[test]
+fn errors_name_setting_value_source_and_range() {
+    let error = load_with(&NEEDED, &[("ATOLL_PERSIST_BYTES", "3 MB")]).unwrap_err();
+    assert_eq!(
+        error,
+        "setting persist_bytes refused: \"3 MB\" from the environment: unit \"MB\" is not one of \
+        B, KiB, MiB, GiB, TiB (allowed: 1MiB to 16GiB)"
+    );
+    let error = load_with(&["--node-id", "1"], &[]).unwrap_err();
+    assert!(
+        error.starts_with("setting data is missing: give --data, ATOLL_DATA or data"),
+        "{error}"
+    );
+    let error = load_with(&[&NEEDED[..], &["--listen", "0.0.0.0:1"]].concat(), &[]).unwrap_err();
+    assert!(error.contains("listen 0.0.0.0:1 is reachable from other machines"), "{error}");
+    let args = [&NEEDED[..], &["--listen", "0.0.0.0:1", "--insecure-listen"]].concat();
+    assert!(load_with(&args, &[]).unwrap().insecure_listen);
+    let args = [&NEEDED[..], &["--bootstrap", "2=h:1/2"]].concat();
+    assert!(load_with(&args, &[]).unwrap_err().contains("node_id 1 is not in bootstrap"));
+}
+
+#[test]
+fn every_setting_rejects_invalid_values() {
+    const NONSENSE: [&str; 6] =
+        ["", "-1", "no such thing", "99999999999999999999", "1=1=1", "64 parsecs"];
+    for setting in SETTINGS {
+        let mut config = NodeConfig::default();
+        let refused: Vec<&str> =
+            NONSENSE.into_iter().filter(|v| (setting.set)(&mut config, v).is_err()).collect();
+        if setting.allowed == "any text" {
+            assert!(refused.is_empty(), "{} refuses {refused:?}", setting.name);
+            continue;
+        }
+        assert!(!refused.is_empty(), "{} takes anything", setting.name);
+        let flag = format!("--{}", setting.name.replace('_', "-"));
+        let needed: Vec<&str> =
+            NEEDED.chunks(2).filter(|pair| pair[0] != flag).flatten().copied().collect();
+        let variable = format!("ATOLL_{}", setting.name.to_uppercase());
+        for value in refused {
+            let error = load_with(&needed, &[(&variable, value)]).unwrap_err();
+            for words in
+                [setting.name, &format!("{value:?}"), "from the environment", setting.allowed]
+            {
+                assert!(error.contains(words), "{}: {words} is missing in: {error}", setting.name);
+            }
+        }
+    }
+}
+
+#[test]
+fn old_names_work_with_a_warning_and_removed_settings_are_ignored() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("a.toml");
+    std::fs::write(&file, "lane_queue_max = 100\ntxn_parts_max = 7\nlog = \"warn\"").unwrap();
+    let given = ["--config", file.to_str().unwrap(), "--log-segment-bytes=32MiB"];
+    let args = [&NEEDED[..], &given, &["--quiet-groups=true", "--one-thread", "auto"]].concat();
+    let environment = [("ATOLL_CALLS_IN_FLIGHT_MAX", "9"), ("ATOLL_LOG_LEVEL", "error")];
+    let config = load_with(&args, &environment).unwrap();
+    assert_eq!((config.requests_in_flight_max, config.txn_ops_max), (9, 7));
+    assert_eq!((config.wal_segment_bytes, &config.log_level[..]), (32 << 20, "error"));
+    let warned = |text: &str| config.deprecated.iter().any(|warning| warning == text);
+    assert!(warned("setting quiet_groups from the command line has no effect any more"));
+    assert!(warned(
+        "setting calls_in_flight_max from the environment is called \
+                    requests_in_flight_max now"
+    ));
+    assert_eq!(config.deprecated.len(), 6, "{:?}", config.deprecated);
+    assert!(load_with(&NEEDED, &[]).unwrap().deprecated.is_empty());
+}
+
+#[test]
+fn usual_spellings_are_accepted_or_refused_with_the_cause() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |text: &str| {
+        let wide = format!("\u{feff}{text}").replace('\n', "\r\n");
+        std::fs::write(&file, wide.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>())
+            .unwrap();
+        let args = [&NEEDED[..], &["--config", file.path().to_str().unwrap()]].concat();
+        load_with(&args, &[("ATOLL_ZONE", "a\r")])
+    };
+    let config = load(
+        "Log-Level = 'WARNING, mio, atoll_node = Debug'\njob_folders = ['/a', '/b']\n\
+         job_programs = 'Yes'\nlisten = 7000\nlog_format = 'JSON'",
+    );
+    let config = config.unwrap();
+    assert_eq!((&*config.log_level, &*config.zone), ("warn,mio,atoll_node=debug", "a"));
+    assert_eq!(config.job_folders, [Path::new("/a"), Path::new("/b")]);
+    assert_eq!((config.job_programs, &*config.listen), (true, "127.0.0.1:7000"));
+    assert_eq!(config.log_format, LogFormat::Json);
+    for (text, cause) in [
+        ("log_level = 'verbose'", "\"verbose\" names no level"),
+        ("listen = 'http://localhost:1'", "an address has no http://"),
+        ("zone = ['a']", "zone takes no array"),
+        ("[node]\nzone = 'a'", "the file has no sections"),
+        ("job_slots = 1\njob-slots = 2", "job_slots is given twice"),
+    ] {
+        let error = load(text).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn a_bootstrap_list_is_the_same_in_any_order() {
+    let a: Bootstrap = "2=b:7400/7401, 1=a:7400/7401/7402,3=[::1]:1/2".parse().unwrap();
+    let b: Bootstrap = "1=a:7400/7401/7402,3=[::1]:1/2,2=b:7400/7401".parse().unwrap();
+    assert_eq!(a, b);
+    assert_eq!(a.to_string(), "1=a:7400/7401/7402,2=b:7400/7401,3=[::1]:1/2");
+    assert_eq!(a.cluster_id("atoll"), b.cluster_id("atoll"));
+    assert_ne!(a.cluster_id("atoll"), a.cluster_id("other"));
+    assert_eq!(a.members[2].peer, "[::1]:2");
+    for bad in ["1", "1=a", "1=a:1", "0=a:1/2", "1=a:1/2,1=b:1/2", "1=a:1/x", "1=a:1/2/3/4"] {
+        assert!(bad.parse::<Bootstrap>().is_err(), "{bad} was accepted");
+    }
+}
+
+/// `ATOLL_GOLDEN=write` regenerates `docs/configuration.md`.
+#[test]
+fn documentation_matches_the_table() {
+    let mut text = String::from(
+        "# Configuration of a node\n\n\
+         Generated from the table in `crates/runtime/src/config/table.rs`; change it there and run\n\
+         `ATOLL_GOLDEN=write cargo test -p atoll-runtime config`.\n\n\
+         A setting comes from, in this order: its flag (`--peer-listen`), its variable\n\
+         (`ATOLL_PEER_LISTEN`), its key in `atoll.toml` or the file named by `--config` or\n\
+         `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \
+         times as\n\
+         `200ms`, `10s`, `5m`; `1.5Gi`, `1m30s` and `5 minutes` work too. In the file, a\n\
+         list may be an array, and a key may be spelled like its flag.\n\n\
+         | setting | default | allowed | description |\n|---|---|---|---|\n",
+    );
+    for s in SETTINGS {
+        let default = match s.default {
+            None => "required".to_owned(),
+            Some("") => "empty".to_owned(),
+            Some(default) => format!("`{default}`"),
+        };
+        writeln!(text, "| `{}` | {default} | {} | {} |", s.name, s.allowed, s.about).unwrap();
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    if std::env::var("ATOLL_GOLDEN").is_ok_and(|v| v == "write") {
+        std::fs::write(&path, &text).unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+}

@@ -1,0 +1,183 @@
+//! Records the calls of gateways, by observing what the node's internal client sends for them.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use atoll_base::ShardId;
+use atoll_client::observer::{Observer, OnResponse, Response, StageTimes, observed};
+use atoll_cluster::RequestBody;
+
+use super::changes;
+use super::clients::Api;
+use super::record::{Record, Work, note_leases, on_request};
+use super::state::Diagnostics;
+use crate::mutex::lock;
+
+/// What one record of a call covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    WholeCall,
+    /// The call is a stream, and each of its pages or keepalives is a request.
+    EachRequest,
+}
+
+/// The requests to shards that a call has made so far.
+#[derive(Default)]
+struct Attempts {
+    work: Work,
+    /// Since when `work.time` is growing.
+    since: Option<Instant>,
+    open: usize,
+    /// Another request has succeeded or runs.
+    has_steps: bool,
+    has_command: bool,
+}
+
+impl Attempts {
+    /// Whether giving up would leave the call half done.
+    fn must_finish(&self) -> bool {
+        self.has_steps && self.has_command
+    }
+
+    fn begin(&mut self, shard: ShardId, body: &RequestBody) {
+        self.since.get_or_insert_with(Instant::now);
+        self.has_steps |= self.open > 0;
+        self.has_command |= matches!(body, RequestBody::Command(_));
+        self.open += 1;
+        self.work.on_request(shard, body);
+    }
+
+    fn end(&mut self, response: Option<&Response>, stages: StageTimes) {
+        self.open -= 1;
+        match response {
+            Some(response) => self.work.on_response(response, stages),
+            None => self.work.failure = Some(CANCELLED),
+        }
+        self.has_steps |= self.work.failure.is_none();
+        let now = Instant::now();
+        self.work.time += now - self.since.unwrap_or(now);
+        self.since = (self.open > 0 || self.work.failure.is_some()).then_some(now);
+    }
+}
+
+const CANCELLED: &str = "cancelled";
+
+/// A call in progress.
+pub struct ObservedCall {
+    scope: Scope,
+    state: Mutex<(Record, Attempts)>,
+}
+
+/// Ends the record of a call, also if the call is cancelled.
+struct Finish {
+    call: Arc<ObservedCall>,
+    failure: Option<&'static str>,
+}
+
+impl ObservedCall {
+    /// Runs and records a call. `failure` returns the code of a result that is one; it also gets
+    /// the code of the last response of a shard.
+    pub async fn run<T>(
+        record: Record,
+        scope: Scope,
+        call: impl Future<Output = T>,
+        failure: impl FnOnce(&T, Option<&'static str>) -> Option<&'static str>,
+    ) -> T {
+        let this = Arc::new(Self { scope, state: Mutex::new((record, Attempts::default())) });
+        let mut finish = Finish { call: this.clone(), failure: Some(CANCELLED) };
+        let result = observed(Some(this), call).await;
+        finish.failure = failure(&result, lock(&finish.call.state).1.work.failure);
+        result
+    }
+}
+
+impl Drop for Finish {
+    fn drop(&mut self) {
+        if self.call.scope == Scope::WholeCall {
+            let (record, attempts) = &mut *lock(&self.call.state);
+            attempts.work.failure = self.failure;
+            finish(record, attempts);
+        }
+    }
+}
+
+fn finish(record: &mut Record, attempts: &mut Attempts) {
+    record.work = std::mem::take(&mut attempts.work);
+    attempts.since = None;
+    record.finish(|| record.work.time, Instant::now());
+    // The keys would keep their request in memory.
+    record.work = Work::default();
+}
+
+impl Observer for ObservedCall {
+    fn is_awaited(&self) -> bool {
+        let (record, attempts) = &*lock(&self.state);
+        // A NATS connection has one call at a time, and no error that would name the quota.
+        self.scope == Scope::WholeCall && record.call.api != Api::Nats && !attempts.must_finish()
+    }
+
+    fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {
+        let (record, attempts) = &mut *lock(&self.state);
+        attempts.begin(shard, body);
+        on_request(&record.requester, shard, body)
+    }
+
+    fn on_end(&self, response: Option<&Response>, stages: StageTimes) {
+        let (record, attempts) = &mut *lock(&self.state);
+        attempts.end(response, stages);
+        response.inspect(|it| note_leases(&record.requester.connection, it));
+        if self.scope == Scope::EachRequest && attempts.open == 0 {
+            record.began = Instant::now().checked_sub(attempts.work.time).unwrap_or(record.began);
+            finish(record, attempts);
+        }
+    }
+}
+
+/// Work that serves several requests at once, such as a batch of messages.
+#[derive(Default)]
+pub(crate) struct SharedWork(Mutex<Attempts>);
+
+impl SharedWork {
+    pub(crate) async fn run<T>(work: impl Future<Output = T>) -> (Arc<Self>, T) {
+        let this = Arc::new(Self::default());
+        let result = observed(Some(this.clone()), work).await;
+        (this, result)
+    }
+
+    /// Ends the record of one of the requests, which had so many `bytes`.
+    pub(crate) fn finish(&self, mut record: Record, bytes: u64, now: Instant) {
+        record.work = lock(&self.0).work.shared(bytes);
+        record.finish(|| record.work.time, now);
+    }
+}
+
+impl Observer for SharedWork {
+    fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {
+        lock(&self.0).begin(shard, body);
+        None
+    }
+
+    fn on_end(&self, response: Option<&Response>, stages: StageTimes) {
+        lock(&self.0).end(response, stages);
+    }
+}
+
+/// Adds the events of a task that changes the catalog for no client, such as the balancer.
+pub struct Background(Arc<Diagnostics>);
+
+impl Background {
+    pub fn run<F: Future>(
+        diagnostics: &Arc<Diagnostics>,
+        task: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        observed(Some(Arc::new(Self(diagnostics.clone()))), task)
+    }
+}
+
+impl Observer for Background {
+    fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse> {
+        changes::expect(&self.0, None, shard, body)
+    }
+
+    fn on_end(&self, _: Option<&Response>, _: StageTimes) {}
+}

@@ -1,0 +1,175 @@
+//! The tables of one node, and the sender of a request.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use atoll_base::{Failure, NodeId, ShardId};
+use atoll_cluster::Catalog;
+use atoll_cluster::catalog::region::Region;
+use atoll_wire::v1 as pb;
+
+use super::clients::{Clients, Connection, NODE};
+use super::events::Events;
+use super::hot_keys::HotKeys;
+use super::keys::Keys;
+use super::latency::Latencies;
+use super::slow_log::SlowLog;
+use super::traces::Traces;
+use super::watch_shares::{WatchGuard, WatchServer, WatchShares};
+use crate::config::NodeConfig;
+use crate::mutex::lock;
+
+/// Everything that a node records.
+pub struct Diagnostics {
+    pub(super) node: NodeId,
+    region: Option<Region>,
+    /// `Duration::MAX` if no request counts as slow.
+    pub(super) slow_request_time: Duration,
+    /// A copy for the names of keyspaces.
+    catalog: Mutex<Arc<Catalog>>,
+    pub clients: Clients,
+    pub events: Events,
+    pub latencies: Latencies,
+    pub(super) hot_keys: HotKeys,
+    pub(super) slow_log: SlowLog,
+    pub(super) traces: Option<Traces>,
+    watches: WatchShares,
+}
+
+/// Which limits hold for the sender of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// It has a share of the connections and watches.
+    Limited,
+    /// `root`, or anyone while users are not enforced.
+    Unlimited,
+    /// It has the credentials of a node.
+    Node,
+    /// The node is starting. The call waits, and gets its user later.
+    Pending,
+}
+
+/// A user on a connection.
+pub struct Requester {
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub connection: Arc<Connection>,
+    /// Empty if there is none.
+    user: String,
+    pub role: Role,
+}
+
+impl Diagnostics {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        let time = config.slow_request_time;
+        Self {
+            node: config.node_id,
+            region: config.region.clone(),
+            slow_request_time: if time.is_zero() { Duration::MAX } else { time },
+            catalog: Mutex::default(),
+            clients: Clients::new(config.connections_max),
+            events: Events::new(config.node_id),
+            latencies: Latencies::default(),
+            hot_keys: HotKeys::new(Instant::now()),
+            slow_log: SlowLog::default(),
+            traces: Traces::from_environment(config.node_id),
+            watches: WatchShares::default(),
+        }
+    }
+
+    /// Lanes don't report shorter stages, so that requests of the usual speed cost them nothing.
+    pub(crate) fn stage_time_min(&self) -> Duration {
+        match self.traces {
+            Some(_) => Duration::ZERO,
+            None => (self.slow_request_time / 20).min(Duration::from_millis(5)),
+        }
+    }
+
+    pub(crate) fn on_catalog(&self, catalog: &Catalog) {
+        *lock(&self.catalog) = Arc::new(catalog.clone());
+    }
+
+    pub(super) fn catalog(&self) -> Arc<Catalog> {
+        lock(&self.catalog).clone()
+    }
+
+    pub(super) fn describe(&self, keys: &Keys) -> pb::RequestKeys {
+        keys.describe(&self.catalog(), self.region.as_ref())
+    }
+
+    pub fn slow_requests(&self) -> Vec<pb::SlowRequest> {
+        self.slow_log.report()
+    }
+
+    pub fn hot_keys(&self) -> Vec<pb::HotKey> {
+        self.hot_keys.report(|keys| self.describe(keys), Instant::now())
+    }
+
+    /// Exports the last spans. Blocks.
+    pub fn shut_down(&self) {
+        self.traces.iter().for_each(Traces::shut_down);
+    }
+}
+
+impl Requester {
+    pub fn new(
+        diagnostics: &Arc<Diagnostics>,
+        connection: &Arc<Connection>,
+        user: Option<&str>,
+        role: Role,
+    ) -> Arc<Self> {
+        let user = user.unwrap_or(if role == Role::Node { NODE } else { "" }).to_owned();
+        Arc::new(Self {
+            diagnostics: diagnostics.clone(),
+            connection: connection.clone(),
+            user,
+            role,
+        })
+    }
+
+    /// Lists the connection under this user.
+    ///
+    /// # Errors
+    /// `Overloaded` if the user has its share of connections. The connection is then closed.
+    pub fn admit(&self) -> Result<(), Failure> {
+        self.diagnostics.clients.set_user(&self.connection, &self.user, self.role == Role::Limited)
+    }
+
+    /// Counts a watch that takes a place in a shard. Only a session knows its `shard`.
+    ///
+    /// # Errors
+    /// `Overloaded` if the user has its share of watches.
+    pub fn admit_watch(&self, shard: Option<ShardId>) -> Result<WatchGuard, Failure> {
+        self.take_share(shard.map_or(WatchServer::Gateway, WatchServer::Replica))
+    }
+
+    /// Counts a live view of the console.
+    ///
+    /// # Errors
+    /// `Overloaded` if the user has its share of views.
+    pub fn admit_view(&self) -> Result<WatchGuard, Failure> {
+        self.take_share(WatchServer::Console)
+    }
+
+    fn take_share(&self, server: WatchServer) -> Result<WatchGuard, Failure> {
+        if self.role != Role::Limited {
+            return Ok(WatchGuard::default());
+        }
+        let is_gateway = server == WatchServer::Gateway;
+        let nodes = if is_gateway { self.diagnostics.catalog().nodes().count() } else { 1 };
+        self.diagnostics.watches.take(&self.user, server, nodes)
+    }
+
+    pub(super) fn describe(&self) -> pb::Requester {
+        let Diagnostics { node, clients, .. } = &*self.diagnostics;
+        match self.role {
+            Role::Pending => self.connection.describe(*node, &clients.user_of(&self.connection)),
+            _ => self.connection.describe(*node, &self.user),
+        }
+    }
+}
+
+impl PartialEq for Requester {
+    fn eq(&self, other: &Self) -> bool {
+        (self.connection.number, &self.user) == (other.connection.number, &other.user)
+    }
+}

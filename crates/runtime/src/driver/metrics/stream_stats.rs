@@ -1,0 +1,99 @@
+//! Metrics of the streams in shards that this node leads. Lanes report them with their Raft
+//! counters.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use atoll_base::{LaneId, Timestamp};
+use atoll_node::StreamReport;
+use atoll_state_machine::ConsumerInfo;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use crate::driver::catalog::CatalogView;
+use crate::mutex::lock;
+
+/// Limit on reported streams, since each adds lines to every scrape.
+const STREAMS_MAX: usize = 1000;
+
+/// The last report of each lane.
+#[derive(Debug, Default)]
+pub struct StreamStats {
+    lanes: Mutex<BTreeMap<LaneId, Vec<StreamReport>>>,
+}
+
+type Labels = Vec<(&'static str, String)>;
+
+impl StreamStats {
+    /// Stores a lane's report.
+    pub(crate) fn report(&self, lane: LaneId, streams: Vec<StreamReport>) {
+        lock(&self.lanes).insert(lane, streams);
+    }
+
+    /// Writes the metrics. The catalog names the keyspaces.
+    pub fn encode(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        catalog: &CatalogView,
+        Timestamp(now): Timestamp,
+    ) -> Result<(), std::fmt::Error> {
+        let all = Vec::from_iter(lock(&self.lanes).values().flatten().take(STREAMS_MAX).cloned());
+        if all.is_empty() {
+            return Ok(());
+        }
+        let labels = |stream: &StreamReport| -> Labels {
+            let keyspace = catalog.with(|c| c.keyspace_name(stream.keyspace).map(str::to_owned));
+            vec![("keyspace", keyspace.unwrap_or_default()), ("stream", text(&stream.name))]
+        };
+        type OfStream = fn(&StreamReport, u64) -> u64;
+        let of_streams: [(_, _, OfStream); 3] = [
+            ("stream_messages", "Retained messages", |s, _| s.messages),
+            ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
+            ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
+                s.info.oldest.map_or(0, |at| now.saturating_sub(at.0) / 1000)
+            }),
+        ];
+        for (name, help, value) in of_streams {
+            let values = all.iter().map(|stream| (labels(stream), value(stream, now)));
+            family(encoder, (name, help), values)?;
+        }
+        type OfConsumer = fn(&ConsumerInfo) -> u64;
+        let of_consumers: [(_, _, OfConsumer); 5] = [
+            ("stream_waiting", "Messages waiting for delivery", |c| c.waiting),
+            ("stream_held", "Messages delivered and not yet acknowledged", |c| c.held),
+            ("stream_workers", "Workers of a consumer", |c| c.workers),
+            ("stream_failures", "Failed deliveries of a consumer", |c| c.failures),
+            ("stream_lost", "Messages removed before they were acknowledged", |c| c.lost),
+        ];
+        for (name, help, value) in of_consumers {
+            let labels = &labels;
+            let values = all.iter().flat_map(|stream| {
+                stream.info.consumers.iter().map(move |consumer| {
+                    let mut labels = labels(stream);
+                    labels.push(("consumer", text(&consumer.name)));
+                    (labels, value(consumer))
+                })
+            });
+            family(encoder, (name, help), values)?;
+        }
+        Ok(())
+    }
+}
+
+fn text(name: &[u8]) -> String {
+    name.escape_ascii().to_string()
+}
+
+pub fn family(
+    encoder: &mut DescriptorEncoder<'_>,
+    (name, help): (&str, &str),
+    values: impl Iterator<Item = (Labels, u64)>,
+) -> Result<(), std::fmt::Error> {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (labels, value) in values {
+        let value = i64::try_from(value).unwrap_or(i64::MAX);
+        ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,491 @@
+//! Subjects that feed streams. The node of the publisher queues each matching message, and one task
+//! per stream appends what is queued in batches, in order. A message with a reply subject is
+//! acknowledged after the commit, in the JSON that JetStream's publish calls expect.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use atoll_base::{ClusterFormat, Code, Failure, Feature, Happened, Retry};
+use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
+use atoll_client::{Appended, Client, NewMessage, Stream};
+use atoll_cluster::catalog::{StreamName, StreamSubjects};
+use atoll_cluster::quota::is_delete_marker;
+use atoll_cluster::subjects::{Headers, Message, Pattern};
+use atoll_state_machine::message_ttl::is_ttl_header;
+use atoll_state_machine::refusal::Refusal;
+use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use bytes::Bytes;
+use serde_json::json;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::message_ttls::TtlPolicy;
+use super::{SubjectConnection, Subjects};
+use crate::diagnostics::{Record, SharedWork};
+use crate::jetstream_code::{JsCode, SEALED};
+use crate::mutex::lock;
+use crate::spawn::{Scope, spawn_in};
+
+/// Reading from publishers pauses at this many queued bytes for their stream.
+const QUEUE_BYTES_HIGH: u64 = 4 << 20;
+/// The queued bytes of all streams. A keyspace gets three quarters of what the others leave.
+const NODE_BYTES_MAX: u64 = 256 << 20;
+/// Bytes counted per queued message, in addition to its content.
+const MESSAGE_OVERHEAD: u64 = 512;
+/// The header with the deduplication id.
+const ID_HEADER: &str = "Nats-Msg-Id";
+/// The header with the stream that must store the message.
+const STREAM_HEADER: &str = "Nats-Expected-Stream";
+/// How the other headers begin with which JetStream's clients ask for what streams here can't do.
+const UNSUPPORTED_HEADERS: [&str; 6] = [
+    "Nats-Expected-",
+    "Nats-Rollup",
+    "Nats-Incr",
+    "Nats-Batch-",
+    "Nats-Schedule",
+    "Nats-Required-Api-Level",
+];
+
+/// The streams that have subjects.
+#[derive(Default)]
+pub(super) struct Feeds {
+    table: Mutex<Table>,
+    added: Notify,
+    queued_bytes: Arc<AtomicU64>,
+    /// The cluster format allows conditions.
+    has_conditions: AtomicBool,
+}
+
+#[derive(Default)]
+struct Table {
+    source: StreamSubjects,
+    feeds: BTreeMap<StreamName, (Vec<Pattern>, Arc<Feed>)>,
+    /// The queued bytes of each keyspace that has a feed.
+    keyspace_bytes: BTreeMap<String, Arc<AtomicU64>>,
+    /// Feeds without a task yet.
+    new: Vec<Arc<Feed>>,
+}
+
+/// The message queue of one stream.
+#[derive(Default)]
+pub(super) struct Feed {
+    pub(super) name: StreamName,
+    queue: Mutex<Queue>,
+    node_bytes: Arc<AtomicU64>,
+    /// The queued bytes of all streams of its keyspace.
+    keyspace_bytes: Arc<AtomicU64>,
+    filled: Notify,
+    drained: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    messages: VecDeque<(Conditional, Publisher)>,
+    bytes: u64,
+    /// The stream has no subjects any more.
+    is_closed: bool,
+}
+
+/// Who waits for a queued message.
+struct Publisher {
+    reply: String,
+    /// With the size of the message.
+    record: Option<(Record, u64)>,
+}
+
+/// Why a message was not stored: JetStream's code and description.
+#[derive(Clone)]
+pub(super) struct NotStored(JsCode, String);
+
+impl Feeds {
+    pub(super) fn matching(&self, subject: &str) -> Vec<Arc<Feed>> {
+        let table = lock(&self.table);
+        let found =
+            table.feeds.values().filter(|(all, _)| all.iter().any(|it| it.matches(subject)));
+        found.map(|(_, feed)| feed.clone()).collect()
+    }
+}
+
+impl Subjects {
+    /// Follows the catalog. A stream that keeps any subjects keeps its queue, and so its order.
+    pub(super) fn set_feeds(&self, source: &StreamSubjects, format: ClusterFormat) {
+        self.feeds.has_conditions.store(format.has(Feature::JetStream), Relaxed);
+        let mut table = lock(&self.feeds.table);
+        if table.source == *source {
+            return;
+        }
+        table.source = source.clone();
+        let mut old = std::mem::take(&mut table.feeds);
+        table.keyspace_bytes.retain(|_, bytes| Arc::strong_count(bytes) > 1);
+        for (name, patterns) in source.iter() {
+            let feed = old.remove(name).map(|(_, feed)| feed).unwrap_or_else(|| {
+                let node_bytes = self.feeds.queued_bytes.clone();
+                let keyspace_bytes =
+                    table.keyspace_bytes.entry(name.0.clone()).or_default().clone();
+                let name = name.clone();
+                let feed = Arc::new(Feed { name, node_bytes, keyspace_bytes, ..Feed::default() });
+                table.new.push(feed.clone());
+                feed
+            });
+            table.feeds.insert(name.clone(), (patterns.to_vec(), feed));
+        }
+        for (_, feed) in old.values() {
+            lock(&feed.queue).is_closed = true;
+            feed.filled.notify_one();
+        }
+        self.changed();
+        self.feeds.added.notify_one();
+    }
+
+    /// Appends queued messages to their streams, until it is dropped.
+    pub async fn feed_streams(self: Arc<Self>, client: Client) {
+        let mut tasks = JoinSet::new();
+        loop {
+            while tasks.try_join_next().is_some() {}
+            for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
+                let feed = feed.run(self.clone(), client.clone());
+                spawn_in(&mut tasks, Scope::Shared("the feed of a stream"), feed);
+            }
+            self.feeds.added.notified().await;
+        }
+    }
+}
+
+impl Feed {
+    /// Queues a message. Returns whether its publisher has to wait for [`Self::has_space`].
+    pub(super) fn push(
+        &self,
+        message: &Message<'_>,
+        record: Option<Record>,
+        check_purge: impl Fn(&StreamName) -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
+        let stored = stream_message(message, &self.name.1)?;
+        let traceparent = || {
+            let mut headers = stored.message.headers.iter();
+            headers.find(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")).map(|it| &it.1[..])
+        };
+        let record = record.map(|it| (it.traced(traceparent), message.size() as u64));
+        let queued = (stored, Publisher { reply: message.reply.to_owned(), record });
+        if queued.0.rollup == Rollup::All {
+            check_purge(&self.name)?;
+        }
+        let bytes = size(&queued);
+        self.check_share(bytes)?;
+        let mut queue = lock(&self.queue);
+        if queue.is_closed {
+            return Err(Failure::new(Code::NotFound, "the stream no longer takes this subject"));
+        }
+        if queue.messages.is_empty() {
+            self.filled.notify_one();
+        }
+        self.node_bytes.fetch_add(bytes, Relaxed);
+        self.keyspace_bytes.fetch_add(bytes, Relaxed);
+        queue.bytes += bytes;
+        queue.messages.push_back(queued);
+        Ok(queue.bytes >= QUEUE_BYTES_HIGH)
+    }
+
+    /// Refuses a message for which its keyspace's share of the node's queues has no space.
+    fn check_share(&self, bytes: u64) -> Result<(), Failure> {
+        let waiting = self.keyspace_bytes.load(Relaxed);
+        let of_others = self.node_bytes.load(Relaxed).saturating_sub(waiting);
+        let limit = NODE_BYTES_MAX.saturating_sub(of_others) / 4 * 3;
+        if waiting + bytes <= limit {
+            return Ok(());
+        }
+        let keyspace = &self.name.0;
+        let text =
+            format!("{waiting} bytes wait for streams of keyspace {keyspace}, limit {limit}");
+        Err(Failure::new(Code::Overloaded, text))
+    }
+
+    pub(super) async fn has_space(&self) {
+        loop {
+            let drained = self.drained.notified();
+            if lock(&self.queue).bytes < QUEUE_BYTES_HIGH {
+                return;
+            }
+            drained.await;
+        }
+    }
+
+    async fn run(self: Arc<Self>, subjects: Arc<Subjects>, client: Client) {
+        let mut connection = SubjectConnection::new(subjects.clone());
+        let stream = client.keyspace(&self.name.0).stream(self.name.1.clone());
+        while let Some((messages, publishers)) = self.take() {
+            if messages.is_empty() {
+                self.filled.notified().await;
+                continue;
+            }
+            let (work, results) = SharedWork::run(async {
+                match subjects.feeds.has_conditions.load(Relaxed) {
+                    true if messages.iter().any(has_ttl) => {
+                        publish_with_ttls(&stream, messages).await
+                    }
+                    true => publish(&stream, messages).await,
+                    false => publish_without_conditions(&stream, messages).await,
+                }
+            })
+            .await;
+            let now = Instant::now();
+            for (Publisher { reply, record }, result) in publishers.into_iter().zip(results) {
+                connection.report_stored(&self, &reply, result);
+                record.into_iter().for_each(|(record, bytes)| work.finish(record, bytes, now));
+            }
+            connection.end_batch().await;
+        }
+    }
+
+    /// Dequeues a batch for one publish; `None` once the queue is closed and empty.
+    fn take(&self) -> Option<(Vec<Conditional>, Vec<Publisher>)> {
+        let mut queue = lock(&self.queue);
+        if queue.is_closed && queue.messages.is_empty() {
+            return None;
+        }
+        let (mut count, mut bytes) = (0, 0);
+        for queued in queue.messages.iter().take(MESSAGES_PER_PUBLISH_MAX as usize) {
+            // An oversized message is sent alone, so that its rejection affects no others.
+            if count > 0 && bytes + size(queued) > PUBLISH_BYTES_MAX {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + size(queued));
+        }
+        queue.bytes -= bytes;
+        self.node_bytes.fetch_sub(bytes, Relaxed);
+        self.keyspace_bytes.fetch_sub(bytes, Relaxed);
+        self.drained.notify_waiters();
+        Some(queue.messages.drain(..count).unzip())
+    }
+
+    /// The response to a publisher.
+    pub(super) fn acknowledgement(&self, result: Result<Appended, NotStored>) -> String {
+        let stream = json!(String::from_utf8_lossy(&self.name.1));
+        match result {
+            Ok(Appended { offset, duplicate }) => {
+                let duplicate = if duplicate { r#","duplicate":true"# } else { "" };
+                format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
+            }
+            Err(NotStored(code, text)) => {
+                let (code, err_code) = code.numbers();
+                let error = json!({ "code": code, "err_code": err_code, "description": text });
+                json!({ "error": error, "stream": stream, "seq": 0 }).to_string()
+            }
+        }
+    }
+}
+
+impl From<&Failure> for NotStored {
+    fn from(failure: &Failure) -> Self {
+        let code = match (failure.code, failure.happened) {
+            (Code::NotFound, Happened::No) => JsCode::StreamNotFound,
+            (Code::TooLarge, Happened::No) => JsCode::MessageTooLarge,
+            _ if Refusal::of(failure) == Some(Refusal::OtherStreamExpected) => {
+                return Self(JsCode::WrongStream, failure.message.clone());
+            }
+            (Code::Unsupported, Happened::No) => JsCode::BadRequest,
+            (_, Happened::No) => JsCode::StoreFailed,
+            _ => JsCode::Unavailable,
+        };
+        Self(code, failure.to_string())
+    }
+}
+
+impl From<Rejected> for NotStored {
+    /// Clients match these texts.
+    fn from(rejected: Rejected) -> Self {
+        let full = |what| Self(JsCode::StoreFailed, format!("maximum {what} exceeded"));
+        match rejected {
+            Rejected::Last(last) => {
+                Self(JsCode::WrongLastSequence, format!("wrong last sequence: {last}"))
+            }
+            Rejected::LastId(id) => Self(
+                JsCode::WrongLastId,
+                format!("wrong last msg ID: {}", String::from_utf8_lossy(&id)),
+            ),
+            Rejected::Messages => full("messages"),
+            Rejected::Bytes => full("bytes"),
+            Rejected::PerSubject => full("messages per subject"),
+            Rejected::TooLarge => {
+                Self(JsCode::MessageTooLarge, "message size exceeds maximum allowed".into())
+            }
+            Rejected::Rollup => Self(JsCode::RollupFailed, "rollup not permitted".into()),
+            Rejected::Sealed => Self(JsCode::StreamSealed, SEALED.into()),
+            Rejected::Unsupported => {
+                let text = "message not stored: a rollup removes at most 10000 messages and 64 MiB, \
+                            and a condition on a subject needs a stream created through \
+                            JetStream's API";
+                Self(JsCode::BadRequest, text.into())
+            }
+        }
+    }
+}
+
+fn has_ttl(it: &Conditional) -> bool {
+    it.message.headers.iter().any(is_ttl_header)
+}
+
+/// As [`publish`], but refuses the messages whose time to live the stream does not allow.
+async fn publish_with_ttls(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Vec<Result<Appended, NotStored>> {
+    let policy = TtlPolicy::prepare(stream).await;
+    let (mut refusals, mut admitted) = (Vec::new(), Vec::new());
+    for mut it in messages {
+        let refusal = match &policy {
+            Ok(policy) => {
+                let refusal = policy.apply(&mut it.message.headers).err();
+                refusal.map(|(code, text)| NotStored(code, text.into()))
+            }
+            Err(failure) => has_ttl(&it).then(|| failure.into()),
+        };
+        admitted.extend(refusal.is_none().then_some(it));
+        refusals.push(refusal);
+    }
+    let results = if admitted.is_empty() { Vec::new() } else { publish(stream, admitted).await };
+    let mut results = results.into_iter();
+    refusals.into_iter().filter_map(|it| it.map(Err).or_else(|| results.next())).collect()
+}
+
+/// Returns the result of each message. If a byte quota refuses the batch, its deletes are sent again
+/// by themselves.
+async fn publish(stream: &Stream, messages: Vec<Conditional>) -> Vec<Result<Appended, NotStored>> {
+    let count = messages.len();
+    let markers = messages.iter().enumerate().filter(|(_, it)| is_delete_marker(it));
+    let (places, markers): (Vec<_>, Vec<_>) = markers.map(|(at, it)| (at, it.clone())).unzip();
+    let failure = match publish_batch(stream, messages).await {
+        Ok(results) => return results,
+        Err(failure) => failure,
+    };
+    let mut results = vec![Err((&failure).into()); count];
+    let is_over_quota = (failure.code, failure.happened, failure.retry)
+        == (Code::DiskFull, Happened::No, Retry::Never);
+    if is_over_quota && (1..count).contains(&markers.len()) {
+        let again = publish_batch(stream, markers).await;
+        let again = again.unwrap_or_else(|failure| vec![Err((&failure).into()); places.len()]);
+        for (at, result) in places.into_iter().zip(again) {
+            results[at] = result;
+        }
+    }
+    results
+}
+
+async fn publish_batch(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Result<Vec<Result<Appended, NotStored>>, Failure> {
+    let count = messages.len();
+    match stream.pull_command(PullOp::Publish(messages)).await? {
+        PullReply::Published(all) if all.len() == count => {
+            Ok(all.into_iter().map(|it| it.map_err(NotStored::from)).collect())
+        }
+        _ => Err(Failure::new(Code::Internal, "the reply to a publish does not fit its messages")),
+    }
+}
+
+/// As [`publish`], but refuses the messages that have a condition.
+async fn publish_without_conditions(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Vec<Result<Appended, NotStored>> {
+    let is_plain = |it: &Conditional| {
+        it.last.or(it.last_of_subject).is_none()
+            && it.last_id.is_none()
+            && it.rollup == Rollup::None
+            && !has_ttl(it)
+    };
+    let are_plain: Vec<_> = messages.iter().map(is_plain).collect();
+    let plain: Vec<_> = messages.into_iter().filter(is_plain).map(|it| it.message).collect();
+    let mut appended = match plain.is_empty() {
+        true => Ok(Vec::new().into_iter()),
+        false => stream.publish_all(plain).await.map(Vec::into_iter),
+    };
+    let text = "message not stored: conditions and rollups need cluster format 3, TTLs format 5";
+    let refusal = NotStored(JsCode::BadRequest, text.into());
+    let result = |is_plain: bool| match &mut appended {
+        _ if !is_plain => Err(refusal.clone()),
+        Ok(all) => all.next().ok_or_else(|| refusal.clone()),
+        Err(failure) => Err((&*failure).into()),
+    };
+    are_plain.into_iter().map(result).collect()
+}
+
+fn size((it, Publisher { reply, .. }): &(Conditional, Publisher)) -> u64 {
+    let id_bytes = it.last_id.as_ref().map_or(0, Bytes::len);
+    it.message.cost() + (id_bytes + reply.len()) as u64 + MESSAGE_OVERHEAD
+}
+
+/// Checks a header, and adds what it asks for to the message.
+fn apply_header(
+    (name, value): (&str, &str),
+    stream: &[u8],
+    to: &mut Conditional,
+) -> Result<(), Failure> {
+    let is = |other: &str| name.eq_ignore_ascii_case(other);
+    let begins_with = |it: &&str| name.get(..it.len()).is_some_and(|n| n.eq_ignore_ascii_case(it));
+    let refused = |why: &str| {
+        Failure::new(Code::Unsupported, format!("message not stored: header {name:.64} {why}"))
+    };
+    let number = || value.parse().map(Some).map_err(|_| refused("is not a number"));
+    if is(STREAM_HEADER) {
+        if value.as_bytes() != stream {
+            return Err(Refusal::OtherStreamExpected.into());
+        }
+    } else if is("Nats-Expected-Last-Sequence") {
+        to.last = number()?;
+    } else if is("Nats-Expected-Last-Subject-Sequence") {
+        to.last_of_subject = number()?;
+    } else if is("Nats-Expected-Last-Msg-Id") {
+        to.last_id = Some(Bytes::copy_from_slice(value.as_bytes()));
+    } else if is("Nats-Rollup") {
+        to.rollup = match value.to_ascii_lowercase().as_str() {
+            "sub" => Rollup::Subject,
+            "all" => Rollup::All,
+            _ => return Err(refused("is neither sub nor all")),
+        };
+    } else if UNSUPPORTED_HEADERS.iter().any(begins_with) {
+        return Err(refused("is not supported"));
+    }
+    Ok(())
+}
+
+fn stream_message(message: &Message<'_>, stream: &[u8]) -> Result<Conditional, Failure> {
+    let headers = Headers::decode(message.headers)
+        .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
+    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+    let id = headers.iter().find(|(name, value)| *name == ID_HEADER && !value.is_empty());
+    let message = NewMessage {
+        subject: bytes(message.subject),
+        id: id.map(|(_, id)| bytes(id)),
+        headers: headers.iter().map(|(name, value)| (bytes(name), bytes(value))).collect(),
+        body: Bytes::copy_from_slice(message.payload),
+        ..NewMessage::default()
+    };
+    // The shard would refuse the whole batch.
+    message.check_key()?;
+    let mut conditional = Conditional { message, ..Conditional::default() };
+    for header in headers.iter().filter(|(_, value)| !value.is_empty()) {
+        apply_header(header, stream, &mut conditional)?;
+    }
+    Ok(conditional)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspace_that_fills_its_share_leaves_space_for_another() {
+        let node_bytes = Arc::<AtomicU64>::default();
+        let [slow, other] =
+            [(); 2].map(|()| Feed { node_bytes: node_bytes.clone(), ..Feed::default() });
+        let payload = vec![0; 1 << 20];
+        let message = Message { subject: "s", reply: "", headers: b"", payload: &payload };
+        let fill = |feed: &Feed| {
+            (0..).take_while(|_| feed.push(&message, None, |_| Ok(())).is_ok()).count()
+        };
+        assert_eq!([fill(&slow), fill(&other)], [191, 48]);
+    }
+}
