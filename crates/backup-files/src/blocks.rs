@@ -36,10 +36,12 @@ pub type SavedPair = (KeyValue, Option<SystemTime>);
 /// Key count, size and checksum of a file.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Summary {
+    /// The number of keys.
     pub keys: u64,
     /// Those of the keys that expire.
     #[serde(default)]
     pub expiring: u64,
+    /// The size of the file.
     pub bytes: u64,
     /// The length of the content of the packed blocks before packing.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -67,11 +69,13 @@ fn keys_in(data: &LoadData) -> u64 {
     if let LoadData::Pairs(pairs) = data { pairs.len() as u64 } else { 0 }
 }
 
+/// Returns a function that makes an error with the operation and the path.
 pub fn failed(operation: &str, path: &Path) -> impl Fn(io::Error) -> BackupError + use<> {
     let what = format!("{operation} of {}", path.display());
     move |error| BackupError::local(&what, &error)
 }
 
+/// Returns the error for a damaged file.
 pub fn damaged(path: &Path, cause: impl std::fmt::Display) -> BackupError {
     BackupError::Local(format!("backup is damaged: {}: {cause}", path.display()))
 }
@@ -94,6 +98,7 @@ pub struct BlockWriter {
 
 /// The state of a data file after an interrupted backup.
 pub enum Recovered {
+    /// The file is complete.
     Complete(Summary),
     /// The writer continues after this key.
     Partial(BlockWriter, Option<Bytes>),
@@ -238,6 +243,7 @@ enum Block {
 }
 
 impl BlockReader {
+    /// Opens a data file.
     pub fn open(
         folder: &Folder,
         name: &str,

@@ -20,6 +20,7 @@ pub const LINKS_MAX: u32 = 64;
 /// The earlier link that has a file.
 #[derive(Clone, Debug)]
 pub struct Origin {
+    /// The folder of that backup.
     pub folder: Folder,
     /// How long before the last link it was taken.
     pub age: Duration,

@@ -27,10 +27,18 @@ pub(crate) const WRITER: &str = "writer";
 
 /// A folder that this process may write. All calls block.
 pub enum Destination {
-    Local { folder: Folder, _lock: File },
+    /// A local folder.
+    Local {
+        /// The folder.
+        folder: Folder,
+        /// Keeps other processes out.
+        _lock: File,
+    },
+    /// A folder of an object store.
     Objects(Objects),
 }
 
+/// A folder of an object store that this process has taken over.
 pub struct Objects {
     folder: Folder,
     store: Arc<dyn ObjectStore>,

@@ -26,19 +26,25 @@ use crate::error::{BackupError, refuse_secret};
 pub const VERSION: u32 = 4;
 /// The start of the names of the files that need version 3.
 pub const PULL_FILES: &str = "pull-";
+/// The manifest of a complete backup.
 pub const COMPLETE: &str = "backup.json";
+/// The manifest of a backup that is being written.
 pub const IN_PROGRESS: &str = "progress.json";
 /// The manifest's name before the atomic rename.
 pub const TEMPORARY: &str = "manifest.tmp";
 
+/// What a backup holds, and in which files.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub struct Manifest {
+    /// The version of the backup's format.
     pub version: u32,
+    /// The id of the cluster.
     pub cluster: u64,
     /// Microseconds since 1970.
     pub taken_at: u64,
     /// Empty until the snapshot is taken.
     pub keyspaces: Vec<SavedKeyspace>,
+    /// The file with users and roles.
     pub users: Option<DataFile>,
     /// What a backup from data folders lacks, or may lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -80,18 +86,28 @@ struct Secrets {
     warnings: Vec<String>,
 }
 
+/// The settings and the files of one keyspace.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub struct SavedKeyspace {
+    /// The name of the keyspace.
     pub name: String,
+    /// Its id in the cluster.
     pub id: u32,
+    /// The name of its replication protocol.
     pub protocol: String,
+    /// The replicas of each shard.
     pub replicas: u32,
+    /// The number of its shards.
     pub shards: u32,
     /// Primary-backup keyspaces only.
     pub min_in_sync: Option<u32>,
+    /// The revisions of history that it keeps.
     pub history_revisions: u64,
+    /// Whether leaders serve reads under a lease.
     pub lease_reads: bool,
+    /// Whether the balancer splits its shards.
     pub auto_split: bool,
+    /// The number of shards that it is meant to have.
     pub target_shards: u32,
     /// One per shard in key order; one per file of a leaderless keyspace.
     pub ranges: Vec<SavedRange>,
@@ -193,18 +209,27 @@ pub struct SavedLease {
     pub keys: Vec<Key>,
 }
 
+/// The keys of one shard, and their file.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub struct SavedRange {
+    /// The id of the shard.
     pub shard: u64,
+    /// The first key.
     pub start: Key,
+    /// The key after the range; `None` if it has no end.
     pub end: Option<Key>,
+    /// The revision at which it was read; 0 in a leaderless keyspace.
     pub revision: u64,
+    /// The file with its keys.
     pub file: DataFile,
 }
 
+/// A file of a backup.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub struct DataFile {
+    /// Its name in the folder.
     pub name: String,
+    /// What a reader checks it against.
     #[serde(flatten)]
     pub summary: Summary,
     /// In a file of messages that a later backup can continue.
@@ -250,6 +275,7 @@ impl TryFrom<String> for Key {
 }
 
 impl SavedRange {
+    /// The range of its keys.
     pub fn keys(&self) -> KeyRange {
         KeyRange { start: self.start.0.clone(), end: self.end.clone().map(|end| end.0) }
     }
@@ -266,6 +292,7 @@ impl SavedRange {
 }
 
 impl SavedKeyspace {
+    /// The number of keys that have an expiry time.
     pub fn expiring(&self) -> u64 {
         let own = || self.ranges.iter().map(|range| range.file.summary.expiring).sum();
         self.merged.map_or_else(own, |(_, expiring)| expiring)
@@ -295,10 +322,12 @@ impl SavedMessages {
 }
 
 impl DataFile {
+    /// Describes a complete file.
     pub fn new(name: String, summary: Summary) -> Self {
         Self { name, summary, ..Self::default() }
     }
 
+    /// Opens the file for reading.
     pub fn open(&self, folder: &Folder) -> Result<BlockReader, BackupError> {
         let folder = self.origin.as_ref().map_or(folder, |origin| &origin.folder);
         BlockReader::open(folder, &self.name, Some(self.summary))
@@ -481,10 +510,12 @@ impl Manifest {
         self.files().any(|file| file.name.starts_with(PULL_FILES))
     }
 
+    /// Whether the backup has a partitioned stream.
     pub fn has_partitions(&self) -> bool {
         self.keyspaces.iter().any(|keyspace| !keyspace.partitioned.is_empty())
     }
 
+    /// The size of its files.
     pub fn bytes(&self) -> u64 {
         self.files().map(|file| file.summary.bytes).sum()
     }
@@ -494,6 +525,7 @@ impl Manifest {
         self.files().map(|file| file.summary.bytes.max(file.summary.unpacked_bytes)).sum()
     }
 
+    /// The ranges of all keyspaces.
     pub fn ranges_mut(&mut self) -> impl Iterator<Item = &mut SavedRange> {
         self.keyspaces.iter_mut().flat_map(|saved| &mut saved.ranges)
     }
@@ -504,6 +536,7 @@ impl Manifest {
         self.stream_files().filter_map(named).collect()
     }
 
+    /// All data files.
     pub fn files(&self) -> impl Iterator<Item = &DataFile> {
         let ranges = self.keyspaces.iter().flat_map(SavedKeyspace::range_files);
         ranges.chain(self.stream_files()).chain(&self.users)

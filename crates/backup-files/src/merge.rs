@@ -19,6 +19,7 @@ const BLOCK_BYTES: u64 = 256 << 10;
 
 /// A range of the full backup, with the changes of later links.
 pub struct Part {
+    /// The keys of the range.
     pub keys: KeyRange,
     /// For each link, the oldest first, its ranges that have some of the keys.
     ranges: Vec<Vec<SavedRange>>,
@@ -86,6 +87,7 @@ impl Part {
         self.ranges.iter().flatten().any(|range| range.file.summary.expiring > 0)
     }
 
+    /// Returns a reader of the merged keys.
     pub fn open(self, folder: &Folder) -> PartReader {
         let layer = |ranges: Vec<SavedRange>| Layer { ranges: ranges.into(), ..Layer::default() };
         let layers = self.ranges.into_iter().map(layer).collect();

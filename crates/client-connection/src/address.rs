@@ -27,7 +27,9 @@ pub fn plain(given: &str, has_tls: HasTls) -> Result<&str, Failure> {
 /// Whether a client has certificates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HasTls {
+    /// It connects with TLS.
     Yes,
+    /// It connects without TLS.
     No,
 }
 

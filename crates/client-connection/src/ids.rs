@@ -14,11 +14,13 @@ pub struct SharedIds(Arc<Mutex<CommandIds>>);
 
 /// A command id in use. Dropping it acknowledges the id, also when the call is cancelled.
 pub struct CommandIdGuard {
+    /// The id that all retries of the command carry.
     pub id: CommandId,
     ids: SharedIds,
 }
 
 impl SharedIds {
+    /// Takes an unused id from a pool.
     pub fn take(&self, pool: IdPool, user: Option<&str>) -> Result<CommandIdGuard, Failure> {
         let id = self.lock().take(pool, user, random)?;
         Ok(CommandIdGuard { id, ids: self.clone() })

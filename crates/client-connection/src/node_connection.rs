@@ -93,9 +93,13 @@ enum Status {
 
 /// A request with its target shard and deadline.
 pub struct CallSpec {
+    /// The target shard.
     pub shard: ShardId,
+    /// The shard's epoch as the caller knows it.
     pub epoch: Epoch,
+    /// When the caller stops waiting.
     pub deadline: Instant,
+    /// The request.
     pub body: RequestBody,
 }
 

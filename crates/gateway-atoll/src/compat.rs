@@ -34,6 +34,7 @@ pub struct OldClients {
 }
 
 impl OldClients {
+    /// Creates the state. [`Self::run`] does the background work.
     pub fn new(ctx: Arc<NodeContext>, client: Client) -> Self {
         Self { ctx, client, pending: watch::Sender::default() }
     }

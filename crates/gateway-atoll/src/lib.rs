@@ -29,19 +29,29 @@ use self::compat::OldClients;
 
 /// Implements all services of `atoll.v1`.
 pub struct Services {
+    /// The node.
     pub ctx: Arc<NodeContext>,
     /// Carries out calls, and forwards the requests of sessions to other nodes.
     pub client: Client,
+    /// Serves the clients of older releases.
     pub old_clients: OldClients,
+    /// The limit on the calls in flight of one session.
     pub requests_in_flight_max: usize,
+    /// The limit on one gRPC message.
     pub message_bytes_max: usize,
+    /// The buckets that jobs may use.
     pub job_buckets: Buckets,
+    /// The folders that jobs may use.
     pub job_folders: Vec<PathBuf>,
+    /// The folder with the results of jobs.
     pub job_results: PathBuf,
     /// The name, text and source of each setting.
     pub settings: Vec<(&'static str, String, String)>,
+    /// The node's metrics.
     pub site: Arc<Site>,
+    /// The calls that a shutdown waits for.
     pub flight: InFlight,
+    /// Becomes true when the node stops.
     pub stop: watch::Receiver<bool>,
 }
 

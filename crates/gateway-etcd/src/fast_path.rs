@@ -11,6 +11,7 @@ use super::Etcd;
 use super::reads::{RANGE, Reads};
 
 impl Etcd {
+    /// Returns the methods that bypass tonic's routes.
     pub fn fast_paths(self: &Arc<Self>) -> FastPaths {
         macro_rules! method {
             ($path:expr, $name:ident) => {

@@ -107,6 +107,7 @@ struct CallContext {
 }
 
 impl Etcd {
+    /// Creates the gateway of one node.
     pub fn new(
         config: &NodeConfig,
         ctx: Arc<NodeContext>,

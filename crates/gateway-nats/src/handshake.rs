@@ -21,7 +21,9 @@ const NATS_VERSION: &str = "2.10.0";
 
 /// What the handshakes of one port share.
 pub struct Handshake {
+    /// Checks logins.
     pub access: Arc<Access>,
+    /// The certificates, if the port uses TLS.
     pub tls: Option<Tls>,
 }
 

@@ -14,6 +14,7 @@ pub fn request_timeout<T>(request: &tonic::Request<T>) -> Option<Duration> {
     timeout_in(request.metadata().get(GRPC_TIMEOUT)?.as_bytes())
 }
 
+/// The header with a call's timeout.
 pub const GRPC_TIMEOUT: &str = "grpc-timeout";
 
 /// Parses a `grpc-timeout` value: digits and a unit.

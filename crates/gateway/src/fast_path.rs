@@ -25,6 +25,7 @@ pub struct FastMethod {
 }
 
 impl FastMethod {
+    /// Describes a unary method and its handler.
     pub fn new<S, M, R, F>(
         path: &'static str,
         state: S,

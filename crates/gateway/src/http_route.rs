@@ -21,6 +21,7 @@ impl HttpRoute {
     /// What applies to a route that is not described (ACCESS-1).
     pub(crate) const UNKNOWN: Self = Self { right: HttpRight::Root, is_view: false };
 
+    /// Returns the description of the route with this path, if it has one.
     pub fn describe(path: &str) -> Option<Self> {
         let public = Self { right: HttpRight::Public, is_view: false };
         let user = Self { right: HttpRight::User, is_view: false };

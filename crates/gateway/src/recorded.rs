@@ -66,6 +66,7 @@ pub fn set_name(connection: &Connection, headers: &HeaderMap) {
     connection.set_name(|| name().map_or(b"", |name| name.as_bytes()));
 }
 
+/// Returns the header `traceparent`.
 pub fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
     headers.get("traceparent").map(|value| value.as_bytes())
 }

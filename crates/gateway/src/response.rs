@@ -35,7 +35,9 @@ pub(crate) fn respond<T: Message>(answer: RpcResult<T>) -> http::Response<Outgoi
 
 /// A response body.
 pub enum OutgoingBody {
+    /// One message that is already encoded.
     Whole(Whole),
+    /// Any other body.
     Other(Body),
 }
 
@@ -101,6 +103,7 @@ impl Whole {
         stream.send_trailers(success())
     }
 
+    /// Encodes the only message of a response.
     pub fn new(message: &impl Message) -> Self {
         Self { message: Some(ResponseMemory::track(framed(message))), is_over: false }
     }

@@ -32,7 +32,9 @@ use super::{gzip, recorded};
 /// All gRPC services, as one connection sees them.
 #[derive(Clone)]
 pub struct Service {
+    /// The calls that a shutdown waits for.
     pub flight: InFlight,
+    /// Counts the calls of etcd's API.
     pub handled: HandledCalls,
     /// The other side of the connection.
     pub remote: Arc<Remote>,
@@ -45,7 +47,9 @@ pub struct Service {
 
 /// What a gateway registers besides its routes.
 pub struct FastPaths {
+    /// The unary methods that bypass tonic's routes.
     pub methods: Vec<FastMethod>,
+    /// Creates the batch of calls of one connection.
     pub batch: Box<NewBatch>,
 }
 
@@ -63,6 +67,7 @@ pub trait CallBatch: Send {
 }
 
 impl Service {
+    /// Combines the routes and fast paths of the gateways with access control.
     pub fn new(
         routes: Routes,
         fast_paths: FastPaths,

@@ -11,12 +11,14 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// What a node reports about itself.
 pub struct Site {
+    /// The node.
     pub ctx: Arc<NodeContext>,
     /// Atoll's metrics, and those with etcd's names.
     registries: [Registry; 2],
 }
 
 impl Site {
+    /// Takes the registries that `/metrics` shows.
     pub fn new(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Arc<Self> {
         Arc::new(Self { ctx, registries })
     }

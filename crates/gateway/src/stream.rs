@@ -17,8 +17,11 @@ use super::response::OutgoingBody;
 
 /// A request with its response handle.
 pub struct IncomingCall {
+    /// The path and the headers.
     pub head: http::request::Parts,
+    /// The request's body.
     pub body: IncomingBody,
+    /// Sends the response.
     pub respond: SendResponse<Bytes>,
 }
 
@@ -107,7 +110,9 @@ async fn send_capacity(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> 
 
 /// A request body, with the chunk that was already read.
 pub struct IncomingBody {
+    /// The chunk that was already read.
     pub first: Option<Bytes>,
+    /// The rest of the body.
     pub rest: RecvStream,
 }
 

@@ -12,12 +12,14 @@ use tonic::{Response, Status};
 /// Buffered responses per call.
 pub const STREAM_QUEUE: usize = 4;
 
+/// The responses of a streaming call.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Sends the responses of one call.
 pub struct Responder<T>(mpsc::Sender<Result<T, Status>>);
 
 impl<T> Responder<T> {
+    /// Sends a response. Fails if the caller is gone.
     pub async fn send(&self, response: T) -> Result<(), Status> {
         self.0.send(Ok(response)).await.map_err(|_| Status::cancelled("the caller is gone"))
     }

@@ -16,6 +16,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// Starts with a short pause, which grows to `pause_max`.
     pub fn up_to(pause_max: Duration) -> Self {
         let rng = Rng::new(RandomState::new().hash_one(()));
         Self { pause: pause_max / FIRST_DIVISOR, pause_max, rng }

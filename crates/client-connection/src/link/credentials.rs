@@ -119,6 +119,7 @@ impl Credentials {
         Self { name: AsciiMetadataValue::try_from(name.as_bytes()).ok(), ..self }
     }
 
+    /// Whether these are the credentials of a node.
     pub fn is_node(&self) -> bool {
         matches!(self.source.as_deref(), Some(Source::Node(..)))
     }

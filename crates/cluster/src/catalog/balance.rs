@@ -215,10 +215,12 @@ impl<T: Kind> Table<T> {
         Bytes::from(format!("balance/{}/{id:016x}", T::KIND))
     }
 
+    /// The record with this id.
     pub fn get(&self, id: u64) -> Option<&T> {
         self.0.get(&id).map(|at| &at.record.0)
     }
 
+    /// The revision that last changed the record with this id.
     pub fn revision(&self, id: u64) -> Option<Revision> {
         self.0.get(&id).map(|at| at.revision)
     }
@@ -228,6 +230,7 @@ impl<T: Kind> Table<T> {
         self.0.differences(&other.0).into_iter().copied().collect()
     }
 
+    /// All records, by ascending id.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.0.iter().map(|(id, at)| (*id, &at.record.0))
     }
@@ -263,9 +266,11 @@ pub struct BalanceRecords {
     pub(crate) keyspaces: Table<KeyspacePolicy>,
     pub(crate) shards: Table<ShardPolicy>,
     pub(crate) moves: Table<MoveRecord>,
+    /// The operations, by id.
     pub operations: Table<Operation>,
     pub(crate) limits: Table<Limits>,
     pub(crate) copysets: Table<CopysetId>,
+    /// The balancer's last step for each shard.
     pub steps: Table<Step>,
     pub(crate) regions: Table<Region>,
     /// A cleared policy keeps its record, so that the balancer removes its learners.

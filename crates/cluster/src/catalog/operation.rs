@@ -39,7 +39,9 @@ pub enum MemberGoal {
 /// What an operation has done to its current shard. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
+    /// It has not changed the shard yet.
     Unchanged = 0,
+    /// It has changed the shard's descriptor.
     Changed = 1,
     /// It added the node, and removes it again if it fails.
     Added = 2,
@@ -56,6 +58,7 @@ pub struct Operation {
     pub wait: Duration,
     /// The shard in progress. Lower ids are done.
     pub shard: ShardId,
+    /// What it has done to that shard.
     pub stage: Stage,
     /// Set once it has taken its node from the balancer: whether the node was manual before.
     pub was_manual: Option<bool>,
@@ -85,6 +88,7 @@ impl Operation {
         }
     }
 
+    /// Sets the text that shows its progress.
     pub fn report(&mut self, shard: ShardId, text: impl Into<String>) {
         self.reports = self.reports.saturating_add(1);
         self.progress.push((shard, text.into()));

@@ -35,7 +35,9 @@ pub struct CopysetId(pub(crate) u64);
 /// What nodes are balanced by besides counts. The numbers index arrays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Metric {
+    /// Stored bytes.
     Bytes = 0,
+    /// Requests per second.
     Load = 1,
 }
 
@@ -51,6 +53,7 @@ pub struct Step {
     pub cause: Option<Metric>,
     /// The usage of the source, in percent of the mean.
     pub percent: u64,
+    /// The node that gives the replica or the leadership away.
     pub from: NodeId,
     /// The shard belongs to the copyset of this node.
     pub to: NodeId,

@@ -41,7 +41,9 @@ pub struct Defects {
 /// The policy of one keyspace, with the regions of the nodes.
 #[derive(Clone, Copy)]
 pub struct Rules<'a> {
+    /// The records with the regions of the nodes.
     pub records: &'a BalanceRecords,
+    /// The keyspace's policy.
     pub policy: &'a RegionPolicy,
     /// The votes that a shard should have at least.
     pub replicas: usize,
@@ -69,6 +71,7 @@ impl<'a> Rules<'a> {
         Self::of(catalog, keyspace).filter(|it| it.is_explicit)
     }
 
+    /// Whether the policy allows a replica on this node.
     pub fn allows(&self, node: NodeId) -> bool {
         self.policy.allows(self.records.region(node))
     }
@@ -120,6 +123,7 @@ impl<'a> Rules<'a> {
         defects
     }
 
+    /// How the shard's current members violate the policy.
     pub fn now(&self, shard: &Descriptor) -> Defects {
         self.after(shard, None, None)
     }

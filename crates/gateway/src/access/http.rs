@@ -26,7 +26,9 @@ const METRICS: &str = "/metrics";
 /// The other side of a request's connection, as an extension of the request.
 #[derive(Clone)]
 pub struct HttpPeer {
+    /// Its address, if the socket still has one.
     pub address: Option<SocketAddr>,
+    /// What its certificate says.
     pub identity: TlsIdentity,
 }
 

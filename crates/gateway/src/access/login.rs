@@ -33,6 +33,7 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 /// The remote end of a connection.
 pub struct Remote {
     pub(crate) access: Arc<Access>,
+    /// The connection as diagnostics list it.
     pub connection: Arc<Connection>,
     identity: TlsIdentity,
     /// Caches the last verified token: nearly all connections have one caller.
@@ -69,6 +70,7 @@ impl CallerRights {
 }
 
 impl Remote {
+    /// Describes the remote end of a new connection.
     pub fn new(
         access: Arc<Access>,
         address: Option<SocketAddr>,
@@ -249,6 +251,7 @@ fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Login {
+    /// The access control of the node.
     pub fn access(&self) -> &Access {
         &self.remote.access
     }

@@ -60,6 +60,7 @@ const NATS_HASHES_MAX: usize = 8;
 
 /// The access control state of one node.
 pub struct Access {
+    /// The node.
     pub ctx: Arc<NodeContext>,
     /// A client with all rights.
     pub client: Client,
@@ -89,6 +90,7 @@ struct MergedRights {
 }
 
 impl Access {
+    /// Creates the state, and registers its metrics.
     pub fn new(
         config: &NodeConfig,
         ctx: Arc<NodeContext>,

@@ -34,6 +34,7 @@ pub struct SessionAccess {
 
 /// The result of a check that did not reject the request.
 pub enum Verdict {
+    /// The request may run.
     Allowed,
     /// `SessionAccess::check_lease` decides.
     DependsOnLease(LeaseCheck),
@@ -42,6 +43,7 @@ pub enum Verdict {
 }
 
 impl SessionAccess {
+    /// Starts checking the requests of a session.
     pub fn new(login: Login) -> Self {
         Self { stage: login.stage(), caller: login.caller(), login }
     }

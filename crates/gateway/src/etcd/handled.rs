@@ -32,11 +32,13 @@ pub(crate) struct CountedCall {
     code: Code,
 }
 
-impl HandledCalls {
-    pub fn new() -> Self {
+impl Default for HandledCalls {
+    fn default() -> Self {
         Self(METHODS.iter().map(|_| Default::default()).collect())
     }
+}
 
+impl HandledCalls {
     /// Returns `None` if the path is not of etcd's API.
     pub(crate) fn begin(&self, path: &str) -> Option<CountedCall> {
         let method = position(path)?;

@@ -9,7 +9,8 @@ macro_rules! refusals {
     ($($(#[$doc:meta])* $name:ident = $code:ident, $text:literal;)*) => {
         $(
             $(#[$doc])*
-            pub fn $name() -> Status {
+            #[doc = concat!("etcd's error `", stringify!($name), "`.")]
+        pub fn $name() -> Status {
                 Status::new(Grpc::$code, concat!("etcdserver: ", $text))
             }
         )*

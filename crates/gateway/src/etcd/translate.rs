@@ -15,6 +15,7 @@ pub fn range_end(start: &Bytes, end: Bytes) -> KeyEnd {
     }
 }
 
+/// Returns the lease with this id of etcd's API, where 0 means none.
 pub fn lease(id: i64) -> Option<LeaseId> {
     (id != 0).then_some(LeaseId(id as u64))
 }
@@ -24,6 +25,7 @@ pub fn revision(wire: i64) -> Option<Revision> {
     u64::try_from(wire).ok().filter(|r| *r != 0).map(Revision)
 }
 
+/// Converts a pair to etcd's message.
 pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
@@ -35,6 +37,7 @@ pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
+/// Converts etcd's put to a command.
 pub fn put(wire: pb::PutRequest) -> PutOp {
     PutOp {
         key: wire.key,
@@ -46,6 +49,7 @@ pub fn put(wire: pb::PutRequest) -> PutOp {
     }
 }
 
+/// Converts etcd's delete to a command.
 pub fn delete(wire: pb::DeleteRangeRequest) -> DeleteOp {
     let end = range_end(&wire.key, wire.range_end);
     DeleteOp { key: wire.key, end, prev_kv: wire.prev_kv }

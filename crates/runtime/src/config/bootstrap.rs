@@ -12,8 +12,11 @@ use super::value;
 /// An initial member and its advertised addresses, each `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
+    /// Its id.
     pub node: NodeId,
+    /// The address of its client port.
     pub client: String,
+    /// The address of its peer port.
     pub peer: String,
     /// Empty if the list has no HTTP port.
     pub http: String,
@@ -22,6 +25,7 @@ pub struct Member {
 /// The initial members, by ascending id.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Bootstrap {
+    /// The members.
     pub members: Vec<Member>,
 }
 

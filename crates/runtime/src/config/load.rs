@@ -273,6 +273,7 @@ fn certificates(config: &NodeConfig) -> Result<Option<Tls>, String> {
     Ok(Some(if config.insecure_listen { tls.or_plain() } else { tls }))
 }
 
+/// Whether only this machine can reach the address.
 pub fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -20,7 +20,9 @@ pub enum CompactionMode {
 /// The history that automatic compaction retains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retention {
+    /// The revisions of this much time.
     Age(Duration),
+    /// This many revisions.
     Revisions(u64),
 }
 

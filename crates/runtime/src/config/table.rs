@@ -14,6 +14,7 @@ use super::value::{self, Bad, within};
 
 /// A node's validated settings. [`SETTINGS`] documents each field.
 #[derive(Clone, Debug, Default)]
+#[expect(missing_docs, reason = "`SETTINGS` documents each field")]
 pub struct NodeConfig {
     pub node_id: NodeId,
     pub data: PathBuf,

@@ -33,8 +33,11 @@ pub enum Api {
     Library,
     /// The other services of `atoll.v1`.
     Grpc,
+    /// etcd's API.
     Etcd,
+    /// The NATS protocol, with JetStream.
     Nats,
+    /// The console.
     Console,
 }
 
@@ -49,13 +52,16 @@ impl Api {
 /// A port with its own limit of connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Port {
+    /// The port for gRPC.
     Client,
+    /// The port for NATS.
     Nats,
 }
 
 /// One connection.
 pub struct Connection {
     pub(super) number: u64,
+    /// The client's address.
     pub address: String,
     since: Instant,
     name: OnceLock<String>,

@@ -25,17 +25,22 @@ const MAGIC: &[u8] = b"ATOLL EVENTS 1\n";
 /// What an event is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
+    /// The state of a node.
     Node,
+    /// The leader of a shard.
     Leader,
     /// Also splits and merges.
     Move,
+    /// A keyspace.
     Keyspace,
+    /// A deletion of keys.
     Deletion,
     /// Any other change of the catalog.
     Setting,
 }
 
 impl Kind {
+    /// The names of the kinds, in their order.
     pub const NAMES: [&str; 6] = ["node", "leader", "move", "keyspace", "deletion", "setting"];
 }
 

@@ -16,6 +16,7 @@ use crate::mutex::lock;
 /// What one record of a call covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
+    /// The call from its request to its end.
     WholeCall,
     /// The call is a stream, and each of its pages or keepalives is a request.
     EachRequest,
@@ -166,6 +167,7 @@ impl Observer for SharedWork {
 pub struct Background(Arc<Diagnostics>);
 
 impl Background {
+    /// Runs a task, and records its requests as the node's own work.
     pub fn run<F: Future>(
         diagnostics: &Arc<Diagnostics>,
         task: F,

@@ -22,7 +22,9 @@ const TRACEPARENT_BYTES_MAX: usize = 55;
 /// A kind of request.
 #[derive(Clone, Copy)]
 pub struct RequestKind {
+    /// The protocol.
     pub api: Api,
+    /// The name of the call in records and metrics.
     pub name: &'static str,
     /// It waits for other clients or for a long task, so it is never reported as slow.
     pub waits: bool,
@@ -96,6 +98,7 @@ impl Work {
 }
 
 impl Record {
+    /// Starts the record of a request.
     pub fn new(requester: Arc<Requester>, call: RequestKind, began: Instant) -> Self {
         Self { requester, call, began, traceparent: None, work: Work::default(), on_response: None }
     }

@@ -27,8 +27,11 @@ pub struct Diagnostics {
     pub(super) slow_request_time: Duration,
     /// A copy for the names of keyspaces.
     catalog: Mutex<Arc<Catalog>>,
+    /// The open connections.
     pub clients: Clients,
+    /// The recent events.
     pub events: Events,
+    /// The durations of requests.
     pub latencies: Latencies,
     pub(super) hot_keys: HotKeys,
     pub(super) slow_log: SlowLog,
@@ -52,9 +55,11 @@ pub enum Role {
 /// A user on a connection.
 pub struct Requester {
     pub(crate) diagnostics: Arc<Diagnostics>,
+    /// The connection.
     pub connection: Arc<Connection>,
     /// Empty if there is none.
     user: String,
+    /// What the requester is to the node.
     pub role: Role,
 }
 
@@ -96,10 +101,12 @@ impl Diagnostics {
         keys.describe(&self.catalog(), self.region.as_ref())
     }
 
+    /// The recent slow requests.
     pub fn slow_requests(&self) -> Vec<pb::SlowRequest> {
         self.slow_log.report()
     }
 
+    /// The keys with the most requests.
     pub fn hot_keys(&self) -> Vec<pb::HotKey> {
         self.hot_keys.report(|keys| self.describe(keys), Instant::now())
     }
@@ -111,6 +118,7 @@ impl Diagnostics {
 }
 
 impl Requester {
+    /// Describes a user on a connection.
     pub fn new(
         diagnostics: &Arc<Diagnostics>,
         connection: &Arc<Connection>,

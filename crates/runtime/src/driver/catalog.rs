@@ -77,6 +77,7 @@ struct State {
 }
 
 impl CatalogView {
+    /// Creates the view of a node that has no catalog yet.
     pub fn new(node: NodeId, region: Option<Region>) -> Self {
         let readiness = Readiness {
             is_bootstrapped: false,

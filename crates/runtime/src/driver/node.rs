@@ -66,6 +66,7 @@ const LOG_RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Why a node can't start.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum StartError {
     #[error(transparent)]
     Folder(#[from] FolderError),
@@ -180,6 +181,7 @@ impl Node {
         Ok((node, registry))
     }
 
+    /// The state that the node's threads and tasks share.
     pub fn ctx(&self) -> &Arc<NodeContext> {
         &self.ctx
     }

@@ -38,14 +38,20 @@ use crate::diagnostics::Diagnostics;
 
 /// The queues, registries and counters of one node. Nothing here blocks.
 pub struct NodeContext {
+    /// The node's id.
     pub node: NodeId,
+    /// The cluster's id.
     pub cluster: u64,
     /// Identifies other nodes on the client port where there is no TLS.
     pub node_token: atoll_client::Secret,
     pub(crate) reserve: DiskReserve,
+    /// The node's clocks.
     pub clock: Clock,
+    /// What the node knows of its own health.
     pub health: Arc<HealthState>,
+    /// The input queues of the lanes.
     pub lanes: Arc<Lanes>,
+    /// The links to peers.
     pub links: Arc<Links>,
     pub(super) log: Mailbox<LogJob>,
     pub(super) log_segment_bytes: u64,
@@ -55,20 +61,33 @@ pub struct NodeContext {
     /// Shards whose leaders have asked for a sweep of their fencing marks.
     pub marks_to_sweep: tokio::sync::watch::Sender<BTreeSet<ShardId>>,
     pub(super) in_sync: InSyncRequests,
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
     pub(crate) origins: ResponseRouter,
+    /// The node's view of the catalog.
     pub catalog: CatalogView,
+    /// The memory for clients' requests.
     pub request_budget: Arc<RequestBudget>,
+    /// Whether the disk is full.
     pub disk_full: DiskFullState,
+    /// The node's metrics.
     pub metrics: Metrics,
+    /// The records of requests, clients and events.
     pub diagnostics: Arc<Diagnostics>,
+    /// The Raft counters of all lanes.
     pub raft_counts: RaftCounts,
+    /// The health of the node's replicas.
     pub replica_stats: ReplicaStats,
+    /// Publish-subscribe.
     pub subjects: Arc<Subjects>,
+    /// Lets `atoll dev` pause the lanes.
     pub pause: Pause,
+    /// The nodes that `atoll dev` has isolated.
     pub isolation: Isolation,
     pub(super) quotas: QuotaState,
+    /// The metrics of streams.
     pub stream_stats: StreamStats,
+    /// Limits the rate of outgoing snapshots.
     pub snapshots: SnapshotPacer,
     /// Free disk space plus this node's files, in bytes; 0 until it is known.
     pub(super) disk_capacity: AtomicU64,
@@ -90,6 +109,7 @@ impl NodeContext {
         }
     }
 
+    /// Whether the node has begun to shut down.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Relaxed)
     }
@@ -230,9 +250,11 @@ impl NodeContext {
 
 /// Lets a watch send another batch of events.
 pub struct WatchCredit {
+    /// The caller that owns the watch.
     pub origin: CallerId,
     /// The id of its call.
     pub watch: u64,
+    /// The shard of the watch.
     pub shard: ShardId,
 }
 
@@ -279,6 +301,7 @@ pub struct LocalCaller {
 }
 
 impl LocalCaller {
+    /// Creates a caller on this node.
     pub fn new(ctx: Arc<NodeContext>) -> Self {
         let attached = ctx.attach();
         Self { ctx, attached, next: 1 }

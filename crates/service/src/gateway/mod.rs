@@ -73,7 +73,7 @@ impl Gateways {
         let access =
             atoll_gateway::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         health_metrics::start(&ctx, own.clone(), &mut registry, tasks);
-        let handled = HandledCalls::new();
+        let handled = HandledCalls::default();
         let registries =
             [registry, atoll_gateway_etcd::metrics::registry(config, &ctx, handled.clone())];
         let site = Site::new(ctx.clone(), registries);

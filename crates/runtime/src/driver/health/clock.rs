@@ -20,6 +20,7 @@ impl Clock {
         self.at(Instant::now())
     }
 
+    /// Converts an instant to the node's time.
     pub fn at(&self, instant: Instant) -> Time {
         Time::ZERO.after(instant - self.start)
     }

@@ -41,10 +41,15 @@ pub struct HealthState {
 /// What can be wrong with a running node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
+    /// A write or sync of the disk does not return.
     HangingDisk,
+    /// The disk is much slower than those of the other nodes.
     SlowDisk,
+    /// The node's clock differs from that of the majority.
     WrongClock,
+    /// No majority of clocks agrees.
     TimeInDoubt,
+    /// The node can accept no more connections.
     OutOfConnections,
 }
 

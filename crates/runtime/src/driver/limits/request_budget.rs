@@ -54,6 +54,7 @@ impl RequestBudget {
     /// A message that has reserved its bytes must arrive within this time.
     pub const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
+    /// Creates a budget of `bytes_max`, which counts its refusals in `rejected`.
     pub fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
         let (used, shares) = Default::default();
         Self { used, shares, bytes_max, message_bytes_max, rejected }

@@ -85,6 +85,7 @@ fn text(name: &[u8]) -> String {
     name.escape_ascii().to_string()
 }
 
+/// Encodes the samples of one metric.
 pub fn family(
     encoder: &mut DescriptorEncoder<'_>,
     (name, help): (&str, &str),

@@ -18,9 +18,11 @@ use crate::driver::limits::response_memory::{CallerBytes, ResponseMemory};
 /// Responses for one caller.
 #[derive(Debug)]
 pub struct Batch {
+    /// The responses.
     pub answers: Vec<ShardResponse>,
     /// When they left their lane.
     pub left_at: Instant,
+    /// Holds their share of the memory for responses.
     pub memory: ResponseMemory,
     /// The times of the responses that were delayed, in the order of their ids.
     pub stages: Vec<StageTimes>,
@@ -37,6 +39,7 @@ impl Batch {
         }
     }
 
+    /// The time that the request with this id has spent in each stage.
     pub fn stages_of(&self, id: u64) -> StageTimes {
         let found = self.stages.binary_search_by_key(&id, |it| it.id);
         found.map(|at| self.stages[at]).unwrap_or_default()
@@ -53,8 +56,11 @@ pub(crate) struct ResponseRouter {
 
 /// A caller with both ends of its queue. The gateway uses the sender for its own rejections.
 pub struct Attached {
+    /// The caller's id.
     pub origin: CallerId,
+    /// Adds responses to the queue.
     pub sender: mpsc::Sender<Batch>,
+    /// Takes responses from the queue.
     pub answers: mpsc::Receiver<Batch>,
 }
 

@@ -83,6 +83,7 @@ struct Outgoing {
 }
 
 impl SubjectConnection {
+    /// Creates the state of a new connection.
     pub fn new(subjects: Arc<Subjects>) -> Self {
         let found = Found { hasher: RandomState::default(), places: Vec::new() };
         let rng = Rng::new(found.hasher.hash_one(0));

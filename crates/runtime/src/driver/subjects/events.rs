@@ -18,6 +18,7 @@ const APPENDED_MAX: usize = 100;
 pub struct Event {
     /// A stream stores one event with this id during its deduplication window.
     pub id: String,
+    /// The body of the message.
     pub payload: String,
 }
 

@@ -61,6 +61,7 @@ pub struct Subjects {
     /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
+    /// Lookups that are answered from the catalog.
     pub lookups: lookups::Lookups,
     /// The peers to which a link is open.
     pub linked: watch::Sender<BTreeSet<NodeId>>,
@@ -68,6 +69,7 @@ pub struct Subjects {
     alive: watch::Sender<BTreeSet<NodeId>>,
     /// Replaced after each change of users and of the subjects of streams.
     protected: watch::Sender<Arc<ProtectedSubjects>>,
+    /// The counts for `/metrics`.
     pub counters: Counters,
 }
 

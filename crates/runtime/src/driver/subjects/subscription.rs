@@ -31,6 +31,7 @@ pub struct Subscription {
     id: SubscriptionId,
     subscriber: Arc<dyn Subscriber>,
     name: Box<str>,
+    /// What it subscribes to.
     pub interest: Interest,
     delivered: AtomicU64,
     /// The subscription ends after this many messages.
@@ -64,10 +65,12 @@ impl Subscription {
         }
     }
 
+    /// Its id.
     pub fn id(&self) -> SubscriptionId {
         self.id
     }
 
+    /// The connection that gets its messages.
     pub fn subscriber(&self) -> &Arc<dyn Subscriber> {
         &self.subscriber
     }
