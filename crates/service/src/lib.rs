@@ -14,6 +14,7 @@ pub mod dev;
 pub mod doctor;
 mod gateway;
 mod instance;
+mod log_targets;
 mod open_files;
 mod remote_catalog;
 pub mod serve;

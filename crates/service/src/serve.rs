@@ -12,6 +12,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::instance::{Instance, Listeners};
+use crate::log_targets;
 use crate::open_files;
 use crate::systemd::Notifier;
 
@@ -127,8 +128,7 @@ async fn reload_on(mut signals: Signal, tls: Option<Tls>) {
 pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     use tracing_subscriber::layer::SubscriberExt as _;
     use tracing_subscriber::util::SubscriberInitExt as _;
-    // Released builds have this crate's modules in the binary `atoll`.
-    let directives = config.log_level.replace("atoll::", "atoll_service::");
+    let directives = log_targets::with_current_names(&config.log_level);
     let mut filter: tracing_subscriber::filter::Targets = directives.parse()?;
     if !["fjall", "lsm_tree"].iter().any(|name| config.log_level.contains(name)) {
         // The engine's library logs every file that it writes.

@@ -1,0 +1,55 @@
+//! Keeps a `log_level` working that names a module as a released build has it.
+
+/// The beginning of a released name, and what it is now. A module may have moved to several crates.
+const MOVED: [(&str, &str); 6] = [
+    ("atoll_client::", "atoll_client_lite::"),
+    ("atoll_service", "atoll_runtime"),
+    ("atoll_service", "atoll_gateway"),
+    ("atoll_service::rpc", "atoll_gateway"),
+    ("atoll_service::gateway", "atoll_gateway_"),
+    ("atoll_service::gateway::", "atoll_gateway_"),
+];
+
+/// Adds to a filter the directives for the places that its modules have moved to.
+pub(crate) fn with_current_names(filter: &str) -> String {
+    // The oldest releases have these modules in the binary `atoll`.
+    let filter = filter.replace("atoll::", "atoll_service::");
+    let mut directives = Vec::new();
+    for directive in filter.split(',') {
+        for (released, current) in MOVED {
+            if let Some(rest) = directive.strip_prefix(released) {
+                directives.push(format!("{current}{rest}"));
+            }
+        }
+    }
+    // Of two directives for one name the later counts, so the user's own come last.
+    directives.push(filter);
+    directives.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
+    use super::*;
+
+    fn logs(module: &str, target: &str) -> bool {
+        let filter: Targets = with_current_names(&format!("warn,{module}=debug")).parse().unwrap();
+        filter.would_enable(target, &Level::DEBUG)
+    }
+
+    #[test]
+    fn released_names_select_the_moved_modules() {
+        for target in ["atoll_service::dev", "atoll_runtime::driver", "atoll_gateway_nats"] {
+            assert!(logs("atoll_service", target), "{target}");
+        }
+        assert!(logs("atoll::driver", "atoll_runtime::driver::node"));
+        assert!(logs("atoll_service::rpc::access", "atoll_gateway::access::login"));
+        assert!(logs("atoll_service::gateway", "atoll_gateway_etcd::watch"));
+        assert!(logs("atoll_service::gateway::nats", "atoll_gateway_nats::connection"));
+        assert!(logs("atoll_client::locks", "atoll_client_lite::locks::lease"));
+        assert!(!logs("atoll_service::gateway::nats", "atoll_gateway_etcd::watch"));
+        assert!(!logs("atoll_service", "atoll_node::lane"));
+    }
+}
