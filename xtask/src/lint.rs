@@ -77,21 +77,27 @@ pub(crate) fn clippy(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The client without its default features has few dependencies, and passes clippy.
+/// The light client with its example, and the full client without its default features, have few
+/// dependencies and pass clippy.
 pub(crate) fn minimal_client(root: &Path) -> Result<()> {
-    const CLIENT: &str = "--quiet --locked -p atoll-client --no-default-features";
+    check_few_packages(root, "atoll-client-lite", "normal,build,dev", "--lib --examples")?;
+    check_few_packages(root, "atoll-client", "no-dev", "--lib")
+}
+
+fn check_few_packages(root: &Path, name: &str, edges: &str, targets: &str) -> Result<()> {
     const PACKAGES_MAX: usize = 140;
     const LEFT_OUT: [&str; 4] = ["lsm-tree ", "atoll-raft ", "atoll-state-machine ", "ruzstd "];
-    let tree = cargo(root, &format!("tree {CLIENT} --edges no-dev --prefix none")).output()?;
+    let client = format!("--quiet --locked -p {name} --no-default-features");
+    let tree = cargo(root, &format!("tree {client} --edges {edges} --prefix none")).output()?;
     let tree = String::from_utf8_lossy(&tree.stdout);
     let packages: BTreeSet<_> = tree.lines().map(|it| it.trim_end_matches(" (*)")).collect();
     let unwanted = packages.iter().find(|it| LEFT_OUT.iter().any(|name| it.starts_with(name)));
     match (unwanted, packages.len()) {
-        (Some(package), _) => bail!("it depends on {package}"),
+        (Some(package), _) => bail!("{name} depends on {package}"),
         (None, 1..=PACKAGES_MAX) => {
-            require(&mut cargo(root, &format!("clippy {CLIENT} -- -D warnings")))
+            require(&mut cargo(root, &format!("clippy {client} {targets} -- -D warnings")))
         }
-        (None, count) => bail!("{count} packages, limit {PACKAGES_MAX}"),
+        (None, count) => bail!("{name} needs {count} packages, limit {PACKAGES_MAX}"),
     }
 }
 
