@@ -60,6 +60,9 @@ impl Services {
         let is_isolated = move || ctx.isolation.separates(nodes);
         let stop = self.stop.clone();
         spawn(Scope::Isolated, pass_on(requests, frames, (login, access), is_isolated, stop));
+        let ctx = self.ctx.clone();
+        let isolated = async move { ctx.isolation.separated(nodes).await };
+        let responses = futures_util::StreamExt::take_until(responses, isolated);
         let in_flight = self.flight.begin();
         let responses = responses.map(move |frame| {
             let _ = &in_flight;

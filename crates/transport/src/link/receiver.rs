@@ -175,6 +175,10 @@ impl Receiver {
         let mut rate = rate_of(&hello, &partners.borrow_and_update());
         let mut keepalive_at = Instant::now();
         loop {
+            // A task that never has to wait for bytes would not notice an isolation otherwise.
+            if *self.links.isolated.borrow() {
+                return Ok(());
+            }
             while let Some(frame) = frames.next()? {
                 self.take(frame, from)?;
             }
@@ -194,8 +198,7 @@ impl Receiver {
                     continue;
                 }
             };
-            // A task that never has to wait for bytes would not notice an isolation otherwise.
-            if more == 0 || *self.links.isolated.borrow() {
+            if more == 0 {
                 return Ok(());
             }
             opened.iter_mut().for_each(|it| it.count(true));
