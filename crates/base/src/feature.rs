@@ -174,6 +174,7 @@ features! {
         /// A lease records who was granted it.
         LeaseOwners = "owners of leases",
         /// Shards learn which fencing tokens are still valid, and remove the marks of the others.
+        /// A restore raises the minimum of new tokens.
         MarkSweeps = "sweeps of fencing marks",
         /// A transaction over several shards commits at one time in all of them.
         CommitTimes = "commit times",

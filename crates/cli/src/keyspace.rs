@@ -61,7 +61,7 @@ enum KeyspaceCommand {
     /// Show or change the limits on a keyspace's bytes and requests per second
     ///
     /// A limit that is not named stays as it is. History does not count as bytes, but the oldest is
-    /// compacted when it alone exceeds the limit.
+    /// compacted when data and history together exceed twice the limit.
     Quota(QuotaArgs),
     /// Give keys the values that they had at a past time
     ///
