@@ -57,12 +57,17 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     for field in kind.fields() {
         let value = match (field.name(), field.kind()) {
-            ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
+            ("key" | "start" | "lock" | "name" | "versions_of", Kind::Bytes) => {
+                Value::Bytes("k".into())
+            }
             ("stream", Kind::Bytes) => Value::Bytes("s".into()),
             ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
             ("TTL" | "lease", Kind::Int64) if kind.name() != "PutRequest" => Value::I64(60),
-            ("session" | "token", Kind::Uint64) => Value::U64(60),
+            ("session" | "token" | "client" | "sequence", Kind::Uint64) => Value::U64(60),
             ("ttl_ms", Kind::Uint64) => Value::U64(60_000),
+            ("id", Kind::Message(id)) if kind.name() == "TransactRequest" => {
+                Value::Message(sample_message(&id))
+            }
             ("limit", Kind::Uint32) => Value::U32(1),
             (
                 "range" | "join" | "parts" | "messages" | "then" | "success" | "request_range"
@@ -316,8 +321,12 @@ async fn every_request_is_refused_recorded_and_limited() {
             // The console records only requests to shards, and a refused call makes none.
             node.is_denied(&request.sample, "root").await;
         }
-        if applies("record") && node.records(request) == records {
-            fault("has no record");
+        if applies("record") {
+            // A record may be counted after the response has left.
+            eventually(&format!("{} has a record", request.name), LONG, async || {
+                if node.records(request) > records { Ok(()) } else { Err("it has none".into()) }
+            })
+            .await;
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
