@@ -49,7 +49,7 @@ pub fn inherited<F: Future>(work: F) -> impl Future<Output = F::Output> {
     observed(current(), work)
 }
 
-/// Whether a caller waits for the current request.
+/// Returns [`Observer::is_awaited`] of the current task's observer; false without one.
 pub fn is_awaited() -> bool {
     OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
 }

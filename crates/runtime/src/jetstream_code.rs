@@ -7,7 +7,9 @@ macro_rules! codes {
     ($($name:ident = $code:literal, $err_code:literal;)*) => {
         /// A kind of error. JetStream's clients match its numbers.
         #[derive(Clone, Copy)]
-        pub enum JsCode { $(#[doc = concat!("The error `", stringify!($name), "` of nats-server.")] $name,)* }
+        pub enum JsCode {
+            $(#[doc = concat!("Its `err_code` is ", $err_code, ".")] $name,)*
+        }
 
         impl JsCode {
             /// The fields `code`, which is like an HTTP status, and `err_code` of an error.

@@ -88,7 +88,7 @@ impl Operation {
         }
     }
 
-    /// Sets the text that shows its progress.
+    /// Adds a line to its progress, and drops the oldest beyond the limit.
     pub fn report(&mut self, shard: ShardId, text: impl Into<String>) {
         self.reports = self.reports.saturating_add(1);
         self.progress.push((shard, text.into()));

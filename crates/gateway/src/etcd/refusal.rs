@@ -9,8 +9,8 @@ macro_rules! refusals {
     ($($(#[$doc:meta])* $name:ident = $code:ident, $text:literal;)*) => {
         $(
             $(#[$doc])*
-            #[doc = concat!("etcd's error `", stringify!($name), "`.")]
-        pub fn $name() -> Status {
+            #[doc = concat!("\n\nIts text is: ", $text)]
+            pub fn $name() -> Status {
                 Status::new(Grpc::$code, concat!("etcdserver: ", $text))
             }
         )*

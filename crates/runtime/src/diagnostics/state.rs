@@ -59,7 +59,7 @@ pub struct Requester {
     pub connection: Arc<Connection>,
     /// Empty if there is none.
     user: String,
-    /// What the requester is to the node.
+    /// Which limits apply to the user.
     pub role: Role,
 }
 

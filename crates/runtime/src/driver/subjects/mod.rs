@@ -61,7 +61,7 @@ pub struct Subjects {
     /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
-    /// Lookups that are answered from the catalog.
+    /// The subjects that the NATS gateway has yet to look up.
     pub lookups: lookups::Lookups,
     /// The peers to which a link is open.
     pub linked: watch::Sender<BTreeSet<NodeId>>,
