@@ -2,7 +2,7 @@
 //!
 //! Objects can't be appended to or locked. So the files of streams, which grow side by side, are
 //! first written to a temporary folder; an interrupted file starts over; and the newest process
-//! takes a folder over by writing its id to [`WRITER`], which the others check before each object.
+//! takes a folder over by writing its id to `WRITER`, which the others check before each object.
 //! One may still complete an object after that, so the names of the large ones are never reused.
 
 use std::collections::BTreeSet;
@@ -54,7 +54,7 @@ impl Destination {
         };
         let temporary = tempfile::Builder::new().prefix("atoll-backup-").tempdir();
         let temporary = temporary.map_err(failed("creation", &std::env::temp_dir()))?;
-        let id = format!("{:016x}", RandomState::new().hash_one(()));
+        let id = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
         let objects = Objects { folder: folder.clone(), store, id, temporary };
         objects.take_over().map(|()| Self::Objects(objects))
     }

@@ -21,6 +21,7 @@ pub enum BackupError {
 
 impl BackupError {
     /// Returns the error for a local operation that has failed.
+    #[doc(hidden)]
     pub fn local(what: &str, error: &dyn std::error::Error) -> Self {
         Self::Local(format!("{what} failed: {error}"))
     }

@@ -38,7 +38,7 @@ pub const TEMPORARY: &str = "manifest.tmp";
 pub struct Manifest {
     /// The version of the backup's format.
     pub version: u32,
-    /// The id of the cluster.
+    /// The cluster's id; from a running cluster, XOR its founding id.
     pub cluster: u64,
     /// Microseconds since 1970.
     pub taken_at: u64,
@@ -105,9 +105,9 @@ pub struct SavedKeyspace {
     pub history_revisions: u64,
     /// Whether leaders serve reads under a lease.
     pub lease_reads: bool,
-    /// Whether the balancer splits its shards.
+    /// Whether its shards split and merge automatically.
     pub auto_split: bool,
-    /// The number of shards that it is meant to have.
+    /// The number of shards that it is meant to have; 0 means no target.
     pub target_shards: u32,
     /// One per shard in key order; one per file of a leaderless keyspace.
     pub ranges: Vec<SavedRange>,

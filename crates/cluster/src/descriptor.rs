@@ -183,6 +183,7 @@ impl Descriptor {
     }
 
     /// The role of a node that takes over from `from`, or else is added as a voter.
+    #[doc(hidden)]
     pub fn role_after(&self, from: Option<NodeId>) -> Role {
         from.and_then(|from| self.role_of(from)).unwrap_or(Role::Voter)
     }

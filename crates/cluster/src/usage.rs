@@ -77,6 +77,7 @@ pub struct ClusterUsage {
 
 impl ClusterUsage {
     /// No node has reported.
+    #[doc(hidden)]
     pub const UNKNOWN: &'static Self = &Self { nodes: BTreeMap::new(), shards: BTreeMap::new() };
 
     /// Sums the reports of lanes.

@@ -1,8 +1,8 @@
 //! Publish-subscribe over the NATS protocol.
 //!
 //! It has a port of its own, since here the server sends first. Each connection is one task: it
-//! reads operations ([`parser`]), executes them ([`connection`]) and writes the client's buffer,
-//! which other connections fill ([`client`]).
+//! reads operations (`parser`), executes them (`connection`) and writes the client's buffer,
+//! which other connections fill (`client`).
 //!
 //! Where this differs from nats-server: a PING is answered when the other nodes know of the
 //! connection's subscriptions, too. [`jetstream`] translates JetStream's API onto streams.

@@ -1,29 +1,36 @@
 //! Keeps a `log_level` working that names a module as a released build has it.
 
 /// The beginning of a released name, and what it is now. A module may have moved to several crates.
-const MOVED: [(&str, &str); 6] = [
+const MOVED: [(&str, &str); 9] = [
     ("atoll_client::", "atoll_client_lite::"),
+    ("atoll_client::rpc", "atoll_client_connection"),
     ("atoll_service", "atoll_runtime"),
     ("atoll_service", "atoll_gateway"),
-    ("atoll_service::rpc", "atoll_gateway"),
+    ("atoll_service::rpc", "atoll_gateway::"),
+    ("atoll_service::rpc::", "atoll_gateway::"),
     ("atoll_service::gateway", "atoll_gateway_"),
     ("atoll_service::gateway::", "atoll_gateway_"),
+    ("atoll_service::gateway::accept", "atoll_gateway::accept"),
 ];
 
 /// Adds to a filter the directives for the places that its modules have moved to.
 pub(crate) fn with_current_names(filter: &str) -> String {
-    // The oldest releases have these modules in the binary `atoll`.
-    let filter = filter.replace("atoll::", "atoll_service::");
     let mut directives = Vec::new();
     for directive in filter.split(',') {
+        // The oldest releases have these modules in the binary `atoll`.
+        let directive = match directive.strip_prefix("atoll::") {
+            Some(rest) => format!("atoll_service::{rest}"),
+            None => directive.to_owned(),
+        };
         for (released, current) in MOVED {
             if let Some(rest) = directive.strip_prefix(released) {
                 directives.push(format!("{current}{rest}"));
             }
         }
+        directives.push(directive);
     }
     // Of two directives for one name the later counts, so the user's own come last.
-    directives.push(filter);
+    directives.push(filter.to_owned());
     directives.join(",")
 }
 
@@ -50,6 +57,8 @@ mod tests {
         assert!(logs("atoll_service::gateway::nats", "atoll_gateway_nats::connection"));
         assert!(logs("atoll_client::locks", "atoll_client_lite::locks::lease"));
         assert!(!logs("atoll_service::gateway::nats", "atoll_gateway_etcd::watch"));
+        assert!(logs("atoll_service::gateway::atoll::kv", "atoll_gateway_atoll::kv"));
+        assert!(!logs("atoll_service::rpc", "atoll_gateway_nats::connection"));
         assert!(!logs("atoll_service", "atoll_node::lane"));
     }
 }

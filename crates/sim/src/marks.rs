@@ -228,7 +228,9 @@ mod tests {
     fn the_list_is_that_of_the_sources() {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut marks = BTreeSet::new();
-        for name in ["raft", "storage", "replica", "state-machine", "cluster", "node", "sim"] {
+        for name in
+            ["raft", "storage", "replica", "state-machine", "cluster", "controller", "node", "sim"]
+        {
             collect(&crates.join(name).join("src"), &mut marks);
         }
         let listed: BTreeSet<String> = ALL.iter().map(|&mark| mark.to_owned()).collect();

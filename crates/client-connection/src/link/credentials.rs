@@ -109,6 +109,7 @@ impl Credentials {
 
     /// Also names the client in each call. Without a name, the variable `ATOLL_CLIENT_NAME` counts,
     /// or else the program's name and process id.
+    #[doc(hidden)]
     pub fn named(self, name: Option<String>) -> Self {
         let name = name.or_else(|| std::env::var("ATOLL_CLIENT_NAME").ok()).unwrap_or_else(|| {
             let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
@@ -120,6 +121,7 @@ impl Credentials {
     }
 
     /// Whether these are the credentials of a node.
+    #[doc(hidden)]
     pub fn is_node(&self) -> bool {
         matches!(self.source.as_deref(), Some(Source::Node(..)))
     }

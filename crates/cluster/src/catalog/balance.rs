@@ -267,13 +267,16 @@ pub struct BalanceRecords {
     pub(crate) shards: Table<ShardPolicy>,
     pub(crate) moves: Table<MoveRecord>,
     /// The operations, by id.
+    #[doc(hidden)]
     pub operations: Table<Operation>,
     pub(crate) limits: Table<Limits>,
     pub(crate) copysets: Table<CopysetId>,
     /// The balancer's last step for each shard.
+    #[doc(hidden)]
     pub steps: Table<Step>,
     pub(crate) regions: Table<Region>,
     /// A cleared policy keeps its record, so that the balancer removes its learners.
+    #[doc(hidden)]
     pub placements: Table<RegionPolicy>,
     pub(crate) cleaned: Table<Cleaned>,
     pub(crate) schedules: Table<Schedule>,
@@ -348,6 +351,7 @@ impl BalanceRecords {
     }
 
     /// Whether the shard is in a move whose target stays a learner.
+    #[doc(hidden)]
     pub fn moves_learner(&self, id: ShardId) -> bool {
         self.moves.get(id.0).is_some_and(|record| record.is_for_learner)
     }
@@ -358,6 +362,7 @@ impl BalanceRecords {
     }
 
     /// The last steps of shards, with the revisions of their records.
+    #[doc(hidden)]
     pub fn steps(&self) -> impl Iterator<Item = (ShardId, Step, Revision)> {
         self.steps.0.iter().map(|(id, at)| (ShardId(*id), at.record.0, at.revision))
     }

@@ -373,6 +373,7 @@ impl Catalog {
     }
 
     /// The record of a shard that is not dropped, or `NotFound`.
+    #[doc(hidden)]
     pub fn require_shard(&self, id: ShardId) -> Result<&At<ShardRecord>, Failure> {
         let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
         self.shard(id).filter(|at| !at.record.descriptor.dropped).ok_or_else(missing)

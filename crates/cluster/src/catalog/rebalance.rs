@@ -37,7 +37,7 @@ pub struct CopysetId(pub(crate) u64);
 pub enum Metric {
     /// Stored bytes.
     Bytes = 0,
-    /// Requests per second.
+    /// A weighted sum of the reads, writes and written bytes per second.
     Load = 1,
 }
 

@@ -1,7 +1,7 @@
 //! MapReduce jobs of a cluster: which node runs which task, without a coordinator.
 //!
 //! The state of all jobs is in the keyspace [`KEYSPACE`], which every node watches. Each node asks
-//! [`choose`] for its next step and carries it out as one transaction of [`plan`]. The transaction
+//! [`choose()`] for its next step and carries it out as one transaction of [`plan`]. The transaction
 //! compares what the step was chosen from, so it does not matter that several nodes choose the same
 //! step, or that a node repeats one: the store lets one of them happen.
 //!

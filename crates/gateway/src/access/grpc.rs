@@ -33,7 +33,7 @@ struct Checked {
     message: Bytes,
 }
 
-/// Returns the credentials that [`serve`] has attached to a request.
+/// Returns the credentials that `serve` has attached to a request.
 pub fn login_of<T>(request: &tonic::Request<T>) -> Result<Login, Status> {
     let login = request.extensions().get().cloned();
     login.ok_or_else(|| Status::internal("the call has not passed the permission check"))

@@ -1,7 +1,7 @@
 //! What the server needs to know about each gRPC method.
 //!
 //! The access check, the record of a call, the limit on waiting calls and the shares of watches all
-//! read a [`Method`]. A method has no cost of its own: quotas count the requests that it sends to
+//! read a `Method`. A method has no cost of its own: quotas count the requests that it sends to
 //! shards (`atoll_cluster::description`).
 
 mod description;

@@ -12,7 +12,7 @@ use super::buckets::Buckets;
 use super::retention::{CompactionMode, Retention};
 use super::value::{self, Bad, within};
 
-/// A node's validated settings. [`SETTINGS`] documents each field.
+/// A node's validated settings. `SETTINGS` documents each field.
 #[derive(Clone, Debug, Default)]
 #[expect(missing_docs, reason = "`SETTINGS` documents each field")]
 pub struct NodeConfig {

@@ -33,7 +33,7 @@ pub enum Kind {
     Move,
     /// A keyspace.
     Keyspace,
-    /// A deletion of keys.
+    /// A deletion of many keys or messages, or of a stream.
     Deletion,
     /// Any other change of the catalog.
     Setting,

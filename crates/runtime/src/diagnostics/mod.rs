@@ -1,7 +1,7 @@
 //! What a node records for operators: slow requests, latencies, traces, clients, hot keys, events.
 //!
 //! A request is recorded once, by the node that its client is connected to. Each gateway makes the
-//! same [`Record`], and [`Record::finish`] passes it to everything else. A session's gets and puts
+//! same [`Record`], and `Record::finish` passes it to everything else. A session's gets and puts
 //! that have nothing to report are only counted, by [`KeyCallCounter`].
 //!
 //! ```text

@@ -167,7 +167,7 @@ impl Observer for SharedWork {
 pub struct Background(Arc<Diagnostics>);
 
 impl Background {
-    /// Runs a task, and records its requests as the node's own work.
+    /// Runs a task, and adds events for its changes of the catalog.
     pub fn run<F: Future>(
         diagnostics: &Arc<Diagnostics>,
         task: F,

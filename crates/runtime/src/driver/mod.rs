@@ -10,19 +10,19 @@
 //! ```
 //!
 //! A lane owns its replicas and has a thread of its own. Under light load, the network thread that
-//! brings an input runs the turn instead ([`scheduler`]).
+//! brings an input runs the turn instead (`threads::scheduler`).
 //!
 //! The log has one thread, so the writes of all
 //! lanes share an fsync. Another thread persists the engine and checks disk space. All of them
 //! sleep when idle. Connections run on tokio, with one thread per two cores. Senders never block:
-//! they push into a [`mailbox`], or write as much as a link accepts immediately.
+//! they push into a `queues::mailbox`, or write as much as a link accepts immediately.
 //!
 //! # Starting
 //!
 //! Each step depends on the previous one. A failure ends startup with an actionable error.
 //! 1. Bind the listeners, so that a port conflict is found before any data is touched.
 //! 2. Lock the data folder and check its identity. A joining node first fetches the cluster id and
-//!    writes it to its new folder; an initial member writes it after [`bootstrap_check`].
+//!    writes it to its new folder; an initial member writes it after `bootstrap::check`.
 //! 3. Open the engine, then the log, which reports truncated or damaged records.
 //! 4. Open the lanes with the recovered log and the initial descriptor of shard 1. They load the
 //!    catalog from the engine.
@@ -54,7 +54,7 @@
 //!   process. A panic in the task of one connection or call ends only that; see [`crate::spawn`].
 //!   A failed assertion in one replica is caught in the lane and quarantines only that replica. An
 //!   engine that rejects writes also aborts the process, and a damaged one restarts it; see
-//!   [`guarded`].
+//!   `disk::guarded`.
 //! - **FATAL-3** Requests and peer messages are rejected when a lane's queue is full. Mandatory
 //!   inputs (written, persisted, catalog) are never rejected; their producers bound them.
 

@@ -223,6 +223,9 @@ impl Receiver {
         frames.read_bytes = SUBJECTS_READ_BYTES;
         let mut keepalive_at = Instant::now();
         loop {
+            if *self.links.isolated.borrow() {
+                return Ok(());
+            }
             while let Some(frame) = frames.next()? {
                 if let Some(subjects) = frame.subjects {
                     peer.take(subjects);

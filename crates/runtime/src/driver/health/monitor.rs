@@ -1,4 +1,4 @@
-//! The node's health monitor (`atoll_node::health`), shared by its threads. `node_health` runs it.
+//! The node's health monitor (`atoll_node::health`), shared by its threads. `checks` runs it.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
