@@ -56,7 +56,14 @@ impl Cost {
                         ..read
                     }
                 }
-                _ => read,
+                // `plain` has removed `Among`.
+                LeaderlessOp::Versions { .. }
+                | LeaderlessOp::ExpiringVersions { .. }
+                | LeaderlessOp::Range(_)
+                | LeaderlessOp::ExpiringRange(_)
+                | LeaderlessOp::Counters(_)
+                | LeaderlessOp::Elements(_)
+                | LeaderlessOp::Among(..) => read,
             },
             RequestKeys::None
             | RequestKeys::Key(_)

@@ -124,7 +124,14 @@ impl Summary {
                     LeaderlessOp::Write(all) | LeaderlessOp::ExpiringWrite(all, _) => {
                         all.iter().map(|it| it.cost() as u64).sum()
                     }
-                    _ => 0,
+                    // `plain` has removed `Among`.
+                    LeaderlessOp::Versions { .. }
+                    | LeaderlessOp::ExpiringVersions { .. }
+                    | LeaderlessOp::Range(_)
+                    | LeaderlessOp::ExpiringRange(_)
+                    | LeaderlessOp::Counters(_)
+                    | LeaderlessOp::Elements(_)
+                    | LeaderlessOp::Among(..) => 0,
                 },
             },
         }
