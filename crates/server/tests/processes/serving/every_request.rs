@@ -57,9 +57,7 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     for field in kind.fields() {
         let value = match (field.name(), field.kind()) {
-            ("key" | "start" | "lock" | "name" | "versions_of", Kind::Bytes) => {
-                Value::Bytes("k".into())
-            }
+            ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
             ("stream", Kind::Bytes) => Value::Bytes("s".into()),
             ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
             ("TTL" | "lease", Kind::Int64) if kind.name() != "PutRequest" => Value::I64(60),
