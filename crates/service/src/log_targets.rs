@@ -13,6 +13,23 @@ const MOVED: [(&str, &str); 9] = [
     ("atoll_service::gateway::accept", "atoll_gateway::accept"),
 ];
 
+/// The files that releases have directly below `atoll_service::driver` and that write to the log, and
+/// their modules below `atoll_runtime::driver`.
+const MOVED_DRIVER_FILES: &[(&str, &str)] = &[
+    ("balance", "background::balance"),
+    ("in_sync", "background::in_sync"),
+    ("bootstrap_catalog", "bootstrap::catalog"),
+    ("bootstrap_check", "bootstrap::check"),
+    ("founding", "bootstrap::founding"),
+    ("join", "bootstrap::join"),
+    ("damaged_engine", "disk::damaged_engine"),
+    ("format", "disk::format"),
+    ("guarded", "disk::guarded"),
+    ("node_health", "health"),
+    ("quotas", "limits::quotas"),
+    ("response_router", "queues::response_router"),
+];
+
 /// Adds to a filter the directives for the places that its modules have moved to.
 pub(crate) fn with_current_names(filter: &str) -> String {
     let mut directives = Vec::new();
@@ -25,6 +42,13 @@ pub(crate) fn with_current_names(filter: &str) -> String {
         for (released, current) in MOVED {
             if let Some(rest) = directive.strip_prefix(released) {
                 directives.push(format!("{current}{rest}"));
+            }
+        }
+        for (released, current) in MOVED_DRIVER_FILES {
+            if let Some(rest) =
+                directive.strip_prefix(&format!("atoll_service::driver::{released}"))
+            {
+                directives.push(format!("atoll_runtime::driver::{current}{rest}"));
             }
         }
         directives.push(directive);
@@ -51,6 +75,7 @@ mod tests {
         for target in ["atoll_service::dev", "atoll_runtime::driver", "atoll_gateway_nats"] {
             assert!(logs("atoll_service", target), "{target}");
         }
+        assert!(logs("atoll_service::driver::join", "atoll_runtime::driver::bootstrap::join"));
         assert!(logs("atoll::driver", "atoll_runtime::driver::node"));
         assert!(logs("atoll_service::rpc::access", "atoll_gateway::access::login"));
         assert!(logs("atoll_service::gateway", "atoll_gateway_etcd::watch"));
