@@ -26,6 +26,9 @@ pub struct CommandId {
     pub sequence: Sequence,
     /// The client has received all replies below this sequence; at most `sequence`.
     pub first_unacknowledged: Sequence,
+    /// Of the request's content, if the caller may reuse the id by mistake. The shard refuses the
+    /// request if it knows the id with another checksum. Since format 5.
+    pub checksum: Option<u32>,
 }
 
 /// One request of a batch.
@@ -42,6 +45,16 @@ impl Command {
     #[must_use]
     pub fn anonymous(op: Op) -> Self {
         Self { id: None, op }
+    }
+
+    /// Removes the checksums from all ids of the command.
+    pub fn remove_checksums(&mut self) {
+        if let Some(id) = &mut self.id {
+            id.checksum = None;
+        }
+        if let Op::CommitOnce(commit) = &mut self.op {
+            commit.request.checksum = None;
+        }
     }
 }
 

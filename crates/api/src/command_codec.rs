@@ -63,6 +63,8 @@ const STEP_RANGE: u8 = 4;
 const STEP_EXPIRING_PUT: u8 = 7;
 
 const WITH_ID: u8 = 1;
+/// The flag which says that an id is followed by its checksum.
+const WITH_CHECKSUM: u8 = 4;
 
 const PUT_LEASE: u8 = 1;
 const PUT_PREV: u8 = 2;
@@ -85,9 +87,10 @@ impl Command {
     /// Appends the command's bytes.
     pub fn encode(&self, w: &mut Writer) {
         w.u8(number(&self.op));
-        w.u8(flag(self.id.is_some(), WITH_ID));
+        w.u8(self.id.map_or(0, |id| WITH_ID | checksum_flag(&id)));
         if let Some(id) = &self.id {
             encode_id(id, w);
+            encode_checksum(id, w);
         }
         encode_op(&self.op, w);
     }
@@ -108,9 +111,10 @@ impl Command {
 
     fn decode_nested(r: &mut Reader, depth: u32) -> Result<Self, DecodeError> {
         let op = r.u8("command")?;
-        let id = match r.flags("command flags", WITH_ID)? {
+        let id = match r.flags("command flags", WITH_ID | WITH_CHECKSUM)? {
             0 => None,
-            _ => Some(decode_id(r)?),
+            WITH_CHECKSUM => return Err(unknown("command flags", WITH_CHECKSUM)),
+            flags => Some(with_checksum(decode_id(r)?, flags, r)?),
         };
         let op = if op == OP_TXN { Op::Txn(decode_txn(r, depth)?) } else { decode_op(op, r)? };
         Ok(Self { id, op })
@@ -246,7 +250,28 @@ fn decode_id(r: &mut Reader) -> Result<CommandId, DecodeError> {
         .checked_sub(behind)
         .filter(|first| *first > 0)
         .ok_or(unknown("first unacknowledged", behind))?;
-    Ok(CommandId { client, sequence: Sequence(sequence), first_unacknowledged: Sequence(first) })
+    Ok(CommandId {
+        client,
+        sequence: Sequence(sequence),
+        first_unacknowledged: Sequence(first),
+        checksum: None,
+    })
+}
+
+fn checksum_flag(id: &CommandId) -> u8 {
+    flag(id.checksum.is_some(), WITH_CHECKSUM)
+}
+
+fn encode_checksum(id: &CommandId, w: &mut Writer) {
+    if let Some(checksum) = id.checksum {
+        w.u32_fixed(checksum);
+    }
+}
+
+/// Adds the checksum that follows if `flags` says so.
+fn with_checksum(id: CommandId, flags: u8, r: &mut Reader) -> Result<CommandId, DecodeError> {
+    let checksum = (flags & WITH_CHECKSUM != 0).then(|| r.u32_fixed("checksum")).transpose()?;
+    Ok(CommandId { checksum, ..id })
 }
 
 fn encode_put(put: &PutOp, w: &mut Writer) {

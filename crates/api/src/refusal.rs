@@ -6,13 +6,21 @@
 //!
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first field may contain spaces.
+//! Refusals with several such fields are not parsed: [`is_about_step`] and [`is_about_guard`] compare
+//! them with the text that a given part of a request would get.
 
 use std::fmt;
 
 use atoll_base::{Code, Failure, Happened};
 
+use crate::{DeliveryId, Guard, StreamStep, TxnStep};
+
 /// The text before a transaction's ticket, at the end of a failure's text.
 const TICKET_MARKER: &str = "; outcome unknown, ticket ";
+
+/// The beginning of every refusal of a guard whose lock is lost.
+const GUARD_REFUSED: &str = "guard refused: lock ";
+const NOT_HELD: &str = " is not held with token ";
 
 /// Declares the refusals. The fields of each must be in the order in which its text has them.
 macro_rules! refusals {
@@ -66,6 +74,10 @@ refusals! {
     KeyNotFound = NotFound, "key not found";
     /// A transaction sets a key twice, or sets and deletes it.
     DuplicateKey = InvalidArgument, "duplicate key given in txn request";
+    /// A request has the command id of an earlier one, and other content.
+    IdReused { sequence: u64, client: u64 } = InvalidArgument,
+        "request {sequence} of client {client} was sent before with other content: use a new \
+         sequence";
     /// The cluster's format is too old for a key that expires without a lease.
     /// [`ClusterFormat::require`](atoll_base::ClusterFormat::require) writes the same text.
     ExpiryNeedsUpgrade { format: u64 } = PreconditionFailed,
@@ -167,6 +179,83 @@ impl Refusal<'_> {
 impl From<Refusal<'_>> for Failure {
     fn from(refusal: Refusal<'_>) -> Self {
         Self::new(refusal.code_and_template().0, refusal.to_string())
+    }
+}
+
+/// The refusal of a guard whose lock is not held with its token. `known` says how the shard knows.
+#[must_use]
+pub fn lock_lost(guard: &Guard, known: &str) -> Failure {
+    Failure::new(Code::PreconditionFailed, format!("{}{known}", guard_heading(guard)))
+}
+
+fn guard_heading(guard: &Guard) -> String {
+    format!("{GUARD_REFUSED}{}, token {} given, ", guard.lock.escape_ascii(), guard.token)
+}
+
+/// The refusal of an ack or nak whose delivery has ended.
+#[must_use]
+pub fn message_lost(DeliveryId { stream, offset, token, .. }: &DeliveryId) -> Failure {
+    let text = format!("message {offset} of {}{NOT_HELD}{token}", stream.escape_ascii());
+    Failure::new(Code::PreconditionFailed, text)
+}
+
+/// Returns the name under which the gRPC API reports the reason of a failure, if it has one.
+#[must_use]
+pub fn cause(failure: &Failure) -> Option<&'static str> {
+    let has = |start, rest| failure.message.starts_with(start) && failure.message.contains(rest);
+    Some(match (Refusal::of(failure), failure.code) {
+        (Some(Refusal::KeyNotFound), _) => "key_not_found",
+        (Some(Refusal::DuplicateKey), _) => "duplicate_key",
+        (Some(Refusal::IdReused { .. }), _) => "id_reused",
+        (Some(Refusal::LeaseNotFound { .. }), _) => "lease_not_found",
+        (Some(Refusal::ByteQuota { .. }), _) => "byte_quota",
+        (Some(Refusal::RateQuota { .. }), _) => "rate_quota",
+        (Some(Refusal::InvalidToken { .. }), _) => "invalid_token",
+        (Some(Refusal::LoginFailed), _) => "login_failed",
+        (None, Code::PreconditionFailed) if has(GUARD_REFUSED, "") => "lock_lost",
+        (None, Code::PreconditionFailed) if has("message ", NOT_HELD) => "message_lost",
+        (None, Code::NotFound) if has("stream ", " not found") => "stream_not_found",
+        (None, Code::NotFound) if has("request ", " lost its session") => "lease_not_found",
+        (None, Code::Unsupported) if has("", " is leaderless: it has no ") => "leaderless",
+        (None, Code::Overloaded) if has("stream ", " is full: ") => "stream_full",
+        _ => return None,
+    })
+}
+
+/// Whether the failure is the refusal of this guard.
+#[must_use]
+pub fn is_about_guard(failure: &Failure, guard: &Guard) -> bool {
+    failure.code == Code::PreconditionFailed && failure.message.starts_with(&guard_heading(guard))
+}
+
+/// Whether a shard would refuse this step with this failure. A step on a partitioned stream must
+/// name its partition.
+#[must_use]
+pub fn is_about_step(failure: &Failure, step: &TxnStep) -> bool {
+    let starts_with = |start: String| failure.message.starts_with(&start);
+    match step {
+        TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => match Refusal::of(failure) {
+            Some(Refusal::KeyNotFound) => put.ignore_value || put.ignore_lease,
+            Some(Refusal::LeaseNotFound { lease }) => put.lease.is_some_and(|it| it.0 == lease),
+            _ => {
+                starts_with(format!("key has {} bytes", put.key.len()))
+                    || starts_with(format!("value has {} bytes", put.value.len()))
+            }
+        },
+        TxnStep::Stream(step) => {
+            let stream = step.stream().escape_ascii();
+            let is_own = match step {
+                StreamStep::Publish { message, .. } => {
+                    starts_with(format!("stream {stream} is "))
+                        || starts_with(format!("message has {} bytes", message.cost()))
+                }
+                StreamStep::Ack(delivery) | StreamStep::Nak { delivery, .. } => {
+                    failure.message == message_lost(delivery).message
+                }
+            };
+            is_own || failure.message == format!("stream {stream} not found")
+        }
+        TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Txn(_) => false,
     }
 }
 

@@ -270,6 +270,8 @@ features! {
         PartialScheduledBackups = "scheduled backups that lack keyspaces",
         /// A job treats quotes in CSV as databases do.
         DatabaseQuotes = "jobs with --quotes database",
+        /// A command id has a checksum of its request, which is stored with the reply.
+        RequestChecksums = "checksums of requests",
 
         /// The command that switches a shard to the rules of this format, such as those below.
         Format5Rules = "upgrades by a leader",

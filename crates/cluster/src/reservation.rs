@@ -33,6 +33,15 @@ pub struct Seniority {
     pub number: u64,
 }
 
+/// The tries of a transaction whose caller has no session, and carries this from call to call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Tries {
+    /// The transaction.
+    pub seniority: Seniority,
+    /// How often its conditions did not hold.
+    pub failed: u32,
+}
+
 /// The keys that a transaction reserves in one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reservation {

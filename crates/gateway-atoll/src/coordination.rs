@@ -10,12 +10,14 @@ use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::access::{Login, in_order};
 use atoll_gateway::cut_off::Awaited;
 use atoll_gateway::response::RpcResult;
-use atoll_gateway::streaming::{self, Answers, Responder, on_stop};
-use atoll_state_machine::{KeyEnd, Op, Reply};
+use atoll_gateway::streaming::{
+    self, Answers, Responder, heartbeat_interval, on_stop, with_heartbeats,
+};
+use atoll_state_machine::{CommandId, KeyEnd, Op, Reply};
 use atoll_transport::call::{
-    command_id, decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant,
-    decode_lease_revoke, decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive,
-    encode_lease_status, encode_lock_info, encode_observed, encode_reply,
+    decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant, decode_lease_revoke,
+    decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive, encode_lease_status,
+    encode_lock_info, encode_observed, encode_reply,
 };
 use atoll_transport::stub::v1::coordination_server;
 use atoll_wire::v1 as pb;
@@ -24,6 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
 use super::kv::{TIMEOUT_MAX, execute, invalid, keyspace_of, mismatch, refused, time_to_serve};
+use super::response_size::fitting;
 
 /// The error that ends a waiting call on shutdown.
 fn stopping() -> Failure {
@@ -43,11 +46,11 @@ fn key_of(key: Bytes) -> Bytes {
 /// Executes a command on a lock. The response is empty unless it reports a token or a holder.
 async fn lock(
     keyspace: &Keyspace,
-    id: Option<pb::CommandId>,
+    id: Option<CommandId>,
     op: LockOp,
 ) -> Result<Option<pb::AcquireResponse>, Status> {
     let key = op.lock().cloned().unwrap_or_default();
-    match execute(keyspace, key, id.map(command_id), Op::Lock(op)).await? {
+    match execute(keyspace, key, id, Op::Lock(op)).await? {
         Body::Acquire(acquired) => Ok(Some(acquired)),
         Body::LockDone(_) => Ok(None),
         _ => Err(mismatch()),
@@ -87,7 +90,8 @@ impl coordination_server::Coordination for Services {
         let owner = login_of(&request)?.owner().map_err(refused)?;
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let keyspace = keyspace.owned_by(owner);
-        let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
+        let id = self.id_for(wire.id.take(), &wire);
+        let key = std::mem::take(&mut wire.key);
         if key.is_empty() {
             let lease = (wire.lease != 0).then_some(LeaseId(wire.lease));
             let times = [wire.ttl_ms, wire.lock_delay_ms].map(Duration::from_millis).into();
@@ -106,7 +110,8 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> RpcResult<pb::LeaseRevokeResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
-        let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
+        let id = self.id_for(wire.id.take(), &wire);
+        let key = key_of(std::mem::take(&mut wire.key));
         let op = decode_lease_revoke(&wire).map_err(refused)?;
         match execute(&keyspace, key, id, Op::Lease(op)).await? {
             Body::LeaseRevoke(done) => Ok(Response::new(done)),
@@ -134,7 +139,9 @@ impl coordination_server::Coordination for Services {
         }
         let keys = if wire.keys { Include::Yes } else { Include::No };
         let status = keyspace.lease_status(&key_of(wire.key), LeaseId(wire.lease), keys).await;
-        Ok(Response::new(encode_lease_status(status.map_err(refused)?)))
+        let mut status = encode_lease_status(status.map_err(refused)?);
+        status.keys.truncate(fitting(&status.keys, Bytes::len));
+        Ok(Response::new(status))
     }
 
     async fn list_leases(
@@ -159,7 +166,9 @@ impl coordination_server::Coordination for Services {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wait_max = time_to_serve(&request).unwrap_or(TIMEOUT_MAX);
         let mut wire = request.into_inner();
-        let id = wire.id.take().map(command_id);
+        let id = wire.id.take();
+        // A retry may wait only for the time that is left.
+        let id = self.id_for(id, &pb::AcquireRequest { wait_ms: 0, ..wire.clone() });
         let op = decode_acquire(wire).map_err(refused)?;
         let end = self.call_end(lock_of(&keyspace, &op.claim.lock), refused(stopping()));
         let asked = async {
@@ -185,7 +194,8 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::ReleaseRequest>,
     ) -> RpcResult<pb::ReleaseResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
-        lock(&keyspace, wire.id.take(), decode_release(wire).map_err(refused)?).await?;
+        let id = self.id_for(wire.id.take(), &wire);
+        lock(&keyspace, id, decode_release(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::ReleaseResponse {}))
     }
 
@@ -194,8 +204,8 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::CancelAcquireRequest>,
     ) -> RpcResult<pb::CancelAcquireResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
-        let acquired =
-            lock(&keyspace, wire.id.take(), decode_cancel(wire).map_err(refused)?).await?;
+        let id = self.id_for(wire.id.take(), &wire);
+        let acquired = lock(&keyspace, id, decode_cancel(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::CancelAcquireResponse { token: acquired.map_or(0, |a| a.token) }))
     }
 
@@ -210,7 +220,8 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::SetSemaphoreRequest>,
     ) -> RpcResult<pb::SetSemaphoreResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
-        lock(&keyspace, wire.id.take(), decode_set_semaphore(wire)).await?;
+        let id = self.id_for(wire.id.take(), &wire);
+        lock(&keyspace, id, decode_set_semaphore(wire)).await?;
         Ok(Response::new(pb::SetSemaphoreResponse {}))
     }
 
@@ -219,7 +230,8 @@ impl coordination_server::Coordination for Services {
         request: Request<pb::ProclaimRequest>,
     ) -> RpcResult<pb::ProclaimResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
-        lock(&keyspace, wire.id.take(), decode_proclaim(wire).map_err(refused)?).await?;
+        let id = self.id_for(wire.id.take(), &wire);
+        lock(&keyspace, id, decode_proclaim(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::ProclaimResponse {}))
     }
 
@@ -229,11 +241,14 @@ impl coordination_server::Coordination for Services {
     ) -> RpcResult<Self::ObserveStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let end = self.call_end(lock_of(&keyspace, &request.get_ref().lock), refused(stopping()));
+        let interval = heartbeat_interval(request.get_ref().heartbeat_ms).map_err(refused)?;
         let mut observation = keyspace.election(request.into_inner().lock).observe();
-        Ok(streaming::spawn(end, |out| async move {
+        let changes = streaming::spawn(end, |out| async move {
             loop {
                 out.send(encode_observed(observation.next().await.map_err(refused)?)).await?;
             }
-        }))
+        });
+        let heartbeat = pb::ObserveResponse { heartbeat: true, leadership: None };
+        Ok(with_heartbeats(changes, interval, heartbeat))
     }
 }

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, ShardId};
+use atoll_base::{Code, Failure, Revision};
 use atoll_client::{
     Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
-    Token, TxnOutcome, TxnTicket, Watch, WatchBuilder,
+    Token, TxnOutcome,
 };
+use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
-use atoll_cluster::{Consistency, WatchEvents};
 use atoll_gateway::access::Login;
-use atoll_gateway::cut_off::Awaited;
 use atoll_gateway::deadline::request_timeout;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::{self, Answers, Responder};
@@ -19,11 +18,9 @@ use atoll_state_machine::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
 };
 use atoll_transport::call::{
-    check_steps, command_id, decode_delete, decode_leaderless, decode_put_op, decode_range,
-    decode_txn, encode_leaderless, encode_page, encode_reply, encode_watch_events, key_value,
-    range_end,
+    check_steps, decode_delete, decode_leaderless, decode_put_op, decode_range, decode_txn,
+    encode_leaderless, encode_page, encode_reply, key_value,
 };
-use atoll_transport::status::to_status_with_ticket;
 use atoll_transport::stub::v1::kv_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
@@ -32,6 +29,8 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use super::compat::has_several_keys;
 use super::expiry::{self, expires_at_ms};
+use super::refused_step::{Part, refused_at, refused_txn};
+use super::response_size::{shorten_results, split_page};
 
 /// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -81,22 +80,24 @@ pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
 
 /// Applies a request's guards, which identify their keyspaces by name or id.
 async fn guarded(keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
-    Ok(guards_of(&keyspace, guards).await?.into_iter().fold(keyspace, Keyspace::guarded_by))
+    let guards = guards_of(&keyspace, guards).await.map_err(refused)?;
+    Ok(guards.into_iter().fold(keyspace, Keyspace::guarded_by))
 }
 
 pub(super) async fn guards_of(
     keyspace: &Keyspace,
     wire: Vec<pb::Guard>,
-) -> Result<Vec<Guard>, Status> {
+) -> Result<Vec<Guard>, Failure> {
     let mut guards = Vec::new();
     for guard in wire {
         let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
-            (0, "") => keyspace.id().await.map_err(refused)?,
+            (0, "") => keyspace.id().await?,
             (id, "") => KeyspaceId(id),
-            (_, name) => keyspace.client().keyspace(name).id().await.map_err(refused)?,
+            (_, name) => keyspace.client().keyspace(name).id().await?,
         };
         if ![0, id.0].contains(&guard.keyspace_id) {
-            return Err(invalid("guard refused: keyspace and keyspace_id differ"));
+            let text = "guard refused: keyspace and keyspace_id differ";
+            return Err(Failure::new(Code::InvalidArgument, text));
         }
         let (lock, token) = (guard.lock, Token(guard.token));
         guards.push(Guard { keyspace: id, lock, token });
@@ -105,8 +106,7 @@ pub(super) async fn guards_of(
 }
 
 pub(super) fn refused(failure: Failure) -> Status {
-    let ticket = TxnTicket::of(&failure).map(|it| it.to_string());
-    to_status_with_ticket(&failure, ticket.as_deref())
+    refused_at(&failure, None)
 }
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {
@@ -129,6 +129,15 @@ pub(super) async fn execute(
     id: Option<CommandId>,
     op: Op,
 ) -> Result<Body, Status> {
+    try_execute(keyspace, key, id, op).await.map_err(refused)
+}
+
+async fn try_execute(
+    keyspace: &Keyspace,
+    key: Bytes,
+    id: Option<CommandId>,
+    op: Op,
+) -> Result<Body, Failure> {
     let reply = match (id, op) {
         (None, Op::Put(op)) => {
             let done = keyspace.put_with(op).await;
@@ -144,13 +153,13 @@ pub(super) async fn execute(
         (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
         (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
         (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_))
-            if keyspace.protocol().await.map_err(refused)?.is_hashed() =>
+            if keyspace.protocol().await?.is_hashed() =>
         {
             Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
         }
         (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
     };
-    reply.and_then(encode_reply).map_err(refused)
+    reply.and_then(encode_reply)
 }
 
 /// The error for a response of the wrong kind.
@@ -252,14 +261,27 @@ pub(super) async fn page(
     Ok(Some(wire))
 }
 
+/// Sends a page of a scan, in as many responses as it needs.
+pub(super) async fn send_page(
+    out: &Responder<pb::RangeResponse>,
+    page: pb::RangeResponse,
+) -> Result<(), Status> {
+    let mut next = Some(page);
+    while let Some(mut page) = next {
+        next = split_page(&mut page);
+        out.send(page).await?;
+    }
+    Ok(())
+}
+
 impl kv_server::Kv for Services {
     type ScanStream = Answers<pb::RangeResponse>;
     type WatchStream = Answers<pb::WatchResponse>;
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         let (keyspace, mut put) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(put.id.take(), &put);
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
-        let id = put.id.take().map(command_id);
         let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
         match execute(&keyspace, key, id, op).await? {
             Body::Put(done) => Ok(Response::new(done)),
@@ -292,8 +314,8 @@ impl kv_server::Kv for Services {
 
     async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take(), &wire);
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
-        let id = wire.id.take().map(command_id);
         let op = decode_delete(wire);
         if id.is_some() && op.end != KeyEnd::Single {
             self.old_clients.on_single_shard_call(&keyspace);
@@ -319,7 +341,10 @@ impl kv_server::Kv for Services {
             true => counted_page(keyspace, &mut scan, wire).await,
             false => page(&mut scan, is_descending).await,
         };
-        Ok(Response::new(page.map_err(refused)?.unwrap_or_default()))
+        let mut page = page.map_err(refused)?.unwrap_or_default();
+        // The caller asks for the other rows again.
+        split_page(&mut page);
+        Ok(Response::new(page))
     }
 
     async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
@@ -338,10 +363,10 @@ impl kv_server::Kv for Services {
         Ok(streaming::spawn(std::future::pending(), move |out| async move {
             let _flight_guard = flight_guard;
             if let Some(first) = first {
-                out.send(first).await?;
+                send_page(&out, first).await?;
             }
             while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
-                out.send(page).await?;
+                send_page(&out, page).await?;
             }
             Ok(())
         }))
@@ -352,8 +377,10 @@ impl kv_server::Kv for Services {
         let keyspace =
             keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
-        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
-        let id = wire.id.take().map(command_id);
+        let id = self.id_for(wire.id.take(), &wire);
+        let guards =
+            guards_of(&keyspace, std::mem::take(&mut wire.guards)).await.map_err(refused)?;
+        let keyspace = guards.iter().cloned().fold(keyspace, Keyspace::guarded_by);
         check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
         if id.is_some() && op.has_stream_steps() {
@@ -366,9 +393,22 @@ impl kv_server::Kv for Services {
         }
         // A transaction without keys has no shard that could record its id.
         let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
-        match execute(&keyspace, key, id, Op::Txn(op)).await? {
-            Body::Txn(done) => Ok(Response::new(done)),
-            _ => Err(mismatch()),
+        match try_execute(&keyspace, key, id, Op::Txn(op.clone())).await {
+            Ok(Body::Txn(mut done)) => {
+                shorten_results(&mut done);
+                Ok(Response::new(done))
+            }
+            Ok(_) => Err(mismatch()),
+            Err(failure) => {
+                let catalog = self.client.catalog();
+                let part = catalog.keyspace(keyspace.name()).map(|at| Part {
+                    field: String::new(),
+                    keyspace: at.record.id,
+                    guards,
+                    txn: op,
+                });
+                Err(refused_txn(&failure, part.as_slice(), &catalog))
+            }
         }
     }
 
@@ -377,7 +417,7 @@ impl kv_server::Kv for Services {
         request: Request<pb::TransactRequest>,
     ) -> RpcResult<pb::TransactResponse> {
         self.ctx.metrics.transactions.inc();
-        super::transact::run(&self.client, request).await.map(Response::new)
+        super::transact::run(self, request).await.map(Response::new)
     }
 
     async fn leaderless(
@@ -416,75 +456,6 @@ impl kv_server::Kv for Services {
     }
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
-            // After a split, one revision can't resume a watch of both halves.
-            self.old_clients.on_single_shard_call(&keyspace);
-        }
-        let from = request.get_ref().from_revision;
-        if from != 0 && !request.get_ref().resume_after.is_empty() {
-            return Err(invalid("watch refused: it has both from_revision and resume_after"));
-        }
-        let pb::WatchRequest { start, end, .. } = request.get_ref().clone();
-        let awaited = Awaited::Keys(keyspace.name().into(), start.clone(), range_end(&start, end));
-        let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
-        // Only revision 1 means the same in every shard.
-        if let (2.., shards @ 2..) = (from, watch.from().len()) {
-            return Err(invalid(format!(
-                "from_revision {from} belongs to one shard, but the keys span {shards} shards: use \
-                 resume_after, or 1 for all history"
-            )));
-        }
-        let text = "watch ended: this node is stopping, resume it at another one";
-        let end = self.call_end(awaited, refused(Failure::new(Code::ShuttingDown, text)));
-        Ok(streaming::spawn(end, |out| forward_watch(watch, out)))
+        self.start_watch(request).await
     }
-}
-
-fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
-    let end = range_end(&wire.start, wire.end);
-    let mut watch = keyspace.watch(keys_of(wire.start, end));
-    if wire.from_revision != 0 {
-        watch = watch.from(Revision(wire.from_revision));
-    }
-    if !wire.resume_after.is_empty() {
-        let next =
-            |it: &pb::ShardRevision| (ShardId(it.shard), Revision(it.revision.saturating_add(1)));
-        watch = watch.resume(wire.resume_after.iter().map(next).collect());
-    }
-    if wire.prev_kv {
-        watch = watch.with_previous();
-    }
-    if wire.keys_only {
-        watch = watch.keys_only();
-    }
-    if wire.no_puts {
-        watch = watch.no_puts();
-    }
-    if wire.no_deletes {
-        watch = watch.no_deletes();
-    }
-    if wire.progress {
-        watch = watch.with_progress();
-    }
-    watch
-}
-
-/// Sends a watch's start revision for each shard, then its events.
-async fn forward_watch(mut watch: Watch, out: Responder<pb::WatchResponse>) -> Result<(), Status> {
-    for (shard, from) in watch.from().clone() {
-        let started = pb::WatchResponse {
-            started: true,
-            shard: shard.0,
-            through_revision: from.prev().0,
-            ..Default::default()
-        };
-        out.send(started).await?;
-    }
-    while let Some(changes) = watch.next().await.transpose().map_err(refused)? {
-        let events = WatchEvents { events: changes.events, through: changes.through };
-        out.send(pb::WatchResponse { shard: changes.shard.0, ..encode_watch_events(events) })
-            .await?;
-    }
-    Ok(())
 }

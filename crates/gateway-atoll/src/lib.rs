@@ -1,17 +1,22 @@
 //! Atoll's own gRPC services.
 
 mod admin;
+mod auth;
+mod command_id;
 pub mod compat;
 mod coordination;
 mod diagnostics;
 mod expiry;
 mod jobs;
 mod kv;
+mod refused_step;
+mod response_size;
 mod session;
 mod snapshots;
 mod streams;
 mod subjects;
 mod transact;
+mod watch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,7 +27,6 @@ use atoll_gateway::in_flight::InFlight;
 use atoll_gateway::site::Site;
 use atoll_runtime::config::buckets::Buckets;
 use atoll_runtime::driver::NodeContext;
-use tokio::sync::watch;
 use tonic::Status;
 
 use self::compat::OldClients;
@@ -52,7 +56,7 @@ pub struct Services {
     /// The calls that a shutdown waits for.
     pub flight: InFlight,
     /// Becomes true when the node stops.
-    pub stop: watch::Receiver<bool>,
+    pub stop: tokio::sync::watch::Receiver<bool>,
 }
 
 impl Services {

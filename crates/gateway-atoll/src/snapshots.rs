@@ -16,7 +16,9 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::kv::{invalid, keys_of, keyspace_of, page, refused, scan_with, time_to_serve};
+use super::kv::{
+    invalid, keys_of, keyspace_of, page, refused, scan_with, send_page, time_to_serve,
+};
 
 const KEPT_MS: u64 = HISTORY_KEPT_FOR.as_millis() as u64;
 
@@ -90,7 +92,7 @@ impl snapshots_server::Snapshots for Services {
                 return out.send(pb::RangeResponse { count, ..Default::default() }).await;
             }
             while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
-                out.send(page).await?;
+                send_page(&out, page).await?;
             }
             Ok(())
         }))

@@ -1,8 +1,10 @@
-//! The gRPC service for streams. Any node forwards requests to the shard's leader, and keeps a
-//! worker's lease alive for the duration of its call.
+//! The gRPC service for streams. Any node forwards requests to the shard's leader. It keeps the lease
+//! of a worker of `Consume` alive for the duration of the call.
 
 mod deliveries;
+mod fetch;
 mod subjects;
+mod worker_state;
 
 use std::time::Duration;
 
@@ -13,8 +15,11 @@ use atoll_cluster::ReadFrom;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
-use atoll_gateway::streaming::{self, Answers, Responder, STREAM_QUEUE};
+use atoll_gateway::streaming::{
+    self, Answers, Responder, STREAM_QUEUE, heartbeat_interval, with_heartbeats,
+};
 use atoll_runtime::spawn::{Scope, spawn};
+use atoll_state_machine::{DeliveryId, StreamOp, Token};
 use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
     encode_stream_info,
@@ -35,6 +40,11 @@ use super::kv::{invalid, keyspace_of, refused};
 const SETTLING_MAX: usize = 1024;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
+/// The default and the least time after which a silent worker counts as crashed.
+const TTL: Duration = Duration::from_secs(15);
+const TTL_MIN: Duration = Duration::from_secs(2);
+/// A connection whose client is gone stays open for as long as the TTL of its workers.
+const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 fn stopping() -> Status {
     let text = "this node is stopping, retry on another one";
@@ -125,6 +135,7 @@ impl streams_server::Streams for Services {
     async fn read(&self, request: Request<pb::StreamReadRequest>) -> RpcResult<Self::ReadStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let position = position(&request.get_ref().position).map_err(refused)?;
+        let interval = heartbeat_interval(request.get_ref().heartbeat_ms).map_err(refused)?;
         let query = decode_read(request.into_inner());
         let awaited = Awaited::Stream(keyspace.name().to_owned(), query.stream.clone());
         let read = keyspace.stream(query.stream).read().resume(position);
@@ -139,7 +150,9 @@ impl streams_server::Streams for Services {
         let read = if query.waits { read.follow() } else { read };
         let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
         let end = self.call_end(awaited, stopping());
-        Ok(streaming::spawn(end, |out| send_messages(read.start(), query.limit, out)))
+        let pages = streaming::spawn(end, |out| send_messages(read.start(), query.limit, out));
+        let heartbeat = pb::StreamReadResponse { heartbeat: true, ..Default::default() };
+        Ok(with_heartbeats(pages, interval, heartbeat))
     }
 
     async fn info(
@@ -179,11 +192,58 @@ impl streams_server::Streams for Services {
         Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
     }
 
+    async fn fetch(
+        &self,
+        request: Request<pb::StreamFetchRequest>,
+    ) -> RpcResult<pb::StreamFetchResponse> {
+        let stopped = atoll_gateway::deadline::stopped(self.stop.clone());
+        tokio::select! {
+            response = Box::pin(fetch::run(&self.client, request)) => response.map(Response::new),
+            () = stopped => Err(stopping()),
+        }
+    }
+
+    async fn ack(
+        &self,
+        request: Request<pb::StreamAckRequest>,
+    ) -> RpcResult<pb::StreamAckResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let pb::StreamAckRequest { stream, consumer, offset, token, .. } = wire;
+        let delivery = DeliveryId { stream, consumer, offset, token: Token(token) };
+        let stream = keyspace.stream(delivery.stream.clone());
+        stream.end_delivery(&delivery, StreamOp::Ack).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamAckResponse {}))
+    }
+
+    async fn nak(
+        &self,
+        request: Request<pb::StreamNakRequest>,
+    ) -> RpcResult<pb::StreamNakResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let pb::StreamNakRequest { stream, consumer, offset, token, pause_ms, .. } = wire;
+        let delivery = DeliveryId { stream, consumer, offset, token: Token(token) };
+        let stream = keyspace.stream(delivery.stream.clone());
+        let nak = |delivery| StreamOp::Nak { delivery, pause_ms };
+        stream.end_delivery(&delivery, nak).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamNakResponse {}))
+    }
+
+    async fn leave(
+        &self,
+        request: Request<pb::StreamLeaveRequest>,
+    ) -> RpcResult<pb::StreamLeaveResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let stream = keyspace.stream(wire.stream);
+        fetch::leave(&stream, &wire.consumer, &wire.worker).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamLeaveResponse {}))
+    }
+
     async fn consume(
         &self,
         request: Request<Streaming<pb::StreamConsumeRequest>>,
     ) -> RpcResult<Self::ConsumeStream> {
-        let owner = login_of(&request)?.owner().map_err(refused)?;
+        let login = login_of(&request)?;
+        let owner = login.owner().map_err(refused)?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|first| first.request);
         let Some(IncomingCall::Join(join)) = first else {
@@ -193,6 +253,8 @@ impl streams_server::Streams for Services {
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace).owned_by(owner);
         let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
         let confirms = join.confirm;
+        let interval = heartbeat_interval(join.heartbeat_ms).map_err(refused)?;
+        let silence_limit = login.remote().silence_limits.add(ttl_of(&join));
         let awaited = Awaited::Stream(keyspace.name().to_owned(), join.stream.clone());
         let cut_off = cut_off(self.ctx.clone(), self.client.clone(), awaited);
         let consumer = start(&keyspace, join).await.map_err(refused)?;
@@ -200,13 +262,15 @@ impl streams_server::Streams for Services {
         let responses = (sender.clone(), confirms);
         let serves = consume(consumer, held, requests, responses, self.stop.clone());
         let task = spawn(Scope::Isolated, async move {
+            let _silence_limit = silence_limit;
             tokio::select! {
                 () = serves => {}
                 // Nothing can be handed back: the messages go to others when the worker's lease ends.
                 failure = cut_off => drop(sender.send(Err(refused(failure))).await),
             }
         });
-        Ok(streaming::responses_of(task, answers))
+        let heartbeat = pb::StreamConsumeResponse::default();
+        Ok(with_heartbeats(streaming::responses_of(task, answers), interval, heartbeat))
     }
 }
 
@@ -237,12 +301,27 @@ fn position(text: &str) -> Result<StreamPosition, Failure> {
     if text.is_empty() { Ok(StreamPosition::default()) } else { text.parse() }
 }
 
+fn ttl_of(join: &pb::StreamJoin) -> Duration {
+    if join.ttl_ms == 0 { TTL } else { Duration::from_millis(join.ttl_ms).clamp(TTL_MIN, TTL_MAX) }
+}
+
+fn check_join(join: &pb::StreamJoin) -> Result<(), Failure> {
+    let text = match join {
+        pb::StreamJoin { worker: Some(_), .. } => {
+            "join refused: its field worker is for sessions".to_owned()
+        }
+        pb::StreamJoin { ttl_ms, .. } if Duration::from_millis(*ttl_ms) > TTL_MAX => {
+            format!("join refused: ttl_ms is {ttl_ms}, limit {}", TTL_MAX.as_millis())
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::new(Code::InvalidArgument, text))
+}
+
 async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
-    if join.worker.is_some() {
-        let text = "join refused: the field worker is for sessions; here the node holds the lease";
-        return Err(Failure::new(Code::InvalidArgument, text));
-    }
-    let mut consumer = keyspace.stream(join.stream).consumer(join.consumer);
+    check_join(&join)?;
+    let ttl = ttl_of(&join);
+    let mut consumer = keyspace.stream(join.stream).consumer(join.consumer).ttl(ttl);
     consumer = consumer.from_position(position(&join.position)?).prefetch(match join.prefetch {
         0 => PREFETCH,
         prefetch => u64::from(prefetch),

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{ProtectedSubjects, Protection};
@@ -12,6 +13,7 @@ use atoll_cluster::subjects::{
 };
 use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
+use atoll_gateway::streaming::{heartbeat_interval, unless_silent};
 use atoll_runtime::diagnostics::Api;
 use atoll_runtime::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
 use atoll_runtime::mutex::lock;
@@ -58,6 +60,7 @@ impl subjects_server::Subjects for Services {
             connection,
             subscriber: subscriber.clone(),
             subscriptions: std::collections::BTreeMap::new(),
+            heartbeats: watch::Sender::new(None),
             reads_denied: request.metadata().contains_key(READS_DENIED),
         };
         let reader = spawn(Scope::Isolated, reader.run(request.into_inner(), self.stop.clone()));
@@ -93,6 +96,21 @@ impl GrpcSubscriber {
         state.backlog.push(STREAM, bytes, answer);
         state.wake();
         Ok(())
+    }
+
+    /// Queues a heartbeat at each interval, unless other responses wait.
+    async fn send_heartbeats(
+        &self,
+        mut intervals: watch::Receiver<Option<Duration>>,
+    ) -> std::convert::Infallible {
+        loop {
+            let interval = *intervals.borrow_and_update();
+            let is_due = unless_silent(interval, intervals.changed()).await.is_none();
+            if is_due && lock(&self.state).backlog.bytes() == 0 {
+                // A node whose buffers are full sends none.
+                let _ = self.answer(Answer::Heartbeat(response::Heartbeat {}));
+            }
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
@@ -212,6 +230,8 @@ struct Reader {
     connection: SubjectConnection,
     subscriber: Arc<GrpcSubscriber>,
     subscriptions: std::collections::BTreeMap<u64, Arc<Subscription>>,
+    /// The interval that the client has asked for.
+    heartbeats: watch::Sender<Option<Duration>>,
     reads_denied: bool,
 }
 
@@ -225,7 +245,9 @@ impl Reader {
         let panicked = || Err(Status::internal("the call panicked; see the node's log"));
         let _guard = OnPanic(|| subscriber.change(|state| state.end = Some(panicked())));
         let subjects = self.ctx.subjects.clone();
+        let heartbeats = subscriber.send_heartbeats(self.heartbeats.subscribe());
         let end = tokio::select! {
+            never = heartbeats => match never {},
             end = self.take_all(&mut requests) => end,
             () = subjects.cut_off() => {
                 let text = format!("node {} reaches no other node, connect to one", self.ctx.node);
@@ -282,6 +304,10 @@ impl Reader {
                     self.connection.unsubscribe([ended.id()]);
                     self.subscriber.change(|state| state.backlog.end(subscription));
                 }
+                Ok(())
+            }
+            Frame::Heartbeats(request::Heartbeats { interval_ms }) => {
+                self.heartbeats.send_replace(heartbeat_interval(interval_ms)?);
                 Ok(())
             }
             Frame::Flush(request::Flush { flush }) => {

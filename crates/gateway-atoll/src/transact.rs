@@ -1,66 +1,70 @@
 //! `Kv.Transact`: this node coordinates a transaction over any keyspaces, under the caller's id.
 
-use atoll_base::{Code, Failure, Feature};
-use atoll_client::{Client, OnceResponse, TxnResponse};
+use std::time::UNIX_EPOCH;
+
+use atoll_base::{Code, Failure, Feature, Timestamp};
+use atoll_client::{Keyspace, OnceResponse, TxnResponse};
+use atoll_client_connection::ids::random;
+use atoll_cluster::reservation::{Seniority, Tries};
 use atoll_cluster::txn::Plan;
+use atoll_gateway::access::Login;
 use atoll_gateway::access::grpc::login_of;
 use atoll_state_machine::{CommandId, Op, Reply};
-use atoll_transport::call::{check_steps, command_id, decode_txn, encode_reply};
+use atoll_transport::call::{check_steps, decode_txn, encode_reply};
 use atoll_wire::v1 as pb;
 use tonic::{Request, Status};
 
+use super::Services;
 use super::kv::{guards_of, invalid, keyspace_of, mismatch, refused};
+use super::refused_step::{Part, refused_at, refused_txn};
+use super::response_size::shorten_results;
 
 const CALL: &str = "/atoll.v1.Kv/Transact";
 /// Bounds the checks of leases and the lookups of keyspaces for one request.
 const PARTS_MAX: usize = 65_536;
 
 pub(super) async fn run(
-    client: &Client,
+    services: &Services,
     mut request: Request<pb::TransactRequest>,
 ) -> Result<pb::TransactResponse, Status> {
+    let client = &services.client;
     let login = login_of(&request)?;
-    let pb::TransactRequest { id, parts, outcome_only, keyspace_ids } =
+    let pb::TransactRequest { id, parts, outcome_only, keyspace_ids, priority } =
         std::mem::take(request.get_mut());
-    let id = id_of(id)?;
-    if parts.len() > PARTS_MAX || ![0, parts.len()].contains(&keyspace_ids.len()) {
-        let (parts, ids) = (parts.len(), keyspace_ids.len());
+    let content = pb::TransactRequest { parts, ..Default::default() };
+    let id = checked_id(services.id_for(id, &content))?;
+    let tries = decode_tries(&priority)?;
+    let count = content.parts.len();
+    if count > PARTS_MAX || ![0, count].contains(&keyspace_ids.len()) {
+        let ids = keyspace_ids.len();
         return Err(invalid(format!(
-            "transaction refused: it has {parts} parts, limit {PARTS_MAX}, and {ids} keyspace_ids"
+            "transaction refused: it has {count} parts, limit {PARTS_MAX}, and {ids} keyspace_ids"
         )));
     }
-    let mut plan = Plan::default();
-    for (number, mut part) in parts.into_iter().enumerate() {
-        if part.id.is_some() {
-            return Err(invalid("transaction refused: a part has an id of its own"));
-        }
-        let keyspace = keyspace_of(client, &request, &part.keyspace);
-        let (name, id) = (keyspace.name(), keyspace.id().await.map_err(refused)?);
-        if let Some(wanted) = keyspace_ids.get(number).filter(|wanted| **wanted != id.0) {
-            let text = format!("keyspace {name} has id {id}, not {wanted}");
-            return Err(refused(Failure::new(Code::NotFound, text)));
-        }
-        plan.guards.extend(guards_of(&keyspace, std::mem::take(&mut part.guards)).await?);
-        let txn = check_steps(&part, name).and_then(|()| decode_txn(part)).map_err(refused)?;
-        login.check_attachments(CALL, name, &Op::Txn(txn.clone())).await.map_err(refused)?;
-        let Plan { compares, then, otherwise, .. } = Plan::of(id, txn);
-        plan.compares.extend(compares);
-        plan.then.extend(then);
-        plan.otherwise.extend(otherwise);
+    let mut parts = Vec::new();
+    for (number, wire) in content.parts.into_iter().enumerate() {
+        let field = format!("parts[{number}]");
+        let keyspace = keyspace_of(client, &request, &wire.keyspace);
+        let part = decode_part(&login, &keyspace, keyspace_ids.get(number).copied(), wire).await;
+        let part = part.map_err(|failure| refused_at(&failure, Some(&field)))?;
+        parts.push(Part { field, ..part });
     }
+    let plan = plan_of(&parts);
     plan.anchor().map_err(refused)?;
     client.catalog().format().require_feature(Feature::CommitOnce).map_err(refused)?;
     let caller = keyspace_of(client, &request, "").on_behalf_of(&login.user().unwrap_or_default());
+    // With `otherwise` steps, a transaction whose compares fail is not tried again.
+    let tries = plan.otherwise.is_empty().then_some(tries);
     let done = match outcome_only {
         true => caller.outcome_once(&plan, id).await,
-        false => Box::pin(caller.commit_once(&plan, id)).await,
+        false => Box::pin(caller.commit_once_after(&plan, id, tries)).await,
     };
-    encode(done.map_err(refused)?)
+    encode(done.map_err(|failure| refused_txn(&failure, &parts, &client.catalog()))?, tries)
 }
 
-fn id_of(wire: Option<pb::CommandId>) -> Result<CommandId, Status> {
+fn checked_id(id: Option<CommandId>) -> Result<CommandId, Status> {
     let is_valid = |id: &CommandId| id.client.0 != 0 && id.first_unacknowledged <= id.sequence;
-    wire.map(command_id).filter(is_valid).ok_or_else(|| {
+    id.filter(is_valid).ok_or_else(|| {
         invalid(
             "transaction refused: its id needs a random client, and a sequence from 1 on that is \
              not below first_unacknowledged",
@@ -68,12 +72,69 @@ fn id_of(wire: Option<pb::CommandId>) -> Result<CommandId, Status> {
     })
 }
 
-fn encode(done: OnceResponse) -> Result<pb::TransactResponse, Status> {
-    let TxnResponse { shard, revision, succeeded, results } = done.txn;
-    match encode_reply(Reply::Txn { revision, succeeded, results }).map_err(refused)? {
-        pb::response::Body::Txn(txn) => {
-            Ok(pb::TransactResponse { txn: Some(txn), shard: shard.0, repeated: done.is_repeated })
-        }
-        _ => Err(mismatch()),
+async fn decode_part(
+    login: &Login,
+    keyspace: &Keyspace,
+    wanted_id: Option<u32>,
+    mut wire: pb::TxnRequest,
+) -> Result<Part, Failure> {
+    if wire.id.is_some() {
+        let text = "transaction refused: a part has an id of its own";
+        return Err(Failure::new(Code::InvalidArgument, text));
     }
+    let (name, id) = (keyspace.name(), keyspace.id().await?);
+    if let Some(wanted) = wanted_id.filter(|wanted| *wanted != id.0) {
+        let text = format!("keyspace {name} has id {id}, not {wanted}");
+        return Err(Failure::new(Code::NotFound, text));
+    }
+    let guards = guards_of(keyspace, std::mem::take(&mut wire.guards)).await?;
+    check_steps(&wire, name)?;
+    let txn = decode_txn(wire)?;
+    login.check_attachments(CALL, name, &Op::Txn(txn.clone())).await?;
+    Ok(Part { field: String::new(), keyspace: id, guards, txn })
+}
+
+fn plan_of(parts: &[Part]) -> Plan {
+    let mut plan = Plan::default();
+    for part in parts {
+        let Plan { compares, then, otherwise, .. } = Plan::of(part.keyspace, part.txn.clone());
+        plan.compares.extend(compares);
+        plan.then.extend(then);
+        plan.otherwise.extend(otherwise);
+        plan.guards.extend(part.guards.iter().cloned());
+    }
+    plan
+}
+
+/// Reads the field `priority`. An empty one is that of a transaction which begins now.
+fn decode_tries(priority: &str) -> Result<Tries, Status> {
+    if priority.is_empty() {
+        let began = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+        return Ok(Tries { seniority: Seniority { began, number: random() }, failed: 0 });
+    }
+    let numbers = priority.splitn(4, '-').map(|number| u64::from_str_radix(number, 16).ok());
+    match numbers.collect::<Option<Vec<_>>>().as_deref() {
+        Some(&[began, number, failed]) if let Ok(failed) = failed.try_into() => {
+            Ok(Tries { seniority: Seniority { began: Timestamp(began), number }, failed })
+        }
+        _ => Err(invalid("transaction refused: its priority is not that of a response")),
+    }
+}
+
+/// The field `priority` after another try has failed.
+fn encode_tries(Tries { seniority, failed }: Tries) -> String {
+    format!("{:x}-{:x}-{:x}", seniority.began.0, seniority.number, failed.saturating_add(1))
+}
+
+fn encode(done: OnceResponse, tries: Option<Tries>) -> Result<pb::TransactResponse, Status> {
+    let TxnResponse { shard, revision, succeeded, results } = done.txn;
+    let reply = encode_reply(Reply::Txn { revision, succeeded, results }).map_err(refused)?;
+    let pb::response::Body::Txn(mut txn) = reply else { return Err(mismatch()) };
+    shorten_results(&mut txn);
+    Ok(pb::TransactResponse {
+        txn: Some(txn),
+        shard: shard.0,
+        repeated: done.is_repeated,
+        priority: tries.filter(|_| !succeeded).map(encode_tries).unwrap_or_default(),
+    })
 }

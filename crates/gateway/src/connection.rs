@@ -22,6 +22,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::authority::Authorities;
 use super::service::{CallBatch, Service};
+use super::silence_limits::ShortestLimit;
 use super::stream;
 use super::waiting_calls::WaitingCalls;
 
@@ -56,7 +57,8 @@ pub(super) async fn serve(
     // The acceptor has already seen the first bytes.
     let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };
     let Some(ping) = http.ping_pong() else { return };
-    let keepalive = Keepalive::new(ping, received, limits);
+    let keepalive =
+        Keepalive::new(ping, received, limits, service.remote.silence_limits.shortest());
     let waiting = WaitingCalls::new(limits.streams_max);
     let mut connection = Connection {
         http,
@@ -121,19 +123,51 @@ struct Keepalive {
     next: Pin<Box<Sleep>>,
     interval: Duration,
     timeout: Duration,
+    /// The interval and the timeout of a connection without workers.
+    defaults: (Duration, Duration),
+    silence_limit: ShortestLimit,
     /// Nothing was received since the last ping.
     is_ping_pending: bool,
 }
 
 impl Keepalive {
-    fn new(ping: PingPong, received: Arc<AtomicBool>, limits: &WireLimits) -> Self {
+    fn new(
+        ping: PingPong,
+        received: Arc<AtomicBool>,
+        limits: &WireLimits,
+        silence_limit: ShortestLimit,
+    ) -> Self {
         let (interval, timeout) = (limits.keepalive_interval, limits.keepalive_timeout);
         let next = Box::pin(tokio::time::sleep(interval));
-        Self { ping, received, next, interval, timeout, is_ping_pending: false }
+        let defaults = (interval, timeout);
+        Self {
+            ping,
+            received,
+            next,
+            interval,
+            timeout,
+            defaults,
+            silence_limit,
+            is_ping_pending: false,
+        }
+    }
+
+    /// With a limit, the peer times out after a silence of 1 to 1.2 times that limit.
+    fn follow_silence_limit(&mut self) {
+        let times = self.silence_limit.read().map(|limit| (limit / 5, limit - limit / 5));
+        let times = times.unwrap_or(self.defaults);
+        if times != (self.interval, self.timeout) {
+            (self.interval, self.timeout) = times;
+            self.is_ping_pending = false;
+            self.next.as_mut().reset(Instant::now() + self.interval);
+        }
     }
 
     /// Returns `Ready` when the peer has timed out.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.silence_limit.has_changed() {
+            self.follow_silence_limit();
+        }
         if self.is_ping_pending && self.received.swap(false, Relaxed) {
             self.is_ping_pending = false;
             self.next.as_mut().reset(Instant::now() + self.interval);
@@ -161,6 +195,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
+    use crate::silence_limits::SilenceLimits;
     use atoll_runtime::spawn::{Scope, spawn};
 
     const LONG: Duration = Duration::from_secs(20);
@@ -180,7 +215,8 @@ mod tests {
             keepalive_timeout: timeout,
             ..WireLimits::default()
         };
-        let mut keepalive = Keepalive::new(http.ping_pong().unwrap(), received, &limits);
+        let (ping, none) = (http.ping_pong().unwrap(), SilenceLimits::default());
+        let mut keepalive = Keepalive::new(ping, received, &limits, none.shortest());
         std::future::poll_fn(|cx| {
             assert!(
                 !matches!(http.poll_accept(cx), Poll::Ready(Some(Ok(_)))),

@@ -30,6 +30,7 @@ pub mod recorded;
 pub mod response;
 pub mod service;
 pub mod serving;
+pub mod silence_limits;
 pub mod site;
 pub mod stream;
 pub mod streaming;

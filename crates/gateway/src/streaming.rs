@@ -1,7 +1,9 @@
 //! Calls that respond with a stream of messages.
 
 use std::pin::Pin;
+use std::time::Duration;
 
+use atoll_base::{Code, Failure};
 use atoll_client::observer::inherited;
 use atoll_runtime::spawn::Scope;
 use tokio::sync::mpsc;
@@ -11,6 +13,9 @@ use tonic::{Response, Status};
 
 /// Buffered responses per call.
 pub const STREAM_QUEUE: usize = 4;
+
+/// The shortest interval of heartbeats.
+const HEARTBEAT_MS_MIN: u64 = 100;
 
 /// The responses of a streaming call.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -54,6 +59,44 @@ pub fn responses_of<T: Send + 'static>(
     let panic = futures_util::stream::once(task).filter_map(Result::err);
     let panic = panic.map(|_| Err(Status::internal("the call panicked; see the node's log")));
     Response::new(Box::pin(ReceiverStream::new(answers).chain(panic)))
+}
+
+/// Reads a request's interval of heartbeats; 0 asks for none.
+pub fn heartbeat_interval(ms: u64) -> Result<Option<Duration>, Failure> {
+    if (1..HEARTBEAT_MS_MIN).contains(&ms) {
+        let text = format!("the interval of heartbeats is {ms} ms, minimum {HEARTBEAT_MS_MIN}");
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    Ok((ms > 0).then(|| Duration::from_millis(ms)))
+}
+
+/// Waits for `next`, which must be cancel safe. Returns `None` if a heartbeat is due first.
+pub async fn unless_silent<T>(
+    interval: Option<Duration>,
+    next: impl Future<Output = T>,
+) -> Option<T> {
+    match interval {
+        Some(interval) => tokio::time::timeout(interval, next).await.ok(),
+        None => Some(next.await),
+    }
+}
+
+/// Adds `heartbeat` to the responses whenever there was none for an interval.
+pub fn with_heartbeats<T: Clone + Send + 'static>(
+    response: Response<Answers<T>>,
+    interval: Option<Duration>,
+    heartbeat: T,
+) -> Response<Answers<T>> {
+    let Some(interval) = interval else { return response };
+    response.map(|answers| -> Answers<T> {
+        Box::pin(futures_util::stream::unfold(answers, move |mut answers| {
+            let heartbeat = Some(Ok(heartbeat.clone()));
+            async move {
+                let next = tokio::time::timeout(interval, answers.next()).await;
+                Some((next.unwrap_or(heartbeat)?, answers))
+            }
+        }))
+    })
 }
 
 /// Returns `status` when the node stops.

@@ -1,5 +1,6 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
+use atoll_api::refusal::lock_lost;
 use atoll_api::resource::Resource;
 use atoll_api::{
     Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
@@ -16,7 +17,7 @@ use crate::keys::{borrowed, parse_attached_key};
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
-use crate::lock::{LockTable, Step, Touched, stale};
+use crate::lock::{LockTable, Step, Touched};
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::StreamTable;
 
@@ -214,8 +215,8 @@ impl<'a> ApplyBatch<'a> {
         let tokens = holders.unwrap_or_default().into_iter().map(|h| h.token.to_string());
         let tokens: Vec<String> = tokens.collect();
         Some(match tokens.is_empty() {
-            true => stale(guard, "nobody holds it"),
-            false => stale(guard, &format!("it is held with {}", tokens.join(", "))),
+            true => lock_lost(guard, "nobody holds it"),
+            false => lock_lost(guard, &format!("it is held with {}", tokens.join(", "))),
         })
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use atoll_api::refusal;
 use atoll_base::{Code, Failure, Happened, NodeId, Retry};
 use atoll_wire::v1 as pb;
 use prost::Message;
@@ -24,7 +25,7 @@ pub const DETAILS_DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 /// Longest message text put into a status; statuses travel in headers.
 const STATUS_TEXT_BYTES_MAX: usize = 2048;
 /// The trailer with the ticket of a transaction whose outcome is unknown.
-const TICKET_METADATA: &str = "atoll-ticket";
+pub const TICKET_METADATA: &str = "atoll-ticket";
 /// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
 const TICKET_BYTES_MAX: usize = 2560;
 /// The details repeat message and ticket. Each byte of a message takes almost four in the
@@ -52,6 +53,7 @@ pub fn encode_failure(failure: &Failure) -> pb::Failure {
         leader: failure.leader.unwrap_or_default().0,
         message: failure.message.clone(),
         code_name: failure.code.name().to_owned(),
+        ..Default::default()
     }
 }
 
@@ -84,13 +86,25 @@ pub fn decode_failure(wire: pb::Failure) -> Failure {
 /// Converts a failure to a gRPC status.
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
-    to_status_with_ticket(failure, None)
+    to_status_with(failure, TxnDetails::default())
 }
 
-/// The same with the ticket of a transaction whose outcome is unknown.
+/// What the error of a transaction says besides its [`Failure`].
+#[derive(Clone, Copy, Default)]
+pub struct TxnDetails<'a> {
+    /// The ticket, if the outcome is unknown.
+    pub ticket: Option<&'a str>,
+    /// The refused field of the request, such as `parts[1].then[0]`.
+    pub step: Option<&'a str>,
+}
+
+/// As [`to_status`], with the details of a transaction.
 #[must_use]
-pub fn to_status_with_ticket(failure: &Failure, ticket: Option<&str>) -> Status {
+pub fn to_status_with(failure: &Failure, TxnDetails { ticket, step }: TxnDetails<'_>) -> Status {
     let mut detail = encode_failure(failure);
+    let cause = refusal::cause(failure);
+    detail.cause = cause.unwrap_or_default().to_owned();
+    detail.step = step.unwrap_or_default().to_owned();
     let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
     while !detail.message.is_char_boundary(end) {
         end -= 1;
@@ -110,14 +124,18 @@ pub fn to_status_with_ticket(failure: &Failure, ticket: Option<&str>) -> Status 
     let escaped = text.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
     let ticket_bytes = ticket.map_or(0, str::len);
     let bytes = text.len() + escaped / 2 + ticket_bytes / 3;
+    let bytes = bytes + 2 * (detail.cause.len() + detail.step.len());
     if bytes > DETAILED_BYTES_MAX {
         return Status::with_metadata(code, text, metadata);
     }
     let ticket = ticket.filter(|_| bytes + ticket_bytes / 2 <= DETAILED_BYTES_MAX);
-    Status::with_error_details_and_metadata(code, text, details(failure, ticket), metadata)
+    let details = details(failure, [("ticket", ticket), ("cause", cause), ("step", step)]);
+    Status::with_error_details_and_metadata(code, text, details, metadata)
 }
 
-fn details(failure: &Failure, ticket: Option<&str>) -> ErrorDetails {
+/// The words for what a failure says about its outcome and a retry, and the time to wait.
+#[must_use]
+pub fn advice(failure: &Failure) -> (&'static str, &'static str, Option<Duration>) {
     let happened = match failure.happened {
         Happened::No => "no",
         Happened::Maybe => "maybe",
@@ -128,8 +146,13 @@ fn details(failure: &Failure, ticket: Option<&str>) -> ErrorDetails {
         Retry::Now => ("now", Some(Duration::ZERO)),
         Retry::After(delay) => ("after", Some(delay)),
     };
+    (happened, retry, delay)
+}
+
+fn details(failure: &Failure, optional: [(&str, Option<&str>); 3]) -> ErrorDetails {
+    let (happened, retry, delay) = advice(failure);
     let fields = [("happened", happened), ("retry", retry)].into_iter();
-    let fields = fields.chain(ticket.map(|ticket| ("ticket", ticket)));
+    let fields = fields.chain(optional.into_iter().filter_map(|(name, it)| Some((name, it?))));
     let fields: HashMap<_, _> = fields.map(|(name, it)| (name.to_owned(), it.to_owned())).collect();
     let reason = failure.code.name().to_ascii_uppercase();
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, fields);
@@ -139,15 +162,17 @@ fn details(failure: &Failure, ticket: Option<&str>) -> ErrorDetails {
     details
 }
 
+/// Returns the failure in Atoll's metadata of a status.
+#[must_use]
+pub fn failure_message(status: &Status) -> Option<pb::Failure> {
+    let bytes = status.metadata().get_bin(FAILURE_METADATA)?.to_bytes().ok()?;
+    pb::Failure::decode(bytes).ok()
+}
+
 /// Extracts the failure from a status. Without Atoll's metadata, derives it from the gRPC code.
 #[must_use]
 pub fn from_status(status: &Status) -> Failure {
-    let detail = status
-        .metadata()
-        .get_bin(FAILURE_METADATA)
-        .and_then(|value| value.to_bytes().ok())
-        .and_then(|bytes| pb::Failure::decode(bytes).ok());
-    if let Some(detail) = detail {
+    if let Some(detail) = failure_message(status) {
         return decode_failure(detail);
     }
     let code = match status.code() {
@@ -213,7 +238,8 @@ mod tests {
     fn details_tell_the_outcome_and_when_to_retry() {
         let mut failure = Failure::new(Code::DiskFull, "no room");
         failure.retry = Retry::After(Duration::from_millis(250));
-        let details = to_status_with_ticket(&failure, Some("t1")).get_error_details();
+        let txn = TxnDetails { ticket: Some("t1"), step: None };
+        let details = to_status_with(&failure, txn).get_error_details();
         let info = details.error_info().unwrap();
         assert_eq!((&*info.reason, &*info.domain), ("DISK_FULL", "atoll"));
         let field = |name| info.metadata[name].as_str();
@@ -228,7 +254,8 @@ mod tests {
         {
             for ticket in [None, Some("7".repeat(length.min(TICKET_BYTES_MAX)))] {
                 let failure = Failure::new(Code::Indeterminate, sign.repeat(length));
-                let status = to_status_with_ticket(&failure, ticket.as_deref());
+                let txn = TxnDetails { ticket: ticket.as_deref(), step: Some("parts[9].then[99]") };
+                let status = to_status_with(&failure, txn);
                 let response = status.clone().into_http::<()>();
                 let sizes = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32);
                 let bytes: usize = sizes.sum();

@@ -19,9 +19,13 @@ pub(crate) const DATED_COMMIT: u8 = 88;
 const HAS_TIME: u8 = 2;
 
 pub(crate) fn encode_dated_flag(flag: bool, time: Option<Timestamp>, w: &mut Writer) {
+    encode_dated_flags(flag.into(), time, w);
+}
+
+fn encode_dated_flags(flags: u8, time: Option<Timestamp>, w: &mut Writer) {
     match time {
-        Some(time) => w.u8(u8::from(flag) | HAS_TIME).varint(time.0),
-        None => w.u8(flag.into()),
+        Some(time) => w.u8(flags | HAS_TIME).varint(time.0),
+        None => w.u8(flags),
     };
 }
 
@@ -29,9 +33,17 @@ pub(crate) fn decode_dated_flag(
     what: &'static str,
     r: &mut Reader,
 ) -> Result<(bool, Option<Timestamp>), DecodeError> {
-    let flags = r.flags(what, 1 | HAS_TIME)?;
+    decode_dated_flags(what, 1, r).map(|(flags, time)| (flags & 1 != 0, time))
+}
+
+fn decode_dated_flags(
+    what: &'static str,
+    known: u8,
+    r: &mut Reader,
+) -> Result<(u8, Option<Timestamp>), DecodeError> {
+    let flags = r.flags(what, known | HAS_TIME)?;
     let time = (flags & HAS_TIME != 0).then(|| r.varint("time").map(Timestamp)).transpose()?;
-    Ok((flags & 1 != 0, time))
+    Ok((flags, time))
 }
 
 impl TxnId {
@@ -65,7 +77,9 @@ impl crate::CommitOnceOp {
     /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         super::encode_id(&self.request, w);
-        encode_dated_flag(self.succeeded, self.after, w);
+        let flags = u8::from(self.succeeded) | super::checksum_flag(&self.request);
+        encode_dated_flags(flags, self.after, w);
+        super::encode_checksum(&self.request, w);
         self.anchor.encode(w);
         encode_txn(&self.part, w.list(&self.intents, PartKey::encode));
         w.list(&self.guards, Guard::encode);
@@ -73,10 +87,10 @@ impl crate::CommitOnceOp {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let request = super::decode_id(r)?;
-        let (succeeded, after) = decode_dated_flag("succeeded", r)?;
+        let (flags, after) = decode_dated_flags("succeeded", 1 | super::WITH_CHECKSUM, r)?;
         Ok(Self {
-            request,
-            succeeded,
+            request: super::with_checksum(request, flags, r)?,
+            succeeded: flags & 1 != 0,
             after,
             anchor: PartKey::decode(r)?,
             intents: r.list("part keys", PartKey::decode)?,

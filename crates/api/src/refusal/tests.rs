@@ -11,6 +11,11 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         (KeyNotFound, NotFound, "key not found"),
         (DuplicateKey, InvalidArgument, "duplicate key given in txn request"),
         (
+            IdReused { sequence: 4, client: 7 },
+            InvalidArgument,
+            "request 4 of client 7 was sent before with other content: use a new sequence",
+        ),
+        (
             ExpiryNeedsUpgrade { format: 2 },
             PreconditionFailed,
             "stored expiry times need cluster format 3, this cluster has 2: run atoll cluster \

@@ -193,8 +193,12 @@ impl Client {
         change: pb::catalog_change::Change,
         deadline: Instant,
     ) -> Result<Option<Committed>, Failure> {
-        let id =
-            pb::CommandId { client: id.client.0, sequence: id.sequence.0, first_unacknowledged: 1 };
+        let id = pb::CommandId {
+            client: id.client.0,
+            sequence: id.sequence.0,
+            first_unacknowledged: 1,
+            checksum: None,
+        };
         let request = pb::CatalogChange { id: Some(id), change: Some(change) };
         let credentials = self.inner().links.credentials();
         let call = credentials.call(channel, |token| async {

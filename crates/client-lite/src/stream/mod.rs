@@ -4,6 +4,7 @@ mod acks;
 mod consumer;
 mod creation;
 mod delivery;
+mod gateway;
 mod membership;
 mod partition_reader;
 mod partitions;

@@ -27,7 +27,8 @@ impl StreamPosition {
     }
 
     /// Checks where a reader or consumer of a stream with `count` partitions is to start.
-    pub(super) fn check(&self, count: u32, offset: Option<u64>) -> Result<(), Failure> {
+    #[doc(hidden)]
+    pub fn check(&self, count: u32, offset: Option<u64>) -> Result<(), Failure> {
         let text = match (self.0.last_key_value(), offset) {
             (Some((last, _)), _) if *last >= count => {
                 format!("the position names partition {last}, the stream has {count} partitions")

@@ -266,6 +266,8 @@ impl Shared {
     fn on_frame(&self, received: ResponseFrame) {
         let mut state = self.lock();
         match received {
+            // This client asks for none.
+            ResponseFrame::Heartbeat(_) => {}
             ResponseFrame::Message(message) => {
                 let (number, message) = decode(message);
                 if number == INBOX {

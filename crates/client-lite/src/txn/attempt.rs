@@ -143,7 +143,8 @@ impl Inner {
 
     /// Stores for the caller's id that its conditions did not hold, unless it has an outcome.
     async fn commit_nothing(self: &Arc<Self>, terms: Terms<'_>) -> Result<Outcome, Failure> {
-        let terms = Terms { selected: Some(false), ..terms };
+        // With a priority, the attempt would replace the reservation with an empty one.
+        let terms = Terms { selected: Some(false), priority: None, ..terms };
         let mut outcome = self.attempt_plan(&Plan::default(), terms).await?;
         if let Outcome::Done { succeeded, .. } = &mut outcome {
             *succeeded = false;

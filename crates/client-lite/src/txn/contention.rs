@@ -9,7 +9,7 @@ use atoll_api::{PartKey, TxnId, TxnOp};
 use atoll_base::{Code, Failure, Happened, ShardId, Timestamp};
 use atoll_client_connection::ids::random;
 use atoll_cluster::RequestBody;
-use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority};
+use atoll_cluster::reservation::{RESERVED_FOR, Reservation, ReservedKeys, Seniority, Tries};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -28,6 +28,8 @@ pub(super) struct Contention {
     conflicts: u32,
     last_conflict: Option<(Failure, Instant)>,
     priority: Option<Priority>,
+    /// Whether the priority is that of a gateway's caller.
+    is_resumed: bool,
 }
 
 /// The reservations of one transaction. Dropping it releases them.
@@ -43,7 +45,41 @@ type Keys = BTreeMap<ShardId, (PartKey, ReservedKeys)>;
 impl Contention {
     pub(super) fn new(inner: &Arc<Inner>) -> Self {
         let (inner, began, backoff) = (Arc::clone(inner), Instant::now(), Backoff::new());
-        Self { inner, began, backoff, conflicts: 0, last_conflict: None, priority: None }
+        Self {
+            inner,
+            began,
+            backoff,
+            conflicts: 0,
+            last_conflict: None,
+            priority: None,
+            is_resumed: false,
+        }
+    }
+
+    /// Continues after the tries that a gateway's caller has made.
+    pub(super) fn resume(&mut self, Tries { seniority, failed }: Tries) {
+        let began = Duration::from_millis(seniority.began.0);
+        let age = UNIX_EPOCH.elapsed().unwrap_or_default().abs_diff(began);
+        if failed >= CONFLICTS_MIN && age >= AGE_MIN {
+            self.begin_priority(seniority);
+            self.is_resumed = true;
+        }
+    }
+
+    fn begin_priority(&mut self, seniority: Seniority) {
+        let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
+        self.priority = Some(Priority { inner, seniority, keys });
+        // Others wait from now on.
+        self.backoff.shorten();
+    }
+
+    /// Leaves the keys reserved until their time is over, or until the next try releases them.
+    pub(super) async fn keep_for_next_try(self, deadline: Instant) {
+        // The next try can't use a reservation that this call has made under a number of its own.
+        if let Some(priority) = self.priority.filter(|_| self.is_resumed) {
+            priority.renew(None, deadline).await;
+            priority.lock().clear();
+        }
     }
 
     /// Set if the next attempt must reserve its keys.
@@ -64,12 +100,8 @@ impl Contention {
         let age = self.began.elapsed();
         if self.priority.is_none() && self.conflicts >= CONFLICTS_MIN && age >= AGE_MIN {
             let began = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age);
-            let seniority =
-                Seniority { began: Timestamp(began.as_millis() as u64), number: random() };
-            let (inner, keys) = (Arc::clone(&self.inner), Mutex::default());
-            self.priority = Some(Priority { inner, seniority, keys });
-            // Others wait from now on.
-            self.backoff.shorten();
+            let began = Timestamp(began.as_millis() as u64);
+            self.begin_priority(Seniority { began, number: random() });
         }
         self.backoff.pause(&self.inner, failure, deadline).await?;
         if let Some(priority) = &self.priority {

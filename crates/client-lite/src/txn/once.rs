@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use atoll_api::{CommandId, PartKey, Reply, TxnStep};
 use atoll_base::{Code, Failure, Happened, Retry};
-use atoll_cluster::txn::{Outcome, Plan};
+use atoll_cluster::reservation::Tries;
+use atoll_cluster::txn::{Outcome, Plan, outcome_query};
 use tokio::time::Instant;
 
 use super::TxnResponse;
@@ -37,9 +38,24 @@ impl Keyspace {
     /// As [`Txn::commit`](crate::Txn::commit); as [`Keyspace::outcome_once`].
     #[doc(hidden)]
     pub async fn commit_once(&self, plan: &Plan, id: CommandId) -> Result<OnceResponse, Failure> {
+        self.commit_once_after(plan, id, None).await
+    }
+
+    /// As [`Keyspace::commit_once`], for a caller that reads and commits again until the conditions
+    /// hold. After enough `tries`, the keys stay reserved for the next one.
+    ///
+    /// # Errors
+    /// As [`Keyspace::commit_once`].
+    #[doc(hidden)]
+    pub async fn commit_once_after(
+        &self,
+        plan: &Plan,
+        id: CommandId,
+        tries: Option<Tries>,
+    ) -> Result<OnceResponse, Failure> {
         let (anchor, deadline) = (plan.anchor()?, self.deadline());
         let (user, once) = (self.user.as_deref(), Some((id, &anchor)));
-        let terms = Terms { user, once, ..Terms::until(deadline) };
+        let terms = Terms { user, once, tries, ..Terms::until(deadline) };
         let failure = match self.inner().decide(plan, terms).await {
             Ok(txn) => return Ok(OnceResponse { txn, is_repeated: false }),
             Err(failure) => failure,
@@ -93,11 +109,17 @@ impl Inner {
         terms: Terms<'_>,
     ) -> Result<TxnResponse, Failure> {
         let mut contention = Contention::new(self);
+        if let Some(tries) = terms.tries {
+            contention.resume(tries);
+        }
         loop {
             let terms = Terms { priority: contention.priority(), ..terms };
-            let deadline = terms.deadline;
+            let (deadline, is_tried_again) = (terms.deadline, terms.tries.is_some());
             match self.attempt_plan(plan, terms).await.unwrap_or_else(Outcome::Failed) {
                 Outcome::Done { shard, revision, succeeded, results } => {
+                    if !succeeded && is_tried_again {
+                        contention.keep_for_next_try(deadline).await;
+                    }
                     return Ok(TxnResponse { shard, revision, succeeded, results });
                 }
                 Outcome::Failed(failure) => return Err(contention.explain(failure)),
@@ -113,7 +135,8 @@ impl Inner {
         (id, anchor): (CommandId, &PartKey),
         deadline: Instant,
     ) -> Result<Option<TxnResponse>, Failure> {
-        let reply = self.recorded_reply(id.into(), anchor, deadline).await?;
+        let query = outcome_query(id.into(), id.checksum, anchor);
+        let reply = self.query_outcome(query, anchor, deadline).await?;
         let (revision, succeeded, attempt) = match reply {
             None => return Ok(None),
             Some(Reply::CommittedOnce { revision, succeeded, attempt }) => {

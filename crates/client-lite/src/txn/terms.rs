@@ -1,6 +1,7 @@
 //! What the attempts of a transaction share.
 
 use atoll_api::{CommandId, PartKey};
+use atoll_cluster::reservation::Tries;
 use tokio::time::Instant;
 
 use super::contention::Priority;
@@ -19,6 +20,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) once: Option<(CommandId, &'a PartKey)>,
     /// Set if the attempt reserves its keys first.
     pub(crate) priority: Option<&'a Priority>,
+    /// The earlier tries of a gateway's caller.
+    pub(crate) tries: Option<Tries>,
     pub(crate) deadline: Instant,
 }
 
@@ -30,6 +33,7 @@ impl Terms<'_> {
             user: None,
             once: None,
             priority: None,
+            tries: None,
             deadline,
         }
     }

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use atoll_api::{IntentReply, PartKey, Reply, TxnId, refusal};
 use atoll_base::{ClientId, Code, Failure, Feature, Happened, KeyspaceId, Sequence};
 use atoll_client_connection::ids::CommandIdGuard;
+use atoll_cluster::RequestBody;
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
 use tokio::time::Instant;
 
@@ -157,7 +158,16 @@ impl Inner {
         anchor: &PartKey,
         deadline: Instant,
     ) -> Result<Option<Reply>, Failure> {
-        let response = self.read(Where::Part(anchor), outcome_query(txn, anchor), deadline).await;
+        self.query_outcome(outcome_query(txn, None, anchor), anchor, deadline).await
+    }
+
+    pub(super) async fn query_outcome(
+        &self,
+        query: RequestBody,
+        anchor: &PartKey,
+        deadline: Instant,
+    ) -> Result<Option<Reply>, Failure> {
+        let response = self.read(Where::Part(anchor), query, deadline).await;
         recorded_reply(response.map(|(_, body)| body))
     }
 

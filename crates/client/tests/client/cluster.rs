@@ -102,7 +102,12 @@ async fn write_of_kind(kind: u32, keys: &Keyspace) -> Result<(), Failure> {
     let (key, ttl) = (Bytes::from("a"), Duration::from_secs(60));
     let put = || Op::Put(PutOp { key: key.clone(), ..PutOp::default() });
     let sequence = Sequence(1);
-    let id = Some(CommandId { client: ClientId(7), sequence, first_unacknowledged: sequence });
+    let id = Some(CommandId {
+        client: ClientId(7),
+        sequence,
+        first_unacknowledged: sequence,
+        checksum: None,
+    });
     match kind {
         0 => keys.put("a", "1").await.map(drop),
         1 => keys.put_with_ttl("a", "1", ttl).await.map(drop),

@@ -98,6 +98,7 @@ fn id(sequence: u64) -> CommandId {
         client: ClientId(77),
         sequence: Sequence(sequence),
         first_unacknowledged: Sequence(1),
+        checksum: None,
     }
 }
 

@@ -333,8 +333,12 @@ async fn unknown_outcome_is_found_by_its_ticket() {
     }
 }
 
-const ABANDONED: CommandId =
-    CommandId { client: ClientId(7), sequence: Sequence(1), first_unacknowledged: Sequence(1) };
+const ABANDONED: CommandId = CommandId {
+    client: ClientId(7),
+    sequence: Sequence(1),
+    first_unacknowledged: Sequence(1),
+    checksum: None,
+};
 
 async fn part_key(client: &Client, keyspace: &str) -> PartKey {
     PartKey { keyspace: client.keyspace(keyspace).id().await.unwrap(), key: "a".into() }

@@ -57,7 +57,7 @@ impl Identity {
         let sequence = Sequence(self.next);
         self.next += 1;
         let first_unacknowledged = Sequence(self.first);
-        Some(CommandId { client: self.client, sequence, first_unacknowledged })
+        Some(CommandId { client: self.client, sequence, first_unacknowledged, checksum: None })
     }
 
     fn acknowledge(&mut self, sequence: Sequence) {

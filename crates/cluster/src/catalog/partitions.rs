@@ -76,6 +76,12 @@ pub fn token_with_partition(token: Token, partition: u32) -> Token {
     Token(token.0 | u64::from(partition) << TOKEN_BITS)
 }
 
+/// The token in its partition, and the partition, of a [`token_with_partition`].
+#[must_use]
+pub fn token_and_partition(token: Token) -> (Token, u32) {
+    (Token(token.0 & ((1 << TOKEN_BITS) - 1)), (token.0 >> TOKEN_BITS) as u32)
+}
+
 impl Partitions {
     /// The key of the record of a stream.
     #[must_use]
@@ -126,10 +132,9 @@ impl Partitions {
 
     /// The same step on its partition.
     fn route(&self, step: &StreamStep, any: u64) -> StreamStep {
-        let in_partition = |id: &DeliveryId| DeliveryId {
-            stream: self.name_of(&id.stream, (id.token.0 >> TOKEN_BITS) as u32),
-            token: Token(id.token.0 & ((1 << TOKEN_BITS) - 1)),
-            ..id.clone()
+        let in_partition = |id: &DeliveryId| {
+            let (token, partition) = token_and_partition(id.token);
+            DeliveryId { stream: self.name_of(&id.stream, partition), token, ..id.clone() }
         };
         match step {
             StreamStep::Publish { stream, message } => StreamStep::Publish {

@@ -6,6 +6,7 @@
 
 use std::mem::take;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{
     Command, CommandId, CommitOnceOp, CommitRecord, Decision, IntentOp, IntentReply, Op, PartKey,
     Reply, TxnId, TxnStep, Unsettled,
@@ -158,7 +159,7 @@ impl Coordinator {
             let messages = match self.phase {
                 Phase::Deciding | Phase::Aborting | Phase::Finishing => take(&mut self.queued),
                 Phase::Asking => {
-                    let (to, body) = (self.anchor.clone(), outcome_query(txn, &self.anchor));
+                    let (to, body) = (self.anchor.clone(), outcome_query(txn, None, &self.anchor));
                     return Step::Send(vec![Request {
                         number: 0,
                         to,
@@ -308,11 +309,11 @@ pub fn is_lost_in_move(failure: &Failure) -> bool {
 }
 
 /// Requests the recorded reply to a transaction's deciding command from the shard of `anchor`. If
-/// there is none, the transaction is aborted.
+/// there is none, the transaction is aborted. `checksum` is as in [`CommandId`].
 #[must_use]
-pub fn outcome_query(txn: TxnId, anchor: &PartKey) -> RequestBody {
+pub fn outcome_query(txn: TxnId, checksum: Option<u32>, anchor: &PartKey) -> RequestBody {
     let op = Op::Intent(IntentOp::Outcome { txn, key: anchor.key.clone() });
-    RequestBody::Command(Command { id: Some(id_of(txn)), op })
+    RequestBody::Command(Command { id: Some(CommandId { checksum, ..id_of(txn) }), op })
 }
 
 /// The reply in the response to an [`outcome_query`]; `None` if the transaction is aborted.
@@ -324,6 +325,7 @@ pub fn recorded_reply(result: Result<ResponseBody, Failure>) -> Result<Option<Re
         Ok(ResponseBody::Command(Reply::Intent(IntentReply::Outcome(None)))) => Ok(None),
         Ok(ResponseBody::Command(reply)) => Ok(Some(reply)),
         Ok(other) => Err(unexpected("a request for an outcome", &other)),
+        Err(failure) if let Some(Refusal::IdReused { .. }) = Refusal::of(&failure) => Err(failure),
         Err(failure) if failure.happened == Happened::No => {
             Err(failure.with_happened(Happened::Maybe))
         }
@@ -333,5 +335,5 @@ pub fn recorded_reply(result: Result<ResponseBody, Failure>) -> Result<Option<Re
 
 /// The transaction's command id, which acknowledges nothing.
 fn id_of(TxnId { client, sequence }: TxnId) -> CommandId {
-    CommandId { client, sequence, first_unacknowledged: Sequence(1) }
+    CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None }
 }

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::audit::{Audit, Entry};
 use super::token::{self, Token};
 use super::{Access, Stage};
+use crate::silence_limits::SilenceLimits;
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
 static OBSERVED: Rights = Rights::of_level(Level::Observed);
@@ -35,6 +36,8 @@ pub struct Remote {
     pub(crate) access: Arc<Access>,
     /// The connection as diagnostics list it.
     pub connection: Arc<Connection>,
+    /// When the connection is closed because its client is silent.
+    pub silence_limits: SilenceLimits,
     identity: TlsIdentity,
     /// Caches the last verified token: nearly all connections have one caller.
     last: Mutex<Option<Identified>>,
@@ -78,7 +81,8 @@ impl Remote {
     ) -> Arc<Self> {
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         let connection = access.ctx.diagnostics.clients.connection(address);
-        Arc::new(Self { access, connection, identity, last: Mutex::default() })
+        let silence_limits = SilenceLimits::default();
+        Arc::new(Self { access, connection, silence_limits, identity, last: Mutex::default() })
     }
 
     /// Runs the task of the connection, which is listed meanwhile. Returns `None` if an operator or
@@ -115,7 +119,8 @@ impl Remote {
         let TlsIdentity::Named(_) = self.identity else { return self.clone() };
         let (access, connection) = (self.access.clone(), self.connection.clone());
         let identity = TlsIdentity::Named(String::new());
-        Arc::new(Self { access, connection, identity, last: Mutex::default() })
+        let silence_limits = self.silence_limits.clone();
+        Arc::new(Self { access, connection, silence_limits, identity, last: Mutex::default() })
     }
 
     /// Returns the credentials of a request with these headers.
@@ -315,7 +320,13 @@ impl Login {
         let connection =
             access.ctx.diagnostics.clients.connection(self.remote.connection.address.clone());
         connection.set_name(|| b"(relayed)");
-        let remote = Arc::new(Remote { access, connection, identity, last: Mutex::default() });
+        let remote = Arc::new(Remote {
+            access,
+            connection,
+            silence_limits: SilenceLimits::default(),
+            identity,
+            last: Mutex::default(),
+        });
         let relayed = Self { remote, token: None };
         relayed.caller()?;
         Ok(relayed)

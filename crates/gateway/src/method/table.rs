@@ -62,6 +62,7 @@ pub fn describe(path: &str) -> Option<Method> {
         // The service checks each watch, and counts it against the user's share.
         ("etcdserverpb.Watch", "Watch") => stream(USER).lasting(Follows),
         ("atoll.v1.Session", "Open") => Method::new(Rule::Session),
+        ("atoll.v1.Auth", "Login") => Method::new(Rule::Login).lasting(Long),
         ("atoll.v1.Kv", _) => kv(method)?,
         ("atoll.v1.Coordination", _) => coordination(method)?,
         ("atoll.v1.Snapshots", _) => snapshots(method)?,
@@ -223,6 +224,15 @@ fn streams(method: &str) -> Option<Method> {
         "List" => unary(message!(|call, m: pb::StreamListRequest| {
             call.keyspace(&m.keyspace).some_key(Read)
         })),
+        // The service checks the worker's lease.
+        "Fetch" => unary(message!(|call, m: pb::StreamFetchRequest| {
+            let join = m.join.unwrap_or_default();
+            call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream)
+        }))
+        .lasting(Waits),
+        "Leave" => unary(field!(pb::StreamLeaveRequest, ReadWrite, stream)),
+        "Ack" => unary(field!(pb::StreamAckRequest, Write, stream)),
+        "Nak" => unary(field!(pb::StreamNakRequest, Write, stream)),
         // Later messages only settle deliveries of this call.
         "Consume" => stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {
             Some(Join(join)) => call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream),

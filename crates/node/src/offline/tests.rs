@@ -124,8 +124,12 @@ fn later_term_wins_over_a_longer_log() {
 
 #[test]
 fn prepared_part_is_saved_only_if_its_commit_is() {
-    let id =
-        CommandId { client: ClientId(1), sequence: Sequence(1), first_unacknowledged: Sequence(1) };
+    let id = CommandId {
+        client: ClientId(1),
+        sequence: Sequence(1),
+        first_unacknowledged: Sequence(1),
+        checksum: None,
+    };
     let part = |key| TxnOp { then: vec![TxnStep::Put(put(key))], ..TxnOp::default() };
     let at = |key: &'static str| PartKey { keyspace: KEYSPACE, key: key.into() };
     let prepare = IntentOp::Prepare {

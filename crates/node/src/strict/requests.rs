@@ -181,6 +181,10 @@ impl Replica {
                 _ => {}
             }
         }
+        if !turn.format.has(Feature::RequestChecksums) {
+            // Older replicas could not read them. A reused id then gets its first reply.
+            command.remove_checksums();
+        }
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {

@@ -232,6 +232,7 @@ fn request_ids_outside_their_range_are_refused() {
             client: ClientId(5),
             sequence: Sequence(sequence),
             first_unacknowledged: Sequence(first),
+            checksum: None,
         });
         let op = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
         let call = cluster.call(leader, DATA, RequestBody::Command(Command { id, op }));

@@ -267,6 +267,7 @@ fn waiter_keeps_its_place_across_leaders() {
             client: ClientId(7),
             sequence: Sequence(1),
             first_unacknowledged: Sequence(1),
+            checksum: None,
         }),
         op: acquire("m", B, 1, Wait::Forever),
     };

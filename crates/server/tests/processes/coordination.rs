@@ -164,7 +164,8 @@ async fn semaphores_and_elections_are_served() {
     assert!(held.token > 0);
 
     // An election is observed from its first leader to its end.
-    let ask = pb::ObserveRequest { keyspace: KEYSPACE.to_owned(), lock: "chair".into() };
+    let ask =
+        pb::ObserveRequest { heartbeat_ms: 0, keyspace: KEYSPACE.to_owned(), lock: "chair".into() };
     let mut observed = other.observe(ask).await.expect("a stream").into_inner();
     let mut next = async || {
         let response =

@@ -45,7 +45,8 @@ async fn fields_that_cannot_take_effect_are_refused() {
     let cluster = Cluster::start(1, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
     let mut kv = KvClient::new(channel(&cluster));
-    let id = Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1 });
+    let id =
+        Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1, checksum: None });
     kv.txn(txn([Step::Put(put("default"))])).await.unwrap();
     let foreign = txn([Step::Put(put("audit"))]);
     assert_refused(kv.txn(foreign.clone()).await, "names keyspace audit");

@@ -58,7 +58,12 @@ async fn any_node_answers_unary_calls() {
     }
     for index in 0..3 {
         let mut kv = KvClient::new(channel(&cluster, index + 1).await);
-        let id = pb::CommandId { client: 7, sequence: 1 + index as u64, first_unacknowledged: 1 };
+        let id = pb::CommandId {
+            client: 7,
+            sequence: 1 + index as u64,
+            first_unacknowledged: 1,
+            checksum: None,
+        };
         let named = pb::PutRequest { id: Some(id), ..put(&format!("a{index}"), "x") };
         let first = kv.put(named.clone()).await.unwrap().into_inner();
         assert_eq!(

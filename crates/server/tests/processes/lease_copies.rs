@@ -40,7 +40,8 @@ async fn lease_without_a_key_holds_keys_of_all_shards() {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.client_address(1)));
     let mut grpc = CoordinationClient::new(endpoint.unwrap().connect().await.unwrap());
     for (sequence, lease) in [(1, 0), (2, 6)] {
-        let id = Some(pb::CommandId { client: 7, sequence, first_unacknowledged: 1 });
+        let id =
+            Some(pb::CommandId { client: 7, sequence, first_unacknowledged: 1, checksum: None });
         let grant = pb::LeaseGrantRequest { id, lease, ttl_ms: 120_000, ..Default::default() };
         let granted = grpc.grant_lease(grant.clone()).await.unwrap().into_inner();
         attach(&keyspace, LeaseId(granted.lease)).await.unwrap();

@@ -16,7 +16,7 @@ use crate::harness::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(120);
 const ID: Option<pb::CommandId> =
-    Some(pb::CommandId { client: 7, sequence: 1, first_unacknowledged: 1 });
+    Some(pb::CommandId { client: 7, sequence: 1, first_unacknowledged: 1, checksum: None });
 
 async fn start() -> (Cluster, Client, Channel) {
     let cluster = Cluster::start(1, &[]).await;

@@ -317,7 +317,8 @@ async fn grpc_names_partitions_and_acknowledges_by_token() {
         }
         let then = vec![pb::TxnStep { step: Some(pb::txn_step::Step::Ack(ack)) }];
         let txn = pb::TxnRequest { then, ..Default::default() };
-        let id = Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1 });
+        let id =
+            Some(pb::CommandId { client: 1, sequence: 1, first_unacknowledged: 1, checksum: None });
         let refused = kv.txn(pb::TxnRequest { id, ..txn.clone() }).await.unwrap_err();
         assert!(refused.message().contains("has partitions"), "{refused}");
         kv.txn(txn).await.unwrap();

@@ -99,6 +99,7 @@ fn add_atoll_services(atoll: &Arc<Services>, bytes_max: usize, routes: &mut Rout
         stub::streams_server::service(atoll.clone()).response_bytes_max(bytes_max),
         stub::snapshots_server::service(atoll.clone()),
         stub::subjects_server::service(atoll.clone()),
+        stub::auth_server::service(atoll.clone()),
         stub::admin_server::service(atoll.clone()),
         stub::jobs_server::service(atoll.clone()),
     ] {

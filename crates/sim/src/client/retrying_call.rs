@@ -67,7 +67,12 @@ impl RetryingCall {
     /// The same call under an id of the caller's, which acknowledges nothing.
     pub(crate) fn with_id(mut self, (client, sequence): (ClientId, Sequence)) -> Self {
         if let RequestBody::Command(command) = &mut self.body {
-            command.id = Some(CommandId { client, sequence, first_unacknowledged: Sequence(1) });
+            command.id = Some(CommandId {
+                client,
+                sequence,
+                first_unacknowledged: Sequence(1),
+                checksum: None,
+            });
         }
         self.anonymous()
     }

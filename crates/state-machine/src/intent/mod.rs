@@ -39,6 +39,7 @@ mod table;
 use std::collections::BTreeSet;
 
 use atoll_api::access::{Access, accesses, accesses_of, leases};
+use atoll_api::refusal::Refusal;
 use atoll_api::resource::Resource;
 use atoll_api::{
     CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Compare, Decision, Guard, IntentOp,
@@ -317,7 +318,8 @@ impl ApplyBatch<'_> {
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
             Admission::Known(Reply::Failed(failure))
-                if failure.happened == Happened::No || decision.is_some() =>
+                if (failure.happened == Happened::No || decision.is_some())
+                    && !matches!(Refusal::of(&failure), Some(Refusal::IdReused { .. })) =>
             {
                 Reply::Intent(IntentReply::Outcome(decision))
             }
@@ -336,7 +338,7 @@ impl ApplyBatch<'_> {
             return None;
         }
         let TxnId { client, sequence } = txn;
-        let id = CommandId { client, sequence, first_unacknowledged: Sequence(1) };
+        let id = CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None };
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         let next = &mut self.kv.state.forgotten_next;
         if let Admission::New = self.sessions.admit(&id, clock, limits, next) {

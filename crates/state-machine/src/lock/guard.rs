@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 
+use atoll_api::refusal::lock_lost;
 use atoll_api::{Guard, KeyEnd, MarkOp, Reply, Swept, Token};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, KeyspaceId, injected_bug};
@@ -82,7 +83,7 @@ impl SeenTokens<'_, '_> {
         }
         let minimum = TokenMinimums::look_up(self.scope, self.overlay, guard)?;
         if let Some(minimum) = minimum.filter(|minimum| guard.token < *minimum) {
-            return Ok(Some(stale(guard, &format!("tokens below {minimum} were released"))));
+            return Ok(Some(lock_lost(guard, &format!("tokens below {minimum} were released"))));
         }
         let floor = self.token(&self.scope.floor_key(guard))?;
         for one in touched {
@@ -94,7 +95,10 @@ impl SeenTokens<'_, '_> {
                 Touched::Delete(start, end) => floor.max(self.largest(guard, start, end)?),
             };
             if let Some(seen) = seen.filter(|seen| *seen > guard.token) {
-                return Ok(Some(stale(guard, &format!("shard {} saw {seen}", self.scope.shard))));
+                return Ok(Some(lock_lost(
+                    guard,
+                    &format!("shard {} saw {seen}", self.scope.shard),
+                )));
             }
         }
         Ok(None)
@@ -241,12 +245,6 @@ fn decode(bytes: Bytes) -> Result<Token, DecodeError> {
 }
 
 /// Builds the refusal of a stale guard; `known` describes the current tokens.
-pub(crate) fn stale(guard: &Guard, known: &str) -> Failure {
-    let (lock, token) = (guard.lock.escape_ascii(), guard.token);
-    let text = format!("guard refused: lock {lock}, token {token} given, {known}");
-    Failure::new(Code::PreconditionFailed, text)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

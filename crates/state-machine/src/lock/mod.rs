@@ -41,6 +41,6 @@ mod minimums;
 mod queue;
 mod table;
 
-pub(crate) use guard::{SeenTokens, Touched, stale};
+pub(crate) use guard::{SeenTokens, Touched};
 pub(crate) use minimums::TokenMinimums;
 pub(crate) use table::{LockTable, Step};

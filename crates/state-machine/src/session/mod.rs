@@ -18,6 +18,8 @@
 //!   use a new client id. These records are bounded too, oldest evicted first: a retry after that
 //!   many further sessions were dropped (16,384 by default) would be applied again.
 //! - **SESSION-4** Eviction is a function of the log: by log time of last use, then by client id.
+//! - **SESSION-5** A request gets no reply that was stored with another checksum. It is refused,
+//!   and the stored reply stays.
 //!
 //! Sessions are kept in memory. A batch writes one record per active client, not one per command.
 

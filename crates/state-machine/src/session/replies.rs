@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use atoll_api::Reply;
+use atoll_api::refusal::Refusal;
+use atoll_api::{CommandId, Reply};
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
@@ -14,6 +15,8 @@ const VERSION: u8 = 1;
 /// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
 const PLAIN_PUT: u8 = 1;
+/// Tags the checksum of a request, which precedes its reply; no reply has this tag.
+const CHECKSUM: u8 = 255;
 
 /// A stored reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,6 +68,14 @@ impl Kept {
     }
 }
 
+/// What is stored about one request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Request {
+    sequence: Sequence,
+    checksum: Option<u32>,
+    kept: Kept,
+}
+
 /// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
@@ -73,7 +84,7 @@ pub(super) struct Session {
     /// Replies below this sequence were acknowledged or evicted.
     floor: Sequence,
     /// By sequence, at or above the floor.
-    replies: VecDeque<(Sequence, Kept)>,
+    replies: VecDeque<Request>,
     bytes: u64,
     pub(super) is_dirty: bool,
 }
@@ -90,14 +101,14 @@ impl Session {
 
     /// Drops replies below `floor` (SESSION-2).
     pub(super) fn acknowledge(&mut self, floor: Sequence) {
-        while self.replies.front().is_some_and(|(sequence, _)| *sequence < floor) {
+        while self.replies.front().is_some_and(|it| it.sequence < floor) {
             self.pop();
         }
         self.floor = self.floor.max(floor);
     }
 
     fn pop(&mut self) {
-        if let Some((sequence, kept)) = self.replies.pop_front() {
+        if let Some(Request { sequence, kept, .. }) = self.replies.pop_front() {
             self.bytes -= kept.bytes();
             self.floor = self.floor.max(sequence.next());
         }
@@ -106,27 +117,33 @@ impl Session {
     fn place(&self, sequence: Sequence) -> Result<usize, usize> {
         // Requests mostly come in order.
         match self.replies.back() {
-            Some((last, _)) if *last >= sequence => {
-                self.replies.binary_search_by_key(&sequence, |(sequence, _)| *sequence)
+            Some(last) if last.sequence >= sequence => {
+                self.replies.binary_search_by_key(&sequence, |it| it.sequence)
             }
             _ => Err(self.replies.len()),
         }
     }
 
-    /// The reply to `sequence`, if it was applied.
-    pub(super) fn find(&self, sequence: Sequence) -> Option<Reply> {
-        self.place(sequence).ok().map(|at| self.replies[at].1.reply())
+    /// The reply to the request with this id, if the id was used (SESSION-5).
+    pub(super) fn find(&self, id: &CommandId) -> Option<Reply> {
+        let Request { checksum, kept, .. } = &self.replies[self.place(id.sequence).ok()?];
+        if checksum.zip(id.checksum).is_some_and(|(first, now)| first != now) {
+            let (client, sequence) = (id.client.0, id.sequence.0);
+            return Some(Reply::Failed(Refusal::IdReused { sequence, client }.into()));
+        }
+        Some(kept.reply())
     }
 
-    /// Stores the reply to `sequence`, which must be new.
-    pub(super) fn keep(&mut self, sequence: Sequence, reply: &Reply, limits: &MachineLimits) {
+    /// Stores the reply to a request, whose id must be new.
+    pub(super) fn keep(&mut self, id: &CommandId, reply: &Reply, limits: &MachineLimits) {
+        let CommandId { sequence, checksum, .. } = *id;
         let space = limits.replies_bytes_per_client_max.saturating_sub(self.bytes);
         let kept = Kept::of(reply, space, limits);
         self.bytes += kept.bytes();
         let place = self.place(sequence);
         assert!(place.is_err(), "sequence {sequence} is kept already");
         if let Err(at) = place {
-            self.replies.insert(at, (sequence, kept));
+            self.replies.insert(at, Request { sequence, checksum, kept });
         }
         while self.replies.len() as u64 > limits.replies_per_client_max.max(1) {
             self.pop();
@@ -138,23 +155,26 @@ impl Session {
         self.last_used = self.last_used.max(other.last_used);
         self.acknowledge(other.floor);
         other.acknowledge(self.floor);
-        for (sequence, kept) in other.replies {
-            match self.place(sequence) {
-                Ok(at) if self.replies[at].1.is_refusal() => self.replies[at].1 = kept,
+        for request in other.replies {
+            match self.place(request.sequence) {
+                Ok(at) if self.replies[at].kept.is_refusal() => self.replies[at] = request,
                 Ok(_) => {}
-                Err(at) => self.replies.insert(at, (sequence, kept)),
+                Err(at) => self.replies.insert(at, request),
             }
         }
-        self.bytes = self.replies.iter().map(|(_, kept)| kept.bytes()).sum();
+        self.bytes = self.replies.iter().map(|it| it.kept.bytes()).sum();
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(16 + 6 * self.replies.len() + self.bytes as usize);
         w.u8(VERSION).varint(self.last_used.0).varint(self.floor.0);
         let mut before = self.floor.0;
-        for (sequence, kept) in &self.replies {
+        for Request { sequence, checksum, kept } in &self.replies {
             w.varint(sequence.0 - before);
             before = sequence.0;
+            if let Some(checksum) = checksum {
+                w.u8(CHECKSUM).u32_fixed(*checksum);
+            }
             match kept {
                 Kept::Put(revision) => w.u8(PLAIN_PUT).varint(revision.0),
                 Kept::Encoded(bytes) => w.raw(bytes),
@@ -174,12 +194,22 @@ impl Session {
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;
             before = before.checked_add(step).ok_or(unknown("session sequence", step))?;
+            let checksum = decode_checksum(&mut r)?;
             let kept = decode_kept(&mut r)?;
             session.bytes += kept.bytes();
-            session.replies.push_back((Sequence(before), kept));
+            session.replies.push_back(Request { sequence: Sequence(before), checksum, kept });
         }
         Ok(session)
     }
+}
+
+fn decode_checksum(r: &mut Reader) -> Result<Option<u32>, DecodeError> {
+    let mut ahead = r.clone();
+    if ahead.u8("kept reply")? != CHECKSUM {
+        return Ok(None);
+    }
+    *r = ahead;
+    r.u32_fixed("kept checksum").map(Some)
 }
 
 fn decode_kept(r: &mut Reader) -> Result<Kept, DecodeError> {
@@ -204,6 +234,15 @@ fn decode_kept(r: &mut Reader) -> Result<Kept, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checksum_precedes_its_reply() {
+        let bytes = b"\x01\x09\x01\x01\xff\x0d\x0c\x0b\x0a\x01\x07";
+        let session = Session::decode(Bytes::from_static(bytes)).unwrap();
+        let (checksum, kept) = (Some(0x0a0b_0c0d), Kept::Put(Revision(7)));
+        assert_eq!(session.replies, [Request { sequence: Sequence(2), checksum, kept }]);
+        assert_eq!(session.encode(), bytes);
+    }
 
     #[test]
     fn fuzz_session() {

@@ -101,7 +101,7 @@ impl SessionTable {
                 id.sequence
             ));
         }
-        match session.find(id.sequence) {
+        match session.find(id) {
             Some(reply) => {
                 atoll_base::cov_mark!("a retry got the first answer");
                 Admission::Known(reply)
@@ -121,7 +121,7 @@ impl SessionTable {
         // A command that expires sessions may have expired its own; retries are then refused.
         let Some(session) = self.clients.get_mut(&id.client) else { return };
         let cost = session.cost();
-        session.keep(id.sequence, reply, limits);
+        session.keep(id, reply, limits);
         self.cost = self.cost - cost + session.cost();
         while self.cost > limits.replies_bytes_max && self.clients.len() > 1 {
             self.forget_oldest(1, Some(id.client), limits, forgotten_next);
@@ -241,7 +241,7 @@ impl SessionTable {
     }
 
     pub(crate) fn stored_reply(&self, id: &CommandId) -> Option<Reply> {
-        self.clients.get(&id.client)?.find(id.sequence)
+        self.clients.get(&id.client)?.find(id)
     }
 
     /// The records that the engine should hold, for checks.

@@ -82,6 +82,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         client: ClientId(0x0102_0304_0506_0708),
         sequence: Sequence(300),
         first_unacknowledged: Sequence(298),
+        checksum: None,
     };
     let keeps = PutOp {
         value: Bytes::new(),
@@ -190,6 +191,7 @@ fn commit_once() -> Op {
             client,
             sequence,
             first_unacknowledged: Sequence(298),
+            checksum: None,
         },
         succeeded: true,
         anchor: part_key("a"),

@@ -399,7 +399,7 @@ fn decision_is_reported_in_its_own_keyspace() {
 fn commit_once(key: &'static str) -> Op {
     let TxnId { client, sequence } = TXN;
     Op::CommitOnce(Box::new(CommitOnceOp {
-        request: CommandId { client, sequence, first_unacknowledged: Sequence(1) },
+        request: CommandId { client, sequence, first_unacknowledged: Sequence(1), checksum: None },
         succeeded: true,
         anchor: anchor(),
         intents: Vec::new(),

@@ -1,4 +1,4 @@
-//! Exactly once (APPLY-3, SESSION-1 to SESSION-4).
+//! Exactly once (APPLY-3, SESSION-1 to SESSION-5).
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use crate::support::{Replica, identified, random};
@@ -169,4 +169,34 @@ fn another_command_under_a_known_id_gets_no_pairs() {
     assert_eq!(replica.run(2, identified(1, 1, 1, swap("k"))), first);
     let other = replica.run(3, identified(1, 1, 1, swap("other")));
     assert_eq!(failure(&other).code, Code::ReplyForgotten);
+}
+
+fn with_checksum(checksum: Option<u32>, mut command: Command) -> Command {
+    command.id.as_mut().unwrap().checksum = checksum;
+    command
+}
+
+#[test]
+fn id_with_another_checksum_is_refused_and_keeps_its_reply() {
+    let mut replica = Replica::new(MachineLimits::default());
+    let request =
+        |sequence, checksum| with_checksum(checksum, identified(1, sequence, 1, put("v")));
+    let first = replica.run(1, request(1, Some(7)));
+    let unchecked = replica.run(2, request(2, None));
+    replica.reopen();
+    let refusal = replica.run(3, request(1, Some(8)));
+    assert_eq!(atoll_state_machine::refusal::cause(failure(&refusal)), Some("id_reused"));
+    assert_eq!(replica.run(4, request(1, Some(7))), first);
+    // During an upgrade, a request and its retry may pass nodes of which only one adds a checksum.
+    assert_eq!(replica.run(5, request(1, None)), first);
+    assert_eq!(replica.run(6, request(2, Some(8))), unchecked);
+    replica.state_machine.check(&replica.engine).unwrap();
+}
+
+#[test]
+fn checksums_have_their_released_bytes() {
+    let command = with_checksum(Some(0x0a0b_0c0d), identified(1, 2, 1, put("v")));
+    let mut w = atoll_base::codec::Writer::default();
+    command.encode(&mut w);
+    assert_eq!(w.finish(), b"\x01\x05\x01\0\0\0\0\0\0\0\x02\x01\x0d\x0c\x0b\x0a\0\x01k\x01v");
 }

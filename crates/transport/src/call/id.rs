@@ -11,6 +11,7 @@ pub fn command_id(wire: pb::CommandId) -> CommandId {
         client: ClientId(wire.client),
         sequence: Sequence(wire.sequence),
         first_unacknowledged: Sequence(wire.first_unacknowledged.max(1)),
+        checksum: wire.checksum,
     }
 }
 
@@ -19,5 +20,6 @@ pub(super) fn encode_id(id: CommandId) -> pb::CommandId {
         client: id.client.0,
         sequence: id.sequence.0,
         first_unacknowledged: id.first_unacknowledged.0,
+        checksum: id.checksum,
     }
 }

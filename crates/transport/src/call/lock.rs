@@ -294,7 +294,7 @@ pub(super) fn decode_lock_list(wire: pb::LockListResponse) -> Result<ResponseBod
 /// Encodes a change of an election's leader.
 #[must_use]
 pub fn encode_observed(leadership: Option<Leadership>) -> pb::ObserveResponse {
-    pb::ObserveResponse { leadership: leadership.map(encode_leadership) }
+    pb::ObserveResponse { leadership: leadership.map(encode_leadership), heartbeat: false }
 }
 
 pub(super) fn decode_observed(wire: pb::ObserveResponse) -> Result<ResponseBody, Failure> {

@@ -45,8 +45,8 @@ pub use op::{check_steps, decode_delete, decode_put, decode_txn, encode_reply};
 pub use read::{decode_range, encode_page, key_value, range_end};
 pub use request::{decode_call, encode_call, encode_member};
 pub use stream::{
-    decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
-    encode_messages, encode_published, encode_stream_info, encode_stream_options,
+    decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_delivery,
+    encode_message, encode_messages, encode_published, encode_stream_info, encode_stream_options,
 };
 pub use watch::{decode_watch, encode_watch_events};
 

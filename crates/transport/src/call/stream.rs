@@ -232,6 +232,8 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             worker: encode_worker(join.worker),
             position: String::new(),
             confirm: false,
+            ttl_ms: 0,
+            heartbeat_ms: 0,
         }),
         StreamOp::Leave { stream, consumer, worker } => {
             Command::Leave(pb::StreamLeave { stream, consumer, worker: encode_worker(worker) })
@@ -357,6 +359,7 @@ fn encode_read(query: MessagesQuery) -> pb::StreamReadRequest {
         follow: query.waits,
         birth: query.birth.unwrap_or(0),
         position: String::new(),
+        heartbeat_ms: 0,
     }
 }
 
@@ -411,10 +414,13 @@ pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse
         resume,
         partition: None,
         position: String::new(),
+        heartbeat: false,
     }
 }
 
-fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
+/// Encodes a delivery as a shard has it.
+#[must_use]
+pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
     let Delivery { token, failures, message, hold_ms, by_key, is_suspect: suspect } = delivery;
     let message = Some(encode_message(message));
     pb::StreamDelivery {

@@ -18,8 +18,12 @@ use prost::Message;
 use super::*;
 
 fn command(op: Op) -> RequestBody {
-    let id =
-        CommandId { client: ClientId(5), sequence: Sequence(9), first_unacknowledged: Sequence(7) };
+    let id = CommandId {
+        client: ClientId(5),
+        sequence: Sequence(9),
+        first_unacknowledged: Sequence(7),
+        checksum: None,
+    };
     RequestBody::Command(Command { id: Some(id), op })
 }
 
@@ -524,6 +528,6 @@ fn fuzz_calls_and_answers() {
 
 #[test]
 fn an_id_without_acknowledgements_begins_at_the_first_sequence() {
-    let wire = pb::CommandId { client: 5, sequence: 3, first_unacknowledged: 0 };
+    let wire = pb::CommandId { client: 5, sequence: 3, first_unacknowledged: 0, checksum: None };
     assert_eq!(command_id(wire).first_unacknowledged, Sequence(1));
 }

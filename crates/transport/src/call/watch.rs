@@ -38,6 +38,9 @@ pub(super) fn encode_watch(spec: WatchSpec) -> pb::WatchRequest {
         progress: spec.progress == Include::Yes,
         keys_only: spec.values == Include::No,
         resume_after: Vec::new(),
+        position: String::new(),
+        heartbeat_ms: 0,
+        fragment: false,
     }
 }
 

@@ -17,7 +17,7 @@ use crate::harness::{http_get, within};
 /// The methods whose empty request is not refused to a user without a role.
 const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKeyspaces \
     Admin/ListOperations Admin/RoundTrips \
-    Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/KeepAlive \
+    Auth/AuthStatus Auth/Authenticate Auth/Login Cluster/MemberList Coordination/KeepAlive \
     Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome \
     Kv/Leaderless Kv/Transact Diagnostics/Inspect Diagnostics/CloseClient";
 

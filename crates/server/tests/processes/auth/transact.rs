@@ -19,7 +19,8 @@ fn put(key: &'static str, lease: u64) -> Step {
 }
 
 fn request(sequence: u64, parts: impl Into<Vec<pb::TxnRequest>>) -> pb::TransactRequest {
-    let id = Some(pb::CommandId { client: 0x5eed, sequence, first_unacknowledged: 0 });
+    let id =
+        Some(pb::CommandId { client: 0x5eed, sequence, first_unacknowledged: 0, checksum: None });
     pb::TransactRequest { id, parts: parts.into(), ..Default::default() }
 }
 

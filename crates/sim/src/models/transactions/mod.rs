@@ -91,7 +91,12 @@ struct World {
 }
 
 fn command_id(client: u64) -> CommandId {
-    CommandId { client: ClientId(client), sequence: Sequence(1), first_unacknowledged: Sequence(1) }
+    CommandId {
+        client: ClientId(client),
+        sequence: Sequence(1),
+        first_unacknowledged: Sequence(1),
+        checksum: None,
+    }
 }
 
 fn shard_of(key: &[u8]) -> usize {

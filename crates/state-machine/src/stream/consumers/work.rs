@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::pull_op::Keep;
+use atoll_api::refusal::message_lost;
 use atoll_api::{
     DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, WorkerReport, WorkerState,
     dead_letters_of, is_dead_letters,
@@ -209,8 +210,7 @@ impl StreamTable {
             return Ok(());
         }
         atoll_base::cov_mark!("an acknowledgement with an old token was refused");
-        let text = format!("message {offset} of {} is not held with token {token}", text(stream));
-        refuse(Code::PreconditionFailed, text)
+        Err(Stop::Refused(message_lost(delivery)))
     }
 
     pub(crate) fn ack(

@@ -92,6 +92,7 @@ pub(crate) fn identified(client: u64, sequence: u64, first_unacknowledged: u64, 
         client: ClientId(client),
         sequence: Sequence(sequence),
         first_unacknowledged: Sequence(first_unacknowledged),
+        checksum: None,
     };
     Command { id: Some(id), op }
 }

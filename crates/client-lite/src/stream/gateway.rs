@@ -1,0 +1,58 @@
+//! Single requests of a worker, for gateways whose callers keep the worker's state.
+
+use std::time::Duration;
+
+use atoll_api::{Delivery, DeliveryId, StreamOp, Token, Worker};
+use atoll_base::Failure;
+use atoll_cluster::catalog::partitions::token_and_partition;
+use atoll_cluster::{StreamQuery, StreamQueryResponse};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Stream;
+use crate::rpc::call::unexpected;
+
+#[doc(hidden)]
+impl Stream {
+    /// The partitions in this client's copy of the catalog; none for an ordinary stream.
+    #[must_use]
+    pub fn known_partitions(&self) -> Vec<Self> {
+        self.known().map(|record| self.all(&record)).unwrap_or_default()
+    }
+
+    /// Applies a command to this ordinary stream or partition.
+    pub async fn apply(&self, op: StreamOp) -> Result<(), Failure> {
+        self.command(op).await.map(drop)
+    }
+
+    /// Applies the command that `op` makes for a delivery, in the delivery's partition.
+    pub async fn end_delivery(
+        &self,
+        delivery: &DeliveryId,
+        op: impl Fn(DeliveryId) -> StreamOp,
+    ) -> Result<(), Failure> {
+        let op = &op;
+        self.routed(|record| async move {
+            let Some(record) = record else { return self.apply(op(delivery.clone())).await };
+            let (token, partition) = token_and_partition(delivery.token);
+            let part = self.at(&record, partition);
+            part.apply(op(DeliveryId { stream: part.name.clone(), token, ..delivery.clone() }))
+                .await
+        })
+        .await
+    }
+
+    /// Waits for a worker's deliveries after a token, in this ordinary stream or partition.
+    pub async fn deliveries(
+        &self,
+        consumer: Bytes,
+        (worker, after): (Worker, Token),
+        wait: Duration,
+    ) -> Result<Vec<Delivery>, Failure> {
+        let query = StreamQuery::Deliveries { stream: self.name.clone(), consumer, worker, after };
+        match self.query_until(query, Instant::now() + wait).await? {
+            StreamQueryResponse::Deliveries(all) => Ok(all),
+            other => Err(unexpected("a delivery poll", &other)),
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! `Streams.Fetch`: workers that belong to no node.
+//!
+//! A shard knows a worker by its lease, and returns its deliveries after a given token. The caller
+//! keeps both ([`WorkerState`]), so any node can serve the next call, and a repeated call gets the
+//! same deliveries. Each call renews the leases, waits for deliveries, and reports to the shard
+//! which of them the program is about to get.
+//!
+//! As in the client library, a program works on a suspect alone, and idle workers take over the
+//! messages that wait for a busy program.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_client::observer::inherited;
+use atoll_client::{Bytes, Client, Stream, StreamPosition};
+use atoll_cluster::catalog::partitions::token_with_partition;
+use atoll_gateway::access::Login;
+use atoll_gateway::access::grpc::login_of;
+use atoll_runtime::spawn::{Scope, spawn};
+use atoll_state_machine::stream::OPEN_MAX;
+use atoll_state_machine::{
+    Delivery, JoinOp, LeaseOp, LeaseReply, StreamOp, Token, WorkerReport,
+    WorkerState as ProgramState, stream_home,
+};
+use atoll_transport::call::encode_delivery;
+use atoll_wire::v1 as pb;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use prost::Message as _;
+use tokio::time::{Instant, sleep_until};
+use tonic::{Request, Status};
+
+use super::worker_state::{Member, WorkerState};
+use super::{check_join, position, ttl_of};
+use crate::kv::{TIMEOUT_MAX, invalid, keyspace_of, refused, time_to_serve};
+use crate::response_size::fitting;
+
+const CALL: &str = "/atoll.v1.Streams/Fetch";
+/// A call and the pause after it each last at most the TTL divided by this. That leaves half of the
+/// TTL for finding another node.
+const CALLS_PER_TTL: u32 = 4;
+/// The first pauses of a program that can get no message. The call after the last one reports the
+/// worker as busy.
+const SHORT_PAUSE: Duration = Duration::from_millis(500);
+const SHORT_PAUSES: u32 = 1;
+/// How long deliveries wait for the other partitions, of which one may have no leader.
+const PARTITION_WAIT: Duration = Duration::from_millis(100);
+/// The partitions that are asked first, at least. Asking all would read a message of each.
+const FIRST_PARTITIONS: usize = 16;
+
+/// One call.
+struct Fetch {
+    stream: Stream,
+    join: pb::StreamJoin,
+    /// The partitions, or the stream itself.
+    parts: Vec<Stream>,
+    is_partitioned: bool,
+    state: WorkerState,
+    in_progress: u32,
+    /// The longest wait for a shard, and the longest pause.
+    interval: Duration,
+    wait_ends: Instant,
+}
+
+/// What the partitions have answered.
+#[derive(Default)]
+struct Polled {
+    deliveries: Vec<(usize, Vec<Delivery>)>,
+    /// The partitions that no longer know the worker.
+    lost: Vec<usize>,
+    failure: Option<Failure>,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    mut request: Request<pb::StreamFetchRequest>,
+) -> Result<pb::StreamFetchResponse, Status> {
+    let login = login_of(&request)?;
+    let pb::StreamFetchRequest { join, worker, in_progress, wait_ms } =
+        std::mem::take(request.get_mut());
+    let mut join = join.ok_or_else(|| invalid("fetch refused: it has no field join"))?;
+    if join.confirm || join.heartbeat_ms != 0 {
+        return Err(invalid("fetch refused: confirm and heartbeat_ms are for Consume"));
+    }
+    join.prefetch = join.prefetch.max(1);
+    let interval = (ttl_of(&join) / CALLS_PER_TTL).min(TIMEOUT_MAX);
+    let wait = if wait_ms == 0 { interval } else { interval.min(Duration::from_millis(wait_ms)) };
+    let wait = wait.min(time_to_serve(&request).unwrap_or(wait));
+    let keyspace = keyspace_of(client, &request, &join.keyspace);
+    let stream = keyspace.owned_by(login.owner().map_err(refused)?).stream(join.stream.clone());
+    let fetch = Fetch {
+        parts: Vec::new(),
+        is_partitioned: false,
+        stream,
+        join,
+        state: WorkerState::decode(&worker).map_err(refused)?,
+        in_progress,
+        interval,
+        wait_ends: Instant::now() + wait,
+    };
+    client.catalog().format().require_feature(Feature::WorkerReports).map_err(refused)?;
+    fetch.run(&login).await.map_err(refused)
+}
+
+/// Removes a worker from its consumer. Its leases hold nothing then, and expire.
+pub(super) async fn leave(stream: &Stream, consumer: &Bytes, worker: &str) -> Result<(), Failure> {
+    let mut parts = stream.partitions().await;
+    if parts.is_empty() {
+        parts.push(stream.clone());
+    }
+    let members = WorkerState::decode(worker)?.members;
+    let leaves = parts.iter().zip(members).map(|(part, it)| leave_part(part, consumer, it));
+    join_all(leaves).await.into_iter().collect()
+}
+
+async fn leave_part(part: &Stream, consumer: &Bytes, member: Member) -> Result<(), Failure> {
+    let (stream, consumer) = (part.name().clone(), consumer.clone());
+    match part.apply(StreamOp::Leave { stream, consumer, worker: member.worker() }).await {
+        Err(failure) if failure.code == Code::NotFound => Ok(()),
+        left => left,
+    }
+}
+
+impl Fetch {
+    async fn run(mut self, login: &Login) -> Result<pb::StreamFetchResponse, Failure> {
+        check_join(&self.join)?;
+        self.set_partitions(self.stream.known_partitions());
+        let is_new = self.state.members.is_empty();
+        let rejoined = self.parts.len() != self.state.members.len() && self.join(&[]).await?;
+        if !is_new && !self.is_partitioned {
+            // The keyspace of partitions has only the leases of their workers.
+            let (keyspace, home) = (self.stream.keyspace().name(), stream_home(&self.join.stream));
+            login.check_renewal(CALL, (keyspace, &home), &[self.state.members[0].lease]).await?;
+        }
+        let is_paused = self.room() == 0 || self.waits_for_isolation();
+        let polled = if is_paused { self.pause().await } else { self.poll().await };
+        let mut response =
+            pb::StreamFetchResponse { rejoined: rejoined && !is_new, ..Default::default() };
+        let mut failure = polled.failure;
+        if !polled.lost.is_empty() {
+            response.rejoined |= self.join(&polled.lost).await?;
+        } else if !is_paused {
+            let chosen = self.choose(polled.deliveries);
+            response.deliveries = self.start(chosen, &mut failure).await;
+        }
+        // A worker that has just joined must learn its state, or it would join once more.
+        let has_news = is_new || response.rejoined || !response.deliveries.is_empty();
+        if let Some(failure) = failure.filter(|_| !has_news) {
+            // Whatever has happened, the same call can be repeated.
+            return Err(failure.with_happened(Happened::No));
+        }
+        self.in_progress = self.in_progress.saturating_add(response.deliveries.len() as u32);
+        if self.room() == 0 || self.waits_for_isolation() {
+            let is_short = self.may_hold_back() && self.state.pauses <= SHORT_PAUSES;
+            let pause = if is_short { SHORT_PAUSE } else { self.interval };
+            response.pause_ms = pause.as_millis() as u64;
+        }
+        self.state.calls = self.state.calls.saturating_add(1);
+        response.worker = self.state.encode();
+        Ok(response)
+    }
+
+    fn set_partitions(&mut self, partitions: Vec<Stream>) {
+        self.is_partitioned = !partitions.is_empty();
+        self.parts = if self.is_partitioned { partitions } else { vec![self.stream.clone()] };
+    }
+
+    /// How many further messages the program can take.
+    fn room(&self) -> usize {
+        self.join.prefetch.saturating_sub(self.in_progress) as usize
+    }
+
+    /// The wait has a limit, since a program may need several messages before it settles any.
+    fn waits_for_isolation(&self) -> bool {
+        self.in_progress > 0 && self.state.pauses < self.state.isolation_pauses
+    }
+
+    /// Whether messages may be assigned to the worker while its program can get none.
+    fn may_hold_back(&self) -> bool {
+        self.is_partitioned || self.state.isolation_pauses > 0
+    }
+
+    /// Joins the `lost` partitions again, or all if the worker is of another stream than today's.
+    /// Returns whether it has joined any.
+    async fn join(&mut self, lost: &[usize]) -> Result<bool, Failure> {
+        self.set_partitions(self.stream.partitions().await);
+        let is_other_stream = self.parts.len() != self.state.members.len();
+        let places = if is_other_stream { (0..self.parts.len()).collect() } else { lost.to_vec() };
+        let position = position(&self.join.position)?;
+        let partitions = if self.is_partitioned { self.parts.len() as u32 } else { 0 };
+        if self.is_partitioned || position != StreamPosition::default() {
+            position.check(partitions, self.join.from)?;
+        }
+        if self.join.prefetch as usize > OPEN_MAX {
+            let text = format!("prefetch is {}, 1 to {OPEN_MAX} are allowed", self.join.prefetch);
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        let results = join_all(places.iter().map(|at| self.join_part(*at, &position))).await;
+        if let Some(failure) = results.iter().find_map(|it| it.as_ref().err()) {
+            let joined = places.iter().zip(&results).filter_map(|(at, it)| {
+                Some(leave_part(&self.parts[*at], &self.join.consumer, *it.as_ref().ok()?))
+            });
+            // If that fails too, the leases expire.
+            join_all(joined).await;
+            return Err(failure.clone());
+        }
+        let members = results.into_iter().flatten();
+        if is_other_stream {
+            self.state = WorkerState { members: members.collect(), ..WorkerState::default() };
+        } else {
+            places.iter().zip(members).for_each(|(at, member)| self.state.members[*at] = member);
+        }
+        Ok(!places.is_empty())
+    }
+
+    async fn join_part(&self, at: usize, position: &StreamPosition) -> Result<Member, Failure> {
+        let (part, join) = (&self.parts[at], &self.join);
+        let ttl_ms = ttl_of(join).as_millis() as u64;
+        let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
+        let granted = part.keyspace().lease_command(&stream_home(part.name()), grant).await?;
+        let LeaseReply::Granted { id: lease, .. } = granted else {
+            return Err(Failure::new(Code::Internal, format!("a grant got the reply {granted:?}")));
+        };
+        let member = Member { lease, after: Token(0) };
+        // Partitions share the prefetch evenly, but each gets at least one.
+        let (prefetch, count) = (join.prefetch as usize, self.parts.len());
+        let share = (prefetch / count + usize::from(at < prefetch % count)).max(1);
+        let op = JoinOp {
+            stream: part.name().clone(),
+            consumer: join.consumer.clone(),
+            worker: member.worker(),
+            prefetch: share as u64,
+            from: position.get(at as u32).or(join.from),
+            by_key: join.by_key,
+            tries: join.tries,
+            hold_ms: join.hold_ms,
+            reports: true,
+        };
+        part.apply(StreamOp::Join(op)).await.map(|()| member)
+    }
+
+    fn report(&self, at: usize, started: Token, state: ProgramState) -> StreamOp {
+        // A repeat of a call that has reported the worker as busy must be able to take that back.
+        let number =
+            2 * u64::from(self.state.calls) + if state == ProgramState::Busy { 1 } else { 2 };
+        StreamOp::Report(WorkerReport {
+            stream: self.parts[at].name().clone(),
+            consumer: self.join.consumer.clone(),
+            worker: self.state.members[at].worker(),
+            number,
+            started,
+            state,
+        })
+    }
+
+    /// Renews the leases and then sends `report`. A task does that, since the call may end first.
+    fn renew(&self, report: Option<ProgramState>) -> impl Future<Output = Polled> + use<> {
+        let renew = |(at, (part, member)): (usize, (&Stream, &Member))| {
+            let report = report.map(|state| self.report(at, member.after, state));
+            let keyspace = part.keyspace().clone().with_timeout(self.interval);
+            let (part, lease) = (keyspace.stream(part.name().clone()), member.lease);
+            async move {
+                let kept = keyspace.keep_alive(&stream_home(part.name()), vec![lease]).await?;
+                if kept.iter().any(|it| it.ttl.is_none()) {
+                    return Err(Failure::new(Code::NotFound, "the worker's lease has ended"));
+                }
+                let Some(report) = report else { return Ok(()) };
+                part.apply(report).await
+            }
+        };
+        let renewals = join_all(self.parts.iter().zip(&self.state.members).enumerate().map(renew));
+        let task = spawn(Scope::Isolated, inherited(renewals));
+        async {
+            let mut polled = Polled::default();
+            let panicked = |_| vec![Err(Failure::new(Code::Internal, "a renewal has panicked"))];
+            for (at, result) in task.await.unwrap_or_else(panicked).into_iter().enumerate() {
+                polled.add(at, result.map(|()| Vec::new()));
+            }
+            polled
+        }
+    }
+
+    /// Keeps the worker alive while its program can get no message.
+    async fn pause(&mut self) -> Polled {
+        // The caller has the state that says so before any shard takes the worker for busy.
+        let is_busy = self.state.may_be_busy && self.state.pauses == SHORT_PAUSES;
+        self.state.may_be_busy |= self.may_hold_back();
+        self.state.pauses = self.state.pauses.saturating_add(1);
+        self.renew(is_busy.then_some(ProgramState::Busy)).await
+    }
+
+    /// Renews the leases and waits for deliveries. A renewal takes about as long as the answer of a
+    /// partition that has messages. So after the renewals, far partitions have had their turn too.
+    async fn poll(&mut self) -> Polled {
+        let renewals = self.renew(self.state.may_be_busy.then_some(ProgramState::Asking));
+        let mut renewals = std::pin::pin!(renewals);
+        let (parts, members, interval) = (&self.parts, &self.state.members, self.interval);
+        let poll = |at: usize| {
+            let after = (members[at].worker(), members[at].after);
+            let deliveries = parts[at].deliveries(self.join.consumer.clone(), after, interval);
+            async move {
+                match deliveries.await {
+                    Err(failure) if failure.code == Code::DeadlineExceeded => (at, Ok(Vec::new())),
+                    result => (at, result),
+                }
+            }
+        };
+        let mut turns = (0..parts.len()).map(|at| (at + self.state.calls as usize) % parts.len());
+        let first = turns.by_ref().take(self.room().max(FIRST_PARTITIONS));
+        let mut polls: FuturesUnordered<_> = first.map(poll).collect();
+        let (mut polled, mut is_renewed, mut found_at) = (Polled::default(), false, None);
+        while !is_renewed || polled.is_empty() {
+            let ends = found_at.map_or(self.wait_ends, |at| at + PARTITION_WAIT);
+            tokio::select! {
+                biased;
+                Some((at, result)) = polls.next() => {
+                    polled.add(at, result);
+                    found_at = found_at.or((!polled.deliveries.is_empty()).then(Instant::now));
+                }
+                renewed = &mut renewals, if !is_renewed => {
+                    is_renewed = true;
+                    polled.lost.extend(renewed.lost);
+                    polled.failure = polled.failure.or(renewed.failure);
+                    if polled.is_empty() {
+                        polls.extend(turns.by_ref().map(poll));
+                    }
+                }
+                () = sleep_until(ends), if is_renewed || found_at.is_some() => break,
+            }
+        }
+        drop(polls);
+        self.state.may_be_busy &= !is_renewed || polled.failure.is_some();
+        polled.lost.sort_unstable();
+        polled.lost.dedup();
+        polled
+    }
+
+    /// Selects the deliveries for the program. The partitions take turns.
+    fn choose(&mut self, mut found: Vec<(usize, Vec<Delivery>)>) -> Vec<(usize, Delivery)> {
+        let (count, first) = (self.parts.len(), self.state.calls as usize % self.parts.len());
+        found.sort_by_key(|(at, _)| (at + count - first) % count);
+        let all = found.into_iter().flat_map(|(at, all)| all.into_iter().map(move |it| (at, it)));
+        let mut chosen: Vec<_> = all.take(self.room()).collect();
+        // With messages in progress, this call has outlasted the wait for isolation.
+        let is_overdue = self.in_progress > 0 && self.state.isolation_pauses > 0;
+        (self.state.pauses, self.state.isolation_pauses) = (0, 0);
+        if let Some(place) = chosen.iter().position(|(_, it)| it.is_suspect).filter(|_| !is_overdue)
+        {
+            // As long as the TTL, doubled for each failure.
+            let pauses = CALLS_PER_TTL << chosen[place].1.failures.min(8);
+            self.state.isolation_pauses = SHORT_PAUSES + pauses;
+            chosen.truncate(if self.in_progress == 0 { place.max(1) } else { place });
+        }
+        chosen
+    }
+
+    /// Reports that the program gets these deliveries. Returns those that the shards have confirmed.
+    async fn start(
+        &mut self,
+        chosen: Vec<(usize, Delivery)>,
+        failure: &mut Option<Failure>,
+    ) -> Vec<pb::StreamDelivery> {
+        let encode = |(at, it): (usize, Delivery)| (at, it.token, self.encode(at, it));
+        let mut chosen: Vec<_> = chosen.into_iter().map(encode).collect();
+        chosen.truncate(fitting(&chosen, |(_, _, it)| it.encoded_len()));
+        let batches: Vec<_> = chosen.chunk_by(|a, b| a.0 == b.0).collect();
+        let reports = batches.iter().map(|batch| {
+            let ((at, first, _), (_, last, _)) = (&batch[0], &batch[batch.len() - 1]);
+            // Idle workers take the oldest message first, so the others are still this worker's too.
+            self.parts[*at].apply(self.report(*at, *last, ProgramState::Reserving(*first)))
+        });
+        let (results, mut started) = (join_all(reports).await, Vec::new());
+        for (batch, result) in batches.into_iter().zip(results) {
+            match result {
+                Ok(()) => {
+                    for (at, token, delivery) in batch {
+                        self.state.members[*at].after = *token;
+                        started.push(delivery.clone());
+                    }
+                }
+                // The worker has lost a message or its lease, which the next call finds.
+                Err(it) if matches!(it.code, Code::PreconditionFailed | Code::NotFound) => {}
+                Err(other) => *failure = Some(other),
+            }
+        }
+        started
+    }
+
+    fn encode(&self, at: usize, delivery: Delivery) -> pb::StreamDelivery {
+        pb::StreamDelivery {
+            token: token_with_partition(delivery.token, at as u32).0,
+            partition: self.is_partitioned.then_some(at as u32),
+            suspect: false,
+            ..encode_delivery(delivery)
+        }
+    }
+}
+
+impl Polled {
+    fn add(&mut self, at: usize, result: Result<Vec<Delivery>, Failure>) {
+        match result {
+            Ok(deliveries) if deliveries.is_empty() => {}
+            Ok(deliveries) => self.deliveries.push((at, deliveries)),
+            Err(failure) if failure.code == Code::NotFound => self.lost.push(at),
+            Err(failure) => self.failure = Some(failure),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.deliveries.is_empty() && self.lost.is_empty() && self.failure.is_none()
+    }
+}
