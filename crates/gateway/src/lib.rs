@@ -7,7 +7,7 @@
 //!                                                                           └─> tonic's routes
 //! ```
 //!
-//! A JSON request (`etcd::json`) becomes a gRPC call before the access check.
+//! A JSON request (`json`) becomes a gRPC call before the access check.
 //!
 //! It imports no gateway: they register their routes and fast paths with [`service::Service`].
 
@@ -24,6 +24,7 @@ pub mod frames;
 mod gzip;
 pub mod http_route;
 pub mod in_flight;
+mod json;
 pub mod method;
 pub mod peer_port;
 pub mod recorded;

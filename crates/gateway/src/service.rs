@@ -21,10 +21,10 @@ use super::access::{self, Access, Remote};
 use super::budgeted_body::{BudgetedBody, CallReservation};
 use super::deadline::{GRPC_TIMEOUT, timeout_in};
 use super::etcd::handled::HandledCalls;
-use super::etcd::json;
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
+use super::json::{self, Dialect};
 use super::response::{OutgoingBody, ResponseFuture};
 use super::stream::{IncomingCall, answer};
 use super::{gzip, recorded};
@@ -41,7 +41,7 @@ pub struct Service {
     pub(super) fast_paths: Arc<FastPaths>,
     /// The general path.
     routes: Routes,
-    /// Size limit of a JSON request.
+    /// Size limit of a JSON request to etcd's API.
     json_bytes_max: usize,
 }
 
@@ -89,11 +89,13 @@ impl Service {
     pub fn spawn(&self, incoming: IncomingCall, held: impl Send + 'static) {
         let IncomingCall { head, body, respond } = incoming;
         let request = http::Request::from_parts(head, body);
-        match json::route(request.uri().path()) {
-            Some(_) => spawn_call(self.answer_json(request.map(Body::new)), respond, held),
+        match Dialect::of(request.uri().path()) {
+            Some(dialect) => {
+                spawn_call(self.answer_json(dialect, request.map(Body::new)), respond, held);
+            }
             // A proxy for gRPC-Web passes the origin on. Other sites can't set this content type.
-            None if let Some(refusal) = json::refuse_browser(&request)
-                && !is_grpc(request.headers()) =>
+            None if !is_grpc(request.headers())
+                && let Some(refusal) = refuse_without_grpc(&request) =>
             {
                 spawn_call(std::future::ready(refusal), respond, held);
             }
@@ -103,22 +105,27 @@ impl Service {
 
     /// Refuses a call in the form that its client expects.
     pub(super) fn refuse(&self, call: IncomingCall, status: Status) {
-        let response = match json::route(call.head.uri.path()) {
-            Some(_) => json::error_response(&status),
+        let response = match Dialect::of(call.head.uri.path()) {
+            Some(dialect) => json::error_response(dialect, &status),
             None => status.into_http(),
         };
         spawn_call(std::future::ready(response), call.respond, ());
     }
 
-    fn answer_json(&self, request: http::Request<Body>) -> ResponseFuture {
-        // As in etcd, only a token identifies the user of a JSON request.
-        let this = Self { remote: self.remote.without_name(), ..self.clone() };
+    fn answer_json(&self, dialect: Dialect, request: http::Request<Body>) -> ResponseFuture {
+        let (this, dialect_bytes_max) = match dialect {
+            Dialect::Atoll => (self.clone(), usize::MAX),
+            // As in etcd, only a token identifies the user of a JSON request.
+            Dialect::Etcd => {
+                (Self { remote: self.remote.without_name(), ..self.clone() }, self.json_bytes_max)
+            }
+        };
         Box::pin(async move {
             let access = &this.remote.access;
             let bytes_max =
-                |path: &str| access::grpc::message_bytes_max(access, path).min(this.json_bytes_max);
+                |path: &str| access::grpc::message_bytes_max(access, path).min(dialect_bytes_max);
             let budget = access.ctx.request_budget.clone();
-            json::serve(request, budget, bytes_max, |call| this.answer_grpc(call)).await
+            json::serve(dialect, request, budget, bytes_max, |call| this.answer_grpc(call)).await
         })
     }
 
@@ -219,13 +226,22 @@ impl hyper::service::Service<http::Request<Incoming>> for Service {
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
         let request = request.map(Body::new);
-        let answered: ResponseFuture = match json::refuse_browser(&request) {
-            Some(refusal) => Box::pin(std::future::ready(refusal)),
-            None if json::route(request.uri().path()).is_some() => self.answer_json(request),
-            None => Box::pin(self.answer_grpc(request)),
+        let refusal = match is_grpc(request.headers()) {
+            true => json::refuse_browser(&request),
+            false => refuse_without_grpc(&request),
+        };
+        let answered: ResponseFuture = match (refusal, Dialect::of(request.uri().path())) {
+            (Some(refusal), _) => Box::pin(std::future::ready(refusal)),
+            (None, Some(dialect)) => self.answer_json(dialect, request),
+            (None, None) => Box::pin(self.answer_grpc(request)),
         };
         Box::pin(async move { Ok(answered.await) })
     }
+}
+
+/// The refusal of a request whose content type is not that of gRPC.
+fn refuse_without_grpc<B>(request: &http::Request<B>) -> Option<http::Response<OutgoingBody>> {
+    json::refuse_browser(request).or_else(|| json::refuse_other_content(request))
 }
 
 fn is_grpc(headers: &http::HeaderMap) -> bool {

@@ -9,7 +9,7 @@ use atoll_base::{Code, Failure};
 use atoll_transport::status::to_status;
 use tokio::sync::Semaphore;
 
-use super::etcd::json;
+use super::json;
 use super::method::{Method, describe};
 use super::service::Service;
 use super::stream::IncomingCall;

@@ -1,7 +1,6 @@
 //! etcd's errors and messages in Atoll's terms, for the access check and for the gateway.
 
 pub mod handled;
-pub(crate) mod json;
 pub(crate) mod methods;
 pub mod refusal;
 pub mod translate;

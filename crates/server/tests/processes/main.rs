@@ -49,6 +49,7 @@ mod interrupted;
 mod jetstream;
 mod jobs;
 mod jobs_keyspaces;
+mod languages;
 mod leaderless;
 mod lease_copies;
 mod limits;

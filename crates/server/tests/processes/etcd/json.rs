@@ -1,12 +1,10 @@
 //! etcd's API as JSON under `/v3/`.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
-
 use serde_json::{Value, json};
 
 use super::peer::{Peer, program};
 use super::store::SOON;
+use crate::harness::post_json;
 use crate::harness::{Cluster, eventually, http_json, within};
 
 /// A route and its body in each line. `ROOT` and `APP` stand for the token of that user.
@@ -67,27 +65,6 @@ pub(super) async fn agreed_leader(cluster: &Cluster) -> usize {
     .await
 }
 
-/// Returns the status and the JSON values of the body, which may still be arriving.
-pub(super) fn post(
-    address: &str,
-    path: &str,
-    headers: &str,
-    body: &str,
-) -> (u16, impl Iterator<Item = Value> + use<>) {
-    let mut stream = TcpStream::connect(address).expect("a server");
-    stream.set_read_timeout(Some(SOON)).expect("a timeout");
-    // In HTTP/1.0 a stream has no chunks.
-    let length = body.len();
-    let request =
-        format!("POST {path} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}");
-    stream.write_all(request.as_bytes()).expect("a request");
-    let (mut reader, mut head) = (BufReader::new(stream), String::new());
-    while reader.read_line(&mut head).expect("a response") > "\r\n".len() {}
-    let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status");
-    let values = serde_json::Deserializer::from_reader(reader).into_iter::<Value>();
-    (status, values.map(|value| value.unwrap_or_else(|error| error.to_string().into())))
-}
-
 /// Makes a unary call and returns the status and the response.
 pub(super) fn call(address: &str, route: &str, body: &Value) -> (u16, Value) {
     http_json(address, &format!("POST /v3/{route}"), "", body).expect("a response")
@@ -105,7 +82,7 @@ fn run(address: &str, line: &str) -> (u16, Vec<Value>) {
     });
     let (route, body) = line.split_once(' ').unwrap_or((line, ""));
     let (status, values) =
-        post(address, &format!("/v3/{route}"), &header.unwrap_or_default(), body);
+        post_json(address, &format!("/v3/{route}"), &header.unwrap_or_default(), body);
     let values = values.take(if route == "election/observe" { 1 } else { 2 }).map(|mut value| {
         let message = if value["result"].is_null() { &mut value } else { &mut value["result"] };
         if let Some(header) = message.get_mut("header") {
@@ -153,7 +130,7 @@ async fn json_refuses_web_pages_and_invalid_or_large_requests() {
         ("/v3/lease/keepalive", "", r#"{"ID":1}{"ID":"#, 200, r#""grpc_code":3"#),
         ("/v3/auth/authenticate", "", &" ".repeat(17_000), 429, "16384 bytes"),
     ] {
-        let (got, values) = post(&at, path, headers, body);
+        let (got, values) = post_json(&at, path, headers, body);
         let text = Value::from_iter(values).to_string();
         assert!(got == status && text.contains(part), "{path}: {got} {text}");
     }

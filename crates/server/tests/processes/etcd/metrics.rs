@@ -4,8 +4,9 @@ use std::ops::RangeBounds;
 
 use serde_json::json;
 
-use super::json::{agreed_leader, call, post};
+use super::json::{agreed_leader, call};
 use super::store::{SOON, Store, prefix, put};
+use crate::harness::post_json;
 use crate::harness::{Cluster, eventually, http_get};
 
 /// Waits until a node reports a value in `range`, and returns it.
@@ -39,7 +40,7 @@ async fn etcds_metrics_follow_calls_and_the_loss_of_nodes() {
     }
     kv.put(put("", "value")).await.unwrap_err();
     call(&at, "lease/leases", &json!({}));
-    assert_eq!(post(&at, "/v3/watch", "", r#"{"create_request":{"key":"YQ=="}}"#).0, 200);
+    assert_eq!(post_json(&at, "/v3/watch", "", r#"{"create_request":{"key":"YQ=="}}"#).0, 200);
     for (name, count) in [
         (handled("OK", "KV", "Put"), 5),
         (handled("OK", "KV", "Range"), 5),

@@ -33,3 +33,24 @@ pub(crate) fn http_json(
     let body = io::read_to_string(reader.take(number("content-length:").unwrap_or(0)))?;
     Ok((status as u16, serde_json::from_str(&body).unwrap_or(Value::String(body))))
 }
+
+/// Returns the status and the JSON values of the body, which may still be arriving.
+pub(crate) fn post_json(
+    address: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, impl Iterator<Item = Value> + use<>) {
+    let mut stream = TcpStream::connect(address).expect("a server");
+    stream.set_read_timeout(Some(Duration::from_secs(90))).expect("a timeout");
+    // In HTTP/1.0 a stream has no chunks.
+    let length = body.len();
+    let request =
+        format!("POST {path} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).expect("a request");
+    let (mut reader, mut head) = (BufReader::new(stream), String::new());
+    while reader.read_line(&mut head).expect("a response") > "\r\n".len() {}
+    let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status");
+    let values = serde_json::Deserializer::from_reader(reader).into_iter::<Value>();
+    (status, values.map(|value| value.unwrap_or_else(|error| error.to_string().into())))
+}

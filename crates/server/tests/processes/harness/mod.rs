@@ -14,7 +14,7 @@ mod wait;
 pub(crate) use cluster::{Cluster, done, leader, replicas};
 pub(crate) use dev_cluster::DevCluster;
 pub(crate) use host_faults::HostFaults;
-pub(crate) use http::http_json;
+pub(crate) use http::{http_json, post_json};
 pub(crate) use load::Load;
 pub(crate) use ports::Ports;
 pub(crate) use process::{Process, Signal, command, http_get, resident_bytes};

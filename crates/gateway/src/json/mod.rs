@@ -1,48 +1,65 @@
-//! etcd's API as JSON over HTTP, in the form of etcd 3.5's gRPC gateway.
+//! JSON over HTTP, for Atoll's API and for etcd's.
 //!
 //! A request becomes a gRPC call, which passes the same access check, budget and services as any
 //! other. Messages are converted by the schema, without code for any of them. The body of a
 //! streaming call is a sequence of JSON objects in both directions.
 
-mod message;
+mod atoll;
+mod dialect;
+mod etcd;
 mod requests;
 
 use std::sync::{Arc, OnceLock};
 
 use atoll_runtime::driver::RequestBudget;
 use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use axum::http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
+};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use prost_reflect::MethodDescriptor;
-use serde_json::json;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
+pub(crate) use self::dialect::Dialect;
 use self::requests::Requests;
-use super::methods::{METHODS, descriptor};
-use super::translate::KEYSPACE_METADATA;
 use crate::deadline::GRPC_TIMEOUT;
+use crate::etcd::methods::descriptor;
+use crate::etcd::translate::KEYSPACE_METADATA;
 use crate::frames::{ReadAhead, body_of};
 use crate::response::OutgoingBody;
-
-/// Returns the part of a path below the API's prefix, if it has that prefix.
-pub(crate) fn route(path: &str) -> Option<&str> {
-    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
-}
 
 /// Refuses what a web page sends, since any site could otherwise write to a cluster that its
 /// visitor reaches. Browsers name the origin of each POST, also after DNS rebinding.
 pub(crate) fn refuse_browser<B>(request: &Request<B>) -> Option<Response<OutgoingBody>> {
+    if request.method().is_safe() || !request.headers().contains_key(ORIGIN) {
+        return None;
+    }
     let text = "request refused: it has an Origin header, and web pages may not call this port";
-    let is_refused = !request.method().is_safe() && request.headers().contains_key(ORIGIN);
-    is_refused.then(|| error_response(&Status::permission_denied(text)))
+    let dialect = Dialect::of(request.uri().path()).unwrap_or(Dialect::Etcd);
+    Some(error_response(dialect, &atoll::refused(atoll_base::Code::PermissionDenied, text.into())))
 }
 
-/// Responds to a request below the prefix by making a gRPC `call`. `bytes_max` returns the size
+/// Refuses a request to a gRPC method that is no gRPC. Its client would take the status 200 of
+/// gRPC's errors for a success.
+pub(crate) fn refuse_other_content<B>(request: &Request<B>) -> Option<Response<OutgoingBody>> {
+    let path = request.uri().path();
+    let is_described = request.headers().contains_key(CONTENT_TYPE);
+    if !is_described && request.version() == Version::HTTP_2 || descriptor(path).is_none() {
+        return None;
+    }
+    let advice = atoll::route_of(path).map(|route| format!("; post JSON to {route}"));
+    let text = format!("{path} takes only gRPC{}", advice.unwrap_or_default());
+    let body = atoll::error(&atoll::refused(atoll_base::Code::InvalidArgument, text));
+    Some(whole(StatusCode::UNSUPPORTED_MEDIA_TYPE, body))
+}
+
+/// Responds to a request below the prefix of `dialect` by making a gRPC `call`. `bytes_max` returns the size
 /// limit of a JSON message for a gRPC path.
 pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
+    dialect: Dialect,
     request: Request<Body>,
     budget: Arc<RequestBudget>,
     bytes_max: impl FnOnce(&str) -> usize,
@@ -53,32 +70,43 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     }
     let (head, body) = request.into_parts();
     let Some((path, method)) = method_of(head.uri.path()) else {
-        return text_response(StatusCode::NOT_FOUND);
+        return match dialect {
+            Dialect::Atoll => error_response(dialect, &atoll::unknown_route(head.uri.path())),
+            Dialect::Etcd => text_response(StatusCode::NOT_FOUND),
+        };
     };
     if head.method != Method::POST {
-        let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED);
+        let status = StatusCode::METHOD_NOT_ALLOWED;
+        let refusal = atoll::refused(atoll_base::Code::InvalidArgument, "use POST".into());
+        let mut response = match dialect {
+            Dialect::Atoll => whole(status, atoll::error(&refusal)),
+            Dialect::Etcd => text_response(status),
+        };
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
         return response;
     }
-    let requests = Requests::new(&method, &head.headers, body, budget, bytes_max(path));
+    let requests = Requests::new((dialect, &method), &head.headers, body, budget, bytes_max(path));
     let request_error = Arc::<OnceLock<Status>>::default();
     let mut request = match requests.into_body(request_error.clone()).await {
         Ok(body) => Request::new(body),
-        Err(status) => return error_response(&status),
+        Err(status) => return error_response(dialect, &status),
     };
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(path);
     *request.headers_mut() = metadata(&head.headers);
     let (head, body) = call(request).await.into_parts();
     let refusal = Status::from_header_map(&head.headers).filter(|it| it.code() != Code::Ok);
-    let responses = Responses { method, refusal, messages: ReadAhead::new(body), request_error };
+    let responses =
+        Responses { dialect, method, refusal, messages: ReadAhead::new(body), request_error };
     responses.into_response().await
 }
 
 /// Returns the path of the gRPC method that the path of a JSON request stands for.
 pub(crate) fn grpc_path(json_path: &str) -> Option<&'static str> {
-    let route = route(json_path)?;
-    METHODS.iter().find(|(_, routes)| routes.contains(&route)).map(|(path, _)| *path)
+    match Dialect::of(json_path)? {
+        Dialect::Atoll => atoll::grpc_path(json_path),
+        Dialect::Etcd => etcd::grpc_path(json_path),
+    }
 }
 
 fn method_of(json_path: &str) -> Option<(&'static str, MethodDescriptor)> {
@@ -101,6 +129,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 
 /// The responses of a gRPC call.
 struct Responses {
+    dialect: Dialect,
     method: MethodDescriptor,
     /// The error in the call's headers.
     refusal: Option<Status>,
@@ -112,15 +141,18 @@ struct Responses {
 impl Responses {
     /// Waits for the first message, so that an early error sets the HTTP status.
     async fn into_response(mut self) -> Response<OutgoingBody> {
+        let dialect = self.dialect;
         let first = match (self.next().await, self.method.is_server_streaming()) {
-            (Err(status), false) => return error_response(&status),
-            (Err(status), true) => return whole(http_status(&status), stream_error(&status)),
+            (Err(status), false) => return error_response(dialect, &status),
+            (Err(status), true) => {
+                return whole(http_status(&status), dialect.stream_error(&status));
+            }
             (Ok(Some(first)), true) => first,
             (Ok(only), _) => {
                 // The call has ended only when its trailers are read.
                 return match self.next().await {
                     Ok(_) => whole(StatusCode::OK, only.unwrap_or_default()),
-                    Err(status) => error_response(&status),
+                    Err(status) => error_response(dialect, &status),
                 };
             }
         };
@@ -129,7 +161,7 @@ impl Responses {
             let mut this = this?;
             match this.next().await {
                 Ok(line) => Some((line?, Some(this))),
-                Err(status) => Some((stream_error(&status), None)),
+                Err(status) => Some((this.dialect.stream_error(&status), None)),
             }
         });
         json_response(StatusCode::OK, body_of(stream::iter([first]).chain(rest).map(Ok)))
@@ -140,29 +172,15 @@ impl Responses {
             return Err(status);
         }
         match self.messages.next_message(usize::MAX).await? {
-            Some((_, encoded)) => message::to_json(self.method.clone(), encoded).await.map(Some),
+            Some((_, encoded)) => self.dialect.write(self.method.clone(), encoded).await.map(Some),
             None => self.request_error.get().cloned().map_or(Ok(None), Err),
         }
     }
 }
 
 /// The response to a call that has failed.
-pub(crate) fn error_response(status: &Status) -> Response<OutgoingBody> {
-    let (text, code) = (status.message(), status.code() as i32);
-    let body = json!({ "error": text, "code": code, "message": text });
-    whole(http_status(status), body.to_string().into())
-}
-
-/// The last line of a stream that fails.
-fn stream_error(status: &Status) -> Bytes {
-    let http = http_status(status);
-    let error = json!({
-        "grpc_code": status.code() as i32,
-        "http_code": http.as_u16(),
-        "message": status.message(),
-        "http_status": http.canonical_reason(),
-    });
-    format!("{{\"error\":{error}}}\n").into()
+pub(crate) fn error_response(dialect: Dialect, status: &Status) -> Response<OutgoingBody> {
+    whole(http_status(status), dialect.error(status))
 }
 
 fn http_status(status: &Status) -> StatusCode {

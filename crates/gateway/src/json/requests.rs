@@ -16,11 +16,12 @@ use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::message;
+use super::Dialect;
 use crate::frames::body_of;
 
 /// The JSON body of one call.
 pub(super) struct Requests {
+    dialect: Dialect,
     schema: MessageDescriptor,
     /// The method takes any number of messages.
     is_stream: bool,
@@ -37,7 +38,7 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(
-        method: &MethodDescriptor,
+        (dialect, method): (Dialect, &MethodDescriptor),
         headers: &HeaderMap,
         body: Body,
         budget: Arc<RequestBudget>,
@@ -46,6 +47,7 @@ impl Requests {
         let is_stream = method.is_client_streaming();
         let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         Self {
+            dialect,
             schema: method.input(),
             is_stream,
             announced_bytes: length.filter(|_| !is_stream).unwrap_or(0),
@@ -80,7 +82,7 @@ impl Requests {
             return Ok(None);
         }
         let (text, _reservation) = in_time(self.read_message()).await?;
-        message::from_json(self.schema.clone(), text).await.map(Some)
+        self.dialect.read(self.schema.clone(), text).await.map(Some)
     }
 
     async fn read_message(&mut self) -> Result<(Bytes, Option<Reservation>), Status> {
@@ -91,7 +93,7 @@ impl Requests {
             let bytes = end.unwrap_or(self.read.len().max(self.announced_bytes));
             if bytes > self.bytes_max {
                 let text = format!("JSON request refused: it has over {} bytes", self.bytes_max);
-                return Err(Status::resource_exhausted(text));
+                return Err(self.dialect.too_large(text));
             }
             if bytes > reserved {
                 drop(reservation.take());

@@ -1,0 +1,183 @@
+//! Workers of `Streams.Fetch`.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::{LONG, call, post, refusal};
+use crate::harness::{Cluster, done, eventually};
+
+/// A worker of the consumer `c` of the stream `jobs`.
+#[derive(Clone)]
+struct Worker {
+    request: Value,
+    node: usize,
+}
+
+impl Worker {
+    fn new(mut join: Value) -> Self {
+        (join["stream"], join["consumer"]) = (json!("jobs"), json!("c"));
+        Self { request: json!({ "join": join, "wait_ms": 100 }), node: 1 }
+    }
+
+    /// Makes one call, and repeats it during an election.
+    async fn fetch(&mut self, cluster: &Cluster, in_progress: usize) -> Value {
+        self.request["in_progress"] = json!(in_progress);
+        let response = eventually("a fetch succeeds", LONG, async || {
+            match post(cluster, self.node, "streams/fetch", &self.request) {
+                (200, response) => Ok(response),
+                (_, error) if error["error"]["retry"] != "never" => Err(error.to_string()),
+                (_, error) => panic!("{error}"),
+            }
+        })
+        .await;
+        self.request["worker"] = response["worker"].clone();
+        response
+    }
+
+    /// Waits for the next deliveries.
+    async fn next(&mut self, cluster: &Cluster, in_progress: usize) -> Vec<Value> {
+        eventually("a message is delivered", LONG, async || {
+            let response = self.fetch(cluster, in_progress).await;
+            let deliveries = response["deliveries"].as_array().filter(|it| !it.is_empty());
+            deliveries.cloned().ok_or_else(|| response.to_string())
+        })
+        .await
+    }
+
+    /// Waits for a number of deliveries, and settles none.
+    async fn take(&mut self, cluster: &Cluster, count: usize) -> Vec<Value> {
+        let mut all = Vec::new();
+        while all.len() < count {
+            all.extend(self.next(cluster, all.len()).await);
+        }
+        all
+    }
+}
+
+fn ack_of(delivery: &Value) -> Value {
+    let (offset, token) = (&delivery["message"]["offset"], &delivery["token"]);
+    json!({ "stream": "jobs", "consumer": "c", "offset": offset, "token": token })
+}
+
+fn publish(cluster: &Cluster, count: usize) {
+    let message = |n: usize| json!({ "key": n.to_string(), "body": n.to_string() });
+    let messages: Vec<_> = (0..count).map(message).collect();
+    call(cluster, "streams/publish", &json!({ "stream": "jobs", "messages": messages }));
+}
+
+fn consumer(cluster: &Cluster) -> Value {
+    call(cluster, "streams/info", &json!({ "stream": "jobs" }))["consumers"][0].take()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_keeps_its_messages_through_a_lost_response_a_killed_node_and_a_split() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    done(&cluster, &["stream", "create", "jobs", "--work"]).await;
+    cluster.lead(&client, 2, atoll_client::ShardId(2)).await;
+    let mut worker = Worker::new(json!({ "prefetch": 2, "tries": 1, "ttl_ms": 120_000 }));
+    worker.node = 2;
+    worker.fetch(&cluster, 0).await;
+    publish(&cluster, 1);
+    let lost = worker.clone().next(&cluster, 0).await;
+
+    cluster.kill_node(2);
+    worker.node = 3;
+    assert_eq!(worker.next(&cluster, 0).await, lost);
+    cluster.start_node(2);
+    eventually("the shard is split", LONG, async || {
+        client.split("default", "b").await.map_err(|it| it.message)
+    })
+    .await;
+    publish(&cluster, 2);
+    let second = worker.next(&cluster, 1).await;
+    assert_eq!((second.len(), &second[0]["message"]["offset"]), (1, &json!("2")));
+    let full = worker.fetch(&cluster, 2).await;
+    assert_eq!([&full["deliveries"], &full["pause_ms"]], [&json!([]), &json!("30000")]);
+    assert_eq!(full["rejoined"], false);
+
+    call(&cluster, "streams/ack", &ack_of(&lost[0]));
+    assert_eq!(refusal(&cluster, "streams/ack", &ack_of(&lost[0]))["cause"], "message_lost");
+    let leave = json!({ "stream": "jobs", "consumer": "c", "worker": full["worker"] });
+    call(&cluster, "streams/leave", &leave);
+    let state = consumer(&cluster);
+    assert_eq!([&state["failures"], &state["waiting"], &state["workers"]], ["0", "2", "0"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_worker_loses_its_messages_which_then_come_one_by_one() {
+    let cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["stream", "create", "jobs", "--work"]).await;
+    publish(&cluster, 3);
+    let mut silent = Worker::new(json!({ "prefetch": 3, "ttl_ms": 2000 }));
+    let stale = silent.take(&cluster, 3).await;
+    eventually("the messages can be delivered again", LONG, async || {
+        let state = consumer(&cluster);
+        if state["waiting"] == "3" { Ok(()) } else { Err(state.to_string()) }
+    })
+    .await;
+    assert_eq!(refusal(&cluster, "streams/ack", &ack_of(&stale[0]))["cause"], "message_lost");
+
+    let mut next = Worker::new(json!({ "prefetch": 3, "ttl_ms": 120_000 }));
+    for _ in 0..2 {
+        let suspects = next.next(&cluster, 0).await;
+        assert_eq!(suspects.len(), 1);
+        assert_ne!(suspects[0]["failures"], "0");
+        let paused = next.fetch(&cluster, 1).await;
+        assert!(paused["deliveries"] == json!([]) && paused["pause_ms"] != "0", "{paused}");
+        call(&cluster, "streams/ack", &ack_of(&suspects[0]));
+    }
+    // A program that settles nothing until it has more messages gets them in the end.
+    let last = next.next(&cluster, 0).await;
+    publish(&cluster, 1);
+    assert_eq!(next.next(&cluster, 1).await[0]["message"]["offset"], "4");
+    let mut nak = ack_of(&last[0]);
+    nak["pause_ms"] = json!(0);
+    call(&cluster, "streams/nak", &nak);
+    assert_eq!(next.next(&cluster, 1).await[0]["message"], last[0]["message"]);
+    assert_eq!(silent.fetch(&cluster, 3).await["rejoined"], true);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_worker_takes_over_the_partitions_that_wait_for_a_busy_one() {
+    let cluster = Cluster::start(1, &[]).await;
+    // More partitions than a call asks at first.
+    done(&cluster, &["stream", "create", "jobs", "--work", "--partitions=18"]).await;
+    publish(&cluster, 30);
+    let mut busy = Worker::new(json!({ "ttl_ms": 120_000 }));
+    let mut idle = Worker::new(json!({ "prefetch": 4, "ttl_ms": 120_000 }));
+    let long = busy.next(&cluster, 0).await;
+    assert_eq!(long.len(), 1);
+    for _ in 0..2 {
+        assert_eq!(busy.fetch(&cluster, 1).await["deliveries"], json!([]));
+    }
+    let mut bodies = BTreeSet::from([long[0]["message"]["body"].to_string()]);
+    while bodies.len() < 30 {
+        for delivery in idle.next(&cluster, 0).await {
+            assert!(bodies.insert(delivery["message"]["body"].to_string()), "{delivery}");
+            call(&cluster, "streams/ack", &ack_of(&delivery));
+        }
+    }
+    let leave = json!({ "stream": "jobs", "consumer": "c", "worker": idle.request["worker"] });
+    call(&cluster, "streams/leave", &leave);
+    let step = json!({ "then": [{ "ack": ack_of(&long[0]) }] });
+    call(
+        &cluster,
+        "kv/transact",
+        &json!({ "id": { "client": 7, "sequence": 1 }, "parts": [step] }),
+    );
+
+    // The worker that was busy gets messages of every partition again.
+    publish(&cluster, 8);
+    for _ in 0..8 {
+        call(&cluster, "streams/ack", &ack_of(&busy.next(&cluster, 0).await[0]));
+    }
+    assert_eq!(consumer(&cluster)["failures"], "0");
+
+    done(&cluster, &["stream", "delete", "jobs"]).await;
+    assert_eq!(refusal(&cluster, "streams/fetch", &busy.request)["cause"], "stream_not_found");
+    done(&cluster, &["stream", "create", "jobs", "--work"]).await;
+    publish(&cluster, 1);
+    assert_eq!(busy.next(&cluster, 0).await[0]["partition"], Value::Null);
+}
