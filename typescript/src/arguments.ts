@@ -1,0 +1,57 @@
+// Checks the caller's arguments, and converts them to the types of the schema.
+
+import { invalid } from "./errors.js";
+import type { RangeEnd } from "./generated/atoll/v1/atoll.js";
+
+/** A key, value, name or body. A string is stored as UTF-8. */
+export type Data = string | Uint8Array;
+
+/** The keys with a prefix, or those from `start` to before `end`. `{}` means all keys. */
+export type KeyRange = { prefix: Data; start?: never; end?: never } | { prefix?: never; start?: Data; end?: Data };
+
+/** The keys from `start` to before `end`, or to the end of the keyspace. */
+export interface Span {
+  start: Buffer;
+  end: Buffer | undefined;
+}
+
+export function isData(value: unknown): value is Data {
+  return typeof value === "string" || value instanceof Uint8Array;
+}
+
+/** Copies the data, so that the caller may change it while a call is in progress. */
+export function bytes(data: Data): Buffer {
+  if (!isData(data)) throw invalid(`expected a string or a Uint8Array, got ${typeof data}`);
+  return Buffer.from(data);
+}
+
+/** Converts a count or a time. A fraction is rounded up. */
+export function integer(name: string, value: number | undefined, min = 0): bigint | undefined {
+  if (value === undefined) return undefined;
+  if (!(value >= 0 && Math.ceil(value) >= min && value <= Number.MAX_SAFE_INTEGER)) {
+    throw invalid(`${name} is ${value}, but must be a finite number from ${min} on`);
+  }
+  return BigInt(Math.ceil(value));
+}
+
+export function spanOf(range: KeyRange): Span {
+  // A string or a misspelled field would otherwise select all keys.
+  const fields = isData(range) ? "a key" : Object.keys(range).sort().join();
+  if (!["", "prefix", "start", "end", "end,start"].includes(fields)) {
+    throw invalid(`a range has either a prefix, or a start and an end, but this one has ${fields}`);
+  }
+  if (fields !== "prefix") {
+    const end = range.end === undefined ? undefined : bytes(range.end);
+    return { start: bytes(range.start ?? ""), end };
+  }
+  const start = bytes(range.prefix as Data);
+  const last = start.findLastIndex((byte) => byte < 0xff);
+  if (last < 0) return { start, end: undefined };
+  const end = Buffer.from(start.subarray(0, last + 1));
+  end.writeUInt8(start.readUInt8(last) + 1, last);
+  return { start, end };
+}
+
+export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } {
+  return { start, end: end ? { until: end } : { unbounded: true } };
+}

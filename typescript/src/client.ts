@@ -1,0 +1,119 @@
+import { bytes, type Data, integer } from "./arguments.js";
+import { type CallOptions, Connection } from "./connection.js";
+import { AtollError, hasCode } from "./errors.js";
+import { Keyspace } from "./keyspace.js";
+import { Admin } from "./methods.js";
+import { type ConnectOptions, settingsOf } from "./settings.js";
+import { SubjectSession } from "./subject-session.js";
+import * as subjects from "./subjects.js";
+import { runTransaction, type Transaction } from "./transaction.js";
+
+export interface KeyspaceOptions extends CallOptions {
+  /** By default "raft". */
+  protocol?: "raft" | "primary-backup" | "leaderless";
+  /** By default 3, or as many as there are nodes. */
+  replicas?: number;
+  shards?: number;
+  /** The keys at which shards begin, in ascending order. */
+  splitKeys?: readonly Data[];
+}
+
+/** Connects to a cluster, and logs in if there is a user. */
+export async function connect(options: ConnectOptions | string = {}): Promise<Client> {
+  if (typeof options === "string") options = { endpoints: options };
+  const connection = new Connection(settingsOf(options));
+  const { signal } = options;
+  try {
+    await connection.logIn({ signal });
+    await connection.read(Admin.describeKeyspace, { name: "default" }, { signal });
+  } catch (error) {
+    // These two refusals also show that a node serves this client.
+    if (!hasCode(error, "not_found") && !hasCode(error, "permission_denied")) {
+      await connection.close();
+      throw error;
+    }
+  }
+  return new Client(connection);
+}
+
+/** A connection to a cluster. One is enough for a process. */
+export class Client implements AsyncDisposable {
+  readonly #connection: Connection;
+  #session: SubjectSession | undefined;
+
+  /** @internal */
+  constructor(connection: Connection) {
+    this.#connection = connection;
+  }
+
+  /** Returns a handle, without checking that the keyspace exists. */
+  keyspace(name = "default"): Keyspace {
+    return new Keyspace(this.#connection, name, []);
+  }
+
+  /** Fails with `AlreadyExistsError` if the name is in use. */
+  async createKeyspace(name: string, options: KeyspaceOptions = {}): Promise<Keyspace> {
+    const splitKeys = options.splitKeys?.map(bytes);
+    const replicas = Number(integer("replicas", options.replicas, 1) ?? 0);
+    const shards = Number(integer("shards", options.shards, 1) ?? (splitKeys ? splitKeys.length + 1 : 0));
+    const spec = { name, protocol: options.protocol, replicas, shards, splitKeys };
+    try {
+      await this.#connection.read(Admin.describeKeyspace, { name }, options);
+      throw AtollError.from({ code: "already_exists", message: `keyspace ${name} exists` });
+    } catch (error) {
+      if (!hasCode(error, "not_found")) throw error;
+    }
+    try {
+      await this.#connection.write(Admin.createKeyspace, { spec }, options);
+    } catch (error) {
+      // The name was free, so a repeat has found the keyspace of an attempt without an answer.
+      if (!hasCode(error, "already_exists") || error.happened === "no") throw error;
+    }
+    return this.keyspace(name);
+  }
+
+  /**
+   * Runs `body`, and commits its writes if nothing that it read has changed. Otherwise runs it again,
+   * so it must have no other effects. After the timeout no new try begins, and the call fails with
+   * `ConflictError`. If `body` throws, nothing is written.
+   */
+  transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions = {}): Promise<T> {
+    return runTransaction(this.#connection, body, options);
+  }
+
+  /** Sends a message to the current subscribers, at most once. It does not wait for the node. */
+  async publish(subject: string, body: Data, options: subjects.SendOptions = {}): Promise<void> {
+    await subjects.publish(this.#subjects(), subject, body, options);
+  }
+
+  /** Returns the first response. Fails with `NotFoundError` if nobody subscribes to the subject. */
+  async request(subject: string, body: Data, options: subjects.SendOptions = {}): Promise<subjects.SubjectMessage> {
+    return subjects.request(this.#subjects(), subject, body, options);
+  }
+
+  /** Returns when all reachable nodes know the subscription. */
+  async subscribe(pattern: string, options: subjects.SubscribeOptions = {}): Promise<subjects.Subscription> {
+    return subjects.Subscription.start(this.#subjects(), pattern, options);
+  }
+
+  /** Waits until the node has handled the messages of `publish`, and reports if it denied one. */
+  async flush(options: CallOptions = {}): Promise<void> {
+    await this.#session?.flush(options);
+  }
+
+  /** Releases the client's locks and leases, closes its feeds, and flushes its messages. */
+  close(): Promise<void> {
+    return this.#connection.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  #subjects(): SubjectSession {
+    if (!this.#session || this.#session.stopped.aborted) {
+      this.#session = new SubjectSession(this.#connection);
+    }
+    return this.#session;
+  }
+}

@@ -1,0 +1,286 @@
+// Repeats calls until they succeed or time out.
+//
+// All calls go to one node, until a call fails there. Each attempt has a short deadline of its own,
+// because a frozen node gives no answer. A repeat sends the same bytes, so the shard recognizes the
+// command id of a write and returns its first reply.
+
+import { Metadata } from "@grpc/grpc-js";
+
+import { CommandIds } from "./command-ids.js";
+import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
+import { AtollError, closed, hasCode, invalid, timedOut } from "./errors.js";
+import type { CommandId } from "./generated/atoll/v1/atoll.js";
+import { Auth, type Fields, type Method } from "./methods.js";
+import type { Settings } from "./settings.js";
+import { Semaphore, sleep } from "./waiting.js";
+
+/** Further calls wait in the client, where their attempts can't time out. */
+const CALLS_MAX = 256;
+/** The deadline of a first attempt. It doubles after each attempt that was slow to fail. */
+const ATTEMPT_MS = 2000;
+const ATTEMPT_MS_MAX = 60_000;
+/** An attempt with less time left would only replace the last error with a timeout. */
+const ATTEMPT_MS_MIN = 50;
+/** A large request gets more time, at this rate. */
+const BYTES_PER_MS = 2000;
+const BACKOFF_MS_MAX = 250;
+/** For so long, other nodes are preferred to one that gave no answer. */
+const AVOID_MS = 10_000;
+/** The silence that ends a streaming call. It doubles until a heartbeat arrives, for slow links. */
+const SILENCE_MS = 3 * HEARTBEAT_MS;
+const SILENCE_MS_MAX = 24 * HEARTBEAT_MS;
+
+export interface CallOptions {
+  /** Ends the call, which then rejects with the signal's reason. A write may have happened. */
+  signal?: AbortSignal;
+  /** The limit of the call, with its retries. By default that of the client. */
+  timeoutMs?: number;
+}
+
+export interface RepeatOptions extends CallOptions {
+  /** A fixed deadline for each attempt. */
+  attemptMs?: number;
+  /** The node waits until the attempt's deadline, so a timeout is no reason to leave it. */
+  waits?: boolean;
+}
+
+export interface StreamingOptions<Response> extends CallOptions {
+  /** Sends the first requests of each attempt. */
+  start: (call: StreamingCall) => void;
+  isHeartbeat: (response: Response) => boolean;
+  onBreak?: (error: AtollError) => void;
+}
+
+/** An attempt that has failed. */
+interface Failed {
+  error: AtollError;
+  endpoint: Endpoint;
+  metadata: Metadata;
+  /** The failures of the call before this one. */
+  failures: number;
+  deadline: number;
+}
+
+export class Connection {
+  /** What the client closes before it closes the connection. */
+  readonly resources = new Set<{ close(): Promise<void> }>();
+  readonly #settings: Settings;
+  readonly #endpoints: Endpoint[];
+  readonly #ids = new CommandIds();
+  readonly #calls = new Semaphore(CALLS_MAX);
+  #current: Endpoint;
+  #metadata = metadataOf(undefined);
+  #loggingIn: Promise<void> | undefined;
+  #isClosed = false;
+
+  constructor(settings: Settings) {
+    this.#settings = settings;
+    this.#endpoints = settings.addresses.map((it) => new Endpoint(it, settings.credentials));
+    this.#current = this.#endpoints[0] as Endpoint;
+  }
+
+  timeoutOf({ timeoutMs = this.#settings.timeoutMs }: CallOptions = {}): number {
+    if (!(timeoutMs > 0)) throw invalid(`timeoutMs is ${timeoutMs}, but must be above 0`);
+    return timeoutMs;
+  }
+
+  /** Makes a call that has no effect. */
+  async read<Q, R>(method: Method<Q, R>, request: Fields<Q>, options?: CallOptions): Promise<R> {
+    try {
+      return await this.write(method, request, options);
+    } catch (error) {
+      throw error instanceof AtollError ? error.with({ happened: "no" }) : error;
+    }
+  }
+
+  /** Makes a call that is safe to repeat as it is. */
+  write<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: CallOptions = {}): Promise<R> {
+    return this.#admit(options, (deadline) => this.#repeat(method, request, deadline, options));
+  }
+
+  /** Makes a call with a command id, so that it is applied at most once. */
+  command<Q extends { id: CommandId | undefined }, R>(
+    method: Method<Q, R>,
+    request: Fields<Q>,
+    options: CallOptions = {},
+  ): Promise<R> {
+    return this.#admit(options, async (deadline) => {
+      for (;;) {
+        const id = this.#ids.begin();
+        try {
+          return await this.#repeat(method, { ...request, id }, deadline, options);
+        } catch (error) {
+          if (!hasCode(error, "session_expired")) throw error;
+          this.#ids.retire(id);
+          if (error.happened !== "no" || performance.now() >= deadline) throw error;
+        } finally {
+          this.#ids.end(id);
+        }
+      }
+    });
+  }
+
+  /** As `write`, for renewals and long polls. They neither wait for other calls nor delay them. */
+  poll<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: RepeatOptions): Promise<R> {
+    return this.#repeat(method, request, performance.now() + this.timeoutOf(options), options);
+  }
+
+  /** Yields the responses of a streaming call. The timeout applies until the first response. */
+  async *stream<Q, R>(method: Method<Q, R>, options: StreamingOptions<R>): AsyncGenerator<R, void> {
+    const { signal } = options;
+    let deadline = performance.now() + this.timeoutOf(options);
+    let silenceMs = SILENCE_MS;
+    for (let failures = 0; ; failures++) {
+      this.#checkOpen(signal);
+      const endpoint = this.#current;
+      const metadata = this.#metadata;
+      const timeoutMs = Math.min(silenceMs, Math.ceil(deadline - performance.now()));
+      const attempt = { path: method.path, metadata: metadata.clone(), timeoutMs, signal };
+      // A missing permission on one subject must not end the call for all subjects.
+      attempt.metadata.set("atoll-reads-denied", "1");
+      try {
+        for await (const encoded of endpoint.stream(attempt, options.start)) {
+          const response = method.decode(encoded);
+          if (options.isHeartbeat(response)) {
+            silenceMs = SILENCE_MS;
+            failures = 0;
+          }
+          deadline = Infinity;
+          attempt.timeoutMs = silenceMs;
+          yield response;
+        }
+        return;
+      } catch (error) {
+        signal?.throwIfAborted();
+        if (!(error instanceof AtollError)) throw error;
+        options.onBreak?.(error);
+        if (error.code === "deadline_exceeded") silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
+        const last = await this.#recover({ error, endpoint, metadata, failures, deadline }, options);
+        if (last) throw last.with({ happened: "no" });
+      }
+    }
+  }
+
+  /** Gets a new token, if the client has a user. Concurrent calls share one login. */
+  logIn(options?: CallOptions): Promise<void> {
+    const { login } = this.#settings;
+    if (!login) return Promise.resolve();
+    this.#loggingIn ??= this.poll(Auth.login, login, { ...options })
+      .then(
+        ({ token }) => token,
+        (error: unknown) => {
+          // The cluster has no users at present.
+          if (hasCode(error, "precondition_failed")) return undefined;
+          throw error instanceof AtollError ? error.with({ happened: "no" }) : error;
+        },
+      )
+      .then((token) => void (this.#metadata = metadataOf(token)))
+      .finally(() => (this.#loggingIn = undefined));
+    return this.#loggingIn;
+  }
+
+  async close(): Promise<void> {
+    // What fails to close, such as a lock, ends with its TTL.
+    while (this.resources.size > 0) {
+      await Promise.allSettled([...this.resources].map((resource) => resource.close()));
+    }
+    this.#isClosed = true;
+    this.#endpoints.forEach((endpoint) => endpoint.close());
+  }
+
+  #checkOpen(signal: AbortSignal | undefined): void {
+    signal?.throwIfAborted();
+    if (this.#isClosed) throw closed("client");
+  }
+
+  async #admit<R>(options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
+    const timeoutMs = this.timeoutOf(options);
+    const deadline = performance.now() + timeoutMs;
+    if (!(await this.#calls.acquire(timeoutMs, options.signal))) {
+      throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls`);
+    }
+    try {
+      return await call(deadline);
+    } finally {
+      this.#calls.release();
+    }
+  }
+
+  async #repeat<Q, R>(method: Method<Q, R>, request: Fields<Q>, deadline: number, options: RepeatOptions): Promise<R> {
+    const { signal } = options;
+    this.#checkOpen(signal);
+    const encoded = method.encode(request);
+    const firstMs = Math.min(ATTEMPT_MS, this.timeoutOf(options) / 3);
+    let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
+    let mayHaveHappened = false;
+    for (let failures = 0; ; failures++) {
+      const endpoint = this.#current;
+      // A node would refuse a login that carries the old token.
+      const metadata = method.path === Auth.login.path ? metadataOf(undefined) : this.#metadata;
+      const sentAt = performance.now();
+      const timeoutMs = Math.ceil(Math.min(attemptMs, deadline - sentAt));
+      const attempt = { path: method.path, metadata, timeoutMs, signal };
+      try {
+        return method.decode(await endpoint.call(attempt, encoded));
+      } catch (error) {
+        signal?.throwIfAborted();
+        if (!(error instanceof AtollError)) throw error;
+        // An expired id leaves only the earlier attempts in doubt.
+        mayHaveHappened ||= error.happened === "maybe" && error.code !== "session_expired";
+        if (!options.attemptMs && performance.now() - sentAt > timeoutMs / 2) {
+          attemptMs = Math.min(2 * attemptMs, ATTEMPT_MS_MAX);
+        }
+        const last = await this.#recover({ error, endpoint, metadata, failures, deadline }, options);
+        if (!last) continue;
+        if (last.happened === "yes" || coversEarlierAttempts(last)) throw last;
+        throw last.with({ happened: mayHaveHappened ? "maybe" : "no" });
+      }
+    }
+  }
+
+  /** Prepares the next attempt. If there is to be none, returns the error to report. */
+  async #recover(failed: Failed, options: RepeatOptions): Promise<AtollError | undefined> {
+    const { error, endpoint, failures, deadline } = failed;
+    const needsLogin = error.code === "unauthenticated" && error.cause !== "login_failed";
+    if (needsLogin && this.#settings.login) {
+      try {
+        if (failed.metadata === this.#metadata) await this.logIn();
+      } catch (refusal) {
+        if (!(refusal instanceof AtollError)) throw refusal;
+        if (refusal.retry === "never") return refusal;
+      }
+    } else if (error.retry === "never") {
+      return error;
+    }
+    const hasWaited = options.waits && error.code === "deadline_exceeded";
+    const isSilent = performance.now() - endpoint.silentAt < ATTEMPT_MS_MIN;
+    const isNodeAtFault = isSilent || !(hasWaited || error.cause || error.code === "conflict");
+    if (isNodeAtFault) this.#leave(endpoint);
+    const backoffMs = Math.min(2 ** failures, BACKOFF_MS_MAX) * (0.5 + Math.random() / 2);
+    const pauseMs = hasWaited ? 0 : Math.max(backoffMs, error.retryAfterMs ?? 0);
+    if (performance.now() + pauseMs + ATTEMPT_MS_MIN > deadline) return error;
+    await sleep(pauseMs, options.signal);
+    return this.#isClosed ? closed("client") : undefined;
+  }
+
+  /** Moves to the next node, unless another call has already done that. */
+  #leave(endpoint: Endpoint): void {
+    if (endpoint !== this.#current) return;
+    const at = this.#endpoints.indexOf(endpoint);
+    const others = [...this.#endpoints.slice(at + 1), ...this.#endpoints.slice(0, at)];
+    const answering = others.find((it) => performance.now() - it.silentAt > AVOID_MS);
+    this.#current = answering ?? others[0] ?? endpoint;
+  }
+}
+
+function metadataOf(token: string | undefined): Metadata {
+  const metadata = new Metadata();
+  if (token) metadata.set("authorization", `Bearer ${token}`);
+  return metadata;
+}
+
+/** Whether the shard has looked up the command id before it refused the write. */
+function coversEarlierAttempts({ code, cause, retry }: AtollError): boolean {
+  const isAborted = code === "conflict" && retry === "never";
+  return isAborted || cause === "lock_lost" || cause === "message_lost";
+}

@@ -1,0 +1,34 @@
+/**
+ * The client of Atoll. Begin with {@link connect}.
+ *
+ * Nodes route the requests, so this package only chooses a node that works. `connection.ts` has the
+ * retries, and `endpoint.ts` the single attempts. The other files build the API on those two.
+ */
+
+export type { Data, KeyRange } from "./arguments.js";
+export { connect, type Client, type KeyspaceOptions } from "./client.js";
+export type { CallOptions } from "./connection.js";
+export {
+  AlreadyExistsError,
+  AtollError,
+  CompactedError,
+  ConflictError,
+  InvalidArgumentError,
+  NotFoundError,
+  PermissionDeniedError,
+  PreconditionFailedError,
+  TimeoutError,
+  UnavailableError,
+} from "./errors.js";
+export type { Entry, Keyspace, PutOptions } from "./keyspace.js";
+export type { Lease, LeaseOptions } from "./lease.js";
+export type { Election, HeldLock, Leader, Leadership, LockOptions } from "./lock.js";
+export type { Message, PublishOptions } from "./message.js";
+export type { Feed } from "./resource.js";
+export type { ScanOptions } from "./scan.js";
+export type { ConnectOptions } from "./settings.js";
+export type { ReadOptions, Reader, Stream, StreamInfo, StreamOptions } from "./stream.js";
+export type { SendOptions, SubjectMessage, SubscribeOptions, Subscription } from "./subjects.js";
+export type { Transaction } from "./transaction.js";
+export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
+export type { ConsumeOptions, Delivery, NakOptions, Worker } from "./worker.js";

@@ -1,0 +1,141 @@
+import { bytes, type Data, integer, type KeyRange, rangeOf, spanOf } from "./arguments.js";
+import type { CallOptions, Connection } from "./connection.js";
+import { hasCode } from "./errors.js";
+import type { CommandId, Guard, KeyValue, PutRequest } from "./generated/atoll/v1/atoll.js";
+import { Lease, type LeaseOptions } from "./lease.js";
+import { acquire, Election, HeldLock, type LockOptions } from "./lock.js";
+import { type Fields, Kv, type Method } from "./methods.js";
+import { pagesOf, type ScanOptions } from "./scan.js";
+import { Stream } from "./stream.js";
+import { Watch, type WatchOptions } from "./watch.js";
+
+/** A key with its value. */
+export interface Entry {
+  key: Buffer;
+  value: Buffer;
+  /** The revision of its shard at which the key was last written. */
+  revision: bigint;
+  createRevision: bigint;
+  /** The number of writes since the key was created. */
+  version: bigint;
+}
+
+/** At most one of these. Without any, the key loses its TTL or lease. */
+export interface PutOptions {
+  /** The key is deleted after this time. */
+  ttlMs?: number;
+  /** The key is deleted when the lease ends. */
+  lease?: Lease;
+}
+
+/** A named set of keys, with its locks and streams. */
+export class Keyspace {
+  readonly name: string;
+  readonly #connection: Connection;
+  readonly #guards: Guard[];
+
+  /** @internal */
+  constructor(connection: Connection, name: string, guards: Guard[]) {
+    this.name = name;
+    this.#connection = connection;
+    this.#guards = guards;
+  }
+
+  /** Returns a handle whose puts and deletes are refused once the lock has passed on. */
+  guardedBy(held: HeldLock): Keyspace {
+    return new Keyspace(this.#connection, this.name, [...this.#guards, held.guard]);
+  }
+
+  /** @internal */
+  get guards(): readonly Guard[] {
+    return this.#guards;
+  }
+
+  /** Returns the value, or undefined if the key does not exist. `toString()` makes it text. */
+  async get(key: Data, options?: CallOptions): Promise<Buffer | undefined> {
+    return (await this.entry(key, options))?.value;
+  }
+
+  async entry(key: Data, options?: CallOptions): Promise<Entry | undefined> {
+    const request = { keyspace: this.name, key: bytes(key) };
+    const { kv } = await this.#connection.read(Kv.get, request, options);
+    return kv && entryOf(kv);
+  }
+
+  /** Returns the revision of the write. */
+  async put(key: Data, value: Data, options: PutOptions & CallOptions = {}): Promise<bigint> {
+    const request = { keyspace: this.name, guards: this.#guards, ...putOf(key, value, options) };
+    return (await this.#write(Kv.put, request, options)).revision;
+  }
+
+  /** Returns whether the key existed. */
+  async delete(key: Data, options?: CallOptions): Promise<boolean> {
+    const request = { keyspace: this.name, guards: this.#guards, start: bytes(key) };
+    return (await this.#write(Kv.delete, request, options)).deleted > 0n;
+  }
+
+  /** Deletes the keys in one transaction, whose limits apply. */
+  async deleteRange(range: KeyRange, options?: CallOptions): Promise<void> {
+    const then = [{ delete: rangeOf(spanOf(range)) }];
+    const parts = [{ keyspace: this.name, guards: this.#guards, then }];
+    await this.#connection.command(Kv.transact, { parts }, options);
+  }
+
+  /** Reads the keys in order. Each page shows another moment; a transaction's scan shows one. */
+  async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    for await (const page of pagesOf(this.#connection, this.name, spanOf(range), options)) {
+      for (const kv of page.kvs) yield entryOf(kv);
+    }
+  }
+
+  /** Watches a key or a range. The watch sees every change that is made after this call returns. */
+  watch(keys: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
+    return Watch.start(this.#connection, this.name, keys, options);
+  }
+
+  /** Grants a lease, which is renewed until it is closed. */
+  async lease(options: LeaseOptions = {}): Promise<Lease> {
+    const lease = await Lease.grant(this.#connection, this.name, undefined, options);
+    await lease.confirm(options);
+    return lease;
+  }
+
+  /** Waits for a lock. Requests are granted in the order of their arrival. */
+  async lock(name: Data, options: LockOptions & { shared?: boolean } = {}): Promise<HeldLock> {
+    const claim = { keyspace: this.name, lock: bytes(name), shared: options.shared };
+    return new HeldLock(await acquire(this.#connection, claim, options));
+  }
+
+  election(name: Data): Election {
+    return new Election(this.#connection, this.name, bytes(name));
+  }
+
+  /** Returns a handle, without checking that the stream exists. */
+  stream(name: Data): Stream {
+    return new Stream(this.#connection, this.name, bytes(name));
+  }
+
+  async #write<Q extends { id: CommandId | undefined }, R>(
+    method: Method<Q, R>,
+    request: Fields<Q>,
+    options: CallOptions | undefined,
+  ): Promise<R> {
+    try {
+      return await this.#connection.command(method, request, options);
+    } catch (error) {
+      // A leaderless keyspace has no command ids.
+      if (!hasCode(error, "unsupported") || !error.message.includes("command ids")) throw error;
+      return this.#connection.write(method, request, options);
+    }
+  }
+}
+
+/** @internal */
+export function putOf(key: Data, value: Data, { ttlMs, lease }: PutOptions) {
+  const put = { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1) };
+  return { ...put, lease: lease?.id } satisfies Fields<PutRequest>;
+}
+
+function entryOf({ key, value, modRevision, createRevision, version }: KeyValue): Entry {
+  return { key, value, revision: modRevision, createRevision, version };
+}

@@ -1,0 +1,148 @@
+import { integer } from "./arguments.js";
+import type { CallOptions, Connection } from "./connection.js";
+import { AtollError, hasCode, timedOut } from "./errors.js";
+import { Coordination } from "./methods.js";
+import { Resource } from "./resource.js";
+import { Condition, sleep, startTimer } from "./waiting.js";
+
+/** The share of the TTL that the client relies on. The rest allows for clocks of unequal speed. */
+const TRUSTED_SHARE = 0.9;
+const RENEWALS_PER_TTL = 4;
+const ATTEMPT_MS_MAX = 2000;
+
+export interface LeaseOptions extends CallOptions {
+  /** The lease ends if it is not renewed for this time. By default 15,000, and at least 2,000. */
+  ttlMs?: number;
+}
+
+interface Grant {
+  keyspace: string;
+  /** Selects the shard. A lease without it can hold any key. */
+  key: Buffer | undefined;
+  lease: bigint;
+  ttlMs: number;
+  sentAt: number;
+}
+
+/** A lease that is renewed in the background. Closing it deletes its keys. */
+export class Lease extends Resource {
+  readonly id: bigint;
+  readonly #grant: Grant;
+  readonly #renewed = new Condition();
+  #validUntil: number;
+  /** Until then nobody relies on the lease, so a late renewal does no harm. */
+  #isConfirmed = false;
+  #expiry: NodeJS.Timeout | undefined;
+
+  /** @internal */
+  static async grant(
+    connection: Connection,
+    keyspace: string,
+    key: Buffer | undefined,
+    options: LeaseOptions & { lockDelayMs?: number },
+  ): Promise<Lease> {
+    const ttlMs = integer("ttlMs", options.ttlMs, 1) ?? 15_000n;
+    const request = {
+      keyspace,
+      key,
+      ttlMs,
+      lockDelayMs: integer("lockDelayMs", options.lockDelayMs),
+    };
+    const sentAt = performance.now();
+    const granted = await connection.command(Coordination.grantLease, request, options);
+    return new Lease(connection, {
+      keyspace,
+      key,
+      lease: granted.lease,
+      ttlMs: Number(granted.ttlMs),
+      sentAt,
+    });
+  }
+
+  private constructor(connection: Connection, grant: Grant) {
+    super(connection);
+    this.id = grant.lease;
+    this.#grant = grant;
+    this.#validUntil = grant.sentAt + grant.ttlMs * TRUSTED_SHARE;
+    this.#renew().catch((error: unknown) => this.stop(error));
+  }
+
+  /** The milliseconds for which the lease is certain to last. Once it is 0, it stays 0. */
+  get validFor(): number {
+    const left = this.#validUntil - performance.now();
+    if (left <= 0 && this.#isConfirmed) this.#lose("was not renewed in time");
+    return this.stopped.aborted ? 0 : Math.max(0, left);
+  }
+
+  /** Aborts when the lease may have ended, or is closed. */
+  get signal(): AbortSignal {
+    return this.stopped;
+  }
+
+  /** @internal The time between renewals. */
+  get intervalMs(): number {
+    return this.#grant.ttlMs / RENEWALS_PER_TTL;
+  }
+
+  /** @internal Waits until the lease was renewed recently, or else closes it. */
+  async confirm(options: CallOptions): Promise<void> {
+    const deadline = performance.now() + this.connection.timeoutOf(options);
+    try {
+      while (this.validFor < this.intervalMs) {
+        if (await this.#renewed.wait(deadline - performance.now(), this.stopped)) continue;
+        throw timedOut(`lease ${this.id} could not be renewed`);
+      }
+    } catch (error) {
+      this.fail(error);
+      throw error;
+    }
+    this.#isConfirmed = true;
+    this.#watchExpiry();
+  }
+
+  /** @internal */
+  protected override async finish(): Promise<void> {
+    clearTimeout(this.#expiry);
+    const { keyspace, key, lease } = this.#grant;
+    try {
+      await this.connection.write(Coordination.revokeLease, { keyspace, key, lease });
+    } catch (error) {
+      if (!hasCode(error, "not_found")) throw error;
+    }
+  }
+
+  async #renew(): Promise<void> {
+    const { keyspace, key, lease } = this.#grant;
+    const attemptMs = Math.min(this.intervalMs, ATTEMPT_MS_MAX);
+    // The timeout is short, because a renewal counts from the start of the call.
+    const options = { signal: this.stopped, attemptMs, timeoutMs: attemptMs };
+    for (let dueAt = this.#grant.sentAt + this.intervalMs; ;) {
+      await sleep(dueAt - performance.now(), this.stopped);
+      const sentAt = performance.now();
+      try {
+        // The method is a stream, but one request with one response is also a unary call.
+        const request = { keyspace, key, leases: [lease] };
+        const { leases } = await this.connection.poll(Coordination.keepAlive, request, options);
+        const ttlMs = Number(leases[0]?.ttlMs ?? 0);
+        if (ttlMs === 0) this.#lose("has ended");
+        if (this.#isConfirmed && this.validFor === 0) return;
+        this.#validUntil = Math.max(this.#validUntil, sentAt + ttlMs * TRUSTED_SHARE);
+        this.#renewed.notifyAll();
+        dueAt = sentAt + this.intervalMs;
+      } catch (error) {
+        if (!(error instanceof AtollError) || error.retry === "never") throw error;
+        dueAt = sentAt + attemptMs / 2;
+      }
+    }
+  }
+
+  #watchExpiry(): void {
+    const { validFor } = this;
+    if (validFor > 0) this.#expiry = startTimer(validFor, () => this.#watchExpiry())?.unref();
+  }
+
+  #lose(reason: string): void {
+    const message = `lease ${this.id} ${reason}`;
+    this.stop(AtollError.from({ code: "not_found", cause: "lease_not_found", message }));
+  }
+}

@@ -1,0 +1,53 @@
+// The messages of streams, and their form in the schema.
+
+import { bytes, type Data, integer } from "./arguments.js";
+import * as wire from "./generated/atoll/v1/streams.js";
+import type { Fields } from "./methods.js";
+
+export interface PublishOptions {
+  /** A message with the id of one from the last two minutes is left out. */
+  id?: Data;
+  /** Selects the partition, and orders the work of consumers with `byKey`. */
+  key?: Data;
+  subject?: string;
+  headers?: Record<string, Data>;
+  /** Consumers get the message after this time. */
+  delayMs?: number;
+}
+
+/** A message of a stream. */
+export class Message {
+  readonly body: Buffer;
+  readonly key: Buffer;
+  readonly subject: string;
+  /** Of several headers with one name, this has the last. */
+  readonly headers: Record<string, string>;
+  readonly offset: bigint;
+  readonly partition: number | undefined;
+  readonly appendedAt: Date;
+
+  /** @internal */
+  constructor(message = wire.StreamMessage.create(), partition?: number) {
+    this.body = message.body;
+    this.key = message.key;
+    this.subject = message.subject.toString();
+    const headers = message.headers.map((it) => [it.name.toString(), it.value.toString()] as const);
+    this.headers = Object.fromEntries(headers);
+    this.offset = message.offset;
+    this.partition = partition;
+    this.appendedAt = new Date(Number(message.appendedAtMs));
+  }
+}
+
+/** @internal */
+export function newMessage(body: Data, options: PublishOptions): Fields<wire.NewStreamMessage> {
+  const headers = Object.entries(options.headers ?? {});
+  return {
+    body: bytes(body),
+    id: bytes(options.id ?? ""),
+    key: bytes(options.key ?? ""),
+    subject: bytes(options.subject ?? ""),
+    headers: headers.map(([name, value]) => ({ name: bytes(name), value: bytes(value) })),
+    delayMs: integer("delayMs", options.delayMs),
+  };
+}

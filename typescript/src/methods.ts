@@ -1,0 +1,50 @@
+// The gRPC methods that this package calls, with their generated codecs.
+
+import * as atoll from "./generated/atoll/v1/atoll.js";
+import { StreamsDefinition } from "./generated/atoll/v1/streams.js";
+import { SubjectsDefinition } from "./generated/atoll/v1/subjects.js";
+
+export type Fields<Message> = atoll.DeepPartial<Message>;
+
+export interface Method<Request, Response> {
+  path: string;
+  encode: (request: Fields<Request>) => Buffer;
+  decode: (response: Buffer) => Response;
+}
+
+interface Definition<Request = unknown, Response = unknown> {
+  name: string;
+  requestType: atoll.MessageFns<Request>;
+  responseType: atoll.MessageFns<Response>;
+}
+
+type Methods<Definitions> = {
+  [Name in keyof Definitions]: Definitions[Name] extends Definition<infer Request, infer Response>
+    ? Method<Request, Response>
+    : never;
+};
+
+function methodsOf<Definitions extends Record<string, Definition>>(service: {
+  fullName: string;
+  methods: Definitions;
+}): Methods<Definitions> {
+  const methods: Record<string, Method<unknown, unknown>> = {};
+  for (const [key, { name, requestType, responseType }] of Object.entries(service.methods)) {
+    methods[key] = {
+      path: `/${service.fullName}/${name}`,
+      encode(request) {
+        const encoded = requestType.encode(requestType.fromPartial(request)).finish();
+        return Buffer.from(encoded.buffer, encoded.byteOffset, encoded.length);
+      },
+      decode: (response) => responseType.decode(response),
+    };
+  }
+  return methods as Methods<Definitions>;
+}
+
+export const Admin = methodsOf(atoll.AdminDefinition);
+export const Auth = methodsOf(atoll.AuthDefinition);
+export const Coordination = methodsOf(atoll.CoordinationDefinition);
+export const Kv = methodsOf(atoll.KvDefinition);
+export const Streams = methodsOf(StreamsDefinition);
+export const Subjects = methodsOf(SubjectsDefinition);

@@ -1,0 +1,87 @@
+import { existsSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+
+import { type ChannelCredentials, credentials } from "@grpc/grpc-js";
+
+import { bytes, type Data, integer } from "./arguments.js";
+import { invalid } from "./errors.js";
+
+export interface ConnectOptions {
+  /**
+   * The nodes to use: "host:port", several separated by commas, or an array. By default
+   * ATOLL_ENDPOINTS, or 127.0.0.1:7400.
+   */
+  endpoints?: string | readonly string[];
+  /** The limit of each call, with its retries. By default 10,000. */
+  timeoutMs?: number;
+  /** A folder with ca.crt, and optionally tls.crt and tls.key. By default ATOLL_TLS_DIR. */
+  tlsDir?: string;
+  /** The content of those files, instead of `tlsDir`. */
+  tls?: { ca: Data; cert?: Data; key?: Data };
+  /** By default ATOLL_USER. */
+  user?: string;
+  /** By default the first line of the file ATOLL_PASSWORD_FILE. */
+  password?: string;
+  /** Ends the attempt to connect. */
+  signal?: AbortSignal;
+}
+
+/** The options, completed from the environment. */
+export interface Settings {
+  addresses: string[];
+  timeoutMs: number;
+  credentials: ChannelCredentials;
+  login: { user: string; password: string } | undefined;
+}
+
+export function settingsOf(options: ConnectOptions): Settings {
+  const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
+  const list = typeof endpoints === "string" ? endpoints : endpoints.join();
+  const addresses = list.split(",").map((address) => address.trim());
+  // The address is not repeated in the message, since a URL may contain a password.
+  const wrong = addresses.findIndex((address) => !/^([\w.-]+|\[[\w:.]+\]):\d+$/.test(address));
+  if (wrong >= 0) throw invalid(`endpoint ${wrong + 1} does not have the form host:port`);
+  const timeoutMs = Number(integer("timeoutMs", options.timeoutMs, 1) ?? 10_000);
+  return { addresses, timeoutMs, credentials: credentialsOf(options), login: loginOf(options) };
+}
+
+function credentialsOf({ tls, tlsDir }: ConnectOptions): ChannelCredentials {
+  if (tls && tlsDir) throw invalid("give either tls or tlsDir, not both");
+  const folder = tlsDir ?? variable("ATOLL_TLS_DIR");
+  if (!tls && folder) {
+    const read = (name: string) => readFile(join(folder, name));
+    const hasCertificate = ["tls.crt", "tls.key"].some((name) => existsSync(join(folder, name)));
+    tls = {
+      ca: read("ca.crt"),
+      ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }),
+    };
+  }
+  if (!tls) return credentials.createInsecure();
+  const optional = (data?: Data) => (data ? bytes(data) : null);
+  return credentials.createSsl(bytes(tls.ca), optional(tls.key), optional(tls.cert));
+}
+
+function loginOf({ user = variable("ATOLL_USER"), password }: ConnectOptions): Settings["login"] {
+  if (!user) {
+    if (password !== undefined) throw invalid("a password needs a user");
+    return undefined;
+  }
+  if (password !== undefined) return { user, password };
+  const path = variable("ATOLL_PASSWORD_FILE");
+  if (!path) throw invalid(`user ${user} needs a password, or ATOLL_PASSWORD_FILE`);
+  const content = readFile(path);
+  const encoding = content[0] === 0xff && content[1] === 0xfe ? "utf-16le" : "utf-8";
+  return { user, password: new TextDecoder(encoding).decode(content).replace(/\r?\n.*/s, "") };
+}
+
+function variable(name: string): string | undefined {
+  return process.env[name] || undefined;
+}
+
+function readFile(path: string): Buffer {
+  try {
+    return readFileSync(path);
+  } catch (error) {
+    throw invalid(`cannot read ${path}: ${String((error as NodeJS.ErrnoException).code)}`);
+  }
+}

@@ -1,0 +1,178 @@
+import { randomUUID } from "node:crypto";
+
+import { type Data, integer } from "./arguments.js";
+import type { CallOptions, Connection } from "./connection.js";
+import { HEARTBEAT_MS } from "./endpoint.js";
+import { invalid } from "./errors.js";
+import { Message, newMessage, type PublishOptions } from "./message.js";
+import { Streams } from "./methods.js";
+import { Feed } from "./resource.js";
+import { type ConsumeOptions, Worker } from "./worker.js";
+
+/** A stream knows an id for two minutes, so a later repeat could store the message twice. */
+const PUBLISH_MS_MAX = 100_000;
+
+export interface StreamOptions extends CallOptions {
+  /** A message is removed once every consumer has acknowledged it. */
+  work?: boolean;
+  maxAgeMs?: number;
+  /** By default 1 GiB. */
+  maxBytes?: number;
+  maxMessages?: number;
+  partitions?: number;
+  /** Patterns of the subjects whose messages the stream stores. */
+  subjects?: string[];
+}
+
+/** The timeout applies to the start. The signal ends the reader at any time. */
+export interface ReadOptions extends CallOptions {
+  /** An offset, or the `position` of an earlier reader. By default the first message that is kept. */
+  from?: bigint | string;
+  /** Waits for further messages instead of ending at the last one. */
+  follow?: boolean;
+}
+
+export interface StreamInfo {
+  messages: bigint;
+  bytes: bigint;
+  /** The position after the last message. */
+  end: string;
+  consumers: {
+    name: string;
+    /** Messages that no worker has got yet. */
+    waiting: bigint;
+    /** Messages that workers have. */
+    held: bigint;
+    /** Messages that wait for their next try. */
+    paused: bigint;
+    failures: bigint;
+    workers: bigint;
+  }[];
+}
+
+/** @internal Names a stream in requests. */
+export interface StreamName {
+  keyspace: string;
+  stream: Buffer;
+}
+
+/** A durable sequence of messages. */
+export class Stream {
+  /** @internal */
+  readonly name: StreamName;
+  readonly #connection: Connection;
+
+  /** @internal */
+  constructor(connection: Connection, keyspace: string, stream: Buffer) {
+    this.name = { keyspace, stream };
+    this.#connection = connection;
+  }
+
+  /** Does nothing if the stream exists with the same options. */
+  async create(options: StreamOptions = {}): Promise<void> {
+    const limits = {
+      work: options.work,
+      maxAgeMs: integer("maxAgeMs", options.maxAgeMs, 1),
+      maxBytes: integer("maxBytes", options.maxBytes, 1),
+      maxMessages: integer("maxMessages", options.maxMessages, 1),
+    };
+    const partitions = Number(integer("partitions", options.partitions, 1) ?? 0);
+    const request = { ...this.name, options: limits, partitions, subjects: options.subjects };
+    await this.#connection.write(Streams.create, request, options);
+  }
+
+  /** Returns when the message is durable. `duplicate` says that its `id` was known. */
+  async publish(
+    body: Data,
+    options: PublishOptions & CallOptions = {},
+  ): Promise<{ offset: bigint; partition: number | undefined; duplicate: boolean }> {
+    const hasId = Boolean(options.id?.length);
+    const message = newMessage(body, hasId ? options : { ...options, id: randomUUID() });
+    const timeoutMs = Math.min(this.#connection.timeoutOf(options), PUBLISH_MS_MAX);
+    const request = { ...this.name, messages: [message] };
+    const response = await this.#connection.write(Streams.publish, request, {
+      ...options,
+      timeoutMs,
+    });
+    const { offset = 0n, partition, duplicate = false } = response.messages[0] ?? {};
+    return { offset, partition, duplicate: duplicate && hasId };
+  }
+
+  async info(options?: CallOptions): Promise<StreamInfo> {
+    const request = { ...this.name, countsOnly: true };
+    const info = await this.#connection.read(Streams.info, request, options);
+    const ends = info.partitions.map(({ next }, partition) => `${partition}:${next}`);
+    return {
+      messages: info.messages ?? info.next - info.first,
+      bytes: info.bytes,
+      end: ends.join() || String(info.next),
+      consumers: info.consumers.map(({ name, waiting, held, paused, failures, workers }) => {
+        return { name: name.toString(), waiting, held, paused, failures, workers };
+      }),
+    };
+  }
+
+  /** Reads the messages in order, without a consumer. */
+  read(options: ReadOptions = {}): Reader {
+    return new Reader(this.#connection, this.name, options);
+  }
+
+  /** Joins a consumer, which is created if needed. Its workers share the messages. */
+  consume(consumer: Data, options: ConsumeOptions = {}): Promise<Worker> {
+    return Worker.start(this.#connection, this.name, consumer, options);
+  }
+}
+
+/** The messages of a stream, each once. It continues at another node when its node fails. */
+export class Reader extends Feed<Message> {
+  readonly #name: StreamName;
+  readonly #options: ReadOptions;
+  /** The next offset of each partition. Without partitions, the only key is undefined. */
+  readonly #offsets = new Map<number | undefined, bigint>();
+
+  /** @internal */
+  constructor(connection: Connection, name: StreamName, options: ReadOptions) {
+    const from = String(options.from ?? "");
+    if (!/^(\d*|\d+:\d+(,\d+:\d+)*)$/.test(from)) {
+      throw invalid(`from is ${from}, but must be an offset or a position such as 0:17,1:4`);
+    }
+    super(connection, options.signal);
+    this.#name = name;
+    this.#options = options;
+    for (const [, partition, offset = ""] of from.matchAll(/(?:(\d+):)?(\d+)/g)) {
+      this.#offsets.set(partition === undefined ? undefined : Number(partition), BigInt(offset));
+    }
+  }
+
+  /** A reader that starts here begins with the message after the last one of this reader. */
+  get position(): string {
+    const parts = [...this.#offsets].map(([at, next]) => (at === undefined ? next : `${at}:${next}`));
+    return parts.join();
+  }
+
+  /** @internal */
+  protected async *items(): AsyncGenerator<Message, void> {
+    const { follow, timeoutMs } = this.#options;
+    // With it, a node refuses to continue in a new stream of the same name.
+    let birth: bigint | undefined;
+    const pages = this.connection.stream(Streams.read, {
+      timeoutMs,
+      signal: this.stopped,
+      isHeartbeat: (page) => page.heartbeat,
+      start: (call) => {
+        const offset = this.#offsets.get(undefined);
+        const from = offset === undefined ? { position: this.position } : { offset, birth };
+        call.end(Streams.read.encode({ ...this.#name, ...from, follow, heartbeatMs: HEARTBEAT_MS }));
+      },
+    });
+    for await (const page of pages) {
+      if (page.heartbeat) continue;
+      birth = page.birth;
+      for (const message of page.messages) {
+        this.#offsets.set(page.partition, message.offset + 1n);
+        yield new Message(message, page.partition);
+      }
+      this.#offsets.set(page.partition, page.resume);
+    }
+  }
+}

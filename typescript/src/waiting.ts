@@ -1,0 +1,90 @@
+// Waits that end with a timeout or an AbortSignal.
+
+/** Node runs a timer with a longer delay at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+const abortHandlers = new WeakMap<AbortSignal, Set<() => void>>();
+
+/**
+ * Calls `handler` on a later abort, unless the returned function is called first. A signal gets
+ * only one listener, because Node warns of a leak above ten.
+ */
+export function onAbort(signal: AbortSignal | undefined, handler: () => void): () => void {
+  if (!signal) return ignore;
+  const handlers = abortHandlers.get(signal) ?? new Set();
+  if (!abortHandlers.has(signal)) {
+    abortHandlers.set(signal, handlers);
+    signal.addEventListener("abort", () => handlers.forEach((it) => it()), { once: true });
+  }
+  handlers.add(handler);
+  return () => handlers.delete(handler);
+}
+
+export function ignore(): undefined {
+  return undefined;
+}
+
+/** As `setTimeout`, but a delay beyond 24 days never ends. */
+export function startTimer(ms: number, action: () => void): NodeJS.Timeout | undefined {
+  return ms > TIMER_MS_MAX ? undefined : setTimeout(action, Math.max(0, ms));
+}
+
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  await new Condition().wait(ms, signal);
+}
+
+/** A condition variable. Waiters are notified in the order of their arrival. */
+export class Condition {
+  readonly #waiters = new Set<() => void>();
+
+  /** Returns false after the timeout. */
+  wait(timeoutMs: number, signal?: AbortSignal): Promise<boolean> {
+    return new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      const end = (settle: () => void) => () => {
+        this.#waiters.delete(notify);
+        clearTimeout(timer);
+        stopListening();
+        settle();
+      };
+      const notify = end(() => resolve(true));
+      const expire = end(() => resolve(false));
+      const abort = end(() => reject(signal?.reason as Error));
+      const timer = startTimer(timeoutMs, expire);
+      const stopListening = onAbort(signal, abort);
+      this.#waiters.add(notify);
+    });
+  }
+
+  /** Returns false if nobody waits. */
+  notifyOne(): boolean {
+    const [first] = this.#waiters;
+    first?.();
+    return first !== undefined;
+  }
+
+  notifyAll(): void {
+    this.#waiters.forEach((notify) => notify());
+  }
+}
+
+/** Grants permits in the order of the requests. */
+export class Semaphore {
+  readonly #released = new Condition();
+  #free: number;
+
+  constructor(permits: number) {
+    this.#free = permits;
+  }
+
+  /** Returns false after the timeout. */
+  acquire(timeoutMs: number, signal?: AbortSignal): Promise<boolean> | true {
+    if (this.#free === 0) return this.#released.wait(timeoutMs, signal);
+    this.#free--;
+    return true;
+  }
+
+  release(): void {
+    if (!this.#released.notifyOne()) this.#free++;
+  }
+}
