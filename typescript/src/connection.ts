@@ -131,7 +131,8 @@ export class Connection {
     let deadline = performance.now() + this.timeoutOf(options);
     let silenceMs = SILENCE_MS;
     for (let failures = 0; ; failures++) {
-      this.#checkOpen(signal);
+      signal?.throwIfAborted();
+      if (this.#isClosed) throw closed("client");
       const endpoint = this.#current;
       const metadata = this.#metadata;
       const timeoutMs = Math.min(silenceMs, Math.ceil(deadline - performance.now()));
@@ -188,11 +189,6 @@ export class Connection {
     this.#endpoints.forEach((endpoint) => endpoint.close());
   }
 
-  #checkOpen(signal: AbortSignal | undefined): void {
-    signal?.throwIfAborted();
-    if (this.#isClosed) throw closed("client");
-  }
-
   async #admit<R>(options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
     const timeoutMs = this.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
@@ -208,12 +204,13 @@ export class Connection {
 
   async #repeat<Q, R>(method: Method<Q, R>, request: Fields<Q>, deadline: number, options: RepeatOptions): Promise<R> {
     const { signal } = options;
-    this.#checkOpen(signal);
     const encoded = method.encode(request);
     const firstMs = Math.min(ATTEMPT_MS, this.timeoutOf(options) / 3);
     let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
     let mayHaveHappened = false;
     for (let failures = 0; ; failures++) {
+      signal?.throwIfAborted();
+      if (this.#isClosed) throw closed("client").with({ happened: mayHaveHappened ? "maybe" : "no" });
       const endpoint = this.#current;
       // A node would refuse a login that carries the old token.
       const metadata = method.path === Auth.login.path ? metadataOf(undefined) : this.#metadata;
@@ -260,7 +257,7 @@ export class Connection {
     const pauseMs = hasWaited ? 0 : Math.max(backoffMs, error.retryAfterMs ?? 0);
     if (performance.now() + pauseMs + ATTEMPT_MS_MIN > deadline) return error;
     await sleep(pauseMs, options.signal);
-    return this.#isClosed ? closed("client") : undefined;
+    return undefined;
   }
 
   /** Moves to the next node, unless another call has already done that. */

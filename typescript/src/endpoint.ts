@@ -45,16 +45,27 @@ export class Endpoint {
     this.#client = new grpc.Client(`dns:${address}`, credentials, CHANNEL_OPTIONS);
   }
 
+  /** Uses the channel directly, because `makeUnaryRequest` captures a stack trace for each call. */
   call({ path, metadata, timeoutMs, signal }: Attempt, request: Buffer): Promise<Buffer> {
     return new Promise((resolve, reject) => {
-      const done = (error: grpc.ServiceError | null, response?: Buffer) => {
-        stopListening();
-        if (response && !error) resolve(response);
-        else reject(signal?.aborted ? (signal.reason as Error) : this.#errorOf(error));
-      };
-      const options = { deadline: Date.now() + timeoutMs };
-      const call = this.#client.makeUnaryRequest(path, same, same, request, metadata, options, done);
-      const stopListening = onAbort(signal, () => call.cancel());
+      const call = this.#client.getChannel().createCall(path, Date.now() + timeoutMs, null, null, null);
+      const stopListening = onAbort(signal, () => call.cancelWithStatus(grpc.status.CANCELLED, "aborted"));
+      let response: Buffer | undefined;
+      call.start(metadata, {
+        onReceiveMetadata: ignore,
+        onReceiveMessage: (message: Buffer) => {
+          response = message;
+          call.startRead();
+        },
+        onReceiveStatus: (status) => {
+          stopListening();
+          if (response && status.code === grpc.status.OK) resolve(response);
+          else reject(signal?.aborted ? (signal.reason as Error) : this.#errorOf(status));
+        },
+      });
+      call.startRead();
+      call.sendMessageWithContext({}, request);
+      call.halfClose();
     });
   }
 
@@ -97,19 +108,19 @@ export class Endpoint {
     this.#client.close();
   }
 
-  #errorOf(status: Partial<grpc.ServiceError> | null): AtollError {
-    const [trailer] = status?.metadata?.get("atoll-failure-bin") ?? [];
+  #errorOf(status: Partial<grpc.ServiceError>): AtollError {
+    const [trailer] = status.metadata?.get("atoll-failure-bin") ?? [];
     if (trailer instanceof Buffer) return decodeFailure(trailer);
-    const details = status?.details ?? String(status);
+    const details = status.details ?? status.message ?? "";
     const message = `call to node ${this.#address} failed: ${details}`;
-    if (status?.code === grpc.status.UNIMPLEMENTED) {
+    if (status.code === grpc.status.UNIMPLEMENTED) {
       return AtollError.from({ code: "unsupported", message: `${message} (is it too old?)` });
     }
-    if (status?.code === grpc.status.OUT_OF_RANGE) {
+    if (status.code === grpc.status.OUT_OF_RANGE) {
       return AtollError.from({ code: "too_large", message });
     }
     this.silentAt = performance.now();
-    if (status?.code === grpc.status.DEADLINE_EXCEEDED) return timedOut(message, "maybe");
+    if (status.code === grpc.status.DEADLINE_EXCEEDED) return timedOut(message, "maybe");
     // With these two messages, grpc-js reports a call that it has not sent.
     if (/^(No connection established|Name resolution failed)/.test(details)) {
       return AtollError.from({ code: "unreachable", message, retry: "now" });

@@ -1,7 +1,7 @@
 import { bytes, type Data, integer, type KeyRange, rangeOf, spanOf } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { hasCode } from "./errors.js";
-import type { CommandId, Guard, KeyValue, PutRequest } from "./generated/atoll/v1/atoll.js";
+import type { CommandId, Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { acquire, Election, HeldLock, type LockOptions } from "./lock.js";
 import { type Fields, Kv, type Method } from "./methods.js";
@@ -132,8 +132,7 @@ export class Keyspace {
 
 /** @internal */
 export function putOf(key: Data, value: Data, { ttlMs, lease }: PutOptions) {
-  const put = { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1) };
-  return { ...put, lease: lease?.id } satisfies Fields<PutRequest>;
+  return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 
 function entryOf({ key, value, modRevision, createRevision, version }: KeyValue): Entry {

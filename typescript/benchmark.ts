@@ -1,0 +1,91 @@
+// Compares this package on Atoll with the package etcd3 on etcd: puts and gets with 64 concurrent calls.
+//
+//     npm run build && ATOLL_BIN=../target/release/atoll npm run benchmark -- [SECONDS] [ROUNDS]
+//
+// Each server is one node with its data in the temporary folder. `etcd` must be on the PATH.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
+import { type AddressInfo, createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+
+import { Etcd3 } from "etcd3";
+
+import { Cluster } from "./test/cluster.js";
+
+const CALLS = 64;
+const KEYS = 1000;
+const VALUE = Buffer.alloc(100, "v");
+const [seconds = 3, rounds = 3] = process.argv.slice(2).map(Number);
+
+async function measure(call: (key: string) => PromiseLike<unknown>, seconds: number) {
+  const began = performance.now();
+  const cpuBefore = process.cpuUsage();
+  let calls = 0;
+  const caller = async () => {
+    while (performance.now() < began + 1000 * seconds) await call(`key/${calls++ % KEYS}`);
+  };
+  await Promise.all(Array.from({ length: CALLS }, caller));
+  const { user, system } = process.cpuUsage(cpuBefore);
+  return { rate: (1000 * calls) / (performance.now() - began), cpuMicros: (user + system) / calls };
+}
+
+async function freeUrl(): Promise<string> {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  await once(server.close(), "close");
+  return `http://127.0.0.1:${port}`;
+}
+
+async function startEtcd() {
+  const folder = mkdtempSync(join(tmpdir(), "etcd-"));
+  const url = await freeUrl();
+  const urls = [
+    `--listen-client-urls=${url}`,
+    `--advertise-client-urls=${url}`,
+    "--listen-peer-urls=http://127.0.0.1:0",
+  ];
+  const server = spawn("etcd", [`--data-dir=${folder}`, ...urls], { stdio: ["ignore", "ignore", "pipe"] });
+  await new Promise((resolve, reject) => {
+    server.on("error", reject).on("exit", (code) => reject(new Error(`etcd ended with code ${code}`)));
+    server.stderr.on("data", (data) => String(data).includes("ready to serve client requests") && resolve(data));
+  });
+  const client = new Etcd3({ hosts: url });
+  const stop = async () => {
+    client.close();
+    if (server.kill("SIGKILL")) await once(server, "exit");
+    rmSync(folder, { recursive: true });
+  };
+  return { client, [Symbol.asyncDispose]: stop };
+}
+
+function median(numbers: number[]): number {
+  return Math.round(numbers.toSorted((a, b) => a - b)[numbers.length >> 1] ?? NaN);
+}
+
+await using etcd = await startEtcd();
+await using cluster = await Cluster.start(1);
+await using db = await cluster.connect();
+const keys = db.keyspace();
+const loads = Object.entries({
+  "put, atoll-client": (key: string) => keys.put(key, VALUE),
+  "put, etcd3": (key: string) => etcd.client.put(key).value(VALUE).exec(),
+  "get, atoll-client": (key: string) => keys.get(key),
+  "get, etcd3": (key: string) => etcd.client.get(key).buffer(),
+}).map(([name, call]) => ({ name, call, results: [] as { rate: number; cpuMicros: number }[] }));
+
+// Lets the compiler optimize both clients. The loads then take turns, so that noise affects all alike.
+for (const { call } of loads) await measure(call, 1);
+for (let round = 0; round < rounds; round++) {
+  for (const { call, results } of loads) results.push(await measure(call, seconds));
+}
+console.table(
+  loads.map(({ name, results }) => ({
+    load: name,
+    "calls per second": median(results.map((it) => it.rate)),
+    "client CPU per call, µs": median(results.map((it) => it.cpuMicros)),
+  })),
+);

@@ -1,0 +1,98 @@
+// Real clusters for the tests, from the program in ATOLL_BIN.
+
+import assert from "node:assert/strict";
+import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { createInterface } from "node:readline";
+import { after } from "node:test";
+import { setTimeout } from "node:timers/promises";
+import { promisify } from "node:util";
+
+import { type Client, connect, type ConnectOptions } from "atoll-client";
+
+export const ATOLL = process.env.ATOLL_BIN ?? "atoll";
+/** Long enough for any machine. No test that passes waits for it. */
+export const PATIENCE_MS = 60_000;
+
+export const run = promisify(execFile);
+
+/** A running `atoll dev`. */
+export class Cluster implements AsyncDisposable {
+  readonly endpoints: string[] = [];
+  readonly #process: ChildProcess;
+  #console = "";
+
+  private constructor(process: ChildProcess) {
+    this.#process = process;
+  }
+
+  static async start(nodes: number): Promise<Cluster> {
+    const child = spawn(ATOLL, ["dev", "--port=0", `--nodes=${nodes}`, "--log-level=error"], {
+      stdio: ["ignore", "pipe", "inherit"],
+    });
+    process.once("exit", () => child.kill());
+    const cluster = new Cluster(child);
+    for await (const line of createInterface(child.stdout)) {
+      cluster.endpoints.push(...(/clients (\S+),/.exec(line)?.slice(1) ?? []));
+      cluster.#console = /^console: http:\/\/(\S+)/.exec(line)?.[1] ?? "";
+      if (cluster.#console) break;
+    }
+    assert.equal(cluster.endpoints.length, nodes, "atoll dev has not started");
+    child.stdout.resume();
+    return cluster;
+  }
+
+  /** Starts a cluster that lasts until the tests of the file have ended. */
+  static async shared(nodes: number): Promise<{ cluster: Cluster; db: Client }> {
+    const cluster = await Cluster.start(nodes);
+    const db = await cluster.connect();
+    after(async () => {
+      await db.close();
+      await cluster[Symbol.asyncDispose]();
+    });
+    return { cluster, db };
+  }
+
+  connect(options: ConnectOptions = {}): Promise<Client> {
+    return connect({ endpoints: this.endpoints, timeoutMs: PATIENCE_MS, ...options });
+  }
+
+  /** Ends a node at once, as a crash does. */
+  async stop(node: number): Promise<void> {
+    await run(ATOLL, ["dev", "stop", String(node), "--console", this.#console]);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    if (this.#process.kill()) await once(this.#process, "exit");
+  }
+}
+
+export function newName(): string {
+  return `test-${randomUUID().slice(0, 8)}`;
+}
+
+/** Polls until the condition holds. */
+export async function until(condition: () => unknown): Promise<void> {
+  const deadline = performance.now() + PATIENCE_MS;
+  while (!(await condition())) {
+    assert.ok(performance.now() < deadline, `this has not become true: ${condition}`);
+    await setTimeout(10);
+  }
+}
+
+export async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
+  const all = [];
+  for await (const item of items) all.push(item);
+  return all;
+}
+
+export async function next<T>(items: AsyncIterator<T>): Promise<T> {
+  const result = await items.next();
+  assert.ok(!result.done, "the items have ended");
+  return result.value;
+}
+
+export function keysOf(entries: { key: Buffer }[]): string[] {
+  return entries.map(({ key }) => key.toString());
+}

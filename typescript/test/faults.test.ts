@@ -1,0 +1,138 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+
+import { type AtollError, type Client, connect } from "atoll-client";
+
+import { Cluster, collect, newName, next, until } from "./cluster.js";
+import { Proxy } from "./proxy.js";
+
+const { cluster, db: direct } = await Cluster.shared(1);
+const [node = ""] = cluster.endpoints;
+
+async function newStream(db: Client) {
+  const stream = db.keyspace().stream(newName());
+  await stream.create({ work: true });
+  return stream;
+}
+
+test("no write is applied twice when every other answer is lost", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const counts = new Map<string, number>();
+  proxy.drops = (method) => {
+    counts.set(method, (counts.get(method) ?? 0) + 1);
+    return (counts.get(method) ?? 0) % 2 === 1;
+  };
+  const keys = await db.createKeyspace(newName(), { splitKeys: ["m"] });
+  await keys.put("a", "");
+  assert.equal((await keys.entry("a"))?.version, 1n);
+  assert.equal(await keys.delete("a"), true);
+  const stream = await newStream(db);
+  assert.equal((await stream.publish("first")).duplicate, false);
+  await using held = await keys.lock("lock");
+  await db.transaction(async (tx) => {
+    tx.guardedBy(held);
+    tx.put(keys, "z", `${(await tx.get(keys, "z")) ?? ""}x`);
+    tx.publish(stream, "second");
+  });
+  assert.equal((await keys.get("z"))?.toString(), "x");
+  assert.equal((await collect(stream.read())).length, 2);
+  await using worker = await stream.consume("c", { ttlMs: 4000, tries: 0 });
+  await (await next(worker)).ack();
+  await (await next(worker)).ack();
+  assert.equal((await stream.info()).messages, 0n);
+  assert.ok(proxy.dropped >= 10);
+});
+
+test("a write without an answer is reported as maybe, also after a later refusal", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  proxy.drops = () => true;
+  await assert.rejects(db.keyspace().put("a", "", { timeoutMs: 300 }), { happened: "maybe" });
+  await assert.rejects(db.keyspace().get("a", { timeoutMs: 300 }), { happened: "no" });
+  proxy.dropped = 0;
+  proxy.drops = () => proxy.dropped === 0;
+  await assert.rejects(db.keyspace("nowhere").put("a", ""), { code: "not_found", happened: "maybe" });
+});
+
+test("a write that waits for its answer is not overtaken by 1,024 others of its client id", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  await direct.keyspace().put("slow", "");
+  proxy.drops = (method) => method === "Kv/Delete";
+  const deleted = db.keyspace().delete("slow");
+  await Promise.all(Array.from({ length: 1100 }, () => db.keyspace().put("fast", "")));
+  proxy.drops = () => false;
+  assert.equal(await deleted, true);
+});
+
+test("calls, watches, readers and subscriptions leave a frozen node", async () => {
+  using proxy = await Proxy.start(node);
+  const clients = await Promise.all([1, 2].map(() => cluster.connect({ endpoints: [proxy.address, node] })));
+  await using caller = clients[0] as Client;
+  await using listener = clients[1] as Client;
+  const name = newName();
+  const stream = direct.keyspace().stream(name);
+  await stream.create();
+  let losses = 0;
+  const subscription = await listener.subscribe("news", { onLost: () => losses++ });
+  const watch = await listener.keyspace().watch("frozen");
+  const reader = listener.keyspace().stream(name).read({ follow: true });
+  await Promise.all([caller.keyspace().put("frozen", "before"), stream.publish("before")]);
+  await Promise.all([next(watch), next(reader)]);
+  proxy.isFrozen = true;
+  const [event, message] = await Promise.all([
+    next(watch),
+    next(reader),
+    caller.keyspace().put("frozen", "after"),
+    stream.publish("after"),
+  ]);
+  assert.deepEqual([event.value?.toString(), message.body.toString()], ["after", "after"]);
+  await until(() => losses > 0);
+  await direct.publish("news", "after");
+  assert.equal((await next(subscription)).body.toString(), "after");
+});
+
+test("a holder that reaches no node gives up its lock before another gets it", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const held = await db.keyspace().lock("cut", { ttlMs: 2000 });
+  const lost = held.signal.aborted || once(held.signal, "abort");
+  proxy.isFrozen = true;
+  await using successor = await direct.keyspace().lock("cut");
+  assert.equal(held.validFor, 0);
+  await lost;
+  assert.ok(successor.token > held.token);
+  proxy.isFrozen = false;
+});
+
+test("a message whose ack has failed is not kept for good", async () => {
+  const stream = await newStream(direct);
+  await stream.publish("17");
+  await using worker = await stream.consume("c", { ttlMs: 2000 });
+  await assert.rejects((await next(worker)).ack({ signal: AbortSignal.abort() }));
+  assert.ok((await next(worker)).failures > 0);
+});
+
+test("a worker keeps its message, and a holder its lock, while their node is killed", async () => {
+  await using three = await Cluster.start(3);
+  await using db = await three.connect();
+  const stream = await newStream(db);
+  await stream.publish("17");
+  const ttlMs = 10_000;
+  await using held = await db.keyspace().lock("kept", { ttlMs });
+  await using worker = await stream.consume("c", { ttlMs });
+  const job = await next(worker);
+  await three.stop(1);
+  // A worker that did not continue at another node would expire before this key.
+  await db.keyspace().put("later", "", { ttlMs: ttlMs + 2000 });
+  await until(async () => !(await db.keyspace().get("later")));
+  assert.ok(held.validFor > 0);
+  await job.ack();
+  const [consumer] = (await stream.info()).consumers;
+  assert.deepEqual([consumer?.failures, consumer?.workers], [0n, 1n]);
+
+  const unreachable = connect({ endpoints: three.endpoints.slice(0, 1), timeoutMs: 200 });
+  await assert.rejects(unreachable, (error: AtollError) => error.happened === "no" && error.retry === "now");
+});

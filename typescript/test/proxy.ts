@@ -1,0 +1,66 @@
+import { once } from "node:events";
+import * as http2 from "node:http2";
+import type { AddressInfo } from "node:net";
+
+/** Forwards gRPC calls to a node, and loses answers on request. */
+export class Proxy implements Disposable {
+  /** Decides for each call whether its answer is lost, after the node has handled it. */
+  drops: (method: string) => boolean = () => false;
+  dropped = 0;
+  /** A frozen proxy keeps its connections open, and forwards nothing. */
+  isFrozen = false;
+  /** The methods that were called, such as "Kv/Put". */
+  readonly calls: string[] = [];
+  readonly #server = http2.createServer({ maxSessionMemory: 1000 });
+  readonly #sessions = new Set<http2.Http2Session>();
+  readonly #node: http2.ClientHttp2Session;
+
+  private constructor(node: string) {
+    this.#node = http2.connect(`http://${node}`, { maxSessionMemory: 1000 });
+    this.#sessions.add(this.#node);
+    this.#server.on("session", (session) => this.#sessions.add(session));
+    this.#server.on("stream", (caller, headers) => this.#forward(caller, headers));
+  }
+
+  static async start(node: string): Promise<Proxy> {
+    const proxy = new Proxy(node);
+    await once(proxy.#server.listen(0, "127.0.0.1"), "listening");
+    return proxy;
+  }
+
+  get address(): string {
+    return `127.0.0.1:${(this.#server.address() as AddressInfo).port}`;
+  }
+
+  [Symbol.dispose](): void {
+    this.#server.close();
+    this.#sessions.forEach((session) => session.destroy());
+  }
+
+  #forward(caller: http2.ServerHttp2Stream, headers: http2.IncomingHttpHeaders): void {
+    caller.on("error", () => undefined);
+    if (this.isFrozen) return;
+    const method = String(headers[":path"]).replace("/atoll.v1.", "");
+    this.calls.push(method);
+    const node = this.#node.request(headers).on("error", () => undefined);
+    caller.on("data", (data) => this.isFrozen || node.write(data));
+    caller.on("end", () => node.end());
+    caller.on("close", () => node.close(http2.constants.NGHTTP2_CANCEL));
+    node.on("response", (response) => {
+      if (this.isFrozen || caller.closed) return;
+      if (this.drops(method)) {
+        this.dropped++;
+        caller.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
+      } else if ("grpc-status" in response) {
+        caller.respond(response, { endStream: true });
+      } else {
+        caller.respond(response, { waitForTrailers: true });
+        node.on("data", (data) => this.isFrozen || caller.write(data));
+        node.on("trailers", (trailers) => {
+          caller.on("wantTrailers", () => caller.sendTrailers(trailers));
+          node.on("end", () => this.isFrozen || caller.end());
+        });
+      }
+    });
+  }
+}

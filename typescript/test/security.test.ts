@@ -1,0 +1,72 @@
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, test } from "node:test";
+
+import { connect, PermissionDeniedError } from "atoll-client";
+
+import { ATOLL, next, PATIENCE_MS, run, until } from "./cluster.js";
+
+const folder = mkdtempSync(join(tmpdir(), "atoll-"));
+const password = "long enough to count";
+writeFileSync(join(folder, "password"), `\ufeff${password}\r\na second line\r\n`);
+await run(ATOLL, "certs create certs --node 127.0.0.1 --user root".split(" "), { cwd: folder });
+
+const serve = `serve --node-id=1 --data=data --tls-dir=certs/127.0.0.1 --lanes=1 --disk-reserve-bytes=0
+  --listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 --http-listen=127.0.0.1:0 --wal-segment-bytes=32MiB`;
+const node = spawn(ATOLL, serve.split(/\s+/), { cwd: folder });
+process.once("exit", () => node.kill("SIGKILL"));
+after(async () => {
+  if (node.kill("SIGKILL")) await once(node, "exit");
+  rmSync(folder, { recursive: true });
+});
+let output = "";
+for (const pipe of [node.stdout, node.stderr]) pipe.on("data", (data) => (output += data));
+const ADDRESS = /clients?[ =]"?(127\.0\.0\.1:\d+)\D/;
+await until(() => ADDRESS.test(output) || assert.equal(node.exitCode, null, output));
+const endpoints = ADDRESS.exec(output)?.[1] ?? "";
+
+async function asRoot(line: string): Promise<void> {
+  await run(ATOLL, `${line} --endpoints ${endpoints} --tls-dir certs/root --timeout 60`.split(" "), { cwd: folder });
+}
+
+await asRoot("user add root --role root --no-password");
+await asRoot("auth enable");
+await asRoot("role grant app readwrite --prefix order/");
+await asRoot("role grant nobody readwrite --subjects secret.>");
+await asRoot("user add app --role app --new-password-file password");
+
+const tls = { ca: readFileSync(join(folder, "certs/ca.crt")) };
+const app = { endpoints, timeoutMs: PATIENCE_MS, tls, user: "app", password };
+
+test("a client certificate names the user", async () => {
+  await using db = await connect({ endpoints, timeoutMs: PATIENCE_MS, tlsDir: join(folder, "certs/root") });
+  await db.keyspace().put("secret", "1");
+  await assert.rejects(connect({ endpoints, tlsDir: join(folder, "missing") }), /ca\.crt/);
+});
+
+test("a login has the user's permissions", async () => {
+  process.env.ATOLL_PASSWORD_FILE = join(folder, "password");
+  await using db = await connect({ ...app, password: undefined });
+  await db.transaction((tx) => tx.put("default", "order/1", "paid"));
+  await assert.rejects(db.keyspace().get("secret"), PermissionDeniedError);
+  await assert.rejects(db.keyspace().watch("secret"), PermissionDeniedError);
+  await assert.rejects(db.subscribe("secret.a"), PermissionDeniedError);
+  await db.publish("secret.a", "");
+  await assert.rejects(db.flush(), PermissionDeniedError);
+  await assert.rejects(connect({ ...app, password: "wrong" }), { cause: "login_failed", happened: "no" });
+  await assert.rejects(connect({ endpoints, tls }), { code: "unauthenticated" });
+});
+
+test("a client logs in again when its token has become invalid", async () => {
+  await using db = await connect(app);
+  await using watch = await db.keyspace().watch("order/2");
+  await asRoot("user password app --new-password-file password");
+  await db.keyspace().put("order/2", "paid");
+  assert.equal((await next(watch)).value?.toString(), "paid");
+  await asRoot("user delete app");
+  await assert.rejects(db.keyspace().get("order/2"), { cause: "login_failed" });
+});
