@@ -7,13 +7,12 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
-import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
 import { Etcd3 } from "etcd3";
 
-import { Cluster } from "./test/cluster.js";
+import { Cluster, freeAddress } from "./test/cluster.js";
 
 const CALLS = 64;
 const KEYS = 1000;
@@ -32,17 +31,9 @@ async function measure(call: (key: string) => PromiseLike<unknown>, seconds: num
   return { rate: (1000 * calls) / (performance.now() - began), cpuMicros: (user + system) / calls };
 }
 
-async function freeUrl(): Promise<string> {
-  const server = createServer().listen(0, "127.0.0.1");
-  await once(server, "listening");
-  const { port } = server.address() as AddressInfo;
-  await once(server.close(), "close");
-  return `http://127.0.0.1:${port}`;
-}
-
 async function startEtcd() {
   const folder = mkdtempSync(join(tmpdir(), "etcd-"));
-  const url = await freeUrl();
+  const url = `http://${await freeAddress()}`;
   const urls = [
     `--listen-client-urls=${url}`,
     `--advertise-client-urls=${url}`,

@@ -114,7 +114,7 @@ export class Endpoint {
     const details = status.details ?? status.message ?? "";
     const message = `call to node ${this.#address} failed: ${details}`;
     if (status.code === grpc.status.UNIMPLEMENTED) {
-      return AtollError.from({ code: "unsupported", message: `${message} (is it too old?)` });
+      return AtollError.from({ code: "unsupported", message: `node ${this.#address} lacks the call, so upgrade it` });
     }
     if (status.code === grpc.status.OUT_OF_RANGE) {
       return AtollError.from({ code: "too_large", message });

@@ -42,21 +42,10 @@ export class Lease extends Resource {
     options: LeaseOptions & { lockDelayMs?: number },
   ): Promise<Lease> {
     const ttlMs = integer("ttlMs", options.ttlMs, 1) ?? 15_000n;
-    const request = {
-      keyspace,
-      key,
-      ttlMs,
-      lockDelayMs: integer("lockDelayMs", options.lockDelayMs),
-    };
+    const request = { keyspace, key, ttlMs, lockDelayMs: integer("lockDelayMs", options.lockDelayMs) };
     const sentAt = performance.now();
     const granted = await connection.command(Coordination.grantLease, request, options);
-    return new Lease(connection, {
-      keyspace,
-      key,
-      lease: granted.lease,
-      ttlMs: Number(granted.ttlMs),
-      sentAt,
-    });
+    return new Lease(connection, { keyspace, key, lease: granted.lease, ttlMs: Number(granted.ttlMs), sentAt });
   }
 
   private constructor(connection: Connection, grant: Grant) {

@@ -51,10 +51,7 @@ function credentialsOf({ tls, tlsDir }: ConnectOptions): ChannelCredentials {
   if (!tls && folder) {
     const read = (name: string) => readFile(join(folder, name));
     const hasCertificate = ["tls.crt", "tls.key"].some((name) => existsSync(join(folder, name)));
-    tls = {
-      ca: read("ca.crt"),
-      ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }),
-    };
+    tls = { ca: read("ca.crt"), ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }) };
   }
   if (!tls) return credentials.createInsecure();
   const optional = (data?: Data) => (data ? bytes(data) : null);

@@ -90,10 +90,7 @@ export class Stream {
     const message = newMessage(body, hasId ? options : { ...options, id: randomUUID() });
     const timeoutMs = Math.min(this.#connection.timeoutOf(options), PUBLISH_MS_MAX);
     const request = { ...this.name, messages: [message] };
-    const response = await this.#connection.write(Streams.publish, request, {
-      ...options,
-      timeoutMs,
-    });
+    const response = await this.#connection.write(Streams.publish, request, { ...options, timeoutMs });
     const { offset = 0n, partition, duplicate = false } = response.messages[0] ?? {};
     return { offset, partition, duplicate: duplicate && hasId };
   }

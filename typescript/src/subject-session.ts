@@ -145,10 +145,7 @@ export class SubjectSession extends Resource {
       },
     });
     for await (const response of responses) this.#handle(response);
-    throw AtollError.from({
-      code: "indeterminate",
-      message: "the node has ended the subscriptions",
-    });
+    throw AtollError.from({ code: "indeterminate", message: "the node has ended the subscriptions" });
   }
 
   #handle({ message, lost, flushed, noResponders, denied }: wire.SubjectsResponse): void {

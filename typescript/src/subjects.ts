@@ -63,9 +63,7 @@ export class Subscription extends Feed<SubjectMessage> {
     checkSubject(pattern, /(^|\.)>\./, "has tokens after >");
     const deadline = performance.now() + session.connection.timeoutOf(options);
     const subscription = new Subscription(session, options.signal);
-    const frame = {
-      subscribe: { subscription: subscription.#number, pattern, queue: options.queue },
-    };
+    const frame = { subscribe: { subscription: subscription.#number, pattern, queue: options.queue } };
     let hasStarted = false;
     const lose = (count: number | undefined) => {
       // An exception of the callback must not end the other subscriptions.

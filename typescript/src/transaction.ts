@@ -156,10 +156,7 @@ export class Transaction {
     const parts = used.map((part, index) => (index === 0 ? { ...part, guards } : part));
     try {
       const response = await this.#connection.command(Kv.transact, { parts, priority }, this.#options);
-      return {
-        succeeded: response.txn?.succeeded ?? false,
-        priority: response.priority || priority,
-      };
+      return { succeeded: response.txn?.succeeded ?? false, priority: response.priority || priority };
     } catch (error) {
       if (hasCode(error, "conflict") && error.happened === "no") return { succeeded: false, priority };
       throw !writes && error instanceof AtollError ? error.with({ happened: "no" }) : error;

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
+import { type AddressInfo, createConnection, createServer } from "node:net";
 import { createInterface } from "node:readline";
 import { after } from "node:test";
 import { setTimeout } from "node:timers/promises";
@@ -16,6 +17,9 @@ export const ATOLL = process.env.ATOLL_BIN ?? "atoll";
 export const PATIENCE_MS = 60_000;
 
 export const run = promisify(execFile);
+
+// The handlers of "exit" stop the nodes, also when the runner ends a file that has timed out.
+process.once("SIGTERM", () => process.exit(1));
 
 /** A running `atoll dev`. */
 export class Cluster implements AsyncDisposable {
@@ -66,6 +70,20 @@ export class Cluster implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     if (this.#process.kill()) await once(this.#process, "exit");
   }
+}
+
+/**
+ * Returns an address that stays reserved until this process ends. While a connection uses a port, the
+ * kernel gives it to no other socket, but a server that sets SO_REUSEADDR can listen on it.
+ */
+export async function freeAddress(): Promise<string> {
+  const server = createServer((accepted) => accepted.unref()).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  createConnection(port, "127.0.0.1").unref();
+  await once(server, "connection");
+  server.close();
+  return `127.0.0.1:${port}`;
 }
 
 export function newName(): string {

@@ -8,26 +8,23 @@ import { after, test } from "node:test";
 
 import { connect, PermissionDeniedError } from "atoll-client";
 
-import { ATOLL, next, PATIENCE_MS, run, until } from "./cluster.js";
+import { ATOLL, freeAddress, next, PATIENCE_MS, run } from "./cluster.js";
 
 const folder = mkdtempSync(join(tmpdir(), "atoll-"));
 const password = "long enough to count";
 writeFileSync(join(folder, "password"), `\ufeff${password}\r\na second line\r\n`);
 await run(ATOLL, "certs create certs --node 127.0.0.1 --user root".split(" "), { cwd: folder });
 
+const endpoints = await freeAddress();
 const serve = `serve --node-id=1 --data=data --tls-dir=certs/127.0.0.1 --lanes=1 --disk-reserve-bytes=0
-  --listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 --http-listen=127.0.0.1:0 --wal-segment-bytes=32MiB`;
-const node = spawn(ATOLL, serve.split(/\s+/), { cwd: folder });
+  --listen=${endpoints} --peer-listen=${await freeAddress()} --http-listen=${await freeAddress()}
+  --wal-segment-bytes=32MiB --log-level=error`;
+const node = spawn(ATOLL, serve.split(/\s+/), { cwd: folder, stdio: ["ignore", "ignore", "inherit"] });
 process.once("exit", () => node.kill("SIGKILL"));
 after(async () => {
   if (node.kill("SIGKILL")) await once(node, "exit");
   rmSync(folder, { recursive: true });
 });
-let output = "";
-for (const pipe of [node.stdout, node.stderr]) pipe.on("data", (data) => (output += data));
-const ADDRESS = /clients?[ =]"?(127\.0\.0\.1:\d+)\D/;
-await until(() => ADDRESS.test(output) || assert.equal(node.exitCode, null, output));
-const endpoints = ADDRESS.exec(output)?.[1] ?? "";
 
 async function asRoot(line: string): Promise<void> {
   await run(ATOLL, `${line} --endpoints ${endpoints} --tls-dir certs/root --timeout 60`.split(" "), { cwd: folder });

@@ -11,7 +11,7 @@ const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });
 const numberOf = (value: Buffer | undefined) => Number(value?.toString() ?? 0);
 
 async function untilWaiting(lock: string, waiters: number): Promise<void> {
-  const show = ["lock", lock, "--show", "--json", "--endpoints", cluster.endpoints.join()];
+  const show = ["lock", lock, "--show", "--output=json", "--endpoints", cluster.endpoints.join()];
   await until(async () => new RegExp(`"waiting": ?${waiters}\\b`).test((await run(ATOLL, show)).stdout));
 }
 
