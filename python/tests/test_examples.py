@@ -29,8 +29,9 @@ BLOCK = re.compile(r"^( *<!-- not run: [^\n]+ -->\n)? *```(\w*)\n(.*?)^ *```$", 
 STEP = re.compile(r"^\$ (.*\n(?:> .*\n)*)((?:(?!\$ ).*\n)*)", re.MULTILINE)
 LINE = re.compile(r"(?:.*\\\n)*.+\n")
 START = re.compile(r"atoll dev((?: --[\w-]+ [^\s&#]+)*)(?: &)?(?: +#.*)?\n")
-# The test of the Rust client's page compares its blocks with an example that runs.
-OTHER_LANGUAGES = {"text", "json", "yaml", "rust"}
+# The test of the Rust client's page compares its blocks with an example that runs. The tests of the TypeScript
+# package run the blocks of its page.
+OTHER_LANGUAGES = {"text", "json", "yaml", "rust", "ts"}
 ANY_OUTPUT = "...\n"
 END = "end of command: "
 
