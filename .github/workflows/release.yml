@@ -34,6 +34,14 @@ jobs:
           apt-get install -y -qq python3-venv
       - name: Build and try the packages
         run: cargo x dist
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - name: Pack the TypeScript package
+        run: |
+          (cd typescript && npm ci --ignore-scripts && npm pack --pack-destination ../target/packages)
+          cd target/packages
+          sha256sum atoll-client-*.tgz >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
           name: packages

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{clients, dist, lint, long_tests, python, quick_tests, releases};
+use crate::{clients, dist, lint, long_tests, python, quick_tests, releases, typescript};
 
 /// The name of a step, and the function that runs it in the workspace's root.
 pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -33,10 +33,13 @@ pub(crate) const DOC: Step = ("docs", lint::doc);
 pub(crate) const BUILD_LONG_TESTS: Step = ("build of the long tests", long_tests::build);
 pub(crate) const BUILD_RELEASE: Step = ("build of the last release", releases::build_last);
 pub(crate) const BUILD_WHEEL: Step = ("build of the Python package", python::build);
+pub(crate) const BUILD_TYPESCRIPT: Step =
+    ("build and lints of the TypeScript package", typescript::build);
 pub(crate) const LONG_TESTS: Step = ("long tests", long_tests::run_rest);
 pub(crate) const SIMULATE: Step = ("one simulator seed, twice", long_tests::simulate_twice);
 pub(crate) const WALK: Step = ("random walk of the consensus core", long_tests::walk_fixed_seeds);
 pub(crate) const TEST_WHEEL: Step = ("tests of the Python package", python::test);
+pub(crate) const TEST_TYPESCRIPT: Step = ("tests of the TypeScript package", typescript::test);
 pub(crate) const PACKAGES: Step = ("tarball, Debian package and wheel", dist::test);
 pub(crate) const UPGRADE: Step =
     ("rolling upgrade from the last release", releases::upgrade_from_last);
@@ -66,20 +69,22 @@ struct Stage {
 }
 
 const CI: &[Stage] = &[
-    // The first steps take seconds, so they report a mistake at once.
+    // The first steps take seconds, so they report a mistake at once. The long tests may use the
+    // TypeScript package, so its build must not run beside them.
     Stage {
         foreground: &[
             PYTHON_LINTS,
             WORKFLOWS,
             DEPENDENCIES,
             RELEASED_API,
+            BUILD_TYPESCRIPT,
             BUILD_LONG_TESTS,
             LONG_TESTS,
         ],
         background: &[BUILD_WHEEL],
     },
     Stage {
-        foreground: &[TEST_WHEEL, PACKAGES, SIMULATE, WALK],
+        foreground: &[TEST_WHEEL, TEST_TYPESCRIPT, PACKAGES, SIMULATE, WALK],
         background: &[CLIPPY, MINIMAL_CLIENT, DOC, BUILD_RELEASE],
     },
     Stage { foreground: &[UPGRADE], background: &[] },

@@ -21,6 +21,7 @@ mod test_folder;
 mod tidy;
 mod torture;
 mod tree;
+mod typescript;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,6 +45,8 @@ parts of `check` and `ci`:
   walk     ten million steps of the consensus core's random walk
   python   the Python package: lints, its released API, its wheel and the tests of the wheel;
            the examples of the manual; the packages of `dist`, from the builds of the tests
+  typescript
+           the TypeScript package: its build, tsc, eslint, prettier and its tests; needs Node 20
   upgrade  a rolling upgrade from the last release, built from the repository's history
 
 parts of `soak`:
@@ -106,6 +109,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "sim" => &[BUILD_LONG_TESTS, SIMULATE],
         "walk" => &[BUILD_LONG_TESTS, WALK],
         "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],
+        "typescript" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, TEST_TYPESCRIPT],
         "default-build" => &[BUILD_WHEEL, DEFAULT_BUILD],
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
         "clients" => &[INSTALL_CLIENTS, CLIENTS],
