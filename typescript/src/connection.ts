@@ -12,7 +12,7 @@ import { AtollError, closed, hasCode, invalid, timedOut } from "./errors.js";
 import type { CommandId } from "./generated/atoll/v1/atoll.js";
 import { Auth, type Fields, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
-import { Semaphore, sleep } from "./waiting.js";
+import { Semaphore, sleep, within } from "./waiting.js";
 
 /** Further calls wait in the client, where their attempts can't time out. */
 const CALLS_MAX = 256;
@@ -75,7 +75,7 @@ export class Connection {
 
   constructor(settings: Settings) {
     this.#settings = settings;
-    this.#endpoints = settings.addresses.map((it) => new Endpoint(it, settings.credentials));
+    this.#endpoints = settings.addresses.map((it) => new Endpoint(it, settings.tls));
     this.#current = this.#endpoints[0] as Endpoint;
   }
 
@@ -241,7 +241,8 @@ export class Connection {
     const needsLogin = error.code === "unauthenticated" && error.cause !== "login_failed";
     if (needsLogin && this.#settings.login) {
       try {
-        if (failed.metadata === this.#metadata) await this.logIn();
+        if (failed.metadata === this.#metadata)
+          await within(this.logIn(), deadline - performance.now(), options.signal);
       } catch (refusal) {
         if (!(refusal instanceof AtollError)) throw refusal;
         if (refusal.retry === "never") return refusal;

@@ -1,7 +1,11 @@
+import { isIP } from "node:net";
+import { checkServerIdentity } from "node:tls";
+
 import * as grpc from "@grpc/grpc-js";
 
 import { AtollError, timedOut } from "./errors.js";
 import { Failure } from "./generated/atoll/v1/atoll.js";
+import type { Tls } from "./settings.js";
 import { ignore, onAbort } from "./waiting.js";
 
 /** The interval of the heartbeats that streaming calls ask for. */
@@ -40,9 +44,16 @@ export class Endpoint {
   readonly #address: string;
   readonly #client: grpc.Client;
 
-  constructor(address: string, credentials: grpc.ChannelCredentials) {
+  constructor(address: string, tls: Tls | undefined) {
     this.#address = address;
-    this.#client = new grpc.Client(`dns:${address}`, credentials, CHANNEL_OPTIONS);
+    const host = address.replace(/^\[|\]?:\d+$/g, "");
+    const verify: grpc.VerifyOptions = { checkServerIdentity: (_, cert) => checkServerIdentity(host, cert) };
+    const credentials = tls
+      ? grpc.credentials.createSsl(tls.ca, tls.key, tls.cert, verify)
+      : grpc.credentials.createInsecure();
+    // grpc-js would send an IP address as the server name, which TLS forbids. `verify` checks the address.
+    const serverName = tls && isIP(host) ? { "grpc.ssl_target_name_override": "atoll.invalid" } : {};
+    this.#client = new grpc.Client(`dns:${address}`, credentials, { ...CHANNEL_OPTIONS, ...serverName });
   }
 
   /** Uses the channel directly, because `makeUnaryRequest` captures a stack trace for each call. */

@@ -1,8 +1,6 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { type ChannelCredentials, credentials } from "@grpc/grpc-js";
-
 import { bytes, type Data, integer } from "./arguments.js";
 import { invalid } from "./errors.js";
 
@@ -26,11 +24,17 @@ export interface ConnectOptions {
   signal?: AbortSignal;
 }
 
+export interface Tls {
+  ca: Buffer;
+  cert?: Buffer;
+  key?: Buffer;
+}
+
 /** The options, completed from the environment. */
 export interface Settings {
   addresses: string[];
   timeoutMs: number;
-  credentials: ChannelCredentials;
+  tls: Tls | undefined;
   login: { user: string; password: string } | undefined;
 }
 
@@ -42,20 +46,18 @@ export function settingsOf(options: ConnectOptions): Settings {
   const wrong = addresses.findIndex((address) => !/^([\w.-]+|\[[\w:.]+\]):\d+$/.test(address));
   if (wrong >= 0) throw invalid(`endpoint ${wrong + 1} does not have the form host:port`);
   const timeoutMs = Number(integer("timeoutMs", options.timeoutMs, 1) ?? 10_000);
-  return { addresses, timeoutMs, credentials: credentialsOf(options), login: loginOf(options) };
+  return { addresses, timeoutMs, tls: tlsOf(options), login: loginOf(options) };
 }
 
-function credentialsOf({ tls, tlsDir }: ConnectOptions): ChannelCredentials {
+function tlsOf({ tls, tlsDir }: ConnectOptions): Tls | undefined {
   if (tls && tlsDir) throw invalid("give either tls or tlsDir, not both");
+  const optional = (data?: Data) => (data ? bytes(data) : undefined);
+  if (tls) return { ca: bytes(tls.ca), cert: optional(tls.cert), key: optional(tls.key) };
   const folder = tlsDir ?? variable("ATOLL_TLS_DIR");
-  if (!tls && folder) {
-    const read = (name: string) => readFile(join(folder, name));
-    const hasCertificate = ["tls.crt", "tls.key"].some((name) => existsSync(join(folder, name)));
-    tls = { ca: read("ca.crt"), ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }) };
-  }
-  if (!tls) return credentials.createInsecure();
-  const optional = (data?: Data) => (data ? bytes(data) : null);
-  return credentials.createSsl(bytes(tls.ca), optional(tls.key), optional(tls.cert));
+  if (!folder) return undefined;
+  const read = (name: string) => readFile(join(folder, name));
+  const hasCertificate = ["tls.crt", "tls.key"].some((name) => existsSync(join(folder, name)));
+  return { ca: read("ca.crt"), ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }) };
 }
 
 function loginOf({ user = variable("ATOLL_USER"), password }: ConnectOptions): Settings["login"] {

@@ -33,6 +33,13 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   await new Condition().wait(ms, signal);
 }
 
+/** Waits for work that others share, and that therefore continues after the timeout or an abort. */
+export async function within(work: Promise<void>, timeoutMs: number, signal?: AbortSignal): Promise<void> {
+  const ended = new Condition();
+  void work.catch(ignore).then(() => ended.notifyAll());
+  if (await ended.wait(timeoutMs, signal)) await work;
+}
+
 /** A condition variable. Waiters are notified in the order of their arrival. */
 export class Condition {
   readonly #waiters = new Set<() => void>();

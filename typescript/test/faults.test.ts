@@ -56,6 +56,19 @@ test("a write without an answer is reported as maybe, also after a later refusal
   await assert.rejects(db.keyspace("nowhere").put("a", ""), { code: "not_found", happened: "maybe" });
 });
 
+test("a forgotten client id is replaced, unless an earlier attempt may have been applied", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const keys = db.keyspace();
+  let calls = 0;
+  proxy.expires = () => ++calls === 1;
+  await keys.put("expired", "");
+  proxy.drops = () => true;
+  proxy.expires = () => proxy.dropped > 0;
+  await assert.rejects(keys.put("expired", ""), { code: "session_expired", happened: "maybe" });
+  assert.equal((await direct.keyspace().entry("expired"))?.version, 2n);
+});
+
 test("a write that waits for its answer is not overtaken by 1,024 others of its client id", async () => {
   using proxy = await Proxy.start(node);
   await using db = await cluster.connect({ endpoints: proxy.address });

@@ -2,15 +2,17 @@ import { once } from "node:events";
 import * as http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 
+import { Failure, Failure_Happened } from "../src/generated/atoll/v1/atoll.js";
+
 /** Forwards gRPC calls to a node, and loses answers on request. */
 export class Proxy implements Disposable {
   /** Decides for each call whether its answer is lost, after the node has handled it. */
   drops: (method: string) => boolean = () => false;
   dropped = 0;
+  /** Decides for each call whether the proxy answers as a shard that has forgotten the client id. */
+  expires: () => boolean = () => false;
   /** A frozen proxy keeps its connections open, and forwards nothing. */
   isFrozen = false;
-  /** The methods that were called, such as "Kv/Put". */
-  readonly calls: string[] = [];
   readonly #server = http2.createServer({ maxSessionMemory: 1000 });
   readonly #sessions = new Set<http2.Http2Session>();
   readonly #node: http2.ClientHttp2Session;
@@ -41,7 +43,12 @@ export class Proxy implements Disposable {
     caller.on("error", () => undefined);
     if (this.isFrozen) return;
     const method = String(headers[":path"]).replace("/atoll.v1.", "");
-    this.calls.push(method);
+    if (this.expires()) {
+      const failure = Failure.encode(Failure.create({ codeName: "session_expired", happened: Failure_Happened.MAYBE }));
+      const trailers = { "grpc-status": "9", "atoll-failure-bin": Buffer.from(failure.finish()).toString("base64") };
+      caller.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
+      return;
+    }
     const node = this.#node.request(headers).on("error", () => undefined);
     caller.on("data", (data) => this.isFrozen || node.write(data));
     caller.on("end", () => node.end());

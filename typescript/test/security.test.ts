@@ -2,13 +2,15 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { type AddressInfo, createConnection, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { pipeline } from "node:stream";
 import { after, test } from "node:test";
 
 import { connect, PermissionDeniedError } from "atoll-client";
 
-import { ATOLL, freeAddress, next, PATIENCE_MS, run } from "./cluster.js";
+import { ATOLL, freeAddress, next, PATIENCE_MS, run, until } from "./cluster.js";
 
 const folder = mkdtempSync(join(tmpdir(), "atoll-"));
 const password = "long enough to count";
@@ -18,7 +20,7 @@ await run(ATOLL, "certs create certs --node 127.0.0.1 --user root".split(" "), {
 const endpoints = await freeAddress();
 const serve = `serve --node-id=1 --data=data --tls-dir=certs/127.0.0.1 --lanes=1 --disk-reserve-bytes=0
   --listen=${endpoints} --peer-listen=${await freeAddress()} --http-listen=${await freeAddress()}
-  --wal-segment-bytes=32MiB --log-level=error`;
+  --wal-segment-bytes=32MiB --log-level=error,atoll_audit=error`;
 const node = spawn(ATOLL, serve.split(/\s+/), { cwd: folder, stdio: ["ignore", "ignore", "inherit"] });
 process.once("exit", () => node.kill("SIGKILL"));
 after(async () => {
@@ -43,6 +45,23 @@ test("a client certificate names the user", async () => {
   await using db = await connect({ endpoints, timeoutMs: PATIENCE_MS, tlsDir: join(folder, "certs/root") });
   await db.keyspace().put("secret", "1");
   await assert.rejects(connect({ endpoints, tlsDir: join(folder, "missing") }), /ca\.crt/);
+});
+
+test("a certificate for another address is refused", async (context) => {
+  const port = Number(endpoints.split(":")[1]);
+  const forwarder = createServer((caller) =>
+    pipeline(caller, createConnection(port, "127.0.0.1"), caller, () => undefined),
+  );
+  context.after(() => forwarder.close());
+  await once(forwarder.listen(0, "127.0.0.2"), "listening");
+  const other = `127.0.0.2:${(forwarder.address() as AddressInfo).port}`;
+  await until(async () => {
+    const error = await connect({ ...app, endpoints: other, timeoutMs: 500 }).then(
+      () => assert.fail("connected"),
+      String,
+    );
+    return /ALTNAME|altnames/.test(error);
+  });
 });
 
 test("a login has the user's permissions", async () => {

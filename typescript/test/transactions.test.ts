@@ -4,7 +4,7 @@ import { test } from "node:test";
 
 import { ConflictError, TimeoutError, type Transaction } from "atoll-client";
 
-import { ATOLL, Cluster, keysOf, newName, next, run, until } from "./cluster.js";
+import { ATOLL, Cluster, keysOf, newName, next, PATIENCE_MS, run, until } from "./cluster.js";
 
 const { cluster, db } = await Cluster.shared(1);
 const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });
@@ -104,16 +104,19 @@ test("a slow transaction gets its turn beside a steady writer", async () => {
   assert.equal((await keys.entry("done"))?.version, 1n);
 });
 
-test("a transaction that always conflicts ends with its timeout", async () => {
+test("no new try begins after the timeout", async (context) => {
   const keys = await newKeyspace();
+  const now = performance.now.bind(performance);
+  let tries = 0;
+  context.mock.method(performance, "now", () => now() + (tries < 2 ? 0 : PATIENCE_MS));
   const spoiled = async (tx: Transaction) => {
     await tx.get(keys, "a");
     await keys.put("a", "");
     tx.put(keys, "b", "");
+    tries++;
   };
-  const ends = (error: unknown) => error instanceof ConflictError || error instanceof TimeoutError;
-  await assert.rejects(db.transaction(spoiled, { timeoutMs: 500 }), ends);
-  assert.equal(await keys.get("b"), undefined);
+  await assert.rejects(db.transaction(spoiled), ConflictError);
+  assert.deepEqual([tries, await keys.get("b")], [2, undefined]);
 });
 
 test("a lock passes on in order, and fences its former holder", async () => {
