@@ -36,11 +36,8 @@ fn report(findings: &[Finding]) -> Result<()> {
 pub(crate) fn python(root: &Path) -> Result<()> {
     run_if_available(root, "ruff", "format --check --no-cache")?;
     run_if_available(root, "ruff", "check --no-cache")?;
-    run_if_available(
-        root,
-        "mypy",
-        "--strict --cache-dir=target/mypy examples packaging python/atoll",
-    )
+    let sources = "examples packaging python/atoll scenarios/driver scenarios/programs";
+    run_if_available(root, "mypy", &format!("--strict --cache-dir=target/mypy {sources}"))
 }
 
 pub(crate) fn workflows(root: &Path) -> Result<()> {

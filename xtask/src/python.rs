@@ -83,12 +83,17 @@ pub(crate) fn test_default_build(root: &Path) -> Result<()> {
 
 /// Runs some of the package's tests against the binary `atoll`.
 fn pytest(root: &Path, atoll: &Path, selection: &str) -> Result<()> {
+    // In the package's folder, Python would import the sources instead of the wheel.
+    pytest_in(root, "python/tests", atoll, selection)
+}
+
+/// Runs the tests of a folder with the installed wheel, against the binary `atoll`.
+pub(crate) fn pytest_in(root: &Path, tests: &str, atoll: &Path, selection: &str) -> Result<()> {
     if !is_possible() {
         return Ok(());
     }
     let mut pytest = python(root, &format!("-m pytest -p no:cacheprovider {selection}"))?;
-    // In the package's folder, Python would import the sources instead of the wheel.
-    pytest.current_dir(root.join("python/tests"));
+    pytest.current_dir(root.join(tests));
     require_in_memory(pytest.env("ATOLL_BIN", atoll))
 }
 

@@ -1,0 +1,31 @@
+//! Runs the scenarios that every client library passes. `scenarios/README.md` describes them.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::cargo::{is_available, require};
+use crate::{long_tests, python};
+
+/// Needs the build of the long tests, the installed wheel, and the TypeScript package's tools.
+pub(crate) fn test(root: &Path) -> Result<()> {
+    // The test of the checks has a cluster of its own, and runs beside the first fault.
+    let mut selection = "--numprocesses=2 --dist=loadfile --durations=5".to_owned();
+    if is_available("npm") {
+        lint_typescript_program(root)?;
+    } else {
+        selection += " --library=rust --library=python";
+    }
+    python::pytest_in(root, "scenarios", &long_tests::atoll()?, &selection)
+}
+
+/// ESLint ignores files outside the package. So it gets the program under the name of a test.
+fn lint_typescript_program(root: &Path) -> Result<()> {
+    let package = root.join("typescript");
+    let mut eslint = Command::new(package.join("node_modules/.bin/eslint"));
+    eslint.args(["--max-warnings=0", "--stdin", "--stdin-filename=test/scenarios.ts"]);
+    eslint.stdin(File::open(root.join("scenarios/programs/typescript.ts"))?);
+    require(eslint.current_dir(package))
+}
