@@ -21,11 +21,17 @@ pub(crate) fn test(root: &Path) -> Result<()> {
     python::pytest_in(root, "scenarios", &long_tests::atoll()?, &selection)
 }
 
-/// ESLint ignores files outside the package. So it gets the program under the name of a test.
+/// The package's settings apply only to its own files. So the linters get the program on their
+/// standard input, under the name of a test.
 fn lint_typescript_program(root: &Path) -> Result<()> {
     let package = root.join("typescript");
-    let mut eslint = Command::new(package.join("node_modules/.bin/eslint"));
-    eslint.args(["--max-warnings=0", "--stdin", "--stdin-filename=test/scenarios.ts"]);
-    eslint.stdin(File::open(root.join("scenarios/programs/typescript.ts"))?);
-    require(eslint.current_dir(package))
+    for (program, flags) in [
+        ("prettier", "--check --stdin-filepath=test/scenarios.ts"),
+        ("eslint", "--max-warnings=0 --stdin --stdin-filename=test/scenarios.ts"),
+    ] {
+        let mut linter = Command::new(package.join("node_modules/.bin").join(program));
+        linter.stdin(File::open(root.join("scenarios/programs/typescript.ts"))?);
+        require(linter.args(flags.split(' ')).current_dir(&package))?;
+    }
+    Ok(())
 }
