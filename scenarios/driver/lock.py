@@ -20,35 +20,14 @@ class Lock(Scenario):
         self._rounds = 0
         self._last_good_round = 0
         self._needs_whole_round = False
-        self._is_finishing = False
 
     async def start(self) -> None:
-        first = await self.launch("hold", self.name)
-        second = await self.launch("hold", self.name)
-        self._turns = self.spawn(self._take_turns(first, second))
+        self._holders = [await self.launch("hold", self.name) for _ in range(2)]
 
-    async def before_fault(self) -> None:
-        self._needs_whole_round = True
-
-    async def progress(self) -> None:
-        """A round takes a TTL. So only during the fault does this also wait for the round after the current one."""
-        goal = self._rounds + 1 if self._needs_whole_round else max(self._rounds, 1)
-        self._needs_whole_round = False
-        await self.until(lambda: self._last_good_round >= goal)
-
-    async def finish(self) -> None:
-        self._is_finishing = True
-        await self.until(self._turns.done)
-        stored = {entry.key.decode(): int(entry.value) async for entry in self._keys.scan()}
-        check_lock(self._tokens, self._writes, stored)
-
-    def summary(self) -> str:
-        refused = sum(write.is_refused for write in self._writes)
-        return f"{len(self._tokens)} grants, {len(self._writes)} writes, {refused} refused"
-
-    async def _take_turns(self, first: Program, waiter: Program) -> None:
+    async def work(self) -> None:
+        first, waiter = self._holders
         holder = await self._acquire(first)
-        while not self._is_finishing:
+        while not self.is_finishing:
             self._rounds += 1
             stale = holder
             stale.program.pause()
@@ -61,6 +40,23 @@ class Lock(Scenario):
             if not (await self._write(holder)).is_refused:
                 self._last_good_round = self._rounds
             waiter = stale.program
+
+    async def before_fault(self) -> None:
+        self._needs_whole_round = True
+
+    async def progress(self) -> None:
+        """A round takes a TTL. So only during the fault does this also wait for the round after the current one."""
+        goal = self._rounds + 1 if self._needs_whole_round else max(self._rounds, 1)
+        self._needs_whole_round = False
+        await self.until(lambda: self._last_good_round >= goal)
+
+    async def check(self) -> None:
+        stored = {entry.key.decode(): int(entry.value) async for entry in self._keys.scan()}
+        check_lock(self._tokens, self._writes, stored)
+
+    def summary(self) -> str:
+        refused = sum(write.is_refused for write in self._writes)
+        return f"{len(self._tokens)} grants, {len(self._writes)} writes, {refused} refused"
 
     async def _acquire(self, program: Program) -> Holder:
         _, token = await program.ask("acquire", "held")

@@ -21,19 +21,25 @@ class Orders(Scenario):
         self._sent: list[Order] = []
         self._reported: list[str] = []
         self._free_places = asyncio.Semaphore(OPEN_ORDERS_MAX)
-        self._is_finishing = False
 
     async def start(self) -> None:
         for _ in range(2):
             self.spawn(self._record_charges(await self.launch("charge", self._orders.name, self._accounts.name)))
-        self._sender = self.spawn(self._send_orders(await self.launch("accept", self._orders.name)))
+        self._acceptor = await self.launch("accept", self._orders.name)
+
+    async def work(self) -> None:
+        while not self.is_finishing:
+            await self._free_places.acquire()
+            number = len(self._sent)
+            order = Order(str(number), CUSTOMERS[number % len(CUSTOMERS)], cents=100 + number)
+            self._sent.append(order)
+            # Each id is new. So "known" would mean that the library has repeated a transaction after its commit.
+            await self._acceptor.ask(f"{order.id} {order.customer} {order.cents}", "accepted")
 
     async def progress(self) -> None:
         await self._until_charged(len(self._sent) + ORDERS_OF_PROGRESS)
 
-    async def finish(self) -> None:
-        self._is_finishing = True
-        await self.until(self._sender.done)
+    async def check(self) -> None:
         await self._until_charged(len(self._sent))
         shop = Shop(
             states={entry.key.decode(): entry.value.decode() async for entry in self._orders.scan()},
@@ -45,15 +51,6 @@ class Orders(Scenario):
 
     def summary(self) -> str:
         return f"{len(self._sent)} orders, {len(self._reported)} charges"
-
-    async def _send_orders(self, program: Program) -> None:
-        while not self._is_finishing:
-            await self._free_places.acquire()
-            number = len(self._sent)
-            order = Order(str(number), CUSTOMERS[number % len(CUSTOMERS)], cents=100 + number)
-            self._sent.append(order)
-            # Each id is new. So "known" would mean that the library has repeated a transaction after its commit.
-            await program.ask(f"{order.id} {order.customer} {order.cents}", "accepted")
 
     async def _record_charges(self, worker: Program) -> None:
         while True:

@@ -35,7 +35,7 @@ async def run(cluster: Cluster, libraries: Mapping[str, Sequence[str]]) -> dict[
 
         steps = Steps(scenarios)
         await steps.take("start", lambda scenario: scenario.start())
-        await steps.take("progress before the fault", lambda scenario: scenario.progress())
+        await steps.take("progress before the fault", lambda scenario: scenario.begin())
         await until_victim_leads(cluster)
         await steps.take("last step before the fault", lambda scenario: scenario.before_fault())
         await cluster.fail()

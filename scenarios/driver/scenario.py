@@ -15,7 +15,7 @@ POLL_SECONDS = 0.02
 class Scenario(ABC):
     """One scenario with one library.
 
-    From `start` until `finish`, its programs always have work. So a fault at any moment between them interrupts calls.
+    From `begin` until `finish`, its programs always have work. So a fault at any moment between them interrupts calls.
     """
 
     def __init__(self, name: str, command: Sequence[str], endpoints: str, db: atoll.aio.Client) -> None:
@@ -25,6 +25,7 @@ class Scenario(ABC):
         self._endpoints = endpoints
         self._programs = AsyncExitStack()
         self._tasks: list[asyncio.Task[None]] = []
+        self.is_finishing = False
 
     @abstractmethod
     async def create(self) -> None:
@@ -32,7 +33,11 @@ class Scenario(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Starts the programs, and the tasks that give them work."""
+        """Starts the programs."""
+
+    @abstractmethod
+    async def work(self) -> None:
+        """Gives the programs work, until the scenario finishes."""
 
     @abstractmethod
     async def progress(self) -> None:
@@ -42,12 +47,21 @@ class Scenario(ABC):
         """Runs right before the node fails."""
 
     @abstractmethod
-    async def finish(self) -> None:
-        """Gives out no more work, waits for the rest, and checks the results."""
+    async def check(self) -> None:
+        """Waits for the last results, and checks all of them."""
 
     @abstractmethod
     def summary(self) -> str:
         """Says how far the work is."""
+
+    async def begin(self) -> None:
+        self._work = self.spawn(self.work())
+        await self.progress()
+
+    async def finish(self) -> None:
+        self.is_finishing = True
+        await self.until(self._work.done)
+        await self.check()
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -38,13 +38,21 @@ class Watch(Scenario):
         await self.db.create_keyspace(self.name, split=[f"key/{shard}" for shard in SHARDS[1:]])
         self._writes: list[Change] = []
         self._watchers: list[Watcher] = []
-        self._is_finishing = False
 
     async def start(self) -> None:
         for _ in range(2):
             self._watchers.append(Watcher(await self.launch("watch", self.name)))
             self.spawn(self._watchers[-1].record())
-        self._writer = self.spawn(self._send_writes(await self.launch("write", self.name)))
+        self._writer = await self.launch("write", self.name)
+
+    async def work(self) -> None:
+        while not self.is_finishing:
+            number = len(self._writes)
+            key = f"key/{SHARDS[number % len(SHARDS)]}/{number % 2}"
+            # There are six keys, so the write before a delete of a key is always a put.
+            await self._write(Change(key, None if number % 7 == 6 else str(number)))
+        for shard in SHARDS:
+            await self._write(Change(f"key/{shard}/last", str(len(self._writes))))
 
     async def before_fault(self) -> None:
         self._watchers[0].program.pause()
@@ -55,9 +63,7 @@ class Watch(Scenario):
         self._watchers[0].program.resume()
         await self._until_watched(goal)
 
-    async def finish(self) -> None:
-        self._is_finishing = True
-        await self.until(self._writer.done)
+    async def check(self) -> None:
         await self._until_watched(len(self._writes) - len(SHARDS))
         for watcher in self._watchers:
             check_watch(self._writes, watcher.events)
@@ -65,19 +71,10 @@ class Watch(Scenario):
     def summary(self) -> str:
         return f"{len(self._writes)} writes, {[len(watcher.events) for watcher in self._watchers]} events"
 
-    async def _send_writes(self, writer: Program) -> None:
-        while not self._is_finishing:
-            number = len(self._writes)
-            key = f"key/{SHARDS[number % len(SHARDS)]}/{number % 2}"
-            # There are six keys, so the write before a delete of a key is always a put.
-            await self._write(writer, Change(key, None if number % 7 == 6 else str(number)))
-        for shard in SHARDS:
-            await self._write(writer, Change(f"key/{shard}/last", str(len(self._writes))))
-
-    async def _write(self, writer: Program, change: Change) -> None:
+    async def _write(self, change: Change) -> None:
         self._writes.append(change)
         line = f"delete {change.key}" if change.value is None else f"put {change.key} {change.value}"
-        await writer.ask(line, "written")
+        await self._writer.ask(line, "written")
 
     async def _until_watched(self, number: int) -> None:
         await self.until(lambda: all(watcher.has_reached(number) for watcher in self._watchers))
