@@ -227,25 +227,54 @@ pub(super) fn scan_with(
     Ok(scan)
 }
 
-/// The first page of a scan, with the count of the whole range. The page's shard is counted at the
-/// page's revision.
+/// The first page of a scan, with the count of the whole range, and the page's rows that do not fit
+/// into its response. The page's shard is counted at the page's revision.
 async fn counted_page(
     keyspace: Keyspace,
     scan: &mut Scan,
     request: pb::RangeRequest,
-) -> Result<Option<pb::RangeResponse>, Failure> {
+) -> Result<Vec<pb::RangeResponse>, Failure> {
     let is_descending = request.descending;
     let counting = scan_of(keyspace, request)?;
-    let Some(first) = page(scan, is_descending).await? else { return Ok(None) };
-    let count = counting.at_revision_of(scan).count().await?;
-    Ok(Some(pb::RangeResponse { count, ..first }))
+    let mut pages = next_pages(scan, is_descending).await?;
+    if let Some(first) = pages.first_mut() {
+        first.count = counting.at_revision_of(scan).count().await?;
+    }
+    Ok(pages)
+}
+
+/// The next page of a scan, in as many responses as it needs; none after the last page.
+async fn next_pages(
+    scan: &mut Scan,
+    is_descending: bool,
+) -> Result<Vec<pb::RangeResponse>, Failure> {
+    let (mut pages, mut next) = (Vec::new(), page(scan, is_descending).await?);
+    while let Some(mut page) = next {
+        next = split_page(&mut page);
+        pages.push(page);
+    }
+    Ok(pages)
+}
+
+/// Sends the remaining pages of a scan.
+pub(super) async fn send_pages(
+    mut scan: Scan,
+    is_descending: bool,
+    out: &Responder<pb::RangeResponse>,
+) -> Result<(), Status> {
+    loop {
+        let pages = next_pages(&mut scan, is_descending).await.map_err(refused)?;
+        if pages.is_empty() {
+            return Ok(());
+        }
+        for page in pages {
+            out.send(page).await?;
+        }
+    }
 }
 
 /// The next page of a scan; `None` after the last.
-pub(super) async fn page(
-    scan: &mut Scan,
-    is_descending: bool,
-) -> Result<Option<pb::RangeResponse>, Failure> {
+async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeResponse>, Failure> {
     let Some(page) = scan.next_page().await? else { return Ok(None) };
     let rest = scan.remaining();
     let more = if is_descending { rest.and_then(Keys::end) } else { rest.map(Keys::start) };
@@ -259,19 +288,6 @@ pub(super) async fn page(
     let mut wire = encode_page(whole, page.staleness, page.shard);
     wire.kvs.iter_mut().for_each(|kv| kv.expires_at_ms = expires_at_ms(scan.expires_at(&kv.key)));
     Ok(Some(wire))
-}
-
-/// Sends a page of a scan, in as many responses as it needs.
-pub(super) async fn send_page(
-    out: &Responder<pb::RangeResponse>,
-    page: pb::RangeResponse,
-) -> Result<(), Status> {
-    let mut next = Some(page);
-    while let Some(mut page) = next {
-        next = split_page(&mut page);
-        out.send(page).await?;
-    }
-    Ok(())
 }
 
 impl kv_server::Kv for Services {
@@ -337,14 +353,12 @@ impl kv_server::Kv for Services {
             let count = scan.count().await.map_err(refused)?;
             return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
         }
-        let page = match wire.count_total {
+        let pages = match wire.count_total {
             true => counted_page(keyspace, &mut scan, wire).await,
-            false => page(&mut scan, is_descending).await,
+            false => next_pages(&mut scan, is_descending).await,
         };
-        let mut page = page.map_err(refused)?.unwrap_or_default();
         // The caller asks for the other rows again.
-        split_page(&mut page);
-        Ok(Response::new(page))
+        Ok(Response::new(pages.map_err(refused)?.into_iter().next().unwrap_or_default()))
     }
 
     async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
@@ -357,18 +371,15 @@ impl kv_server::Kv for Services {
         let mut scan = self.whole_scan(&keyspace, &wire).await?;
         let first = match wire.count_total {
             true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
-            false => None,
+            false => Vec::new(),
         };
         let flight_guard = self.flight.begin();
         Ok(streaming::spawn(std::future::pending(), move |out| async move {
             let _flight_guard = flight_guard;
-            if let Some(first) = first {
-                send_page(&out, first).await?;
+            for page in first {
+                out.send(page).await?;
             }
-            while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
-                send_page(&out, page).await?;
-            }
-            Ok(())
+            send_pages(scan, is_descending, &out).await
         }))
     }
 

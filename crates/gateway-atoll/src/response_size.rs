@@ -32,14 +32,11 @@ pub(super) fn split_page(page: &mut pb::RangeResponse) -> Option<pb::RangeRespon
     if count == page.kvs.len() {
         return None;
     }
-    let has_total = page.count > page.kvs.len() as u64;
     let kvs = page.kvs.split_off(count);
     let (last, first_other) = (&page.kvs[count - 1].key, &kvs[0].key);
     // A descending scan continues with the keys below `next`.
     let next = if first_other < last { successor(first_other) } else { first_other.clone() };
-    if !has_total {
-        page.count = count as u64;
-    }
+    page.count = count as u64;
     Some(pb::RangeResponse {
         count: kvs.len() as u64,
         kvs,

@@ -16,9 +16,7 @@ use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::kv::{
-    invalid, keys_of, keyspace_of, page, refused, scan_with, send_page, time_to_serve,
-};
+use super::kv::{invalid, keys_of, keyspace_of, refused, scan_with, send_pages, time_to_serve};
 
 const KEPT_MS: u64 = HISTORY_KEPT_FOR.as_millis() as u64;
 
@@ -83,7 +81,7 @@ impl snapshots_server::Snapshots for Services {
         let snapshot = within(time, resume(&self.client, parts)).await?;
         let snapshot = snapshot.keyspace(keyspace.name()).map_err(refused)?;
         let (count_only, is_descending) = (range.count_only, range.descending);
-        let mut scan = scan_with(range, |keys| snapshot.scan(keys)).map_err(refused)?;
+        let scan = scan_with(range, |keys| snapshot.scan(keys)).map_err(refused)?;
         let flight_guard = self.flight.begin();
         Ok(streaming::spawn(std::future::pending(), move |out| async move {
             let _flight_guard = flight_guard;
@@ -91,10 +89,7 @@ impl snapshots_server::Snapshots for Services {
                 let count = scan.count().await.map_err(refused)?;
                 return out.send(pb::RangeResponse { count, ..Default::default() }).await;
             }
-            while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
-                send_page(&out, page).await?;
-            }
-            Ok(())
+            send_pages(scan, is_descending, &out).await
         }))
     }
 }

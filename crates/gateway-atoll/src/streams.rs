@@ -232,9 +232,10 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamLeaveRequest>,
     ) -> RpcResult<pb::StreamLeaveResponse> {
+        let login = login_of(&request)?;
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
-        fetch::leave(&stream, &wire.consumer, &wire.worker).await.map_err(refused)?;
+        fetch::leave(&login, &stream, &wire.consumer, &wire.worker).await.map_err(refused)?;
         Ok(Response::new(pb::StreamLeaveResponse {}))
     }
 

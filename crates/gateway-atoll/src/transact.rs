@@ -57,7 +57,7 @@ pub(super) async fn run(
     let tries = plan.otherwise.is_empty().then_some(tries);
     let done = match outcome_only {
         true => caller.outcome_once(&plan, id).await,
-        false => Box::pin(caller.commit_once_after(&plan, id, tries)).await,
+        false => Box::pin(caller.commit_once(&plan, id, tries)).await,
     };
     encode(done.map_err(|failure| refused_txn(&failure, &parts, &client.catalog()))?, tries)
 }

@@ -32,22 +32,13 @@ pub struct OnceResponse {
 
 impl Keyspace {
     /// For gateways: commits `plan` unless `id` has an outcome, which is then returned. Of this
-    /// handle only the timeout and the user matter.
+    /// handle only the timeout and the user matter. `tries` is for a caller that reads and commits
+    /// again until the conditions hold. After enough of them, the keys stay reserved for the next.
     ///
     /// # Errors
     /// As [`Txn::commit`](crate::Txn::commit); as [`Keyspace::outcome_once`].
     #[doc(hidden)]
-    pub async fn commit_once(&self, plan: &Plan, id: CommandId) -> Result<OnceResponse, Failure> {
-        self.commit_once_after(plan, id, None).await
-    }
-
-    /// As [`Keyspace::commit_once`], for a caller that reads and commits again until the conditions
-    /// hold. After enough `tries`, the keys stay reserved for the next one.
-    ///
-    /// # Errors
-    /// As [`Keyspace::commit_once`].
-    #[doc(hidden)]
-    pub async fn commit_once_after(
+    pub async fn commit_once(
         &self,
         plan: &Plan,
         id: CommandId,

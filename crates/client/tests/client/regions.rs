@@ -121,7 +121,8 @@ async fn concurrent_repeats_apply_once_despite_faults() {
             }
             (0..step).for_each(|_| fake.fault(Fault::Refuse(Code::Overloaded)));
             fake.fault(Fault::Disconnect);
-            let repeat = async || fake.client().await.keyspace("").commit_once(&plan, id(1)).await;
+            let repeat =
+                async || fake.client().await.keyspace("").commit_once(&plan, id(1), None).await;
             let all: Vec<_> = join_all([(); 3].map(|()| repeat()))
                 .await
                 .into_iter()
@@ -140,9 +141,9 @@ async fn failed_conditions_and_aborts_are_final_for_their_id() {
     let (_fake, client, plan) = creation().await;
     let keys = client.keyspace("split");
     keys.put("z", "0").await.unwrap();
-    assert!(!keys.commit_once(&plan, id(1)).await.unwrap().txn.succeeded);
+    assert!(!keys.commit_once(&plan, id(1), None).await.unwrap().txn.succeeded);
     keys.delete("z").await.unwrap();
-    let again = keys.commit_once(&plan, id(1)).await.unwrap();
+    let again = keys.commit_once(&plan, id(1), None).await.unwrap();
     assert!(again.is_repeated && !again.txn.succeeded, "{again:?}");
 
     let aborted = keys.outcome_once(&plan, id(2)).await.unwrap_err();
@@ -150,7 +151,7 @@ async fn failed_conditions_and_aborts_are_final_for_their_id() {
         (aborted.code, aborted.happened, aborted.retry),
         (Code::Conflict, Happened::No, Retry::Never)
     );
-    assert_eq!(keys.commit_once(&plan, id(2)).await.unwrap_err(), aborted);
+    assert_eq!(keys.commit_once(&plan, id(2), None).await.unwrap_err(), aborted);
     assert_eq!(versions(&client).await, [0; 3]);
 }
 
@@ -162,12 +163,12 @@ async fn timeout_has_a_ticket_for_the_request() {
         let is_lost = matches!(op, Op::CommitOnce(_) | Op::Intent(IntentOp::Outcome { .. }));
         is_lost.then_some(Fault::DropResponse)
     });
-    let failure = client.keyspace("").commit_once(&plan, id(1)).await.unwrap_err();
+    let failure = client.keyspace("").commit_once(&plan, id(1), None).await.unwrap_err();
     let ticket = TxnTicket::of(&failure).unwrap();
     fake.filter(|_| None);
     // Nodes would recover the first attempt's intents; this one needs none of their keys.
     let plan = Plan { then: plan.then[..1].to_vec(), ..Plan::default() };
-    client.keyspace("").commit_once(&plan, id(1)).await.unwrap();
+    client.keyspace("").commit_once(&plan, id(1), None).await.unwrap();
     assert_eq!(client.txn_outcome(&ticket).await, Ok(TxnOutcome::Applied { succeeded: true }));
 }
 
@@ -182,8 +183,8 @@ async fn repeat_that_meets_the_locks_of_its_commit_does_not_deny_it() {
         matches!(op, IntentOp::Resolve { .. }).then_some(Fault::DropResponse)
     });
     let keys = client.keyspace("").with_timeout(Duration::from_millis(300));
-    keys.commit_once(&plan, id(1)).await.unwrap();
-    let failure = keys.commit_once(&plan, id(1)).await.unwrap_err();
+    keys.commit_once(&plan, id(1), None).await.unwrap();
+    let failure = keys.commit_once(&plan, id(1), None).await.unwrap_err();
     assert_eq!((failure.code, failure.happened), (Code::Indeterminate, Happened::Maybe));
     let outcome = client.txn_outcome(&TxnTicket::of(&failure).unwrap()).await;
     assert_eq!(outcome, Ok(TxnOutcome::Applied { succeeded: true }));

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, Happened};
+use atoll_base::{Code, Failure, Feature, Happened, Retry};
 use atoll_client::observer::inherited;
 use atoll_client::{Bytes, Client, Stream, StreamPosition};
 use atoll_cluster::catalog::partitions::token_with_partition;
@@ -36,12 +36,13 @@ use super::{check_join, position, ttl_of};
 use crate::kv::{TIMEOUT_MAX, invalid, keyspace_of, refused, time_to_serve};
 use crate::response_size::fitting;
 
-const CALL: &str = "/atoll.v1.Streams/Fetch";
+const FETCH: &str = "/atoll.v1.Streams/Fetch";
+const LEAVE: &str = "/atoll.v1.Streams/Leave";
 /// A call and the pause after it each last at most the TTL divided by this. That leaves half of the
 /// TTL for finding another node.
 const CALLS_PER_TTL: u32 = 4;
 /// The first pauses of a program that can get no message. The call after the last one reports the
-/// worker as busy.
+/// worker as busy, or a message whose hold has ended could wait for the same program again.
 const SHORT_PAUSE: Duration = Duration::from_millis(500);
 const SHORT_PAUSES: u32 = 1;
 /// How long deliveries wait for the other partitions, of which one may have no leader.
@@ -70,6 +71,8 @@ struct Polled {
     /// The partitions that no longer know the worker.
     lost: Vec<usize>,
     failure: Option<Failure>,
+    /// The partitions in which the lease was renewed.
+    renewed: usize,
 }
 
 pub(super) async fn run(
@@ -103,13 +106,19 @@ pub(super) async fn run(
     fetch.run(&login).await.map_err(refused)
 }
 
-/// Removes a worker from its consumer. Its leases hold nothing then, and expire.
-pub(super) async fn leave(stream: &Stream, consumer: &Bytes, worker: &str) -> Result<(), Failure> {
+/// Removes a worker from its consumer, and revokes its leases.
+pub(super) async fn leave(
+    login: &Login,
+    stream: &Stream,
+    consumer: &Bytes,
+    worker: &str,
+) -> Result<(), Failure> {
+    let members = WorkerState::decode(worker)?.members;
     let mut parts = stream.partitions().await;
     if parts.is_empty() {
+        check_lease(login, LEAVE, stream, &members).await?;
         parts.push(stream.clone());
     }
-    let members = WorkerState::decode(worker)?.members;
     let leaves = parts.iter().zip(members).map(|(part, it)| leave_part(part, consumer, it));
     join_all(leaves).await.into_iter().collect()
 }
@@ -117,48 +126,74 @@ pub(super) async fn leave(stream: &Stream, consumer: &Bytes, worker: &str) -> Re
 async fn leave_part(part: &Stream, consumer: &Bytes, member: Member) -> Result<(), Failure> {
     let (stream, consumer) = (part.name().clone(), consumer.clone());
     match part.apply(StreamOp::Leave { stream, consumer, worker: member.worker() }).await {
-        Err(failure) if failure.code == Code::NotFound => Ok(()),
-        left => left,
+        // Revoking the lease would count as a crash.
+        Err(failure) if failure.code != Code::NotFound => return Err(failure),
+        _ => {}
     }
+    // If this fails, the lease expires.
+    let revoke = LeaseOp::Revoke { id: member.lease };
+    let _ = part.keyspace().lease_command(&stream_home(part.name()), revoke).await;
+    Ok(())
+}
+
+/// Checks that the caller may write all that a worker's lease in an ordinary stream holds. The
+/// keyspace of partitions needs no check, since it has only the leases of their workers.
+async fn check_lease(
+    login: &Login,
+    call: &str,
+    stream: &Stream,
+    members: &[Member],
+) -> Result<(), Failure> {
+    let Some(member) = members.first() else { return Ok(()) };
+    let (keyspace, home) = (stream.keyspace().name(), stream_home(stream.name()));
+    login.check_renewal(call, (keyspace, &home), &[member.lease]).await.map(drop)
 }
 
 impl Fetch {
     async fn run(mut self, login: &Login) -> Result<pb::StreamFetchResponse, Failure> {
         check_join(&self.join)?;
         self.set_partitions(self.stream.known_partitions());
-        let is_new = self.state.members.is_empty();
-        let rejoined = self.parts.len() != self.state.members.len() && self.join(&[]).await?;
-        if !is_new && !self.is_partitioned {
-            // The keyspace of partitions has only the leases of their workers.
-            let (keyspace, home) = (self.stream.keyspace().name(), stream_home(&self.join.stream));
-            login.check_renewal(CALL, (keyspace, &home), &[self.state.members[0].lease]).await?;
+        if self.parts.len() != self.state.members.len() {
+            let is_new = self.state.members.is_empty();
+            // If this response is lost, the repeat makes another worker. So it has no deliveries.
+            let has_joined = self.join(&[]).await?;
+            return Ok(self.respond(Vec::new(), has_joined && !is_new));
         }
-        let is_paused = self.room() == 0 || self.waits_for_isolation();
-        let polled = if is_paused { self.pause().await } else { self.poll().await };
-        let mut response =
-            pb::StreamFetchResponse { rejoined: rejoined && !is_new, ..Default::default() };
-        let mut failure = polled.failure;
+        if !self.is_partitioned {
+            check_lease(login, FETCH, &self.stream, &self.state.members).await?;
+        }
+        let is_paused = self.is_paused();
+        let mut polled = if is_paused { self.pause().await } else { self.poll().await };
         if !polled.lost.is_empty() {
-            response.rejoined |= self.join(&polled.lost).await?;
-        } else if !is_paused {
-            let chosen = self.choose(polled.deliveries);
-            response.deliveries = self.start(chosen, &mut failure).await;
+            let has_joined = self.join(&polled.lost).await?;
+            return Ok(self.respond(Vec::new(), has_joined));
         }
-        // A worker that has just joined must learn its state, or it would join once more.
-        let has_news = is_new || response.rejoined || !response.deliveries.is_empty();
-        if let Some(failure) = failure.filter(|_| !has_news) {
+        let chosen = if is_paused { Vec::new() } else { self.choose(polled.deliveries) };
+        let deliveries = self.start(chosen, &mut polled.failure).await;
+        // One partition without a leader does not stop the work on the others.
+        let is_partial =
+            |it: &Failure| self.is_partitioned && polled.renewed > 0 && it.retry != Retry::Never;
+        match polled.failure.filter(|it| deliveries.is_empty() && !is_partial(it)) {
             // Whatever has happened, the same call can be repeated.
-            return Err(failure.with_happened(Happened::No));
+            Some(failure) => Err(failure.with_happened(Happened::No)),
+            None => Ok(self.respond(deliveries, false)),
         }
-        self.in_progress = self.in_progress.saturating_add(response.deliveries.len() as u32);
-        if self.room() == 0 || self.waits_for_isolation() {
-            let is_short = self.may_hold_back() && self.state.pauses <= SHORT_PAUSES;
-            let pause = if is_short { SHORT_PAUSE } else { self.interval };
-            response.pause_ms = pause.as_millis() as u64;
-        }
+    }
+
+    fn respond(
+        mut self,
+        deliveries: Vec<pb::StreamDelivery>,
+        rejoined: bool,
+    ) -> pb::StreamFetchResponse {
+        self.in_progress = self.in_progress.saturating_add(deliveries.len() as u32);
+        let pause = match self.state.pauses {
+            _ if !self.is_paused() => Duration::ZERO,
+            ..=SHORT_PAUSES => SHORT_PAUSE,
+            _ => self.interval,
+        };
         self.state.calls = self.state.calls.saturating_add(1);
-        response.worker = self.state.encode();
-        Ok(response)
+        let (worker, pause_ms) = (self.state.encode(), pause.as_millis() as u64);
+        pb::StreamFetchResponse { deliveries, worker, pause_ms, rejoined }
     }
 
     fn set_partitions(&mut self, partitions: Vec<Stream>) {
@@ -171,14 +206,16 @@ impl Fetch {
         self.join.prefetch.saturating_sub(self.in_progress) as usize
     }
 
-    /// The wait has a limit, since a program may need several messages before it settles any.
-    fn waits_for_isolation(&self) -> bool {
-        self.in_progress > 0 && self.state.pauses < self.state.isolation_pauses
+    /// Whether the program can get no message now. The wait for a suspect's isolation has a limit,
+    /// since a program may need several messages before it settles any.
+    fn is_paused(&self) -> bool {
+        self.room() == 0 || self.in_progress > 0 && self.state.pauses < self.state.isolation_pauses
     }
 
-    /// Whether messages may be assigned to the worker while its program can get none.
-    fn may_hold_back(&self) -> bool {
-        self.is_partitioned || self.state.isolation_pauses > 0
+    /// A partition whose commands wait for at most one interval, so that renewals go on in time.
+    fn part(&self, at: usize) -> Stream {
+        let part = &self.parts[at];
+        part.keyspace().clone().with_timeout(self.interval).stream(part.name().clone())
     }
 
     /// Joins the `lost` partitions again, or all if the worker is of another stream than today's.
@@ -210,12 +247,16 @@ impl Fetch {
             self.state = WorkerState { members: members.collect(), ..WorkerState::default() };
         } else {
             places.iter().zip(members).for_each(|(at, member)| self.state.members[*at] = member);
+            // A new member has no report that the worker is busy.
+            self.state.pauses = 0;
         }
         Ok(!places.is_empty())
     }
 
     async fn join_part(&self, at: usize, position: &StreamPosition) -> Result<Member, Failure> {
-        let (part, join) = (&self.parts[at], &self.join);
+        let join = &self.join;
+        let part =
+            if self.state.members.is_empty() { self.parts[at].clone() } else { self.part(at) };
         let ttl_ms = ttl_of(join).as_millis() as u64;
         let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
         let granted = part.keyspace().lease_command(&stream_home(part.name()), grant).await?;
@@ -237,7 +278,12 @@ impl Fetch {
             hold_ms: join.hold_ms,
             reports: true,
         };
-        part.apply(StreamOp::Join(op)).await.map(|()| member)
+        let joined = part.apply(StreamOp::Join(op)).await;
+        if joined.as_ref().is_err_and(|failure| failure.happened == Happened::No) {
+            // If that fails too, the lease expires.
+            let _ = leave_part(&part, &join.consumer, member).await;
+        }
+        joined.map(|()| member)
     }
 
     fn report(&self, at: usize, started: Token, state: ProgramState) -> StreamOp {
@@ -256,12 +302,12 @@ impl Fetch {
 
     /// Renews the leases and then sends `report`. A task does that, since the call may end first.
     fn renew(&self, report: Option<ProgramState>) -> impl Future<Output = Polled> + use<> {
-        let renew = |(at, (part, member)): (usize, (&Stream, &Member))| {
+        let renew = |(at, member): (usize, &Member)| {
             let report = report.map(|state| self.report(at, member.after, state));
-            let keyspace = part.keyspace().clone().with_timeout(self.interval);
-            let (part, lease) = (keyspace.stream(part.name().clone()), member.lease);
+            let (part, lease) = (self.part(at), member.lease);
             async move {
-                let kept = keyspace.keep_alive(&stream_home(part.name()), vec![lease]).await?;
+                let kept =
+                    part.keyspace().keep_alive(&stream_home(part.name()), vec![lease]).await?;
                 if kept.iter().any(|it| it.ttl.is_none()) {
                     return Err(Failure::new(Code::NotFound, "the worker's lease has ended"));
                 }
@@ -269,12 +315,13 @@ impl Fetch {
                 part.apply(report).await
             }
         };
-        let renewals = join_all(self.parts.iter().zip(&self.state.members).enumerate().map(renew));
+        let renewals = join_all(self.state.members.iter().enumerate().map(renew));
         let task = spawn(Scope::Isolated, inherited(renewals));
         async {
             let mut polled = Polled::default();
             let panicked = |_| vec![Err(Failure::new(Code::Internal, "a renewal has panicked"))];
             for (at, result) in task.await.unwrap_or_else(panicked).into_iter().enumerate() {
+                polled.renewed += usize::from(result.is_ok());
                 polled.add(at, result.map(|()| Vec::new()));
             }
             polled
@@ -285,7 +332,7 @@ impl Fetch {
     async fn pause(&mut self) -> Polled {
         // The caller has the state that says so before any shard takes the worker for busy.
         let is_busy = self.state.may_be_busy && self.state.pauses == SHORT_PAUSES;
-        self.state.may_be_busy |= self.may_hold_back();
+        self.state.may_be_busy = true;
         self.state.pauses = self.state.pauses.saturating_add(1);
         self.renew(is_busy.then_some(ProgramState::Busy)).await
     }
@@ -309,28 +356,35 @@ impl Fetch {
         let mut turns = (0..parts.len()).map(|at| (at + self.state.calls as usize) % parts.len());
         let first = turns.by_ref().take(self.room().max(FIRST_PARTITIONS));
         let mut polls: FuturesUnordered<_> = first.map(poll).collect();
-        let (mut polled, mut is_renewed, mut found_at) = (Polled::default(), false, None);
-        while !is_renewed || polled.is_empty() {
+        let (mut polled, mut is_renewed) = (Polled::default(), false);
+        let (began, mut found_at) = (Instant::now(), None);
+        while !is_renewed || !polled.has_result() {
             let ends = found_at.map_or(self.wait_ends, |at| at + PARTITION_WAIT);
+            let may_ask_others = turns.len() > 0 && !polled.has_result();
             tokio::select! {
                 biased;
                 Some((at, result)) = polls.next() => {
                     polled.add(at, result);
                     found_at = found_at.or((!polled.deliveries.is_empty()).then(Instant::now));
                 }
-                renewed = &mut renewals, if !is_renewed => {
+                renewals = &mut renewals, if !is_renewed => {
                     is_renewed = true;
-                    polled.lost.extend(renewed.lost);
-                    polled.failure = polled.failure.or(renewed.failure);
-                    if polled.is_empty() {
+                    polled.renewed = renewals.renewed;
+                    polled.lost.extend(renewals.lost);
+                    polled.failure = polled.failure.or(renewals.failure);
+                    if may_ask_others {
                         polls.extend(turns.by_ref().map(poll));
                     }
                 }
+                () = sleep_until(began + PARTITION_WAIT), if may_ask_others => {
+                    polls.extend(turns.by_ref().map(poll));
+                }
+                // Only the renewals tell whether this node reaches the shards.
                 () = sleep_until(ends), if is_renewed || found_at.is_some() => break,
             }
         }
         drop(polls);
-        self.state.may_be_busy &= !is_renewed || polled.failure.is_some();
+        self.state.may_be_busy &= polled.renewed < self.parts.len();
         polled.lost.sort_unstable();
         polled.lost.dedup();
         polled
@@ -368,7 +422,9 @@ impl Fetch {
         let reports = batches.iter().map(|batch| {
             let ((at, first, _), (_, last, _)) = (&batch[0], &batch[batch.len() - 1]);
             // Idle workers take the oldest message first, so the others are still this worker's too.
-            self.parts[*at].apply(self.report(*at, *last, ProgramState::Reserving(*first)))
+            let (part, report) =
+                (self.part(*at), self.report(*at, *last, ProgramState::Reserving(*first)));
+            async move { part.apply(report).await }
         });
         let (results, mut started) = (join_all(reports).await, Vec::new());
         for (batch, result) in batches.into_iter().zip(results) {
@@ -407,7 +463,8 @@ impl Polled {
         }
     }
 
-    fn is_empty(&self) -> bool {
-        self.deliveries.is_empty() && self.lost.is_empty() && self.failure.is_none()
+    /// Whether the call has a reason to end before its wait is over.
+    fn has_result(&self) -> bool {
+        !self.deliveries.is_empty() || !self.lost.is_empty()
     }
 }

@@ -5,7 +5,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::http_status;
+use super::http_status::http_status;
 use crate::etcd::methods::METHODS;
 
 /// Returns the part of a path below the API's prefix, if it has that prefix.

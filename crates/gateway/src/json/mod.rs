@@ -7,6 +7,7 @@
 mod atoll;
 mod dialect;
 mod etcd;
+mod http_status;
 mod requests;
 
 use std::sync::{Arc, OnceLock};
@@ -24,6 +25,7 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
 pub(crate) use self::dialect::Dialect;
+use self::http_status::http_status;
 use self::requests::Requests;
 use crate::deadline::GRPC_TIMEOUT;
 use crate::etcd::methods::descriptor;
@@ -181,25 +183,6 @@ impl Responses {
 /// The response to a call that has failed.
 pub(crate) fn error_response(dialect: Dialect, status: &Status) -> Response<OutgoingBody> {
     whole(http_status(status), dialect.error(status))
-}
-
-fn http_status(status: &Status) -> StatusCode {
-    match status.code() {
-        Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
-            StatusCode::BAD_REQUEST
-        }
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-    }
 }
 
 fn text_response(status: StatusCode) -> Response<OutgoingBody> {

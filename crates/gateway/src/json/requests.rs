@@ -16,7 +16,7 @@ use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::Dialect;
+use super::dialect::Dialect;
 use crate::frames::body_of;
 
 /// The JSON body of one call.

@@ -244,7 +244,6 @@ fn decode(bytes: Bytes) -> Result<Token, DecodeError> {
     Ok(token)
 }
 
-/// Builds the refusal of a stale guard; `known` describes the current tokens.
 #[cfg(test)]
 mod tests {
     use super::*;

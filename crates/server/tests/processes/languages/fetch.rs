@@ -78,8 +78,12 @@ async fn worker_keeps_its_messages_through_a_lost_response_a_killed_node_and_a_s
     cluster.lead(&client, 2, atoll_client::ShardId(2)).await;
     let mut worker = Worker::new(json!({ "prefetch": 2, "tries": 1, "ttl_ms": 120_000 }));
     worker.node = 2;
-    worker.fetch(&cluster, 0).await;
     publish(&cluster, 1);
+    assert_eq!(
+        worker.fetch(&cluster, 0).await["deliveries"],
+        json!([]),
+        "its response may be lost"
+    );
     let lost = worker.clone().next(&cluster, 0).await;
 
     cluster.kill_node(2);
@@ -94,7 +98,7 @@ async fn worker_keeps_its_messages_through_a_lost_response_a_killed_node_and_a_s
     let second = worker.next(&cluster, 1).await;
     assert_eq!((second.len(), &second[0]["message"]["offset"]), (1, &json!("2")));
     let full = worker.fetch(&cluster, 2).await;
-    assert_eq!([&full["deliveries"], &full["pause_ms"]], [&json!([]), &json!("30000")]);
+    assert_eq!([&full["deliveries"], &full["pause_ms"]], [&json!([]), &json!("500")]);
     assert_eq!(full["rejoined"], false);
 
     call(&cluster, "streams/ack", &ack_of(&lost[0]));
@@ -103,6 +107,14 @@ async fn worker_keeps_its_messages_through_a_lost_response_a_killed_node_and_a_s
     call(&cluster, "streams/leave", &leave);
     let state = consumer(&cluster);
     assert_eq!([&state["failures"], &state["waiting"], &state["workers"]], ["0", "2", "0"]);
+
+    let join = json!({ "stream": "none", "consumer": "c", "ttl_ms": 120_000 });
+    assert_eq!(
+        refusal(&cluster, "streams/fetch", &json!({ "join": join }))["cause"],
+        "stream_not_found"
+    );
+    let leases = call(&cluster, "coordination/list_leases", &json!({ "key": "jobs" }));
+    assert_eq!(leases["leases"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,4 +192,26 @@ async fn idle_worker_takes_over_the_partitions_that_wait_for_a_busy_one() {
     done(&cluster, &["stream", "create", "jobs", "--work"]).await;
     publish(&cluster, 1);
     assert_eq!(busy.next(&cluster, 0).await[0]["partition"], Value::Null);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_of_a_hanging_program_goes_to_another_worker_after_its_hold() {
+    let cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["stream", "create", "jobs", "--work"]).await;
+    publish(&cluster, 1);
+    let mut hanging = Worker::new(json!({ "hold_ms": 100, "ttl_ms": 120_000 }));
+    let mut other = Worker::new(json!({ "ttl_ms": 120_000 }));
+    hanging.next(&cluster, 0).await;
+    eventually("the message is assigned to the same worker again", LONG, async || {
+        let state = consumer(&cluster);
+        if state["failures"] == "1" && state["held"] == "1" {
+            Ok(())
+        } else {
+            Err(state.to_string())
+        }
+    })
+    .await;
+    hanging.fetch(&cluster, 1).await;
+    assert_eq!(hanging.fetch(&cluster, 1).await["pause_ms"], "30000");
+    assert_eq!(other.next(&cluster, 0).await[0]["failures"], "1");
 }

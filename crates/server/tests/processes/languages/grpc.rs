@@ -21,7 +21,7 @@ const ALL: Option<pb::RangeEnd> =
 
 async fn count_rows(mut pages: Streaming<pb::RangeResponse>) -> usize {
     let mut rows = 0;
-    while let Some(page) = pages.message().await.unwrap() {
+    while let Some(page) = pages.message().await.expect("a page") {
         rows += page.kvs.len();
     }
     rows
@@ -74,6 +74,10 @@ async fn documents_can_be_scanned_and_watched() {
         assert!(keys.is_sorted_by(|a, b| if descending { a > b } else { a < b }));
         assert_eq!(keys.len(), DOCUMENTS);
     }
+    // The shard's page has all of these keys, and the response does not.
+    let counted = pb::RangeRequest { start: "1/24".into(), count_total: true, ..all.clone() };
+    let page = kv.range(counted).await.unwrap().into_inner();
+    assert_eq!((page.count, page.kvs.len()), (83, 81));
     let then = vec![pb::TxnStep { step: Some(pb::txn_step::Step::Range(all)) }];
     kv.txn(pb::TxnRequest { then, ..Default::default() }).await.unwrap();
 }

@@ -126,7 +126,7 @@ async fn permissions_and_quotas_apply() {
     let mut fetch = json!({ "join": { "stream": "app/jobs", "consumer": "c" }, "wait_ms": 1 });
     fetch["worker"] = send("streams/fetch", &fetch).1["worker"].take();
     assert_eq!(send("streams/fetch", &fetch).1["rejoined"], false);
-    // A worker's state does not let its user renew the lease of another.
+    // A worker's state does not let its user renew or revoke the lease of another.
     let keys = root.keyspace("default");
     let (lease, _) =
         keys.grant_lease(None, Some(atoll_client::LeaseId(7)), (LONG, LONG)).await.unwrap();
@@ -134,6 +134,8 @@ async fn permissions_and_quotas_apply() {
     keys.put_with(put).await.unwrap();
     fetch["worker"] = json!("AQUBBgEBB6wC");
     assert_eq!(send("streams/fetch", &fetch).0, 403);
+    let leave = json!({ "stream": "app/jobs", "consumer": "c", "worker": fetch["worker"] });
+    assert_eq!(send("streams/leave", &leave).0, 403);
 
     root.change_quota("default", |it| it.rate = Some(1)).await.unwrap();
     let error = eventually("the quota refuses a put", LONG, async || {
