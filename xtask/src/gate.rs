@@ -10,7 +10,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{clients, dist, lint, long_tests, python, quick_tests, releases, typescript};
+use crate::{
+    clients, dist, lint, long_tests, python, quick_tests, releases, scenarios, typescript,
+};
 
 /// The name of a step, and the function that runs it in the workspace's root.
 pub(crate) type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -40,6 +42,7 @@ pub(crate) const SIMULATE: Step = ("one simulator seed, twice", long_tests::simu
 pub(crate) const WALK: Step = ("random walk of the consensus core", long_tests::walk_fixed_seeds);
 pub(crate) const TEST_WHEEL: Step = ("tests of the Python package", python::test);
 pub(crate) const TEST_TYPESCRIPT: Step = ("tests of the TypeScript package", typescript::test);
+pub(crate) const SCENARIOS: Step = ("scenarios of the client libraries", scenarios::test);
 pub(crate) const PACKAGES: Step = ("tarball, Debian package and wheel", dist::test);
 pub(crate) const UPGRADE: Step =
     ("rolling upgrade from the last release", releases::upgrade_from_last);
@@ -84,7 +87,7 @@ const CI: &[Stage] = &[
         background: &[BUILD_WHEEL],
     },
     Stage {
-        foreground: &[TEST_WHEEL, TEST_TYPESCRIPT, PACKAGES, SIMULATE, WALK],
+        foreground: &[TEST_WHEEL, TEST_TYPESCRIPT, SCENARIOS, PACKAGES, SIMULATE, WALK],
         background: &[CLIPPY, MINIMAL_CLIENT, DOC, BUILD_RELEASE],
     },
     Stage { foreground: &[UPGRADE], background: &[] },

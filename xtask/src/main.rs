@@ -16,6 +16,7 @@ mod pgo;
 mod python;
 mod quick_tests;
 mod releases;
+mod scenarios;
 mod soak;
 mod test_folder;
 mod tidy;
@@ -47,6 +48,8 @@ parts of `check` and `ci`:
            the examples of the manual; the packages of `dist`, from the builds of the tests
   typescript
            the TypeScript package: its build, tsc, eslint, prettier and its tests; needs Node 20
+  scenarios
+           the same faults for the Rust, Python and TypeScript libraries
   upgrade  a rolling upgrade from the last release, built from the repository's history
 
 parts of `soak`:
@@ -110,6 +113,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "walk" => &[BUILD_LONG_TESTS, WALK],
         "python" => &[BUILD_LONG_TESTS, BUILD_WHEEL, TEST_WHEEL, PACKAGES],
         "typescript" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, TEST_TYPESCRIPT],
+        "scenarios" => &[BUILD_TYPESCRIPT, BUILD_LONG_TESTS, BUILD_WHEEL, SCENARIOS],
         "default-build" => &[BUILD_WHEEL, DEFAULT_BUILD],
         "upgrade" => &[BUILD_RELEASE, UPGRADE],
         "clients" => &[INSTALL_CLIENTS, CLIENTS],
