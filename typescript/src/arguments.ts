@@ -2,6 +2,7 @@
 
 import { invalid } from "./errors.js";
 import type { RangeEnd } from "./generated/atoll/v1/atoll.js";
+import type { Lease } from "./lease.js";
 
 /** A key, value, name or body. A string is stored as UTF-8. */
 export type Data = string | Uint8Array;
@@ -13,6 +14,14 @@ export type KeyRange = { prefix: Data; start?: never; end?: never } | { prefix?:
 export interface Span {
   start: Buffer;
   end: Buffer | undefined;
+}
+
+/** At most one of these. Without any, the key loses its TTL or lease. */
+export interface PutOptions {
+  /** The key is deleted after this time. */
+  ttlMs?: number;
+  /** The key is deleted when the lease ends. */
+  lease?: Lease;
 }
 
 export function isData(value: unknown): value is Data {
@@ -54,4 +63,8 @@ export function spanOf(range: KeyRange): Span {
 
 export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } {
   return { start, end: end ? { until: end } : { unbounded: true } };
+}
+
+export function putOf(key: Data, value: Data, { ttlMs, lease }: PutOptions) {
+  return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
 }

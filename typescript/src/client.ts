@@ -5,7 +5,7 @@ import { Keyspace } from "./keyspace.js";
 import { Admin } from "./methods.js";
 import { type ConnectOptions, settingsOf } from "./settings.js";
 import { SubjectSession } from "./subject-session.js";
-import * as subjects from "./subjects.js";
+import { type SendOptions, SubjectMessage, type SubscribeOptions, Subscription } from "./subjects.js";
 import { runTransaction, type Transaction } from "./transaction.js";
 
 export interface KeyspaceOptions extends CallOptions {
@@ -24,7 +24,7 @@ export async function connect(options: ConnectOptions | string = {}): Promise<Cl
   const connection = new Connection(settingsOf(options));
   const { signal } = options;
   try {
-    await connection.logIn({ signal });
+    await connection.logIn(signal);
     await connection.read(Admin.describeKeyspace, { name: "default" }, { signal });
   } catch (error) {
     // These two refusals also show that a node serves this client.
@@ -77,23 +77,26 @@ export class Client implements AsyncDisposable {
    * so it must have no other effects. After the timeout no new try begins, and the call fails with
    * `ConflictError`. If `body` throws, nothing is written.
    */
-  transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions = {}): Promise<T> {
+  async transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions = {}): Promise<T> {
+    options.signal?.throwIfAborted();
     return runTransaction(this.#connection, body, options);
   }
 
   /** Sends a message to the current subscribers, at most once. It does not wait for the node. */
-  async publish(subject: string, body: Data, options: subjects.SendOptions = {}): Promise<void> {
-    await subjects.publish(this.#subjects(), subject, body, options);
+  async publish(subject: string, body: Data, options: SendOptions = {}): Promise<void> {
+    await this.#subjects().publish(subject, body, options);
   }
 
   /** Returns the first response. Fails with `NotFoundError` if nobody subscribes to the subject. */
-  async request(subject: string, body: Data, options: subjects.SendOptions = {}): Promise<subjects.SubjectMessage> {
-    return subjects.request(this.#subjects(), subject, body, options);
+  async request(subject: string, body: Data, options: SendOptions = {}): Promise<SubjectMessage> {
+    const session = this.#subjects();
+    return new SubjectMessage(session, await session.request(subject, body, options));
   }
 
   /** Returns when all reachable nodes know the subscription. */
-  async subscribe(pattern: string, options: subjects.SubscribeOptions = {}): Promise<subjects.Subscription> {
-    return subjects.Subscription.start(this.#subjects(), pattern, options);
+  async subscribe(pattern: string, options: SubscribeOptions = {}): Promise<Subscription> {
+    const subscription = new Subscription(this.#subjects(), pattern, options);
+    return subscription.after(subscription.start(options));
   }
 
   /** Waits until the node has handled the messages of `publish`, and reports if it denied one. */
@@ -111,9 +114,7 @@ export class Client implements AsyncDisposable {
   }
 
   #subjects(): SubjectSession {
-    if (!this.#session || this.#session.stopped.aborted) {
-      this.#session = new SubjectSession(this.#connection);
-    }
-    return this.#session;
+    if (this.#session?.stopped.aborted) this.#session = undefined;
+    return (this.#session ??= new SubjectSession(this.#connection));
   }
 }

@@ -8,9 +8,9 @@ import { Metadata } from "@grpc/grpc-js";
 
 import { CommandIds } from "./command-ids.js";
 import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
-import { AtollError, closed, hasCode, invalid, timedOut } from "./errors.js";
+import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
 import type { CommandId } from "./generated/atoll/v1/atoll.js";
-import { Auth, type Fields, type Method } from "./methods.js";
+import { Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { Semaphore, sleep, within } from "./waiting.js";
 
@@ -44,22 +44,20 @@ export interface RepeatOptions extends CallOptions {
   waits?: boolean;
 }
 
-export interface StreamingOptions<Response> extends CallOptions {
+/** The request of a write that has a command id. */
+export type Command = { id: CommandId | undefined };
+
+/** The response of a streaming call. */
+export type Streamed = { heartbeat?: unknown };
+
+export interface StreamingOptions extends CallOptions {
   /** Sends the first requests of each attempt. */
   start: (call: StreamingCall) => void;
-  isHeartbeat: (response: Response) => boolean;
   onBreak?: (error: AtollError) => void;
 }
 
-/** An attempt that has failed. */
-interface Failed {
-  error: AtollError;
-  endpoint: Endpoint;
-  metadata: Metadata;
-  /** The failures of the call before this one. */
-  failures: number;
-  deadline: number;
-}
+/** The node and the token of an attempt. */
+type Route = { endpoint: Endpoint; metadata: Metadata };
 
 export class Connection {
   /** What the client closes before it closes the connection. */
@@ -89,7 +87,7 @@ export class Connection {
     try {
       return await this.write(method, request, options);
     } catch (error) {
-      throw error instanceof AtollError ? error.with({ happened: "no" }) : error;
+      throw withOutcome(error, "no");
     }
   }
 
@@ -99,11 +97,7 @@ export class Connection {
   }
 
   /** Makes a call with a command id, so that it is applied at most once. */
-  command<Q extends { id: CommandId | undefined }, R>(
-    method: Method<Q, R>,
-    request: Fields<Q>,
-    options: CallOptions = {},
-  ): Promise<R> {
+  command<Q extends Command, R>(method: Method<Q, R>, request: Fields<Q>, options: CallOptions = {}): Promise<R> {
     return this.#admit(options, async (deadline) => {
       for (;;) {
         const id = this.#ids.begin();
@@ -126,15 +120,12 @@ export class Connection {
   }
 
   /** Yields the responses of a streaming call. The timeout applies until the first response. */
-  async *stream<Q, R>(method: Method<Q, R>, options: StreamingOptions<R>): AsyncGenerator<R, void> {
+  async *stream<Q, R extends Streamed>(method: Method<Q, R>, options: StreamingOptions): AsyncGenerator<R, void> {
     const { signal } = options;
     let deadline = performance.now() + this.timeoutOf(options);
     let silenceMs = SILENCE_MS;
     for (let failures = 0; ; failures++) {
-      signal?.throwIfAborted();
-      if (this.#isClosed) throw closed("client");
-      const endpoint = this.#current;
-      const metadata = this.#metadata;
+      const { endpoint, metadata } = this.#route(signal, "no");
       const timeoutMs = Math.min(silenceMs, Math.ceil(deadline - performance.now()));
       const attempt = { path: method.path, metadata: metadata.clone(), timeoutMs, signal };
       // A missing permission on one subject must not end the call for all subjects.
@@ -142,7 +133,7 @@ export class Connection {
       try {
         for await (const encoded of endpoint.stream(attempt, options.start)) {
           const response = method.decode(encoded);
-          if (options.isHeartbeat(response)) {
+          if (response.heartbeat) {
             silenceMs = SILENCE_MS;
             failures = 0;
           }
@@ -156,28 +147,15 @@ export class Connection {
         if (!(error instanceof AtollError)) throw error;
         options.onBreak?.(error);
         if (error.code === "deadline_exceeded") silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
-        const last = await this.#recover({ error, endpoint, metadata, failures, deadline }, options);
-        if (last) throw last.with({ happened: "no" });
+        const last = await this.#recover(error, { endpoint, metadata }, failures, { signal, deadline });
+        if (last) throw withOutcome(last, "no");
       }
     }
   }
 
   /** Gets a new token, if the client has a user. Concurrent calls share one login. */
-  logIn(options?: CallOptions): Promise<void> {
-    const { login } = this.#settings;
-    if (!login) return Promise.resolve();
-    this.#loggingIn ??= this.poll(Auth.login, login, { ...options })
-      .then(
-        ({ token }) => token,
-        (error: unknown) => {
-          // The cluster has no users at present.
-          if (hasCode(error, "precondition_failed")) return undefined;
-          throw error instanceof AtollError ? error.with({ happened: "no" }) : error;
-        },
-      )
-      .then((token) => void (this.#metadata = metadataOf(token)))
-      .finally(() => (this.#loggingIn = undefined));
-    return this.#loggingIn;
+  logIn(signal?: AbortSignal): Promise<void> {
+    return (this.#loggingIn ??= this.#renewToken(signal).finally(() => (this.#loggingIn = undefined)));
   }
 
   async close(): Promise<void> {
@@ -187,6 +165,18 @@ export class Connection {
     }
     this.#isClosed = true;
     this.#endpoints.forEach((endpoint) => endpoint.close());
+  }
+
+  async #renewToken(signal: AbortSignal | undefined): Promise<void> {
+    if (!this.#settings.login) return;
+    try {
+      const { token } = await this.poll(Auth.login, this.#settings.login, { signal });
+      this.#metadata = metadataOf(token);
+    } catch (error) {
+      if (!hasCode(error, "precondition_failed")) throw withOutcome(error, "no");
+      // The cluster has no users at present.
+      this.#metadata = metadataOf(undefined);
+    }
   }
 
   async #admit<R>(options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
@@ -207,42 +197,45 @@ export class Connection {
     const encoded = method.encode(request);
     const firstMs = Math.min(ATTEMPT_MS, this.timeoutOf(options) / 3);
     let attemptMs = options.attemptMs ?? firstMs + encoded.length / BYTES_PER_MS;
-    let mayHaveHappened = false;
+    let happened: "no" | "maybe" = "no";
     for (let failures = 0; ; failures++) {
-      signal?.throwIfAborted();
-      if (this.#isClosed) throw closed("client").with({ happened: mayHaveHappened ? "maybe" : "no" });
-      const endpoint = this.#current;
+      const route = this.#route(signal, happened);
       // A node would refuse a login that carries the old token.
-      const metadata = method.path === Auth.login.path ? metadataOf(undefined) : this.#metadata;
+      const metadata = method.path === Auth.login.path ? metadataOf(undefined) : route.metadata;
       const sentAt = performance.now();
       const timeoutMs = Math.ceil(Math.min(attemptMs, deadline - sentAt));
       const attempt = { path: method.path, metadata, timeoutMs, signal };
       try {
-        return method.decode(await endpoint.call(attempt, encoded));
+        return method.decode(await route.endpoint.call(attempt, encoded));
       } catch (error) {
         signal?.throwIfAborted();
         if (!(error instanceof AtollError)) throw error;
         // An expired id leaves only the earlier attempts in doubt.
-        mayHaveHappened ||= error.happened === "maybe" && error.code !== "session_expired";
+        if (error.happened !== "no" && error.code !== "session_expired") happened = "maybe";
         if (!options.attemptMs && performance.now() - sentAt > timeoutMs / 2) {
           attemptMs = Math.min(2 * attemptMs, ATTEMPT_MS_MAX);
         }
-        const last = await this.#recover({ error, endpoint, metadata, failures, deadline }, options);
+        const last = await this.#recover(error, route, failures, { ...options, deadline });
         if (!last) continue;
-        if (last.happened === "yes" || coversEarlierAttempts(last)) throw last;
-        throw last.with({ happened: mayHaveHappened ? "maybe" : "no" });
+        const isFinal = last.happened === "yes" || (method.path === Kv.transact.path && isVerdict(last));
+        throw isFinal ? last : withOutcome(last, happened);
       }
     }
   }
 
+  #route(signal: AbortSignal | undefined, happened: "no" | "maybe"): Route {
+    signal?.throwIfAborted();
+    if (this.#isClosed) throw withOutcome(closed("client"), happened);
+    return { endpoint: this.#current, metadata: this.#metadata };
+  }
+
   /** Prepares the next attempt. If there is to be none, returns the error to report. */
-  async #recover(failed: Failed, options: RepeatOptions): Promise<AtollError | undefined> {
-    const { error, endpoint, failures, deadline } = failed;
+  async #recover(error: AtollError, route: Route, failures: number, options: RepeatOptions & { deadline: number }) {
+    const { deadline, signal } = options;
     const needsLogin = error.code === "unauthenticated" && error.cause !== "login_failed";
     if (needsLogin && this.#settings.login) {
       try {
-        if (failed.metadata === this.#metadata)
-          await within(this.logIn(), deadline - performance.now(), options.signal);
+        if (route.metadata === this.#metadata) await within(this.logIn(), deadline - performance.now(), signal);
       } catch (refusal) {
         if (!(refusal instanceof AtollError)) throw refusal;
         if (refusal.retry === "never") return refusal;
@@ -251,13 +244,13 @@ export class Connection {
       return error;
     }
     const hasWaited = options.waits && error.code === "deadline_exceeded";
-    const isSilent = performance.now() - endpoint.silentAt < ATTEMPT_MS_MIN;
+    const isSilent = performance.now() - route.endpoint.silentAt < ATTEMPT_MS_MIN;
     const isNodeAtFault = isSilent || !(hasWaited || error.cause || error.code === "conflict");
-    if (isNodeAtFault) this.#leave(endpoint);
+    if (isNodeAtFault) this.#leave(route.endpoint);
     const backoffMs = Math.min(2 ** failures, BACKOFF_MS_MAX) * (0.5 + Math.random() / 2);
     const pauseMs = hasWaited ? 0 : Math.max(backoffMs, error.retryAfterMs ?? 0);
     if (performance.now() + pauseMs + ATTEMPT_MS_MIN > deadline) return error;
-    await sleep(pauseMs, options.signal);
+    await sleep(pauseMs, signal);
     return undefined;
   }
 
@@ -277,8 +270,11 @@ function metadataOf(token: string | undefined): Metadata {
   return metadata;
 }
 
-/** Whether the shard has looked up the command id before it refused the write. */
-function coversEarlierAttempts({ code, cause, retry }: AtollError): boolean {
+/**
+ * Whether the refusal of a transaction also covers its earlier attempts, because the shard has looked
+ * up the command id. The guard of a put or delete may be refused by the node, without that lookup.
+ */
+function isVerdict({ code, cause, retry }: AtollError): boolean {
   const isAborted = code === "conflict" && retry === "never";
   return isAborted || cause === "lock_lost" || cause === "message_lost";
 }

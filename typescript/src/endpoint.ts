@@ -5,7 +5,7 @@ import * as grpc from "@grpc/grpc-js";
 
 import { AtollError, timedOut } from "./errors.js";
 import { Failure } from "./generated/atoll/v1/atoll.js";
-import type { Tls } from "./settings.js";
+import type { Settings } from "./settings.js";
 import { ignore, onAbort } from "./waiting.js";
 
 /** The interval of the heartbeats that streaming calls ask for. */
@@ -44,7 +44,7 @@ export class Endpoint {
   readonly #address: string;
   readonly #client: grpc.Client;
 
-  constructor(address: string, tls: Tls | undefined) {
+  constructor(address: string, tls: Settings["tls"]) {
     this.#address = address;
     const host = address.replace(/^\[|\]?:\d+$/g, "");
     const verify: grpc.VerifyOptions = { checkServerIdentity: (_, cert) => checkServerIdentity(host, cert) };
@@ -83,6 +83,7 @@ export class Endpoint {
   /** Opens a streaming call, passes it to `start`, and yields its responses. */
   async *stream(attempt: Attempt, start: (call: StreamingCall) => void): AsyncGenerator<Buffer> {
     const { path, metadata, signal } = attempt;
+    const same = (message: Buffer) => message;
     const call = this.#client.makeBidiStreamRequest(path, same, same, metadata);
     call.on("error", ignore);
     // Only the time in which the caller waits is counted. A blocked event loop counts as one tick.
@@ -138,10 +139,6 @@ export class Endpoint {
     }
     return AtollError.from({ code: "indeterminate", message, happened: "maybe", retry: "now" });
   }
-}
-
-function same(message: Buffer): Buffer {
-  return message;
 }
 
 function decodeFailure(trailer: Buffer): AtollError {

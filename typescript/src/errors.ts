@@ -1,22 +1,14 @@
 /** What is known about a failed call. */
-export interface Failure {
-  message: string;
-  code: string;
-  happened?: "no" | "maybe" | "yes";
-  retry?: "now" | "after" | "never";
-  retryAfterMs?: number;
-  cause?: string;
-  step?: string;
-}
+type Failure = Pick<AtollError, "message" | "code"> & Partial<AtollError>;
 
 /** A call has failed, after the retries that its timeout allowed. */
 export class AtollError extends Error {
   /** A stable name that all clients share, such as "not_found". */
-  readonly code: string;
+  readonly code!: string;
   /** Whether the call took effect. After "maybe", read before you write again. */
-  readonly happened: "no" | "maybe" | "yes";
+  readonly happened: "no" | "maybe" | "yes" = "no";
   /** Whether the same call can succeed: "now", "after" `retryAfterMs`, or "never". */
-  readonly retry: "now" | "after" | "never";
+  readonly retry: "now" | "after" | "never" = "never";
   readonly retryAfterMs: number | undefined;
   /** More exact than the code, such as "lock_lost" or "message_lost". Only some errors have it. */
   override readonly cause: string | undefined;
@@ -25,25 +17,13 @@ export class AtollError extends Error {
 
   constructor(failure: Failure) {
     super(failure.message);
-    this.name = new.target.name;
-    this.code = failure.code;
-    this.happened = failure.happened ?? "no";
-    this.retry = failure.retry ?? "never";
-    this.retryAfterMs = failure.retryAfterMs;
-    this.cause = failure.cause;
-    this.step = failure.step;
+    Object.assign(this, failure, { name: new.target.name });
   }
 
   /** Returns an error of the subclass that belongs to the failure's code. */
   static from(failure: Failure): AtollError {
-    return new (CLASSES[failure.code] ?? AtollError)(failure);
-  }
-
-  /** @internal */
-  with(changes: Partial<Failure>): AtollError {
-    const { message, code, happened, retry, retryAfterMs, cause, step } = this;
-    const failure = { message, code, happened, retry, retryAfterMs, cause, step };
-    return AtollError.from({ ...failure, ...changes });
+    const [subclass = AtollError] = SUBCLASSES.find(([, codes]) => codes.includes(failure.code)) ?? [];
+    return new subclass(failure);
   }
 }
 
@@ -66,33 +46,29 @@ export class UnavailableError extends AtollError {}
 /** A call, or the wait for a lock, has taken too long. */
 export class TimeoutError extends AtollError {}
 
-const CLASSES: Record<string, typeof AtollError> = {
-  invalid_argument: InvalidArgumentError,
-  too_large: InvalidArgumentError,
-  unsupported: InvalidArgumentError,
-  future_revision: InvalidArgumentError,
-  not_found: NotFoundError,
-  already_exists: AlreadyExistsError,
-  precondition_failed: PreconditionFailedError,
-  compacted: CompactedError,
-  conflict: ConflictError,
-  unauthenticated: PermissionDeniedError,
-  permission_denied: PermissionDeniedError,
-  not_leader: UnavailableError,
-  no_leader: UnavailableError,
-  stale_epoch: UnavailableError,
-  unreachable: UnavailableError,
-  shutting_down: UnavailableError,
-  overloaded: UnavailableError,
-  disk_full: UnavailableError,
-  damaged: UnavailableError,
-  indeterminate: UnavailableError,
-  deadline_exceeded: TimeoutError,
-};
+const SUBCLASSES: [typeof AtollError, string[]][] = [
+  [InvalidArgumentError, ["invalid_argument", "too_large", "unsupported", "future_revision"]],
+  [NotFoundError, ["not_found"]],
+  [AlreadyExistsError, ["already_exists"]],
+  [PreconditionFailedError, ["precondition_failed"]],
+  [CompactedError, ["compacted"]],
+  [ConflictError, ["conflict"]],
+  [PermissionDeniedError, ["unauthenticated", "permission_denied"]],
+  [UnavailableError, ["not_leader", "no_leader", "stale_epoch", "unreachable", "indeterminate"]],
+  [UnavailableError, ["shutting_down", "overloaded", "disk_full", "damaged"]],
+  [TimeoutError, ["deadline_exceeded"]],
+];
 
 /** @internal */
 export function hasCode(error: unknown, code: string): error is AtollError {
   return error instanceof AtollError && error.code === code;
+}
+
+/** @internal Returns a copy of an `AtollError` with another outcome, and any other error as it is. */
+export function withOutcome<E>(error: E, happened: "no" | "maybe"): E | AtollError {
+  if (!(error instanceof AtollError)) return error;
+  const { message, code, retry, retryAfterMs, cause, step } = error;
+  return AtollError.from({ message, code, happened, retry, retryAfterMs, cause, step });
 }
 
 /** @internal */

@@ -5,7 +5,7 @@
  * retries, and `endpoint.ts` the single attempts. The other files build the API on those two.
  */
 
-export type { Data, KeyRange } from "./arguments.js";
+export type { Data, KeyRange, PutOptions } from "./arguments.js";
 export { connect, type Client, type KeyspaceOptions } from "./client.js";
 export type { CallOptions } from "./connection.js";
 export {
@@ -20,7 +20,7 @@ export {
   TimeoutError,
   UnavailableError,
 } from "./errors.js";
-export type { Entry, Keyspace, PutOptions } from "./keyspace.js";
+export type { Entry, Keyspace } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Election, HeldLock, Leader, Leadership, LockOptions } from "./lock.js";
 export type { Message, PublishOptions } from "./message.js";

@@ -1,7 +1,7 @@
-import { bytes, type Data, integer, type KeyRange, rangeOf, spanOf } from "./arguments.js";
-import type { CallOptions, Connection } from "./connection.js";
+import { bytes, type Data, type KeyRange, putOf, type PutOptions, rangeOf, spanOf } from "./arguments.js";
+import type { CallOptions, Command, Connection } from "./connection.js";
 import { hasCode } from "./errors.js";
-import type { CommandId, Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
+import type { Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { acquire, Election, HeldLock, type LockOptions } from "./lock.js";
 import { type Fields, Kv, type Method } from "./methods.js";
@@ -20,35 +20,23 @@ export interface Entry {
   version: bigint;
 }
 
-/** At most one of these. Without any, the key loses its TTL or lease. */
-export interface PutOptions {
-  /** The key is deleted after this time. */
-  ttlMs?: number;
-  /** The key is deleted when the lease ends. */
-  lease?: Lease;
-}
-
 /** A named set of keys, with its locks and streams. */
 export class Keyspace {
   readonly name: string;
+  /** @internal */
+  readonly guards: Guard[];
   readonly #connection: Connection;
-  readonly #guards: Guard[];
 
   /** @internal */
   constructor(connection: Connection, name: string, guards: Guard[]) {
     this.name = name;
     this.#connection = connection;
-    this.#guards = guards;
+    this.guards = guards;
   }
 
   /** Returns a handle whose puts and deletes are refused once the lock has passed on. */
   guardedBy(held: HeldLock): Keyspace {
-    return new Keyspace(this.#connection, this.name, [...this.#guards, held.guard]);
-  }
-
-  /** @internal */
-  get guards(): readonly Guard[] {
-    return this.#guards;
+    return new Keyspace(this.#connection, this.name, [...this.guards, held.guard]);
   }
 
   /** Returns the value, or undefined if the key does not exist. `toString()` makes it text. */
@@ -64,20 +52,20 @@ export class Keyspace {
 
   /** Returns the revision of the write. */
   async put(key: Data, value: Data, options: PutOptions & CallOptions = {}): Promise<bigint> {
-    const request = { keyspace: this.name, guards: this.#guards, ...putOf(key, value, options) };
+    const request = { keyspace: this.name, guards: this.guards, ...putOf(key, value, options) };
     return (await this.#write(Kv.put, request, options)).revision;
   }
 
   /** Returns whether the key existed. */
   async delete(key: Data, options?: CallOptions): Promise<boolean> {
-    const request = { keyspace: this.name, guards: this.#guards, start: bytes(key) };
+    const request = { keyspace: this.name, guards: this.guards, start: bytes(key) };
     return (await this.#write(Kv.delete, request, options)).deleted > 0n;
   }
 
   /** Deletes the keys in one transaction, whose limits apply. */
   async deleteRange(range: KeyRange, options?: CallOptions): Promise<void> {
     const then = [{ delete: rangeOf(spanOf(range)) }];
-    const parts = [{ keyspace: this.name, guards: this.#guards, then }];
+    const parts = [{ keyspace: this.name, guards: this.guards, then }];
     await this.#connection.command(Kv.transact, { parts }, options);
   }
 
@@ -89,21 +77,22 @@ export class Keyspace {
   }
 
   /** Watches a key or a range. The watch sees every change that is made after this call returns. */
-  watch(keys: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
-    return Watch.start(this.#connection, this.name, keys, options);
+  async watch(keys: Data | KeyRange, options: WatchOptions = {}): Promise<Watch> {
+    const watch = new Watch(this.#connection, this.name, keys, options);
+    return watch.after(watch.start());
   }
 
   /** Grants a lease, which is renewed until it is closed. */
   async lease(options: LeaseOptions = {}): Promise<Lease> {
-    const lease = await Lease.grant(this.#connection, this.name, undefined, options);
-    await lease.confirm(options);
-    return lease;
+    const lease = new Lease(this.#connection, { keyspace: this.name });
+    const confirmed = lease.grant(options).then(() => lease.confirm(options));
+    return lease.after(confirmed, options.signal);
   }
 
   /** Waits for a lock. Requests are granted in the order of their arrival. */
   async lock(name: Data, options: LockOptions & { shared?: boolean } = {}): Promise<HeldLock> {
     const claim = { keyspace: this.name, lock: bytes(name), shared: options.shared };
-    return new HeldLock(await acquire(this.#connection, claim, options));
+    return acquire(() => new HeldLock(this.#connection, claim), options);
   }
 
   election(name: Data): Election {
@@ -115,24 +104,15 @@ export class Keyspace {
     return new Stream(this.#connection, this.name, bytes(name));
   }
 
-  async #write<Q extends { id: CommandId | undefined }, R>(
-    method: Method<Q, R>,
-    request: Fields<Q>,
-    options: CallOptions | undefined,
-  ): Promise<R> {
+  async #write<Q extends Command, R>(method: Method<Q, R>, request: Fields<Q>, options?: CallOptions): Promise<R> {
     try {
       return await this.#connection.command(method, request, options);
     } catch (error) {
       // A leaderless keyspace has no command ids.
-      if (!hasCode(error, "unsupported") || !error.message.includes("command ids")) throw error;
+      if (!hasCode(error, "unsupported") || error.cause !== "leaderless") throw error;
       return this.#connection.write(method, request, options);
     }
   }
-}
-
-/** @internal */
-export function putOf(key: Data, value: Data, { ttlMs, lease }: PutOptions) {
-  return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
 }
 
 function entryOf({ key, value, modRevision, createRevision, version }: KeyValue): Entry {

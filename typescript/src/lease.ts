@@ -15,45 +15,26 @@ export interface LeaseOptions extends CallOptions {
   ttlMs?: number;
 }
 
-interface Grant {
-  keyspace: string;
-  /** Selects the shard. A lease without it can hold any key. */
-  key: Buffer | undefined;
-  lease: bigint;
-  ttlMs: number;
-  sentAt: number;
-}
+/** The key selects the shard. A lease without it can hold any key. */
+type Place = { keyspace: string; key?: Buffer };
 
 /** A lease that is renewed in the background. Closing it deletes its keys. */
 export class Lease extends Resource {
-  readonly id: bigint;
-  readonly #grant: Grant;
+  /** The id that the command line shows. */
+  id = 0n;
+  /** @internal The time between renewals. */
+  protected intervalMs = 0;
+  readonly #place: Place;
   readonly #renewed = new Condition();
-  #validUntil: number;
+  #validUntil = 0;
   /** Until then nobody relies on the lease, so a late renewal does no harm. */
   #isConfirmed = false;
   #expiry: NodeJS.Timeout | undefined;
 
   /** @internal */
-  static async grant(
-    connection: Connection,
-    keyspace: string,
-    key: Buffer | undefined,
-    options: LeaseOptions & { lockDelayMs?: number },
-  ): Promise<Lease> {
-    const ttlMs = integer("ttlMs", options.ttlMs, 1) ?? 15_000n;
-    const request = { keyspace, key, ttlMs, lockDelayMs: integer("lockDelayMs", options.lockDelayMs) };
-    const sentAt = performance.now();
-    const granted = await connection.command(Coordination.grantLease, request, options);
-    return new Lease(connection, { keyspace, key, lease: granted.lease, ttlMs: Number(granted.ttlMs), sentAt });
-  }
-
-  private constructor(connection: Connection, grant: Grant) {
+  constructor(connection: Connection, place: Place) {
     super(connection);
-    this.id = grant.lease;
-    this.#grant = grant;
-    this.#validUntil = grant.sentAt + grant.ttlMs * TRUSTED_SHARE;
-    this.#renew().catch((error: unknown) => this.stop(error));
+    this.#place = place;
   }
 
   /** The milliseconds for which the lease is certain to last. Once it is 0, it stays 0. */
@@ -68,22 +49,25 @@ export class Lease extends Resource {
     return this.stopped;
   }
 
-  /** @internal The time between renewals. */
-  get intervalMs(): number {
-    return this.#grant.ttlMs / RENEWALS_PER_TTL;
+  /** @internal Asks for the lease, and starts its renewals. */
+  async grant(options: LeaseOptions & { lockDelayMs?: number }): Promise<void> {
+    const ttlMs = integer("ttlMs", options.ttlMs, 1) ?? 15_000n;
+    const request = { ...this.#place, ttlMs, lockDelayMs: integer("lockDelayMs", options.lockDelayMs) };
+    const sentAt = performance.now();
+    const limits = { timeoutMs: options.timeoutMs, signal: this.stopped };
+    const granted = await this.connection.command(Coordination.grantLease, request, limits);
+    this.id = granted.lease;
+    this.intervalMs = Number(granted.ttlMs) / RENEWALS_PER_TTL;
+    this.#validUntil = sentAt + Number(granted.ttlMs) * TRUSTED_SHARE;
+    this.#renew(sentAt + this.intervalMs).catch((error: unknown) => this.stop(error));
   }
 
-  /** @internal Waits until the lease was renewed recently, or else closes it. */
+  /** @internal Waits until the lease was renewed recently. */
   async confirm(options: CallOptions): Promise<void> {
     const deadline = performance.now() + this.connection.timeoutOf(options);
-    try {
-      while (this.validFor < this.intervalMs) {
-        if (await this.#renewed.wait(deadline - performance.now(), this.stopped)) continue;
-        throw timedOut(`lease ${this.id} could not be renewed`);
-      }
-    } catch (error) {
-      this.fail(error);
-      throw error;
+    while (this.validFor < this.intervalMs) {
+      const isRenewed = await this.#renewed.wait(deadline - performance.now(), this.stopped);
+      if (!isRenewed) throw timedOut(`lease ${this.id} could not be renewed`);
     }
     this.#isConfirmed = true;
     this.#watchExpiry();
@@ -92,25 +76,24 @@ export class Lease extends Resource {
   /** @internal */
   protected override async finish(): Promise<void> {
     clearTimeout(this.#expiry);
-    const { keyspace, key, lease } = this.#grant;
+    if (this.id === 0n) return;
     try {
-      await this.connection.write(Coordination.revokeLease, { keyspace, key, lease });
+      await this.connection.write(Coordination.revokeLease, { ...this.#place, lease: this.id });
     } catch (error) {
       if (!hasCode(error, "not_found")) throw error;
     }
   }
 
-  async #renew(): Promise<void> {
-    const { keyspace, key, lease } = this.#grant;
+  async #renew(dueAt: number): Promise<void> {
     const attemptMs = Math.min(this.intervalMs, ATTEMPT_MS_MAX);
     // The timeout is short, because a renewal counts from the start of the call.
     const options = { signal: this.stopped, attemptMs, timeoutMs: attemptMs };
-    for (let dueAt = this.#grant.sentAt + this.intervalMs; ;) {
+    for (;;) {
       await sleep(dueAt - performance.now(), this.stopped);
       const sentAt = performance.now();
       try {
         // The method is a stream, but one request with one response is also a unary call.
-        const request = { keyspace, key, leases: [lease] };
+        const request = { ...this.#place, leases: [this.id] };
         const { leases } = await this.connection.poll(Coordination.keepAlive, request, options);
         const ttlMs = Number(leases[0]?.ttlMs ?? 0);
         if (ttlMs === 0) this.#lose("has ended");

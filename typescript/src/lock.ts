@@ -5,13 +5,12 @@
 
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { HEARTBEAT_MS } from "./endpoint.js";
-import { AtollError, hasCode, timedOut } from "./errors.js";
-import { type Guard, LockMode_Kind } from "./generated/atoll/v1/atoll.js";
+import { hasCode, timedOut, withOutcome } from "./errors.js";
+import { type Guard, LockMode_Kind, type ObserveResponse } from "./generated/atoll/v1/atoll.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { Coordination } from "./methods.js";
 import { Feed } from "./resource.js";
-import { ignore, onAbort } from "./waiting.js";
+import { ignore } from "./waiting.js";
 
 /** Each repeat of a waiting request is a write, so repeats are at least this far apart. */
 const WAIT_ATTEMPT_MS_MIN = 2000;
@@ -32,42 +31,56 @@ interface Claim {
   value?: Buffer;
 }
 
-interface Granted {
-  session: Lease;
-  guard: Guard;
-}
-
-/** A lock that this process holds. */
-export class HeldLock implements AsyncDisposable {
-  /** The fencing token, which is larger than all earlier tokens of the lock. */
-  readonly token: bigint;
-  /** Aborts when the lock may be lost, or is released. */
-  readonly signal: AbortSignal;
-  /** @internal */
+/** A lock that this process holds. `validFor` and `signal` say whether it is still certain to hold it. */
+export class HeldLock extends Lease {
+  /** @internal The token is 0 until the lock is granted. */
   readonly guard: Guard;
-  /** @internal */
-  protected readonly session: Lease;
+  readonly #claim: Claim;
 
   /** @internal */
-  constructor({ session, guard }: Granted) {
-    this.token = guard.token;
-    this.signal = session.signal;
-    this.guard = guard;
-    this.session = session;
+  constructor(connection: Connection, claim: Claim) {
+    super(connection, { keyspace: claim.keyspace, key: claim.lock });
+    this.guard = { keyspace: claim.keyspace, lock: claim.lock, token: 0n, keyspaceId: 0 };
+    this.#claim = claim;
   }
 
-  /** The milliseconds for which the lock is certain to be held. Once it is 0, it stays 0. */
-  get validFor(): number {
-    return this.session.validFor;
+  /** The fencing token, which is larger than all earlier tokens of the lock. */
+  get token(): bigint {
+    return this.guard.token;
   }
 
   /** Also succeeds if the lock was lost. */
   release(): Promise<void> {
-    return this.session.close();
+    return this.close();
   }
 
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.release();
+  /** @internal Leaves the token at 0 if the wait or the session ends. */
+  async request(waitEnds: number, options: LockOptions): Promise<void> {
+    await this.grant(options);
+    this.guard.token = await this.#waitForToken(waitEnds, options);
+    if (this.token !== 0n) await this.confirm(options);
+  }
+
+  async #waitForToken(waitEnds: number, { timeoutMs }: CallOptions): Promise<bigint> {
+    const { connection, signal } = this;
+    const mode = { kind: this.#claim.shared ? LockMode_Kind.SHARED : LockMode_Kind.EXCLUSIVE };
+    const request = { ...this.#claim, mode, session: this.id, request: 1n };
+    if (waitEnds !== Infinity) {
+      // However short the wait is, a free lock is granted.
+      const { token } = await connection.write(Coordination.acquire, request, { signal, timeoutMs });
+      if (token !== 0n) return token;
+    }
+    const attemptMs = Math.min(Math.max(this.intervalMs, WAIT_ATTEMPT_MS_MIN), WAIT_ATTEMPT_MS_MAX);
+    for (let leftMs; (leftMs = waitEnds - performance.now()) > 0;) {
+      try {
+        const options = { signal, attemptMs, timeoutMs: leftMs, waits: true };
+        const waiting = { ...request, waitForever: true };
+        return (await connection.poll(Coordination.acquire, waiting, options)).token;
+      } catch (error) {
+        if (!hasCode(error, "deadline_exceeded")) throw error;
+      }
+    }
+    return 0n;
   }
 }
 
@@ -75,8 +88,8 @@ export class HeldLock implements AsyncDisposable {
 export class Leader extends HeldLock {
   /** Changes the value that observers see. */
   async proclaim(value: Data, options?: CallOptions): Promise<void> {
-    const request = { ...this.guard, session: this.session.id, value: bytes(value) };
-    await this.session.connection.command(Coordination.proclaim, request, options);
+    const request = { ...this.guard, session: this.id, value: bytes(value) };
+    await this.connection.command(Coordination.proclaim, request, options);
   }
 }
 
@@ -99,7 +112,7 @@ export class Election {
   /** Waits until this process leads. Observers then see `value`, such as its address. */
   async campaign(value: Data, options: LockOptions = {}): Promise<Leader> {
     const claim = { ...this.#claim, value: bytes(value) };
-    return new Leader(await acquire(this.#connection, claim, options));
+    return acquire(() => new Leader(this.#connection, claim), options);
   }
 
   async leader(options?: CallOptions): Promise<Leadership | undefined> {
@@ -114,25 +127,16 @@ export class Election {
 }
 
 class Observer extends Feed<Leadership | undefined> {
-  readonly #claim: Claim;
-  readonly #timeoutMs: number | undefined;
+  readonly #responses: AsyncIterable<ObserveResponse>;
 
   constructor(connection: Connection, claim: Claim, options: CallOptions) {
     super(connection, options.signal);
-    this.#claim = claim;
-    this.#timeoutMs = options.timeoutMs;
+    this.#responses = this.follow(Coordination.observe, options, () => claim);
   }
 
   protected async *items(): AsyncGenerator<Leadership | undefined, void> {
-    const request = Coordination.observe.encode({ ...this.#claim, heartbeatMs: HEARTBEAT_MS });
-    const responses = this.connection.stream(Coordination.observe, {
-      timeoutMs: this.#timeoutMs,
-      signal: this.stopped,
-      isHeartbeat: (response) => response.heartbeat,
-      start: (call) => call.end(request),
-    });
     let last: string | undefined;
-    for await (const { heartbeat, leadership } of responses) {
+    for await (const { heartbeat, leadership } of this.#responses) {
       // Each node begins with the current leader, which may be known already.
       const current = leadership ? `${leadership.token} ${leadership.value.toString("hex")}` : "";
       if (heartbeat || current === last) continue;
@@ -142,63 +146,25 @@ class Observer extends Feed<Leadership | undefined> {
   }
 }
 
-/** @internal */
-export async function acquire(connection: Connection, claim: Claim, options: LockOptions): Promise<Granted> {
-  const { keyspace, lock } = claim;
-  const { signal } = options;
+/** @internal Requests the lock with a session from `create`, and with a new one whenever that ends. */
+export async function acquire<Held extends HeldLock>(create: () => Held, options: LockOptions): Promise<Held> {
   const waitEnds = performance.now() + Number(integer("waitMs", options.waitMs) ?? Infinity);
   for (let isFirst = true; ; isFirst = false) {
     // A request that has begun to wait also outlasts an outage.
     const timeoutMs = isFirst || options.waitMs !== undefined ? options.timeoutMs : Infinity;
-    const session = await Lease.grant(connection, keyspace, lock, { ...options, timeoutMs });
-    const stopListening = onAbort(signal, () => session.fail(signal?.reason));
+    const held = create();
     try {
-      signal?.throwIfAborted();
-      const token = await requestLock(session, claim, waitEnds, options);
-      if (token !== 0n) {
-        await session.confirm({ timeoutMs });
-        return { session, guard: { keyspace, lock, token, keyspaceId: 0 } };
-      }
+      await held.after(held.request(waitEnds, { ...options, timeoutMs }), options.signal);
+      if (held.token !== 0n) return held;
     } catch (error) {
-      session.fail(error);
-      signal?.throwIfAborted();
+      options.signal?.throwIfAborted();
       // If the session has expired, as in a paused process, the request joins the queue again.
-      if (!(error instanceof AtollError)) throw error;
-      if (error.cause !== "lease_not_found") throw error.with({ happened: "no" });
-    } finally {
-      stopListening();
+      // If the keyspace is gone instead, the next session is not granted.
+      if (held.id === 0n || !hasCode(error, "not_found")) throw withOutcome(error, "no");
     }
-    await session.close().catch(ignore);
+    await held.close().catch(ignore);
     if (performance.now() >= waitEnds) {
-      throw timedOut(`lock ${lock.toString()} was not free within ${options.waitMs ?? 0} ms`);
+      throw timedOut(`lock ${held.guard.lock.toString()} was not free within ${options.waitMs ?? 0} ms`);
     }
   }
-}
-
-/** Returns the token, or 0 if the wait or the session has ended. */
-async function requestLock(
-  session: Lease,
-  claim: Claim,
-  waitEnds: number,
-  { timeoutMs }: CallOptions,
-): Promise<bigint> {
-  const { connection, stopped: signal } = session;
-  const mode = { kind: claim.shared ? LockMode_Kind.SHARED : LockMode_Kind.EXCLUSIVE };
-  const request = { ...claim, mode, session: session.id, request: 1n };
-  if (waitEnds !== Infinity) {
-    // However short the wait is, a free lock is granted.
-    const { token } = await connection.write(Coordination.acquire, request, { signal, timeoutMs });
-    if (token !== 0n) return token;
-  }
-  const attemptMs = Math.min(Math.max(session.intervalMs, WAIT_ATTEMPT_MS_MIN), WAIT_ATTEMPT_MS_MAX);
-  for (let leftMs; (leftMs = waitEnds - performance.now()) > 0;) {
-    try {
-      const options = { signal, attemptMs, timeoutMs: leftMs, waits: true };
-      const waiting = { ...request, waitForever: true };
-      return (await connection.poll(Coordination.acquire, waiting, options)).token;
-    } catch (error) {
-      if (!hasCode(error, "deadline_exceeded")) throw error;
-    }
-  }
-  return 0n;
 }

@@ -1,5 +1,7 @@
-import type { Connection } from "./connection.js";
+import type { CallOptions, Connection, Streamed } from "./connection.js";
+import { HEARTBEAT_MS } from "./endpoint.js";
 import { closed, hasCode } from "./errors.js";
+import type { Fields, Method } from "./methods.js";
 import { ignore, onAbort } from "./waiting.js";
 
 /** Something that stays open until it or its client is closed. */
@@ -7,6 +9,8 @@ export abstract class Resource implements AsyncDisposable {
   /** @internal */
   readonly connection: Connection;
   readonly #stopper = new AbortController();
+  /** @internal Aborts when the resource's background work is to end. */
+  readonly stopped = this.#stopper.signal;
   readonly #stopListening: () => void;
   #closing: Promise<void> | undefined;
 
@@ -23,20 +27,15 @@ export abstract class Resource implements AsyncDisposable {
     if (this.#closing) return this.#closing;
     // A listener of the signal may call this method again.
     this.#closing = Promise.resolve()
-      .then(() => this.finish())
+      .then(() => this.finish?.())
       .finally(() => this.connection.resources.delete(this));
     this.#stopListening();
-    this.stop(closed(this.constructor.name.toLowerCase()));
+    this.stop(closed(this.constructor.name.replace(/\B[A-Z]/g, " $&").toLowerCase()));
     return this.#closing;
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
-  }
-
-  /** @internal Aborts when the resource's background work is to end. */
-  get stopped(): AbortSignal {
-    return this.#stopper.signal;
   }
 
   /** @internal */
@@ -50,10 +49,17 @@ export abstract class Resource implements AsyncDisposable {
     this.close().catch(ignore);
   }
 
-  /** @internal Tells the cluster that the resource is closed. */
-  protected finish(): Promise<void> {
-    return Promise.resolve();
+  /** @internal Returns the resource once `start` has succeeded. A failure or an abort before that closes it. */
+  async after(start: Promise<unknown>, signal?: AbortSignal): Promise<this> {
+    if (signal?.aborted) this.fail(signal.reason);
+    const stopListening = onAbort(signal, () => this.fail(signal?.reason));
+    await start.catch((error: unknown) => this.fail(error)).finally(stopListening);
+    this.stopped.throwIfAborted();
+    return this;
   }
+
+  /** @internal Tells the cluster that the resource is closed. */
+  protected finish?(): Promise<void> | void;
 }
 
 /**
@@ -69,7 +75,7 @@ export abstract class Feed<T> extends Resource implements AsyncIterableIterator<
       if (!next.done) return next;
     } catch (error) {
       this.fail(error);
-      if (!hasCode(error, "closed")) throw error;
+      if (!hasCode(this.stopped.reason, "closed")) throw this.stopped.reason;
     }
     await this.close().catch(ignore);
     return { done: true, value: undefined };
@@ -84,6 +90,19 @@ export abstract class Feed<T> extends Resource implements AsyncIterableIterator<
     return this;
   }
 
-  /** @internal Must throw the reason of `stopped` when that aborts. */
+  /** @internal Yields the responses of a streaming call. `request` is called again for each node. */
+  protected follow<Q, R extends Streamed>(
+    method: Method<Q, R>,
+    options: CallOptions,
+    request: () => Fields<Q> & object,
+  ) {
+    return this.connection.stream(method, {
+      timeoutMs: options.timeoutMs,
+      signal: this.stopped,
+      start: (call) => call.end(method.encode(Object.assign({ heartbeatMs: HEARTBEAT_MS }, request()))),
+    });
+  }
+
+  /** @internal Must throw when `stopped` aborts. */
   protected abstract items(): AsyncIterator<T, void>;
 }

@@ -1,4 +1,4 @@
-import { integer, rangeOf, type Span } from "./arguments.js";
+import { bytes, integer, rangeOf, type Span } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import type { KeyValue } from "./generated/atoll/v1/atoll.js";
 import { Kv } from "./methods.js";
@@ -30,7 +30,7 @@ export async function* pagesOf(
     if (limit !== undefined) limit -= BigInt(kvs.length);
     // A page that reaches the limit says nothing about the keys beyond its last one.
     const last = limit === 0n ? kvs.at(-1)?.key : undefined;
-    if (descending) yield { kvs, revision, start: last ?? next ?? rest.start, end: rest.end };
+    if (descending) yield { kvs, revision, start: last ? bytes(last) : (next ?? rest.start), end: rest.end };
     else yield { kvs, revision, start: rest.start, end: last ? successor(last) : (next ?? rest.end) };
     if (!next) return;
     rest = descending ? { start: rest.start, end: next } : { start: next, end: rest.end };

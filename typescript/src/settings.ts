@@ -24,21 +24,10 @@ export interface ConnectOptions {
   signal?: AbortSignal;
 }
 
-export interface Tls {
-  ca: Buffer;
-  cert?: Buffer;
-  key?: Buffer;
-}
+export type Settings = ReturnType<typeof settingsOf>;
 
-/** The options, completed from the environment. */
-export interface Settings {
-  addresses: string[];
-  timeoutMs: number;
-  tls: Tls | undefined;
-  login: { user: string; password: string } | undefined;
-}
-
-export function settingsOf(options: ConnectOptions): Settings {
+/** Completes the options from the environment. */
+export function settingsOf(options: ConnectOptions) {
   const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
   const list = typeof endpoints === "string" ? endpoints : endpoints.join();
   const addresses = list.split(",").map((address) => address.trim());
@@ -49,7 +38,7 @@ export function settingsOf(options: ConnectOptions): Settings {
   return { addresses, timeoutMs, tls: tlsOf(options), login: loginOf(options) };
 }
 
-function tlsOf({ tls, tlsDir }: ConnectOptions): Tls | undefined {
+function tlsOf({ tls, tlsDir }: ConnectOptions): { ca: Buffer; cert?: Buffer; key?: Buffer } | undefined {
   if (tls && tlsDir) throw invalid("give either tls or tlsDir, not both");
   const optional = (data?: Data) => (data ? bytes(data) : undefined);
   if (tls) return { ca: bytes(tls.ca), cert: optional(tls.cert), key: optional(tls.key) };
@@ -60,7 +49,7 @@ function tlsOf({ tls, tlsDir }: ConnectOptions): Tls | undefined {
   return { ca: read("ca.crt"), ...(hasCertificate && { cert: read("tls.crt"), key: read("tls.key") }) };
 }
 
-function loginOf({ user = variable("ATOLL_USER"), password }: ConnectOptions): Settings["login"] {
+function loginOf({ user = variable("ATOLL_USER"), password }: ConnectOptions) {
   if (!user) {
     if (password !== undefined) throw invalid("a password needs a user");
     return undefined;

@@ -2,7 +2,6 @@ import { randomUUID } from "node:crypto";
 
 import { type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { HEARTBEAT_MS } from "./endpoint.js";
 import { invalid } from "./errors.js";
 import { Message, newMessage, type PublishOptions } from "./message.js";
 import { Streams } from "./methods.js";
@@ -115,8 +114,9 @@ export class Stream {
   }
 
   /** Joins a consumer, which is created if needed. Its workers share the messages. */
-  consume(consumer: Data, options: ConsumeOptions = {}): Promise<Worker> {
-    return Worker.start(this.#connection, this.name, consumer, options);
+  async consume(consumer: Data, options: ConsumeOptions = {}): Promise<Worker> {
+    const worker = new Worker(this.#connection, this.name, consumer, options);
+    return worker.after(worker.start(options));
   }
 }
 
@@ -149,18 +149,12 @@ export class Reader extends Feed<Message> {
 
   /** @internal */
   protected async *items(): AsyncGenerator<Message, void> {
-    const { follow, timeoutMs } = this.#options;
     // With it, a node refuses to continue in a new stream of the same name.
     let birth: bigint | undefined;
-    const pages = this.connection.stream(Streams.read, {
-      timeoutMs,
-      signal: this.stopped,
-      isHeartbeat: (page) => page.heartbeat,
-      start: (call) => {
-        const offset = this.#offsets.get(undefined);
-        const from = offset === undefined ? { position: this.position } : { offset, birth };
-        call.end(Streams.read.encode({ ...this.#name, ...from, follow, heartbeatMs: HEARTBEAT_MS }));
-      },
+    const pages = this.follow(Streams.read, this.#options, () => {
+      const offset = this.#offsets.get(undefined);
+      const from = offset === undefined ? { position: this.position } : { offset, birth };
+      return { ...this.#name, ...from, follow: this.#options.follow };
     });
     for await (const page of pages) {
       if (page.heartbeat) continue;

@@ -1,28 +1,25 @@
 import { randomBytes } from "node:crypto";
 
+import { bytes, type Data } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
-import { AtollError, timedOut } from "./errors.js";
+import { AtollError, invalid, timedOut, withOutcome } from "./errors.js";
 import type * as wire from "./generated/atoll/v1/subjects.js";
 import { type Fields, Subjects } from "./methods.js";
 import { Resource } from "./resource.js";
-import { Condition, ignore, Semaphore } from "./waiting.js";
+import type { SendOptions, Subscription } from "./subjects.js";
+import { Condition, ignore, Semaphore, within } from "./waiting.js";
 
 const INBOX_SUBSCRIPTION = 1n;
+const SUBJECT_BYTES_MAX = 1024;
+const MESSAGE_BYTES_MAX = 1 << 20;
 
 type Frame = Fields<wire.SubjectsRequest>;
 type Answer = wire.SubjectsResponse_Message | "flushed" | AtollError;
 
-export interface Subscriber {
-  frame: Frame;
-  deliver(message: wire.SubjectsResponse_Message): void;
-  lose(count: number | undefined): void;
-  fail(reason: unknown): void;
-}
-
 /** The call `Subjects.Open` that carries all of a client's subjects. It reopens when it breaks. */
 export class SubjectSession extends Resource {
-  readonly subscribers = new Map<bigint, Subscriber>();
+  readonly #subscriptions = new Map<bigint, Subscription>();
   readonly #inbox = `_INBOX.${randomBytes(12).toString("hex")}`;
   /** By the reply subject of a request, or the number of a flush. */
   readonly #awaited = new Map<string | bigint, (answer: Answer) => void>();
@@ -31,6 +28,8 @@ export class SubjectSession extends Resource {
   readonly #changed = new Condition();
   readonly #ender = new AbortController();
   #call: StreamingCall | undefined;
+  /** The subscriptions with which the call was opened. */
+  #reopened: Subscription[] = [];
   /** Whether the node has answered on this call, and so has its subscriptions. */
   #isReady = false;
   #lastNumber = INBOX_SUBSCRIPTION;
@@ -42,7 +41,7 @@ export class SubjectSession extends Resource {
     this.#run().catch((error: unknown) => {
       this.#ender.abort(error);
       this.#changed.notifyAll();
-      this.subscribers.forEach((subscriber) => subscriber.fail(error));
+      this.#subscriptions.forEach((subscription) => subscription.fail(error));
       this.#awaited.forEach((answer) => answer(error as AtollError));
       this.fail(error);
     });
@@ -52,8 +51,44 @@ export class SubjectSession extends Resource {
     return ++this.#lastNumber;
   }
 
+  /** The subscription is confirmed by the flush with its number, or by the start of the next call. */
+  subscribe(subscription: Subscription): void {
+    this.#subscriptions.set(subscription.frame.subscription, subscription);
+    this.#sendNow({ subscribe: subscription.frame });
+    this.#sendNow({ flush: { flush: subscription.frame.subscription } });
+  }
+
+  unsubscribe(subscription: bigint): void {
+    this.#subscriptions.delete(subscription);
+    this.#sendNow({ unsubscribe: { subscription } });
+  }
+
+  publish(subject: string, body: Data, options: SendOptions): Promise<void> {
+    return this.#send({ publish: frameOf(subject, body, options) }, options);
+  }
+
+  async request(subject: string, body: Data, options: SendOptions): Promise<wire.SubjectsResponse_Message> {
+    const reply = `${this.#inbox}.${this.nextNumber()}`;
+    const publish = { ...frameOf(subject, body, options), reply };
+    return (await this.#exchange(reply, { publish }, options)) as wire.SubjectsResponse_Message;
+  }
+
+  /** Waits until the earlier frames have taken effect. */
+  async flush(options: CallOptions): Promise<void> {
+    const flush = this.nextNumber();
+    await this.#exchange(flush, { flush: { flush } }, options);
+    const denial = this.#denial;
+    this.#denial = undefined;
+    if (denial) throw denial;
+  }
+
+  protected override async finish(): Promise<void> {
+    if (this.#hasPublished) await this.flush({}).catch(ignore);
+    this.#ender.abort(this.stopped.reason);
+  }
+
   /** Waits until the call can take the frame. */
-  async send(frame: Frame, options: CallOptions, onSent?: () => void): Promise<void> {
+  async #send(frame: Frame, options: CallOptions, onSent?: () => unknown): Promise<void> {
     const timeoutMs = this.connection.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
     const late = () => timedOut(`no node has accepted the message within ${timeoutMs} ms`);
@@ -66,7 +101,7 @@ export class SubjectSession extends Resource {
         if (this.#isReady && !this.#call?.writableNeedDrain) break;
         if (!(await this.#changed.wait(deadline - performance.now(), options.signal))) throw late();
       }
-      this.sendNow(frame);
+      this.#sendNow(frame);
       onSent?.();
     } finally {
       this.#turn.release();
@@ -74,74 +109,42 @@ export class SubjectSession extends Resource {
   }
 
   /** Drops the frame if there is no call. */
-  sendNow(frame: Frame): void {
+  #sendNow(frame: Frame): void {
     this.#call?.write(Subjects.open.encode(frame));
-  }
-
-  async request(
-    publish: Fields<wire.SubjectsRequest_Publish>,
-    options: CallOptions,
-  ): Promise<wire.SubjectsResponse_Message> {
-    const reply = `${this.#inbox}.${this.nextNumber()}`;
-    const answer = await this.#exchange(reply, { publish: { ...publish, reply } }, options);
-    return answer as wire.SubjectsResponse_Message;
-  }
-
-  /** Waits until the earlier frames have taken effect. */
-  async confirm(options: CallOptions): Promise<void> {
-    const flush = this.nextNumber();
-    await this.#exchange(flush, { flush: { flush } }, options);
-  }
-
-  async flush(options: CallOptions): Promise<void> {
-    await this.confirm(options);
-    const denial = this.#denial;
-    this.#denial = undefined;
-    if (denial) throw denial;
-  }
-
-  protected override async finish(): Promise<void> {
-    if (this.#hasPublished) await this.confirm({}).catch(ignore);
-    this.#ender.abort(this.stopped.reason);
   }
 
   async #exchange(key: string | bigint, frame: Frame, options: CallOptions): Promise<Answer> {
     const timeoutMs = this.connection.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
-    const answered = new Condition();
-    let answer: Answer | undefined;
-    const receive = (first: Answer) => {
-      answer ??= first;
-      answered.notifyAll();
-    };
+    let answered: Promise<Answer> | undefined;
     try {
-      await this.send(frame, options, () => this.#awaited.set(key, receive));
-      if (!answer) await answered.wait(deadline - performance.now(), options.signal);
+      await this.#send(frame, options, () => (answered = new Promise((resolve) => this.#awaited.set(key, resolve))));
+      const answer = await within(Promise.resolve(answered), deadline - performance.now(), options.signal);
+      if (answer instanceof Error) throw answer;
+      if (answer) return answer;
+      throw timedOut(`no response from ${frame.publish?.subject ?? "the node"} within ${timeoutMs} ms`, "maybe");
     } finally {
       this.#awaited.delete(key);
     }
-    if (answer instanceof Error) throw answer;
-    if (answer) return answer;
-    throw timedOut(`no response from ${frame.publish?.subject ?? "the node"} within ${timeoutMs} ms`, "maybe");
   }
 
   async #run(): Promise<void> {
     const responses = this.connection.stream(Subjects.open, {
       timeoutMs: Infinity,
       signal: this.#ender.signal,
-      isHeartbeat: (response) => response.heartbeat !== undefined,
       start: (call) => {
         this.#call = call.on("drain", () => this.#changed.notifyAll());
-        this.sendNow({ heartbeats: { intervalMs: HEARTBEAT_MS } });
+        this.#sendNow({ heartbeats: { intervalMs: HEARTBEAT_MS } });
         const pattern = `${this.#inbox}.*`;
-        this.sendNow({ subscribe: { subscription: INBOX_SUBSCRIPTION, pattern } });
-        this.subscribers.forEach((subscriber) => this.sendNow(subscriber.frame));
-        this.sendNow({ flush: { flush: 0n } });
+        this.#sendNow({ subscribe: { subscription: INBOX_SUBSCRIPTION, pattern } });
+        this.#reopened = [...this.#subscriptions.values()];
+        this.#reopened.forEach(({ frame }) => this.#sendNow({ subscribe: frame }));
+        this.#sendNow({ flush: { flush: 0n } });
       },
       onBreak: (error) => {
         this.#call = undefined;
         this.#isReady = false;
-        this.#awaited.forEach((answer) => answer(error.with({ happened: "maybe" })));
+        this.#awaited.forEach((answer) => answer(withOutcome(error, "maybe")));
       },
     });
     for await (const response of responses) this.#handle(response);
@@ -152,23 +155,53 @@ export class SubjectSession extends Resource {
     if (message?.subscription === INBOX_SUBSCRIPTION) {
       this.#awaited.get(message.subject)?.(message);
     } else if (message) {
-      this.subscribers.get(message.subscription)?.deliver(message);
+      this.#subscriptions.get(message.subscription)?.deliver(message);
     } else if (lost) {
-      this.subscribers.get(lost.subscription)?.lose(lost.count === undefined ? undefined : Number(lost.count));
+      this.#subscriptions.get(lost.subscription)?.lose(lost.count === undefined ? undefined : Number(lost.count));
     } else if (flushed?.flush === 0n) {
       this.#isReady = true;
       this.#changed.notifyAll();
-      this.subscribers.forEach((subscriber) => subscriber.lose(undefined));
+      this.#reopened.splice(0).forEach((subscription) => subscription.confirm());
     } else if (flushed) {
       this.#awaited.get(flushed.flush)?.("flushed");
+      this.#subscriptions.get(flushed.flush)?.confirm();
     } else if (noResponders) {
       const text = `no responders for subject ${noResponders.subject}`;
       this.#awaited.get(noResponders.reply)?.(AtollError.from({ code: "not_found", message: text }));
     } else if (denied) {
       const error = AtollError.from({ code: "permission_denied", message: denied.reason });
-      if (denied.subscription) this.subscribers.get(denied.subscription)?.fail(error);
+      if (denied.subscription) this.#subscriptions.get(denied.subscription)?.fail(error);
       else if (denied.reply) this.#awaited.get(denied.reply)?.(error);
       else this.#denial = error;
     }
   }
+}
+
+/** An invalid frame would end the call, so subjects, headers and sizes are checked before they are sent. */
+function frameOf(subject: string, body: Data, options: SendOptions) {
+  checkSubject(subject, /(^|\.)[*>](\.|$)/, "has a wildcard");
+  const payload = bytes(body);
+  const headers = Object.entries(options.headers ?? {}).map(([name, value]) => ({ name, value }));
+  // Headers count in the encoding of NATS.
+  let size = payload.length + (headers.length > 0 ? "NATS/1.0\r\n\r\n".length : 0);
+  for (const { name, value } of headers) {
+    if (!/^[^: \t\r\n]+$/.test(name) || /[\r\n]/.test(value)) {
+      throw invalid(`header ${name} has a line break, or its name has a colon or whitespace`);
+    }
+    size += Buffer.byteLength(`${name}: ${value}\r\n`);
+  }
+  if (size > MESSAGE_BYTES_MAX) {
+    const message = `message has ${size} bytes, limit ${MESSAGE_BYTES_MAX}`;
+    throw AtollError.from({ code: "too_large", message });
+  }
+  return { subject, payload, headers };
+}
+
+export function checkSubject(subject: string, forbidden: RegExp, reason: string): void {
+  const size = Buffer.byteLength(subject);
+  if (size > SUBJECT_BYTES_MAX) throw invalid(`subject has ${size} bytes, limit ${SUBJECT_BYTES_MAX}`);
+  if (/[ \t\r\n\f\0]|(^|\.)(\.|$)/.test(subject)) {
+    throw invalid(`subject "${subject}" has whitespace or an empty token`);
+  }
+  if (forbidden.test(subject)) throw invalid(`subject "${subject}" ${reason}`);
 }

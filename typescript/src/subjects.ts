@@ -1,16 +1,15 @@
-// Publish-subscribe. An invalid frame would end the call that all subscriptions of the client share,
-// so subjects, headers and sizes are checked here.
+// Publish-subscribe: the messages and subscriptions that the program sees.
 
-import { bytes, type Data } from "./arguments.js";
+import { EventEmitter, on } from "node:events";
+
+import type { Data } from "./arguments.js";
 import type { CallOptions } from "./connection.js";
-import { AtollError, invalid } from "./errors.js";
-import type { SubjectsResponse_Message } from "./generated/atoll/v1/subjects.js";
+import { invalid, timedOut } from "./errors.js";
+import type { SubjectsRequest_Subscribe, SubjectsResponse_Message } from "./generated/atoll/v1/subjects.js";
 import { Feed } from "./resource.js";
-import type { SubjectSession } from "./subject-session.js";
+import { checkSubject, type SubjectSession } from "./subject-session.js";
 import { Condition } from "./waiting.js";
 
-const SUBJECT_BYTES_MAX = 1024;
-const MESSAGE_BYTES_MAX = 1 << 20;
 /** The buffer of a subscription. Each message counts with {@link MESSAGE_OVERHEAD_BYTES} more. */
 const BUFFER_BYTES_MAX = 32 << 20;
 const MESSAGE_OVERHEAD_BYTES = 512;
@@ -46,132 +45,73 @@ export class SubjectMessage {
 
   async respond(body: Data, options: SendOptions = {}): Promise<void> {
     if (!this.reply) throw invalid(`the message of subject ${this.subject} is not a request`);
-    await publish(this.#session, this.reply, body, options);
+    await this.#session.publish(this.reply, body, options);
   }
 }
 
 /** The messages of a pattern, each at most once. It moves to another node when its node fails. */
 export class Subscription extends Feed<SubjectMessage> {
+  /** @internal */
+  readonly frame: SubjectsRequest_Subscribe;
   readonly #session: SubjectSession;
-  readonly #number: bigint;
-  readonly #arrived = new Condition();
-  #buffer: SubjectsResponse_Message[] = [];
+  readonly #onLost: SubscribeOptions["onLost"];
+  readonly #confirmed = new Condition();
+  readonly #arrivals = new EventEmitter();
+  readonly #buffer = on(this.#arrivals, "message", { signal: this.stopped });
   #bufferedBytes = 0;
+  #hasStarted = false;
 
   /** @internal */
-  static async start(session: SubjectSession, pattern: string, options: SubscribeOptions): Promise<Subscription> {
+  constructor(session: SubjectSession, pattern: string, { queue = "", onLost, signal }: SubscribeOptions) {
     checkSubject(pattern, /(^|\.)>\./, "has tokens after >");
-    const deadline = performance.now() + session.connection.timeoutOf(options);
-    const subscription = new Subscription(session, options.signal);
-    const frame = { subscribe: { subscription: subscription.#number, pattern, queue: options.queue } };
-    let hasStarted = false;
-    const lose = (count: number | undefined) => {
-      // An exception of the callback must not end the other subscriptions.
-      if (hasStarted) queueMicrotask(() => options.onLost?.(count));
-    };
-    session.subscribers.set(subscription.#number, {
-      frame,
-      lose,
-      deliver: (message) => subscription.#add(message) || lose(1),
-      fail: (reason) => subscription.fail(reason),
-    });
-    session.sendNow(frame);
-    while (!hasStarted) {
-      try {
-        const timeoutMs = Math.max(1, Math.ceil(deadline - performance.now()));
-        await session.confirm({ timeoutMs, signal: subscription.stopped });
-        hasStarted = true;
-      } catch (error) {
-        const isTemporary = error instanceof AtollError && error.retry !== "never";
-        if (!isTemporary || performance.now() >= deadline) subscription.fail(error);
-      }
-      subscription.stopped.throwIfAborted();
-    }
-    return subscription;
+    super(session.connection, signal);
+    this.frame = { subscription: session.nextNumber(), pattern, queue };
+    this.#session = session;
+    this.#onLost = onLost;
   }
 
-  private constructor(session: SubjectSession, signal: AbortSignal | undefined) {
-    super(session.connection, signal);
-    this.#session = session;
-    this.#number = session.nextNumber();
+  /** @internal */
+  async start(options: CallOptions): Promise<void> {
+    const timeoutMs = this.connection.timeoutOf(options);
+    this.#session.subscribe(this);
+    if (await this.#confirmed.wait(timeoutMs, this.stopped)) return;
+    throw timedOut(`no node has confirmed the subscription within ${timeoutMs} ms`);
+  }
+
+  /** @internal A node has the subscription. Unless it is the first node, messages may be lost. */
+  confirm(): void {
+    this.lose(undefined);
+    this.#hasStarted = true;
+    this.#confirmed.notifyAll();
+  }
+
+  /** @internal */
+  deliver(message: SubjectsResponse_Message): void {
+    if (this.#bufferedBytes < BUFFER_BYTES_MAX) {
+      this.#bufferedBytes += sizeOf(message);
+      this.#arrivals.emit("message", message);
+    } else {
+      this.lose(1);
+    }
+  }
+
+  /** @internal An exception of the callback must not end the other subscriptions. */
+  lose(count: number | undefined): void {
+    if (this.#hasStarted) queueMicrotask(() => this.#onLost?.(count));
   }
 
   /** @internal */
   protected async *items(): AsyncGenerator<SubjectMessage, void> {
-    for (;;) {
-      if (this.#buffer.length === 0) await this.#arrived.wait(Infinity, this.stopped);
-      const messages = this.#buffer;
-      this.#buffer = [];
-      for (const message of messages) {
-        this.#bufferedBytes -= sizeOf(message);
-        yield new SubjectMessage(this.#session, message);
-      }
+    for await (const [message] of this.#buffer as AsyncIterable<[SubjectsResponse_Message]>) {
+      this.#bufferedBytes -= sizeOf(message);
+      yield new SubjectMessage(this.#session, message);
     }
   }
 
   /** @internal */
-  protected override finish(): Promise<void> {
-    this.#session.subscribers.delete(this.#number);
-    this.#session.sendNow({ unsubscribe: { subscription: this.#number } });
-    return Promise.resolve();
+  protected override finish(): void {
+    this.#session.unsubscribe(this.frame.subscription);
   }
-
-  /** Returns false if the buffer is full. */
-  #add(message: SubjectsResponse_Message): boolean {
-    if (this.#bufferedBytes >= BUFFER_BYTES_MAX) return false;
-    this.#bufferedBytes += sizeOf(message);
-    this.#buffer.push(message);
-    this.#arrived.notifyAll();
-    return true;
-  }
-}
-
-/** @internal */
-export async function publish(
-  session: SubjectSession,
-  subject: string,
-  body: Data,
-  options: SendOptions,
-): Promise<void> {
-  await session.send({ publish: frameOf(subject, body, options) }, options);
-}
-
-/** @internal */
-export async function request(
-  session: SubjectSession,
-  subject: string,
-  body: Data,
-  options: SendOptions,
-): Promise<SubjectMessage> {
-  return new SubjectMessage(session, await session.request(frameOf(subject, body, options), options));
-}
-
-function frameOf(subject: string, body: Data, options: SendOptions) {
-  checkSubject(subject, /(^|\.)[*>](\.|$)/, "has a wildcard");
-  const payload = bytes(body);
-  const headers = Object.entries(options.headers ?? {}).map(([name, value]) => ({ name, value }));
-  // Headers count in the encoding of NATS.
-  let size = payload.length + (headers.length > 0 ? "NATS/1.0\r\n\r\n".length : 0);
-  for (const { name, value } of headers) {
-    if (!/^[^: \t\r\n]+$/.test(name) || /[\r\n]/.test(value)) {
-      throw invalid(`header ${name} has a line break, or its name has a colon or whitespace`);
-    }
-    size += Buffer.byteLength(`${name}: ${value}\r\n`);
-  }
-  if (size > MESSAGE_BYTES_MAX) {
-    const message = `message has ${size} bytes, limit ${MESSAGE_BYTES_MAX}`;
-    throw AtollError.from({ code: "too_large", message });
-  }
-  return { subject, payload, headers };
-}
-
-function checkSubject(subject: string, forbidden: RegExp, reason: string): void {
-  const size = Buffer.byteLength(subject);
-  if (size > SUBJECT_BYTES_MAX) throw invalid(`subject has ${size} bytes, limit ${SUBJECT_BYTES_MAX}`);
-  if (/[ \t\r\n\f\0]|(^|\.)(\.|$)/.test(subject)) {
-    throw invalid(`subject "${subject}" has whitespace or an empty token`);
-  }
-  if (forbidden.test(subject)) throw invalid(`subject "${subject}" ${reason}`);
 }
 
 function sizeOf({ payload, subject, headers }: SubjectsResponse_Message): number {

@@ -3,15 +3,17 @@
 // Reads go to the cluster at once, and each adds compares that hold while its result is unchanged.
 // Writes are buffered. The commit sends both in one `Kv.Transact`.
 
-import { bytes, type Data, integer, type KeyRange, rangeOf, type Span, spanOf } from "./arguments.js";
+import { setImmediate } from "node:timers/promises";
+
+import { bytes, type Data, integer, type KeyRange, putOf, type PutOptions, rangeOf, spanOf } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { AtollError, closed, hasCode } from "./errors.js";
+import { AtollError, closed, hasCode, withOutcome } from "./errors.js";
 import * as wire from "./generated/atoll/v1/atoll.js";
-import { type Keyspace, putOf, type PutOptions } from "./keyspace.js";
+import type { Keyspace } from "./keyspace.js";
 import type { HeldLock } from "./lock.js";
 import { newMessage, type PublishOptions } from "./message.js";
 import { type Fields, Kv } from "./methods.js";
-import { pagesOf } from "./scan.js";
+import { pagesOf, type ScanOptions } from "./scan.js";
 import type { Stream } from "./stream.js";
 import { sleep } from "./waiting.js";
 import type { Delivery, NakOptions } from "./worker.js";
@@ -23,6 +25,9 @@ const SCAN_BYTES_MAX = 64 << 20;
 /** Short, because the cluster reserves the keys for the next try for only a second. */
 const BACKOFF_MS_MAX = 20;
 
+type ScanLimits = Pick<ScanOptions, "limit" | "descending">;
+type Pair = { key: Buffer; value: Buffer };
+
 /** What a transaction has read and written in one keyspace. The maps use {@link textOf}. */
 class Part {
   readonly reads = new Map<string, Promise<Buffer | undefined>>();
@@ -32,14 +37,8 @@ class Part {
   readonly messages: Fields<wire.TxnStep>[] = [];
 
   steps(): Fields<wire.TxnStep>[] {
-    const writes = [...this.writes.values()];
-    const steps = writes.map((it) => (it.value ? { put: it } : { delete: { start: it.key } }));
+    const steps = [...this.writes.values()].map((it) => (it.value ? { put: it } : { delete: { start: it.key } }));
     return [...steps, ...this.messages];
-  }
-
-  writesIn({ start, end }: Span): { key: Buffer; value?: Buffer }[] {
-    const isInside = (key: Buffer) => key.compare(start) >= 0 && (!end || key.compare(end) < 0);
-    return [...this.writes.values()].filter(({ key }) => isInside(key));
   }
 }
 
@@ -51,6 +50,8 @@ export class Transaction {
   readonly #options: CallOptions;
   readonly #parts = new Map<string, Part>();
   readonly #guards = new Set<wire.Guard>();
+  /** The reads in progress. */
+  readonly #reading = new Set<Promise<unknown>>();
   #readCount = 0;
   #hasEnded = false;
 
@@ -65,25 +66,93 @@ export class Transaction {
     const wanted = bytes(key);
     const text = textOf(wanted);
     const written = part.writes.get(text);
-    if (written) return written.value && bytes(written.value);
-    const read = part.reads.get(text) ?? this.#read(nameOf(keyspace), wanted, part);
-    part.reads.set(text, read);
-    return read;
+    if (!written && !part.reads.has(text)) part.reads.set(text, this.#track(this.#get(keyspace, wanted, part)));
+    const value = written ? written.value : await part.reads.get(text);
+    // The caller may change its copy.
+    return value && bytes(value);
   }
 
   /** Returns at most 100,000 keys and 64 MiB. A key that appears in the range is a conflict too. */
-  async scan(
-    keyspace: Keyspace | string,
-    range: KeyRange = {},
-    { limit, descending }: { limit?: number; descending?: boolean } = {},
-  ): Promise<{ key: Buffer; value: Buffer }[]> {
+  scan(keyspace: Keyspace | string, range: KeyRange = {}, options: ScanLimits = {}): Promise<Pair[]> {
+    return this.#track(this.#scan(keyspace, range, options));
+  }
+
+  put(keyspace: Keyspace | string, key: Data, value: Data, options: PutOptions = {}): void {
+    const put = putOf(key, value, options);
+    this.#part(keyspace).writes.set(textOf(put.key), put);
+  }
+
+  delete(keyspace: Keyspace | string, key: Data): void {
+    const deleted = bytes(key);
+    this.#part(keyspace).writes.set(textOf(deleted), { key: deleted });
+  }
+
+  publish(stream: Stream, body: Data, options: PublishOptions = {}): void {
+    const publish = { stream: stream.name.stream, messages: [newMessage(body, options)] };
+    this.#part(stream.name.keyspace).messages.push({ publish });
+  }
+
+  /** If the worker has lost the message, the transaction fails with the cause "message_lost". */
+  ack(delivery: Delivery): void {
+    const { keyspace, ...ack } = delivery.receipt;
+    this.#part(keyspace).messages.push({ ack });
+    this.deliveries.add(delivery);
+  }
+
+  nak(delivery: Delivery, { delayMs }: NakOptions = {}): void {
+    const { keyspace, ...receipt } = delivery.receipt;
+    this.#part(keyspace).messages.push({ nak: { delivery: receipt, pauseMs: integer("delayMs", delayMs) } });
+    this.deliveries.add(delivery);
+  }
+
+  /** If the lock has passed on, a transaction that writes fails with the cause "lock_lost". */
+  guardedBy(held: HeldLock): void {
+    this.#checkOpen();
+    this.#guards.add(held.guard);
+  }
+
+  /** @internal Commits the writes, or with "reads" only checks that the reads fit together. */
+  async end(what: "all" | "reads", priority: string): Promise<{ succeeded: boolean; priority: string }> {
+    // A read that the function has not awaited counts too, with the steps that follow from it at once.
+    while (this.#reading.size > 0) {
+      await Promise.allSettled(this.#reading);
+      await setImmediate();
+    }
+    this.#hasEnded = true;
+    const all = [...this.#parts].map(([keyspace, part]) => {
+      return { keyspace, compare: part.compares, then: what === "all" ? part.steps() : [] };
+    });
+    const writes = all.some((part) => part.then.length > 0);
+    // One read shows one moment. With a priority, the call also releases the reserved keys.
+    if (!writes && this.#readCount < (priority ? 1 : 2)) return { succeeded: true, priority };
+    const guards = writes ? [...this.#guards] : [];
+    const used = all.filter((part) => part.compare.length + part.then.length > 0);
+    const parts = used.map((part, index) => (index === 0 ? { ...part, guards } : part));
+    try {
+      const response = await this.#connection.command(Kv.transact, { parts, priority }, this.#options);
+      return { succeeded: response.txn?.succeeded ?? false, priority: response.priority || priority };
+    } catch (error) {
+      if (hasCode(error, "conflict") && error.happened === "no") return { succeeded: false, priority };
+      throw writes ? error : withOutcome(error, "no");
+    }
+  }
+
+  async #get(keyspace: Keyspace | string, key: Buffer, part: Part): Promise<Buffer | undefined> {
+    const { kv } = await this.#connection.read(Kv.get, { keyspace: nameOf(keyspace), key }, this.#options);
+    part.compares.push({ key, target: MOD_REVISION, relation: EQUAL, number: kv?.modRevision });
+    this.#readCount++;
+    return kv?.value;
+  }
+
+  async #scan(keyspace: Keyspace | string, range: KeyRange, { limit, descending }: ScanLimits): Promise<Pair[]> {
     const part = this.#part(keyspace);
     const span = spanOf(range);
-    const writes = part.writesIn(span);
+    const isInside = (key: Buffer) => key.compare(span.start) >= 0 && (!span.end || key.compare(span.end) < 0);
+    const writes = [...part.writes.values()].filter(({ key }) => isInside(key));
     const deletes = writes.filter((it) => !it.value).length;
     const stored = limit === undefined ? undefined : Number(integer("limit", limit)) + deletes;
     const options = { ...this.#options, descending, limit: stored };
-    const found = new Map<string, { key: Buffer; value: Buffer }>();
+    const found = new Map<string, Pair>();
     let size = 0;
     for await (const page of pagesOf(this.#connection, nameOf(keyspace), span, options)) {
       // A put makes a key newer than the page, and a delete changes the count.
@@ -110,64 +179,9 @@ export class Transaction {
     return [...found.values()].sort((a, b) => direction * a.key.compare(b.key)).slice(0, limit);
   }
 
-  put(keyspace: Keyspace | string, key: Data, value: Data, options: PutOptions = {}): void {
-    const put = putOf(key, value, options);
-    this.#part(keyspace).writes.set(textOf(put.key), put);
-  }
-
-  delete(keyspace: Keyspace | string, key: Data): void {
-    const deleted = bytes(key);
-    this.#part(keyspace).writes.set(textOf(deleted), { key: deleted });
-  }
-
-  publish(stream: Stream, body: Data, options: PublishOptions = {}): void {
-    const publish = { stream: stream.name.stream, messages: [newMessage(body, options)] };
-    this.#part(stream.name.keyspace).messages.push({ publish });
-  }
-
-  /** If the worker has lost the message, the transaction fails with the cause "message_lost". */
-  ack(delivery: Delivery): void {
-    this.#part(delivery.keyspace).messages.push(delivery.ackStep());
-    this.deliveries.add(delivery);
-  }
-
-  nak(delivery: Delivery, options: NakOptions = {}): void {
-    this.#part(delivery.keyspace).messages.push(delivery.nakStep(options));
-    this.deliveries.add(delivery);
-  }
-
-  /** If the lock has passed on, the transaction fails with the cause "lock_lost". */
-  guardedBy(held: HeldLock): void {
-    this.#checkOpen();
-    this.#guards.add(held.guard);
-  }
-
-  /** @internal Commits the writes, or with "reads" only checks that the reads fit together. */
-  async end(what: "all" | "reads", priority: string): Promise<{ succeeded: boolean; priority: string }> {
-    this.#hasEnded = true;
-    const all = [...this.#parts].map(([keyspace, part]) => {
-      return { keyspace, compare: part.compares, then: what === "all" ? part.steps() : [] };
-    });
-    const writes = all.some((part) => part.then.length > 0);
-    // One read shows one moment. With a priority, the call also releases the reserved keys.
-    if (!writes && this.#readCount < (priority ? 1 : 2)) return { succeeded: true, priority };
-    const guards = writes ? [...this.#guards] : [];
-    const used = all.filter((part) => part.compare.length + part.then.length > 0);
-    const parts = used.map((part, index) => (index === 0 ? { ...part, guards } : part));
-    try {
-      const response = await this.#connection.command(Kv.transact, { parts, priority }, this.#options);
-      return { succeeded: response.txn?.succeeded ?? false, priority: response.priority || priority };
-    } catch (error) {
-      if (hasCode(error, "conflict") && error.happened === "no") return { succeeded: false, priority };
-      throw !writes && error instanceof AtollError ? error.with({ happened: "no" }) : error;
-    }
-  }
-
-  async #read(keyspace: string, key: Buffer, part: Part): Promise<Buffer | undefined> {
-    const { kv } = await this.#connection.read(Kv.get, { keyspace, key }, this.#options);
-    part.compares.push({ key, target: MOD_REVISION, relation: EQUAL, number: kv?.modRevision });
-    this.#readCount++;
-    return kv?.value;
+  #track<T>(read: Promise<T>): Promise<T> {
+    this.#reading.add(read);
+    return read.finally(() => this.#reading.delete(read));
   }
 
   /** The guards of a handle apply to the whole transaction. */
@@ -193,16 +207,17 @@ export async function runTransaction<T>(
   const timeoutMs = connection.timeoutOf(options);
   const deadline = performance.now() + timeoutMs;
   let priority = "";
-  for (let tries = 1; ; tries++) {
-    options.signal?.throwIfAborted();
-    const tx = new Transaction(connection, options);
-    const [result] = await Promise.allSettled([(async () => body(tx))()]);
-    try {
+  let deliveries = new Set<Delivery>();
+  try {
+    for (let tries = 1; ; tries++) {
+      const tx = new Transaction(connection, options);
+      deliveries = tx.deliveries;
+      const [result] = await Promise.allSettled([(async () => body(tx))()]);
       // An exception counts only if the reads that led to it fit together.
       const outcome = await tx.end(result.status === "fulfilled" ? "all" : "reads", priority);
       if (outcome.succeeded) {
         if (result.status === "rejected") throw result.reason;
-        tx.deliveries.forEach((delivery) => delivery.end());
+        deliveries.forEach((delivery) => delivery.end());
         return result.value;
       }
       if (performance.now() >= deadline) {
@@ -210,15 +225,13 @@ export async function runTransaction<T>(
         throw AtollError.from({ code: "conflict", message, retry: "now" });
       }
       priority = outcome.priority;
-    } catch (error) {
-      const isLost = error instanceof AtollError && error.cause === "message_lost";
-      for (const delivery of tx.deliveries) {
-        if (isLost && tx.deliveries.size === 1) delivery.end();
-        else delivery.failLater();
-      }
-      throw error;
+      await sleep(Math.random() * Math.min(2 ** tries, BACKOFF_MS_MAX), options.signal);
     }
-    await sleep(Math.random() * Math.min(2 ** tries, BACKOFF_MS_MAX), options.signal);
+  } catch (error) {
+    // Of several messages, it is not known which one is lost.
+    const isLost = error instanceof AtollError && error.cause === "message_lost" && deliveries.size === 1;
+    deliveries.forEach((delivery) => (isLost ? delivery.end() : delivery.failLater()));
+    throw error;
   }
 }
 

@@ -33,11 +33,11 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   await new Condition().wait(ms, signal);
 }
 
-/** Waits for work that others share, and that therefore continues after the timeout or an abort. */
-export async function within(work: Promise<void>, timeoutMs: number, signal?: AbortSignal): Promise<void> {
+/** Returns undefined after the timeout. The work continues then, and also after an abort. */
+export async function within<T>(work: Promise<T>, timeoutMs: number, signal?: AbortSignal): Promise<T | undefined> {
   const ended = new Condition();
   void work.catch(ignore).then(() => ended.notifyAll());
-  if (await ended.wait(timeoutMs, signal)) await work;
+  return (await ended.wait(timeoutMs, signal)) ? work : undefined;
 }
 
 /** A condition variable. Waiters are notified in the order of their arrival. */

@@ -1,6 +1,5 @@
 import { bytes, type Data, isData, type KeyRange, rangeOf, spanOf } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { HEARTBEAT_MS } from "./endpoint.js";
 import { Event_Kind, type WatchResponse } from "./generated/atoll/v1/atoll.js";
 import { Kv } from "./methods.js";
 import { Feed } from "./resource.js";
@@ -21,38 +20,18 @@ export class Watch extends Feed<WatchEvent> {
   #position: string;
 
   /** @internal */
-  static async start(
-    connection: Connection,
-    keyspace: string,
-    keys: Data | KeyRange,
-    options: WatchOptions,
-  ): Promise<Watch> {
+  constructor(connection: Connection, keyspace: string, keys: Data | KeyRange, options: WatchOptions) {
     const range = isData(keys) ? { start: bytes(keys) } : rangeOf(spanOf(keys));
     const position = bytes(options.position ?? "").toString();
-    const watch = new Watch(connection, { keyspace, ...range, position }, options);
-    try {
-      // The first response has no events.
-      const { value } = await watch.#responses.next();
-      watch.#position = value?.position ?? position;
-      return watch;
-    } catch (error) {
-      watch.fail(error);
-      throw error;
-    }
+    super(connection, options.signal);
+    this.#position = position;
+    this.#responses = this.follow(Kv.watch, options, () => ({ keyspace, ...range, position: this.#position }));
   }
 
-  private constructor(connection: Connection, request: { keyspace: string; position: string }, options: WatchOptions) {
-    super(connection, options.signal);
-    this.#position = request.position;
-    this.#responses = connection.stream(Kv.watch, {
-      timeoutMs: options.timeoutMs,
-      signal: this.stopped,
-      isHeartbeat: (response) => response.heartbeat,
-      start: (call) => {
-        const position = this.#position;
-        call.end(Kv.watch.encode({ ...request, position, heartbeatMs: HEARTBEAT_MS }));
-      },
-    });
+  /** @internal Waits for the first response, which has no events. */
+  async start(): Promise<void> {
+    const { value } = await this.#responses.next();
+    if (value) this.#position = value.position;
   }
 
   /**

@@ -5,14 +5,13 @@
 
 import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { AtollError } from "./errors.js";
-import type { TxnStep } from "./generated/atoll/v1/atoll.js";
 import type { StreamDelivery, StreamJoin } from "./generated/atoll/v1/streams.js";
 import { Message } from "./message.js";
-import { type Fields, Kv, Streams } from "./methods.js";
+import { type Fields, Streams } from "./methods.js";
 import { Feed } from "./resource.js";
 import type { StreamName } from "./stream.js";
-import { Condition, ignore, startTimer } from "./waiting.js";
+import { runTransaction, type Transaction } from "./transaction.js";
+import { Condition, ignore, startTimer, within } from "./waiting.js";
 
 const TTL_MS_MIN = 2000;
 /** The longest wait of a call for messages. A frozen node is noticed soon after it. */
@@ -52,16 +51,14 @@ export class Worker extends Feed<Delivery> {
   readonly #inProgress = new Set<Delivery>();
   readonly #arrived = new Condition();
   readonly #settled = new Condition();
+  /** Ends the call of `Fetch` that is in progress when the worker is closed. */
+  readonly #ender = new AbortController();
+  #fetching = Promise.resolve(0);
   #token = "";
   #last: Delivery | undefined;
 
   /** @internal */
-  static async start(
-    connection: Connection,
-    name: StreamName,
-    consumer: Data,
-    options: ConsumeOptions,
-  ): Promise<Worker> {
+  constructor(connection: Connection, name: StreamName, consumer: Data, options: ConsumeOptions) {
     const from = String(options.from ?? "");
     const join = {
       ...name,
@@ -73,24 +70,20 @@ export class Worker extends Feed<Delivery> {
       holdMs: integer("holdMs", options.holdMs),
       byKey: options.byKey,
     };
-    const worker = new Worker(connection, join, options.signal);
-    try {
-      const pauseMs = await worker.#fetch(1, { timeoutMs: options.timeoutMs });
-      worker.#run(pauseMs).catch((error: unknown) => worker.fail(error));
-      return worker;
-    } catch (error) {
-      worker.fail(error);
-      throw error;
-    }
+    super(connection, options.signal);
+    this.join = join;
   }
 
-  private constructor(connection: Connection, join: Join, signal: AbortSignal | undefined) {
-    super(connection, signal);
-    this.join = join;
+  /** @internal Joins the consumer, and starts the background loop. */
+  async start({ timeoutMs }: CallOptions): Promise<void> {
+    this.#fetching = this.#fetch(1, { timeoutMs });
+    await within(this.#fetching, Infinity, this.stopped);
+    this.#run().catch((error: unknown) => this.fail(error));
   }
 
   /** Leaving the loop before `ack` or `nak`, as an exception does, fails the current message. */
   override async return(): Promise<IteratorResult<Delivery, undefined>> {
+    await this.#last?.settling;
     if (this.#last && this.#inProgress.has(this.#last) && !this.stopped.aborted) {
       await this.#last.nak().catch(ignore);
     }
@@ -114,19 +107,33 @@ export class Worker extends Feed<Delivery> {
   /** @internal */
   protected override async finish(): Promise<void> {
     // An acknowledgement that arrived after the worker has left would be refused.
-    await Promise.allSettled([...this.#inProgress].map(async (it) => it.settling));
+    await Promise.all([...this.#inProgress].map((it) => it.settling));
     this.#inProgress.forEach((delivery) => delivery.end());
-    if (!this.#token) return;
-    const { keyspace, stream, consumer } = this.join;
-    await this.connection.write(Streams.leave, { keyspace, stream, consumer, worker: this.#token });
+    try {
+      // The call in progress finds the worker gone and joins again. That worker must leave too, or
+      // it would keep messages from the others until its TTL ends.
+      const token = this.#token;
+      await this.#leave();
+      await within(this.#fetching, ANSWER_MS_MAX).catch(ignore);
+      if (this.#token !== token) await this.#leave();
+    } finally {
+      this.#ender.abort();
+    }
   }
 
-  async #run(pauseMs: number): Promise<void> {
+  async #leave(): Promise<void> {
+    const { keyspace, stream, consumer } = this.join;
+    if (this.#token) await this.connection.write(Streams.leave, { keyspace, stream, consumer, worker: this.#token });
+  }
+
+  async #run(): Promise<void> {
     const waitMs = Math.min(Math.floor(this.join.ttlMs / 8), WAIT_MS_MAX);
     const attemptMs = waitMs + Math.min(this.join.ttlMs / 4, ANSWER_MS_MAX);
     for (;;) {
+      const pauseMs = await this.#fetching;
       if (pauseMs > 0) await this.#settled.wait(pauseMs, this.stopped);
-      pauseMs = await this.#fetch(waitMs, { attemptMs, timeoutMs: Infinity });
+      this.stopped.throwIfAborted();
+      this.#fetching = this.#fetch(waitMs, { attemptMs, timeoutMs: Infinity });
     }
   }
 
@@ -134,7 +141,7 @@ export class Worker extends Feed<Delivery> {
   async #fetch(waitMs: number, limits: { attemptMs?: number; timeoutMs?: number }): Promise<number> {
     const inProgress = this.#inProgress.size;
     const request = { join: this.join, worker: this.#token, inProgress, waitMs };
-    const options = { ...limits, signal: this.stopped };
+    const options = { ...limits, signal: this.#ender.signal };
     const response = await this.connection.poll(Streams.fetch, request, options);
     const hasSettledMeanwhile = this.#inProgress.size < inProgress;
     this.#token = response.worker;
@@ -152,10 +159,11 @@ export class Worker extends Feed<Delivery> {
 export class Delivery extends Message {
   /** How often the message has failed before. */
   readonly failures: number;
-  /** @internal The last call that acknowledges or fails the message. */
-  settling: Promise<unknown> | undefined;
+  /** @internal Resolves when the last call of `ack` or `nak` has ended. */
+  settling = Promise.resolve();
+  /** @internal Names the delivery in an ack or nak. */
+  readonly receipt: StreamName & { consumer: Buffer; offset: bigint; token: bigint };
   readonly #worker: Worker;
-  readonly #token: bigint;
   readonly #holdTimer: NodeJS.Timeout | undefined;
   #nakTimer: NodeJS.Timeout | undefined;
 
@@ -164,35 +172,20 @@ export class Delivery extends Message {
     super(delivery.message, delivery.partition);
     this.failures = Number(delivery.failures);
     this.#worker = worker;
-    this.#token = delivery.token;
+    const { keyspace, stream, consumer } = worker.join;
+    this.receipt = { keyspace, stream, consumer, offset: this.offset, token: delivery.token };
     // After the hold time, the cluster takes the message back.
     this.#holdTimer = startTimer(Number(delivery.holdMs) || Infinity, () => this.end())?.unref();
   }
 
   /** Fails with `PreconditionFailedError` if the worker has lost the message. */
-  async ack(options?: CallOptions): Promise<void> {
-    await this.#settle(this.ackStep(), options);
+  ack(options: CallOptions = {}): Promise<void> {
+    return this.#settle((tx) => tx.ack(this), options);
   }
 
   /** Counts a failure. The message comes again, or becomes a dead letter. */
-  async nak(options: NakOptions & CallOptions = {}): Promise<void> {
-    await this.#settle(this.nakStep(options), options);
-  }
-
-  /** @internal */
-  get keyspace(): string {
-    return this.#worker.join.keyspace;
-  }
-
-  /** @internal */
-  ackStep(): Fields<TxnStep> {
-    const { stream, consumer } = this.#worker.join;
-    return { ack: { stream, consumer, offset: this.offset, token: this.#token } };
-  }
-
-  /** @internal */
-  nakStep({ delayMs }: NakOptions): Fields<TxnStep> {
-    return { nak: { delivery: this.ackStep().ack, pauseMs: integer("delayMs", delayMs) } };
+  nak(options: NakOptions & CallOptions = {}): Promise<void> {
+    return this.#settle((tx) => tx.nak(this, options), options);
   }
 
   /** @internal The worker no longer has the message. */
@@ -214,17 +207,10 @@ export class Delivery extends Message {
   }
 
   /** Unlike `Streams.Ack`, a transaction has an id. So a repeat learns the first outcome. */
-  async #settle(step: Fields<TxnStep>, options: CallOptions | undefined): Promise<void> {
+  #settle(step: (tx: Transaction) => void, options: CallOptions): Promise<void> {
     clearTimeout(this.#nakTimer);
-    const parts = [{ keyspace: this.keyspace, then: [step] }];
-    this.settling = this.#worker.connection.command(Kv.transact, { parts }, options);
-    try {
-      await this.settling;
-      this.end();
-    } catch (error) {
-      if (error instanceof AtollError && error.cause === "message_lost") this.end();
-      else this.failLater();
-      throw error;
-    }
+    const call = runTransaction(this.#worker.connection, step, options);
+    this.settling = call.catch(ignore);
+    return call;
   }
 }

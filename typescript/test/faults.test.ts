@@ -2,9 +2,10 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { type AtollError, type Client, connect } from "atoll-client";
+import { type AtollError, type Client, connect, type Transaction } from "atoll-client";
 
-import { Cluster, collect, newName, next, until } from "./cluster.js";
+import { AcquireRequest } from "../src/generated/atoll/v1/atoll.js";
+import { ATOLL, Cluster, collect, newName, next, run, until } from "./cluster.js";
 import { Proxy } from "./proxy.js";
 
 const { cluster, db: direct } = await Cluster.shared(1);
@@ -54,6 +55,46 @@ test("a write without an answer is reported as maybe, also after a later refusal
   proxy.dropped = 0;
   proxy.drops = () => proxy.dropped === 0;
   await assert.rejects(db.keyspace("nowhere").put("a", ""), { code: "not_found", happened: "maybe" });
+});
+
+test("a refused guard settles the earlier attempts of a transaction, but not those of a put", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const held = await direct.keyspace().lock(newName());
+  await held.release();
+  const keys = db.keyspace().guardedBy(held);
+  proxy.drops = () => proxy.dropped === 0;
+  await assert.rejects(keys.put("a", ""), { cause: "lock_lost", happened: "maybe" });
+  proxy.dropped = 0;
+  const refused = db.transaction((tx) => tx.put(keys, "a", ""));
+  await assert.rejects(refused, { cause: "lock_lost", happened: "no" });
+});
+
+test("leaving a worker's loop does not fail a message whose ack is in progress", async (context) => {
+  const stream = await newStream(direct);
+  await stream.publish("17");
+  const worker = await stream.consume("c");
+  const job = await next(worker);
+  const nak = context.mock.method(job, "nak");
+  await Promise.all([job.ack(), worker.return()]);
+  assert.equal(nak.mock.callCount(), 0);
+});
+
+test("a message whose transaction is aborted between two tries is not kept for good", async (context) => {
+  const stream = await newStream(direct);
+  await stream.publish("17");
+  await using worker = await stream.consume("c", { ttlMs: 2000 });
+  const job = await next(worker);
+  const controller = new AbortController();
+  const spoiled = async (tx: Transaction) => {
+    await tx.get("default", "spoiled");
+    await direct.keyspace().put("spoiled", "");
+    tx.ack(job);
+    // The pause before the next try is the next use of a random number.
+    context.mock.method(Math, "random", () => (controller.abort(), 0), { times: 1 });
+  };
+  await assert.rejects(direct.transaction(spoiled, { signal: controller.signal }), { name: "AbortError" });
+  await until(async () => (await stream.info()).consumers[0]?.failures);
 });
 
 test("a forgotten client id is replaced, unless an earlier attempt may have been applied", async () => {
@@ -118,6 +159,20 @@ test("a holder that reaches no node gives up its lock before another gets it", a
   await lost;
   assert.ok(successor.token > held.token);
   proxy.isFrozen = false;
+});
+
+test("a waiter whose session ends joins the queue again", async () => {
+  using proxy = await Proxy.start(node);
+  await using db = await cluster.connect({ endpoints: proxy.address });
+  const atoll = (line: string) => run(ATOLL, `${line} --endpoints ${node}`.split(" "));
+  const first = await direct.keyspace().lock("queue");
+  const waiting = db.keyspace().lock("queue");
+  await until(async () => /"waiting": ?1\b/.test((await atoll("lock queue --show --output=json")).stdout));
+  const { session } = AcquireRequest.decode(proxy.requests.get("Coordination/Acquire") as Buffer);
+  await atoll(`lease revoke ${session}`);
+  await first.release();
+  await using second = await waiting;
+  assert.ok(second.token > first.token);
 });
 
 test("a message whose ack has failed is not kept for good", async () => {

@@ -74,6 +74,22 @@ test("closing a worker returns its message, and an exception in its loop fails i
   assert.equal((await next(last)).failures, 1);
 });
 
+test("a worker that is closed while it asks for messages does not join again", async () => {
+  const stream = await newStream();
+  for (let round = 0; round < 20; round++) {
+    await stream.publish("17");
+    for await (const job of await stream.consume("c", { ttlMs: 600_000 })) {
+      await job.ack();
+      // The worker's next call is at another stage in each round.
+      for (let call = 0; call < round % 4; call++) await stream.info();
+      break;
+    }
+    // A write gives a late call the time to join.
+    await db.keyspace().put("closed", "");
+    assert.equal((await stream.info()).consumers[0]?.workers, 0n);
+  }
+});
+
 test("a message that the program skips comes again after its hold time", async () => {
   const stream = await newStream();
   await stream.publish("17");

@@ -9,6 +9,8 @@ export class Proxy implements Disposable {
   /** Decides for each call whether its answer is lost, after the node has handled it. */
   drops: (method: string) => boolean = () => false;
   dropped = 0;
+  /** The last request of each method, if it came in one piece. */
+  readonly requests = new Map<string, Buffer>();
   /** Decides for each call whether the proxy answers as a shard that has forgotten the client id. */
   expires: () => boolean = () => false;
   /** A frozen proxy keeps its connections open, and forwards nothing. */
@@ -51,6 +53,7 @@ export class Proxy implements Disposable {
     }
     const node = this.#node.request(headers).on("error", () => undefined);
     caller.on("data", (data) => this.isFrozen || node.write(data));
+    caller.once("data", (data: Buffer) => this.requests.set(method, data.subarray(5)));
     caller.on("end", () => node.end());
     caller.on("close", () => node.close(http2.constants.NGHTTP2_CANCEL));
     node.on("response", (response) => {

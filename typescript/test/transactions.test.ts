@@ -32,6 +32,38 @@ test("reads see the transaction's own writes", async () => {
   assert.throws(() => ended.put(keys, "late", ""), { code: "closed" });
 });
 
+test("a change of a value that was read does not show in the next read", async () => {
+  await db.keyspace().put("copied", "old");
+  const again = await db.transaction(async (tx) => {
+    (await tx.get("default", "copied"))?.fill(0);
+    return tx.get("default", "copied");
+  });
+  assert.equal(again?.toString(), "old");
+});
+
+test("a read that the function has not awaited is part of the transaction", async () => {
+  const keys = await newKeyspace();
+  await db.transaction((tx) => {
+    tx.put(keys, "a", "");
+    void tx.get(keys, "n").then(async () => tx.put(keys, "z", String((await tx.scan(keys)).length)));
+  });
+  assert.equal((await keys.get("z"))?.toString(), "1");
+});
+
+test("a change of a scanned key does not change what the commit compares", async () => {
+  const keys = await newKeyspace();
+  await keys.put("n", "");
+  let tries = 0;
+  await db.transaction(async (tx) => {
+    const [last] = await tx.scan(keys, {}, { descending: true, limit: 1 });
+    last?.key.write("o");
+    if (++tries === 1) await keys.delete("n").then(() => keys.put("a", ""));
+    assert.ok(tries <= 2, "the transaction conflicts with itself");
+    tx.put("default", "scanned", "");
+  });
+  assert.equal(tries, 2);
+});
+
 test("concurrent transfers between shards lose no update", async () => {
   const keys = await newKeyspace();
   const transfer = async (tx: Transaction) => {
