@@ -45,7 +45,8 @@ export function integer(name: string, value: number | undefined, min = 0): bigin
 
 export function spanOf(range: KeyRange): Span {
   // A string or a misspelled field would otherwise select all keys.
-  const fields = isData(range) ? "a key" : Object.keys(range).sort().join();
+  const isPlain = Object.prototype.toString.call(range) === "[object Object]";
+  const fields = isPlain ? Object.keys(range).sort().join() : "another type";
   if (!["", "prefix", "start", "end", "end,start"].includes(fields)) {
     throw invalid(`a range has either a prefix, or a start and an end, but this one has ${fields}`);
   }
@@ -61,10 +62,26 @@ export function spanOf(range: KeyRange): Span {
   return { start, end };
 }
 
+/** As {@link spanOf}, but a variable that is empty or undefined can't select further keys. */
+export function spanToDelete(range: KeyRange): Span {
+  const span = spanOf(range);
+  const isAll = span.start.length === 0 && !span.end && range.start === undefined;
+  if (!isAll && Object.values(range).every(isData)) return span;
+  throw invalid('the range to delete has an empty prefix or an undefined bound; { start: "" } is all keys');
+}
+
+/** Without type checks, a misspelled option would have no effect. */
+export function checkNames(options: object, known: string[]): void {
+  const unknown = Object.keys(options).find((name) => !known.includes(name));
+  if (unknown) throw invalid(`there is no option ${unknown}, only ${known.join(", ")}`);
+}
+
 export function rangeOf({ start, end }: Span): { start: Buffer; end: RangeEnd } {
   return { start, end: end ? { until: end } : { unbounded: true } };
 }
 
-export function putOf(key: Data, value: Data, { ttlMs, lease }: PutOptions) {
+export function putOf(key: Data, value: Data, options: PutOptions) {
+  checkNames(options, ["ttlMs", "lease", "signal", "timeoutMs"]);
+  const { ttlMs, lease } = options;
   return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
 }

@@ -14,7 +14,7 @@ import { Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { Semaphore, sleep, within } from "./waiting.js";
 
-/** Further calls wait in the client, where their attempts can't time out. */
+/** For each keyspace. Further calls wait in the client, where their attempts can't time out. */
 const CALLS_MAX = 256;
 /** The deadline of a first attempt. It doubles after each attempt that was slow to fail. */
 const ATTEMPT_MS = 2000;
@@ -56,6 +56,9 @@ export interface StreamingOptions extends CallOptions {
   onBreak?: (error: AtollError) => void;
 }
 
+/** The fields in which requests name their keyspace. */
+type Addressed = { keyspace?: string; parts?: { keyspace?: string }[] };
+
 /** The node and the token of an attempt. */
 type Route = { endpoint: Endpoint; metadata: Metadata };
 
@@ -65,7 +68,8 @@ export class Connection {
   readonly #settings: Settings;
   readonly #endpoints: Endpoint[];
   readonly #ids = new CommandIds();
-  readonly #calls = new Semaphore(CALLS_MAX);
+  /** A keyspace that is over its quota or has no leader does not delay the calls of others. */
+  readonly #calls = new Map<string, Semaphore>();
   #current: Endpoint;
   #metadata = metadataOf(undefined);
   #loggingIn: Promise<void> | undefined;
@@ -93,12 +97,12 @@ export class Connection {
 
   /** Makes a call that is safe to repeat as it is. */
   write<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: CallOptions = {}): Promise<R> {
-    return this.#admit(options, (deadline) => this.#repeat(method, request, deadline, options));
+    return this.#admit(request, options, (deadline) => this.#repeat(method, request, deadline, options));
   }
 
   /** Makes a call with a command id, so that it is applied at most once. */
   command<Q extends Command, R>(method: Method<Q, R>, request: Fields<Q>, options: CallOptions = {}): Promise<R> {
-    return this.#admit(options, async (deadline) => {
+    return this.#admit(request, options, async (deadline) => {
       for (;;) {
         const id = this.#ids.begin();
         try {
@@ -179,16 +183,19 @@ export class Connection {
     }
   }
 
-  async #admit<R>(options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
+  async #admit<R>(request: unknown, options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
     const timeoutMs = this.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
-    if (!(await this.#calls.acquire(timeoutMs, options.signal))) {
-      throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls`);
+    const { parts, keyspace = parts?.[0]?.keyspace ?? "" } = request as Addressed;
+    const calls = this.#calls.get(keyspace) ?? new Semaphore(CALLS_MAX);
+    this.#calls.set(keyspace, calls);
+    if (!(await calls.acquire(timeoutMs - ATTEMPT_MS_MIN, options.signal))) {
+      throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls to keyspace ${keyspace}`);
     }
     try {
       return await call(deadline);
     } finally {
-      this.#calls.release();
+      if (calls.release() === CALLS_MAX) this.#calls.delete(keyspace);
     }
   }
 

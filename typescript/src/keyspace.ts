@@ -1,4 +1,4 @@
-import { bytes, type Data, type KeyRange, putOf, type PutOptions, rangeOf, spanOf } from "./arguments.js";
+import { bytes, type Data, type KeyRange, putOf, type PutOptions, rangeOf, spanOf, spanToDelete } from "./arguments.js";
 import type { CallOptions, Command, Connection } from "./connection.js";
 import { hasCode } from "./errors.js";
 import type { Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
@@ -62,9 +62,9 @@ export class Keyspace {
     return (await this.#write(Kv.delete, request, options)).deleted > 0n;
   }
 
-  /** Deletes the keys in one transaction, whose limits apply. */
+  /** Deletes the keys in one transaction, whose limits apply. Only `{ start: "" }` means all keys. */
   async deleteRange(range: KeyRange, options?: CallOptions): Promise<void> {
-    const then = [{ delete: rangeOf(spanOf(range)) }];
+    const then = [{ delete: rangeOf(spanToDelete(range)) }];
     const parts = [{ keyspace: this.name, guards: this.guards, then }];
     await this.#connection.command(Kv.transact, { parts }, options);
   }

@@ -1,7 +1,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { bytes, type Data, integer } from "./arguments.js";
+import { bytes, checkNames, type Data, integer } from "./arguments.js";
 import { invalid } from "./errors.js";
 
 export interface ConnectOptions {
@@ -28,6 +28,7 @@ export type Settings = ReturnType<typeof settingsOf>;
 
 /** Completes the options from the environment. */
 export function settingsOf(options: ConnectOptions) {
+  checkNames(options, ["endpoints", "timeoutMs", "tlsDir", "tls", "user", "password", "signal"]);
   const endpoints = options.endpoints ?? variable("ATOLL_ENDPOINTS") ?? "127.0.0.1:7400";
   const list = typeof endpoints === "string" ? endpoints : endpoints.join();
   const addresses = list.split(",").map((address) => address.trim());

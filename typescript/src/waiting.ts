@@ -91,7 +91,8 @@ export class Semaphore {
     return true;
   }
 
-  release(): void {
-    if (!this.#released.notifyOne()) this.#free++;
+  /** Returns the number of free permits. */
+  release(): number {
+    return this.#released.notifyOne() ? 0 : ++this.#free;
   }
 }

@@ -3,7 +3,7 @@ import { test } from "node:test";
 
 import { AlreadyExistsError, connect, InvalidArgumentError, NotFoundError } from "atoll-client";
 
-import { Cluster, collect, keysOf, newName, next, run, until } from "./cluster.js";
+import { ATOLL, Cluster, collect, keysOf, newName, next, run, until } from "./cluster.js";
 
 const { cluster, db } = await Cluster.shared(1);
 const newKeyspace = () => db.createKeyspace(newName(), { splitKeys: ["m"] });
@@ -27,6 +27,8 @@ test("scans and deletes of ranges cross shards", async () => {
   assert.deepEqual(keysOf(await collect(keys.scan({ end: "z" }, { descending: true }))), ["n", "b/2", "b/1", "a"]);
   await keys.deleteRange({ start: "b", end: "z" });
   assert.deepEqual(keysOf(await collect(keys.scan())), ["a", "z"]);
+  await keys.deleteRange({ start: "" });
+  assert.deepEqual(await collect(keys.scan()), []);
   await keys.put(Buffer.of(1, 255, 7), "");
   assert.equal((await collect(keys.scan({ prefix: Buffer.of(1, 255) }))).length, 1);
 });
@@ -91,11 +93,27 @@ test("errors have a class, a code and an outcome", async () => {
 
 test("arguments that could select the wrong keys are refused", async () => {
   const keys = db.keyspace();
-  for (const range of ["a", "", { prefx: "a" }, { prefix: undefined }, { prefix: "a", end: "b" }]) {
+  const wrongTypes = ["a", "", 5, [], undefined, Promise.resolve({ prefix: "a" }), { prefx: "a" }];
+  const wrongBounds = [{}, { prefix: "" }, { prefix: undefined }, { start: "a", end: undefined }];
+  for (const range of [...wrongTypes, ...wrongBounds, { prefix: "a", end: "b" }]) {
     await assert.rejects(keys.deleteRange(range as never), InvalidArgumentError);
   }
   await assert.rejects(keys.put("a", 17 as never), InvalidArgumentError);
   await assert.rejects(keys.put("a", "", { ttlMs: 0 }), /ttlMs is 0/);
+  await assert.rejects(keys.put("a", "", { ttl: 5 } as never), /no option ttl,/);
+  await assert.rejects(cluster.connect({ tlsdir: "certs" } as never), /no option tlsdir,/);
+});
+
+test("a keyspace over its rate quota does not delay the calls of another", async () => {
+  const keys = await newKeyspace();
+  await run(ATOLL, ["keyspace", "quota", keys.name, "--rate=1", "--endpoints", cluster.endpoints.join()]);
+  const flood = new AbortController();
+  const get = () => keys.get("a", { signal: flood.signal, timeoutMs: Infinity });
+  const gets = Promise.allSettled(Array.from({ length: 2000 }, get));
+  // Behind those calls, this one would wait for half an hour.
+  assert.equal(await db.keyspace().get("missing"), undefined);
+  flood.abort();
+  await gets;
 });
 
 test("a process exits after close, which releases its lock and flushes its messages", async () => {

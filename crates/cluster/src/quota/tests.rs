@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    Command, Compare, CompareTarget, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, RangeQuery,
-    Relation, StreamOptions, TxnOp, TxnStep,
+    Command, Compare, CompareTarget, DeliveryId, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp,
+    RangeQuery, Relation, StreamOptions, StreamStep, Token, TxnOp, TxnStep,
 };
 use atoll_base::{Epoch, Failure, Feature, LeaseId, NodeId, Revision, Time};
 
@@ -108,6 +108,18 @@ fn flood_refuses_neither_keepalives_nor_commits_nor_a_backup() {
     assert_eq!(admit(&mut limiter, put(), now), Ok(()));
     let later = now.after(EXEMPT_FOR + Duration::from_secs(1));
     assert_eq!([(); 2].map(|()| admit(&mut limiter, put(), later).is_ok()), [true, false]);
+}
+
+#[test]
+fn flood_refuses_no_transaction_that_only_acknowledges() {
+    let (mut limiter, now) = (limiter(&catalog(None, Some(3), &[])), Time::from_millis(1));
+    while admit(&mut limiter, put(), now).is_ok() {}
+    let id = DeliveryId { stream: "s".into(), consumer: "c".into(), offset: 1, token: Token(1) };
+    let ack = TxnStep::Stream(StreamStep::Ack(id));
+    let mut txn = TxnOp { then: vec![ack], ..TxnOp::default() };
+    assert_eq!(admit(&mut limiter, command(Op::Txn(txn.clone())), now), Ok(()));
+    txn.then.push(TxnStep::Put(PutOp::default()));
+    assert!(admit(&mut limiter, command(Op::Txn(txn)), now).is_err());
 }
 
 #[test]

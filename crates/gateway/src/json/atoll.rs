@@ -85,7 +85,10 @@ pub(super) fn read(schema: MessageDescriptor, text: &[u8]) -> Result<DynamicMess
     if text.trim_ascii().is_empty() {
         return Ok(DynamicMessage::new(schema));
     }
-    let json = serde_json::from_slice(text).map_err(|error| error.to_string());
+    let json = match std::str::from_utf8(text) {
+        Ok(text) => serde_json::from_str(text).map_err(|error| error.to_string()),
+        Err(error) => Err(format!("it must be uncompressed UTF-8, but has an {error}")),
+    };
     let message = json.and_then(|json| read_message(schema, json, "request"));
     message.map_err(|why| refused(Code::InvalidArgument, format!("invalid JSON request: {why}")))
 }
@@ -112,7 +115,19 @@ fn read_message(
         }
         message.set_field(&field, read_field(&field, json, &format!("{place}.{name}"))?);
     }
+    if deletes_empty_prefix(&message) {
+        let advice = r#"to delete all keys, use "end": {"unbounded": true}"#;
+        return Err(format!("{place} deletes by an empty prefix; {advice}"));
+    }
     Ok(message)
+}
+
+/// An unset variable of a script must not empty a keyspace.
+fn deletes_empty_prefix(message: &DynamicMessage) -> bool {
+    let is_prefix = |end: &Value| end.as_message().is_some_and(|it| it.has_field_by_name("prefix"));
+    message.descriptor().name() == "DeleteRequest"
+        && !message.has_field_by_name("start")
+        && message.get_field_by_name("end").is_some_and(|end| is_prefix(&end))
 }
 
 fn read_field(field: &FieldDescriptor, json: Json, place: &str) -> Result<Value, String> {
@@ -275,12 +290,20 @@ mod tests {
             (r#"{"compare": [{"number": 1.5}]}"#, "number must be a whole number"),
             (r#"{"compare": [{"target": 9}]}"#, "target must be one of VERSION"),
             (r#"{"compare": [{"key": {"base64": "?"}}]}"#, "key must be a string, or"),
+            (
+                r#"{"then": [{"delete": {"start": "", "end": {"prefix": true}}}]}"#,
+                "request.then[0].delete deletes by an empty prefix",
+            ),
             ("{} {}", "trailing characters"),
             ("[]", "request must be an object"),
         ] {
             let refusal = read_txn(text).unwrap_err();
             assert!(refusal.contains(expected), "{refusal}");
         }
+        read_txn(r#"{"then": [{"delete": {"start": "a", "end": {"prefix": true}}}]}"#).unwrap();
+        read_txn(r#"{"then": [{"delete": {"end": {"unbounded": true}}}]}"#).unwrap();
+        let schema = SCHEMA.get_message_by_name("atoll.v1.TxnRequest").unwrap();
+        assert!(read(schema, b"\xff\xfe{\0}\0").unwrap_err().message().contains("UTF-8"));
     }
 
     #[test]

@@ -22,7 +22,7 @@ const OWN_HEADER: &str = "atoll-console";
 /// Rejects requests that do not come from the console's page.
 pub(super) async fn check(State(live): State<Arc<Live>>, request: Request, next: Next) -> Response {
     if request.headers().get(OWN_HEADER).is_none_or(|value| value != "1") {
-        return refused("request refused: not from this console");
+        return refused("request refused: not from this console; JSON goes to the client port");
     }
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).map(name_of);
     // Another site has no token, so with users any name may be used, such as that of a proxy.
