@@ -9,12 +9,12 @@ import { Metadata } from "@grpc/grpc-js";
 import { CommandIds } from "./command-ids.js";
 import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
-import type { CommandId } from "./generated/atoll/v1/atoll.js";
+import type { CommandId, TxnStep } from "./generated/atoll/v1/atoll.js";
 import { Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { Semaphore, sleep, within } from "./waiting.js";
 
-/** For each keyspace. Further calls wait in the client, where their attempts can't time out. */
+/** For each {@link queueOf}. Further calls wait in the client, where their attempts can't time out. */
 const CALLS_MAX = 256;
 /** The deadline of a first attempt. It doubles after each attempt that was slow to fail. */
 const ATTEMPT_MS = 2000;
@@ -57,7 +57,7 @@ export interface StreamingOptions extends CallOptions {
 }
 
 /** The fields in which requests name their keyspace. */
-type Addressed = { keyspace?: string; parts?: { keyspace?: string }[] };
+type Addressed = { keyspace?: string; parts?: { keyspace?: string; then: Fields<TxnStep>[] }[] };
 
 /** The node and the token of an attempt. */
 type Route = { endpoint: Endpoint; metadata: Metadata };
@@ -68,7 +68,6 @@ export class Connection {
   readonly #settings: Settings;
   readonly #endpoints: Endpoint[];
   readonly #ids = new CommandIds();
-  /** A keyspace that is over its quota or has no leader does not delay the calls of others. */
   readonly #calls = new Map<string, Semaphore>();
   #current: Endpoint;
   #metadata = metadataOf(undefined);
@@ -118,7 +117,7 @@ export class Connection {
     });
   }
 
-  /** As `write`, for renewals and long polls. They neither wait for other calls nor delay them. */
+  /** As `write`, for renewals, releases and long polls. They neither wait for other calls nor delay them. */
   poll<Q, R>(method: Method<Q, R>, request: Fields<Q>, options: RepeatOptions): Promise<R> {
     return this.#repeat(method, request, performance.now() + this.timeoutOf(options), options);
   }
@@ -186,16 +185,16 @@ export class Connection {
   async #admit<R>(request: unknown, options: CallOptions, call: (deadline: number) => Promise<R>): Promise<R> {
     const timeoutMs = this.timeoutOf(options);
     const deadline = performance.now() + timeoutMs;
-    const { parts, keyspace = parts?.[0]?.keyspace ?? "" } = request as Addressed;
-    const calls = this.#calls.get(keyspace) ?? new Semaphore(CALLS_MAX);
-    this.#calls.set(keyspace, calls);
+    const queue = queueOf(request as Addressed);
+    const calls = this.#calls.get(queue) ?? new Semaphore(CALLS_MAX);
+    this.#calls.set(queue, calls);
     if (!(await calls.acquire(timeoutMs - ATTEMPT_MS_MIN, options.signal))) {
-      throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls to keyspace ${keyspace}`);
+      throw timedOut(`the call has waited ${timeoutMs} ms for ${CALLS_MAX} earlier calls (${queue})`);
     }
     try {
       return await call(deadline);
     } finally {
-      if (calls.release() === CALLS_MAX) this.#calls.delete(keyspace);
+      if (calls.release() === CALLS_MAX) this.#calls.delete(queue);
     }
   }
 
@@ -269,6 +268,13 @@ export class Connection {
     const answering = others.find((it) => performance.now() - it.silentAt > AVOID_MS);
     this.#current = answering ?? others[0] ?? endpoint;
   }
+}
+
+/** A keyspace that is over its quota delays neither other keyspaces nor its own acknowledgements. */
+function queueOf({ keyspace = "", parts }: Addressed): string {
+  const steps = parts?.flatMap((part) => part.then) ?? [];
+  const kind = steps.length > 0 && steps.every((step) => step.ack ?? step.nak) ? "acks in " : "";
+  return `${kind}keyspace ${parts?.map((part) => part.keyspace).join() ?? keyspace}`;
 }
 
 function metadataOf(token: string | undefined): Metadata {

@@ -78,7 +78,7 @@ export class Lease extends Resource {
     clearTimeout(this.#expiry);
     if (this.id === 0n) return;
     try {
-      await this.connection.write(Coordination.revokeLease, { ...this.#place, lease: this.id });
+      await this.connection.poll(Coordination.revokeLease, { ...this.#place, lease: this.id }, {});
     } catch (error) {
       if (!hasCode(error, "not_found")) throw error;
     }

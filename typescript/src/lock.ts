@@ -61,6 +61,14 @@ export class HeldLock extends Lease {
     if (this.token !== 0n) await this.confirm(options);
   }
 
+  /** @internal A rate quota may delay the end of the lease, but not a release. */
+  protected override async finish(): Promise<void> {
+    if (this.token === 0n) return super.finish();
+    const release = this.connection.poll(Coordination.release, { ...this.guard, session: this.id }, {});
+    const [revoked, released] = await Promise.allSettled([super.finish(), release]);
+    if (revoked.status === "rejected" && released.status === "rejected") throw revoked.reason;
+  }
+
   async #waitForToken(waitEnds: number, { timeoutMs }: CallOptions): Promise<bigint> {
     const { connection, signal } = this;
     const mode = { kind: this.#claim.shared ? LockMode_Kind.SHARED : LockMode_Kind.EXCLUSIVE };

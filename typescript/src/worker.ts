@@ -123,7 +123,7 @@ export class Worker extends Feed<Delivery> {
 
   async #leave(): Promise<void> {
     const { keyspace, stream, consumer } = this.join;
-    if (this.#token) await this.connection.write(Streams.leave, { keyspace, stream, consumer, worker: this.#token });
+    if (this.#token) await this.connection.poll(Streams.leave, { keyspace, stream, consumer, worker: this.#token }, {});
   }
 
   async #run(): Promise<void> {

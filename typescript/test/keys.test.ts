@@ -104,15 +104,27 @@ test("arguments that could select the wrong keys are refused", async () => {
   await assert.rejects(cluster.connect({ tlsdir: "certs" } as never), /no option tlsdir,/);
 });
 
-test("a keyspace over its rate quota does not delay the calls of another", async () => {
+test("a keyspace over its rate quota delays neither another keyspace, nor acks and releases", async () => {
   const keys = await newKeyspace();
-  await run(ATOLL, ["keyspace", "quota", keys.name, "--rate=1", "--endpoints", cluster.endpoints.join()]);
+  const jobs = keys.stream("jobs");
+  await jobs.create({ work: true, partitions: 2 });
+  await jobs.publish("job");
+  const [worker, held] = [await jobs.consume("c"), await keys.lock("l")];
+  const job = await next(worker);
+  const quota = ["keyspace", "quota", keys.name, "--endpoints", cluster.endpoints.join()];
+  await run(ATOLL, [...quota, "--rate=1"]);
   const flood = new AbortController();
   const get = () => keys.get("a", { signal: flood.signal, timeoutMs: Infinity });
   const gets = Promise.allSettled(Array.from({ length: 2000 }, get));
-  // Behind those calls, this one would wait for half an hour.
-  assert.equal(await db.keyspace().get("missing"), undefined);
-  flood.abort();
+  try {
+    // Behind those calls, each of these would wait for half an hour.
+    assert.equal(await db.keyspace().get("missing"), undefined);
+    await job.ack();
+    await held.release();
+  } finally {
+    flood.abort();
+    await run(ATOLL, [...quota, "--rate=1000000"]);
+  }
   await gets;
 });
 

@@ -290,6 +290,11 @@ impl<'a> Description<'a> {
                 partition_right: Right::Write,
                 guards,
                 extension: newer_steps(part),
+                space: if guards.is_empty() && ack_count(part) > 0 {
+                    Space::Frees
+                } else {
+                    Space::Grows
+                },
                 ..step(Target::Part(part), key)
             },
             IntentOp::Resolve { key, time: Some(_), .. } => Self {
@@ -308,11 +313,18 @@ impl<'a> Description<'a> {
     /// Only gateways send this command, as `root`, and they check their caller's guards.
     fn commit_once(commit: &'a CommitOnceOp) -> Self {
         let is_alone = commit.intents.is_empty();
-        let deletes = is_alone && only_deletes(&commit.part);
+        let space = match &commit.part {
+            part if is_alone && only_deletes(part) => Space::DeletesKeys,
+            _ if !commit.guards.is_empty() => Space::Grows,
+            part if ack_count(part) > 0 => Space::Frees,
+            // All its steps are prepared, such as an ack in a partition.
+            part if !is_alone && *part == TxnOp::default() => Space::Frees,
+            _ => Space::Grows,
+        };
         Self {
             feature: Some(Feature::CrossShardTransactions),
             extension: newer_steps(&commit.part).or(Some(Feature::CommitOnce)),
-            space: if deletes { Space::DeletesKeys } else { Space::Grows },
+            space,
             // Without prepared parts, it would outrun a snapshot if it did not wait.
             waits: if is_alone { Waits::ForDelay } else { Waits::Never },
             is_allowed_in_jobs: true,

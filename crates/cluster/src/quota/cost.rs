@@ -82,9 +82,6 @@ impl Cost {
         let markers = command.conditional_messages;
         let (steps, adds) = match command.target {
             Target::Put(_) => (1, Adds::Data),
-            Target::Txn(txn) | Target::Part(txn) if only_acknowledges(txn) => {
-                return Self::default();
-            }
             Target::Txn(txn) | Target::Part(txn) => (steps(txn), added_by(txn)),
             _ if !markers.is_empty() && markers.iter().all(is_delete_marker) => {
                 (messages, Adds::Replacements)
@@ -111,13 +108,6 @@ pub fn is_delete_marker(Conditional { message, .. }: &Conditional) -> bool {
     message.body.is_empty()
         && message.cost() <= MARKER_BYTES_MAX
         && message.headers.iter().any(|(name, _)| name == "KV-Operation")
-}
-
-/// A caller that needs to repeat an acknowledgement safely sends it as a transaction.
-fn only_acknowledges(txn: &TxnOp) -> bool {
-    let is_ack =
-        |it: &_| matches!(it, TxnStep::Stream(StreamStep::Ack(_) | StreamStep::Nak { .. }));
-    txn.compares.is_empty() && !txn.then.is_empty() && txn.then.iter().all(is_ack)
 }
 
 /// The steps of the longer branch, nested ones included.

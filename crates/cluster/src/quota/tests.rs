@@ -2,10 +2,11 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{
-    Command, Compare, CompareTarget, DeliveryId, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp,
-    RangeQuery, Relation, StreamOptions, StreamStep, Token, TxnOp, TxnStep,
+    Command, CommandId, CommitOnceOp, Compare, CompareTarget, DeliveryId, IntentOp, KeyEnd,
+    LeaseOp, Op, PartKey, PutOp, RangeQuery, Relation, StreamOptions, StreamStep, Token, TxnOp,
+    TxnStep,
 };
-use atoll_base::{Epoch, Failure, Feature, LeaseId, NodeId, Revision, Time};
+use atoll_base::{ClientId, Epoch, Failure, Feature, LeaseId, NodeId, Revision, Sequence, Time};
 
 use super::*;
 use crate::catalog::quota::Quota;
@@ -116,10 +117,20 @@ fn flood_refuses_no_transaction_that_only_acknowledges() {
     while admit(&mut limiter, put(), now).is_ok() {}
     let id = DeliveryId { stream: "s".into(), consumer: "c".into(), offset: 1, token: Token(1) };
     let ack = TxnStep::Stream(StreamStep::Ack(id));
-    let mut txn = TxnOp { then: vec![ack], ..TxnOp::default() };
-    assert_eq!(admit(&mut limiter, command(Op::Txn(txn.clone())), now), Ok(()));
-    txn.then.push(TxnStep::Put(PutOp::default()));
-    assert!(admit(&mut limiter, command(Op::Txn(txn)), now).is_err());
+    let commit = |then| {
+        let (client, sequence) = (ClientId(1), Sequence(1));
+        command(Op::CommitOnce(Box::new(CommitOnceOp {
+            request: CommandId { client, sequence, first_unacknowledged: sequence, checksum: None },
+            succeeded: true,
+            anchor: PartKey { keyspace: KeyspaceId(2), key: "s".into() },
+            intents: Vec::new(),
+            part: TxnOp { then, ..TxnOp::default() },
+            guards: Vec::new(),
+            after: None,
+        })))
+    };
+    assert_eq!(admit(&mut limiter, commit(vec![ack.clone()]), now), Ok(()));
+    assert!(admit(&mut limiter, commit(vec![ack, TxnStep::Put(PutOp::default())]), now).is_err());
 }
 
 #[test]

@@ -334,7 +334,12 @@ impl Fetch {
         let is_busy = self.state.may_be_busy && self.state.pauses == SHORT_PAUSES;
         self.state.may_be_busy = true;
         self.state.pauses = self.state.pauses.saturating_add(1);
-        self.renew(is_busy.then_some(ProgramState::Busy)).await
+        let polled = self.renew(is_busy.then_some(ProgramState::Busy)).await;
+        if is_busy && polled.failure.is_some() {
+            // The next call repeats the report.
+            self.state.pauses = SHORT_PAUSES;
+        }
+        polled
     }
 
     /// Renews the leases and waits for deliveries. A renewal takes about as long as the answer of a

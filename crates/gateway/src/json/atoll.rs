@@ -124,10 +124,10 @@ fn read_message(
 
 /// An unset variable of a script must not empty a keyspace.
 fn deletes_empty_prefix(message: &DynamicMessage) -> bool {
-    let is_prefix = |end: &Value| end.as_message().is_some_and(|it| it.has_field_by_name("prefix"));
+    let is_prefix = |end: &Value| end.as_message()?.get_field_by_name("prefix")?.as_bool();
     message.descriptor().name() == "DeleteRequest"
         && !message.has_field_by_name("start")
-        && message.get_field_by_name("end").is_some_and(|end| is_prefix(&end))
+        && message.get_field_by_name("end").and_then(|end| is_prefix(&end)) == Some(true)
 }
 
 fn read_field(field: &FieldDescriptor, json: Json, place: &str) -> Result<Value, String> {
