@@ -44,9 +44,15 @@ impl Browser {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = folder.path().join("driver.log");
         command.arg("--port=0").env("TMPDIR", folder.path()).env("HOME", folder.path());
-        let driver = ProcessGroup::start(command.stdout(File::create(&log).expect("a log file")));
+        let mut start =
+            || ProcessGroup::start(command.stdout(File::create(&log).expect("a log file")));
+        let mut driver = start();
         let address = eventually("chromedriver listens", TIMEOUT, async || {
             let log = std::fs::read_to_string(&log).expect("the log file");
+            // It takes a free port of IPv6, and exits if that port of IPv4 is in use.
+            if log.contains("port not available") {
+                driver = start();
+            }
             let rest = log.split_once("successfully on port ").map_or("", |(_, rest)| rest);
             rest.split_once('.').map(|(port, _)| format!("127.0.0.1:{port}")).ok_or(log.clone())
         })
