@@ -9,7 +9,7 @@ import { Metadata } from "@grpc/grpc-js";
 import { CommandIds } from "./command-ids.js";
 import { Endpoint, HEARTBEAT_MS, type StreamingCall } from "./endpoint.js";
 import { AtollError, closed, hasCode, invalid, timedOut, withOutcome } from "./errors.js";
-import type { CommandId, TxnStep } from "./generated/atoll/v1/atoll.js";
+import type { CommandId, TxnRequest } from "./generated/atoll/v1/atoll.js";
 import { Auth, type Fields, Kv, type Method } from "./methods.js";
 import type { Settings } from "./settings.js";
 import { Semaphore, sleep, within } from "./waiting.js";
@@ -57,7 +57,7 @@ export interface StreamingOptions extends CallOptions {
 }
 
 /** The fields in which requests name their keyspace. */
-type Addressed = { keyspace?: string; parts?: { keyspace?: string; then: Fields<TxnStep>[] }[] };
+type Addressed = { keyspace?: string; parts?: Fields<TxnRequest>[] };
 
 /** The node and the token of an attempt. */
 type Route = { endpoint: Endpoint; metadata: Metadata };
@@ -272,8 +272,9 @@ export class Connection {
 
 /** A keyspace that is over its quota delays neither other keyspaces nor its own acknowledgements. */
 function queueOf({ keyspace = "", parts }: Addressed): string {
-  const steps = parts?.flatMap((part) => part.then) ?? [];
-  const kind = steps.length > 0 && steps.every((step) => step.ack ?? step.nak) ? "acks in " : "";
+  const isAck = ({ then, compare, guards }: Fields<TxnRequest>) =>
+    !compare?.length && !guards?.length && then?.every((step) => step.ack ?? step.nak);
+  const kind = parts?.every(isAck) ? "acks in " : "";
   return `${kind}keyspace ${parts?.map((part) => part.keyspace).join() ?? keyspace}`;
 }
 
