@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use atoll_api::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
-use atoll_base::{Code, Failure, Happened, LeaseId};
+use atoll_base::{Code, Failure, Happened, LeaseId, ShardId};
 use atoll_client_connection::clock::millis;
 use atoll_cluster::lease_walk::grants_in_all_shards;
 use atoll_cluster::{Include, RequestBody};
@@ -25,6 +25,9 @@ const RESTARTS_MAX: u32 = 8;
 
 /// A lease's id, its TTL, and where its next copy starts.
 type Granted = (LeaseId, Duration, Option<Bytes>);
+
+/// The keys of a copy, and the shard that had them right after the copy was created.
+type Covered = (KeyRange, Option<ShardId>);
 
 struct Grant<'a> {
     inner: &'a Inner,
@@ -150,19 +153,25 @@ impl Grant<'_> {
         for part in rest.iter().flat_map(|rest| self.inner.divide(self.home.keyspace, rest)) {
             copies.push(self.cover(id, part));
         }
+        let mut covered = Vec::new();
         for (ranges, failed) in fan_out(copies).await {
-            granted.extend(ranges);
+            covered.extend(ranges);
             failures.extend(failed);
         }
+        granted.extend(covered.iter().map(|(range, _)| range.clone()));
         // Whether the copy before a merged shard may be that of another client.
         let mut is_taken = false;
         failures.sort_by(|a, b| a.0.cmp(&b.0));
         for (start, failure) in &mut failures {
-            if failure.code == Code::PreconditionFailed && !is_taken {
+            let is_own_copy = if failure.code == Code::AlreadyExists {
+                self.is_merged(start, &covered)
+            } else {
                 // A merge has extended the previous copy to the shard of `start`.
+                failure.code == Code::PreconditionFailed && !is_taken
+            };
+            if is_own_copy {
                 let end = Some([&start[..], &[0]].concat().into());
                 granted.push(KeyRange { start: start.clone(), end });
-            } else if failure.code == Code::AlreadyExists && self.is_merged(start, granted) {
                 *failure = Failure::new(Code::PreconditionFailed, failure.message.clone());
             }
             is_taken |= failure.code != Code::PreconditionFailed;
@@ -187,7 +196,7 @@ impl Grant<'_> {
         &self,
         id: LeaseId,
         range: KeyRange,
-    ) -> (Vec<KeyRange>, Option<(Bytes, Failure)>) {
+    ) -> (Vec<Covered>, Option<(Bytes, Failure)>) {
         let (mut granted, mut next) = (Vec::new(), Some(range.start.clone()));
         while let Some(start) = next.take().filter(|key| range.contains(key)) {
             match self.copy(Some(id), start.clone()).await {
@@ -195,7 +204,8 @@ impl Grant<'_> {
                 Ok((.., Some(end))) if end <= start => {}
                 Ok((.., end)) => {
                     next.clone_from(&end);
-                    granted.push(KeyRange { start, end });
+                    let shard = self.shard_of(&start).map(|(shard, _)| shard);
+                    granted.push((KeyRange { start, end }, shard));
                 }
                 Err(failure) => return (granted, Some((start, failure))),
             }
@@ -203,11 +213,22 @@ impl Grant<'_> {
         (granted, None)
     }
 
-    /// Whether the shard of `key` has absorbed one of this grant's copies.
-    fn is_merged(&self, key: &Bytes, granted: &[KeyRange]) -> bool {
-        let shard = self.inner.map.load().find_in(self.home.keyspace, key).map(|it| it.range());
-        shard.is_ok_and(|shard| {
-            granted.iter().any(|it| it.start > *key && shard.contains(&it.start))
+    fn shard_of(&self, key: &[u8]) -> Option<(ShardId, KeyRange)> {
+        let map = self.inner.map.load();
+        map.find_in(self.home.keyspace, key).ok().map(|it| (it.shard, it.range()))
+    }
+
+    /// Whether the shard of `key` has absorbed one of this grant's copies. It keeps the copy if it
+    /// is split again at the same key. That shows in the next shard, which is then a new one.
+    fn is_merged(&self, key: &Bytes, covered: &[Covered]) -> bool {
+        // The shards were one when the previous copy was created.
+        if covered.iter().any(|(it, _)| it.contains(key)) {
+            return true;
+        }
+        let Some((_, keys)) = self.shard_of(key) else { return false };
+        covered.iter().filter(|(it, _)| it.start > *key).any(|(KeyRange { start, .. }, old)| {
+            let is_new = old.zip(self.shard_of(start)).is_some_and(|(old, (new, _))| old != new);
+            keys.contains(start) || keys.end.as_ref() == Some(start) && is_new
         })
     }
 
