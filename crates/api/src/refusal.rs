@@ -7,7 +7,8 @@
 //! A text may contain a user's key or name, which may in turn look like a text. So a refusal is
 //! recognized only by its code and its whole text, and only its first field may contain spaces.
 //! Refusals with several such fields are not parsed: [`is_about_step`] and [`is_about_guard`] compare
-//! them with the text that a given part of a request would get.
+//! them with the text that a given part of a request would get, and [`cause`] looks for their code
+//! and their fixed words.
 
 use std::fmt;
 

@@ -206,3 +206,22 @@ fn a_name_is_no_ticket() {
     set_ticket(&mut failure, "2-2-2-3-");
     assert!(failure.message.starts_with(&text), "{failure}");
 }
+
+#[test]
+fn causes_keep_their_names_whatever_a_user_has_named() {
+    for name in ["orders", "stream x not found"] {
+        let failures = released(name).into_iter().map(|(refusal, ..)| Failure::from(refusal));
+        let causes: std::collections::BTreeSet<_> = failures.filter_map(|it| cause(&it)).collect();
+        let expected = [
+            "byte_quota",
+            "duplicate_key",
+            "id_reused",
+            "invalid_token",
+            "key_not_found",
+            "lease_not_found",
+            "login_failed",
+            "rate_quota",
+        ];
+        assert_eq!(causes, expected.into(), "{name}");
+    }
+}
