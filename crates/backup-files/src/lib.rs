@@ -13,6 +13,7 @@ pub mod manifest;
 pub mod merge;
 pub mod names;
 mod packing;
+pub mod saved_stream;
 pub mod series;
 #[cfg(test)]
 mod tests;

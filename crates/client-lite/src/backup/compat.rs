@@ -15,18 +15,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use atoll_api::dead_letters_of;
 use atoll_backup_files::error::BackupError;
+use atoll_backup_files::saved_stream::SavedStream;
 use atoll_base::Feature;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::message_file::{CopiedStreams, MessageFile, PreviousFiles};
-use super::saved_stream::SavedStream;
 use super::stream_sources::StreamSources;
 use super::transfer::{Backup, concurrently};
 use crate::kv::cut::Cut;
-use crate::pull::PullOptions;
-use crate::{
-    Bytes, ClusterFormat, Code, ConsumerInfo, Failure, KeyspaceId, Snapshot, Stream, StreamInfo,
-};
+use crate::{Bytes, ClusterFormat, Code, Failure, KeyspaceId, Snapshot, Stream, StreamInfo};
 
 /// The search for a snapshot begins once the new messages of all streams are copied in this time.
 const CAUGHT_UP: Duration = Duration::from_millis(100);
@@ -162,7 +159,7 @@ impl Rounds<'_, '_> {
         for ((keyspace, name), consumers) in streams {
             let stream = self.sources.transfer.client.keyspace(&keyspace).stream(name.clone());
             requests.push(async move {
-                match SavedStream::read(&stream, format, consumers).await {
+                match read_stream(&stream, format, consumers).await {
                     Ok(it) => Ok(Some(((keyspace, name, it.info.birth, it.edits), it))),
                     Err(failure) if failure.code == Code::NotFound => Ok(None),
                     Err(failure) => Err(failure.into()),
@@ -236,75 +233,30 @@ async fn copy_messages(
     Ok(())
 }
 
-impl SavedStream {
-    /// Takes one round trip if the stream has the `expected` number of consumers.
-    async fn read(stream: &Stream, format: ClusterFormat, expected: u64) -> Result<Self, Failure> {
-        if !format.has(Feature::JetStream) {
-            let (info, pull) = (stream.own_status(false).await?.info, Vec::new());
-            return Ok(Self {
-                info,
-                extras: None,
-                edits: 0,
-                has_gaps: false,
-                pull,
-                consumer_count: 0,
-            });
-        }
-        let pull = stream.pull_consumers(Bytes::new(), expected);
-        let (mut status, described, mut pull) =
-            tokio::try_join!(stream.own_status(false), stream.describe(), pull)?;
-        if described.consumers != expected || pull.len() as u64 != expected {
-            // In this order, a consumer that expires meanwhile is not taken for one of workers.
-            pull = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
-            status = stream.own_status(false).await?;
-        }
-        Ok(Self::new(status.info, described, pull))
+/// Takes one round trip if the stream has the `expected` number of consumers.
+async fn read_stream(
+    stream: &Stream,
+    format: ClusterFormat,
+    expected: u64,
+) -> Result<SavedStream, Failure> {
+    if !format.has(Feature::JetStream) {
+        let (info, pull) = (stream.own_status(false).await?.info, Vec::new());
+        return Ok(SavedStream {
+            info,
+            extras: None,
+            edits: 0,
+            has_gaps: false,
+            pull,
+            consumer_count: 0,
+        });
     }
-
-    /// Whether only time has changed the stream since an earlier read that had the same edits.
-    ///
-    /// While writes are delayed, messages still grow old or become due, and consumers expire. No
-    /// write in the snapshot can follow from such a change, so the later read fits the snapshot too.
-    fn is_unchanged_since(&self, before: &Self) -> bool {
-        let is_same = |now: &ConsumerInfo| {
-            before.consumer(&now.name).is_some_and(|old| {
-                (old.by_key, old.tries, old.hold_ms) == (now.by_key, now.tries, now.hold_ms)
-                    && before.pull_options(&now.name) == self.pull_options(&now.name)
-                    && has_same_work(old, now, self.info.first)
-                    && (!self.removes_settled() || has_lost_all(old, now, self.info.first))
-            })
-        };
-        let is_kept_or_expired = |old: &ConsumerInfo| {
-            self.consumer(&old.name).is_some()
-                || before.pull_options(&old.name).is_some_and(|it| it.idle_ms > 0)
-        };
-        (self.info.next, self.info.options) == (before.info.next, before.info.options)
-            && self.extras == before.extras
-            && self.info.consumers.iter().all(is_same)
-            && before.info.consumers.iter().all(is_kept_or_expired)
+    let pull = stream.pull_consumers(Bytes::new(), expected);
+    let (mut status, described, mut pull) =
+        tokio::try_join!(stream.own_status(false), stream.describe(), pull)?;
+    if described.consumers != expected || pull.len() as u64 != expected {
+        // In this order, a consumer that expires meanwhile is not taken for one of workers.
+        pull = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
+        status = stream.own_status(false).await?;
     }
-
-    fn consumer(&self, name: &Bytes) -> Option<&ConsumerInfo> {
-        let all = &self.info.consumers;
-        all.get(all.binary_search_by(|it| it.name.cmp(name)).ok()?)
-    }
-
-    fn pull_options(&self, name: &Bytes) -> Option<&PullOptions> {
-        let at = self.pull.binary_search_by(|it| it.name.cmp(name)).ok()?;
-        self.pull.get(at).map(|it| &it.options)
-    }
-}
-
-/// Whether a consumer has yet to settle the same messages, of those from `first` on.
-fn has_same_work(old: &ConsumerInfo, now: &ConsumerInfo, first: u64) -> bool {
-    let is_kept = |offset: &u64| *offset >= first;
-    let opened = old.cursor.max(first)..now.cursor;
-    let expected = old.unacknowledged.iter().copied().filter(is_kept).chain(opened);
-    old.cursor <= now.cursor && expected.eq(now.unacknowledged.iter().copied().filter(is_kept))
-}
-
-/// Whether limits, not acknowledgements, have removed all that a consumer had to settle before `first`.
-fn has_lost_all(old: &ConsumerInfo, now: &ConsumerInfo, first: u64) -> bool {
-    let open = old.unacknowledged.iter().filter(|offset| **offset < first).count() as u64;
-    now.lost.checked_sub(old.lost) == Some(open + first.saturating_sub(old.cursor))
+    Ok(SavedStream::new(status.info, described, pull))
 }

@@ -7,11 +7,11 @@ use atoll_backup_files::blocks::{BlockWriter, failed};
 use atoll_backup_files::error::BackupError;
 use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, SavedMessages};
+use atoll_backup_files::saved_stream::SavedStream;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use ring::digest::{SHA256, digest};
 
-use super::saved_stream::SavedStream;
 use super::transfer::blocking;
 use crate::{Bytes, KeyspaceId, LoadData, Message, StreamInfo};
 

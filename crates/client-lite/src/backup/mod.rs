@@ -20,7 +20,6 @@ mod message_file;
 mod previous;
 mod regions;
 mod restore;
-mod saved_stream;
 mod scope;
 mod selection;
 mod settings;
@@ -51,10 +50,10 @@ use crate::client::Client;
 /// For `atoll backup create --from-data`, which writes the same files. Not a stable interface.
 #[doc(hidden)]
 pub mod offline {
+    pub use atoll_backup_files::saved_stream::{SavedStream, stream_files};
+
     pub use super::create::describe;
     pub use super::leaderless::pair;
-    pub use super::saved_stream::SavedStream;
-    pub use super::streams::stream_files;
     pub use super::users::save as save_users;
     pub use crate::kv::keyspace::is_internal;
 }

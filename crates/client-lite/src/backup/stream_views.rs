@@ -19,6 +19,7 @@ use atoll_api::stream_view::{
 };
 use atoll_backup_files::error::BackupError;
 use atoll_backup_files::manifest::DataFile;
+use atoll_backup_files::saved_stream::SavedStream;
 use atoll_base::{Feature, LogIndex, Retry};
 use atoll_client_connection::ids::random;
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -26,7 +27,6 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::message_file::{CopiedStreams, MessageFile, PreviousFiles};
-use super::saved_stream::SavedStream;
 use super::stream_sources::StreamSources;
 use super::transfer::{Backup, concurrently};
 use crate::kv::cut::{Cut, NamedShard, send};

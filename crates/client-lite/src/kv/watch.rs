@@ -21,6 +21,7 @@ use atoll_base::{Code, Failure, KeyspaceId, NodeId, Revision, Role, ShardId};
 use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{WatchItem, WatchStream};
 use atoll_cluster::call::Call;
+use atoll_cluster::watch_position::WatchPosition;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
@@ -28,7 +29,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
-use super::position::WatchPosition;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 use crate::rpc::map::Route;

@@ -8,7 +8,7 @@
 //! response for which the queue has no bytes left is dropped and fetched again when it has.
 //!
 //! A message in the queue cannot fail: the worker reports which messages its program has received
-//! (`progress`), and lets the program work on a suspect alone (`suspects`).
+//! (`worker_progress`), and lets the program work on a suspect alone (`suspects`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +25,10 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use super::Stream;
+use super::StreamPosition;
 use super::acks::{AckQueue, AckTask};
 use super::delivery::Delivery;
 use super::membership::{AwaySince, Joining, Membership, RETRY_BACKOFF, is_transient};
-use super::position::StreamPosition;
 use super::suspects::Isolation;
 use super::turns::Turns;
 use crate::locks::{SESSION_TTL, lock_session};

@@ -40,11 +40,13 @@ impl WatchPosition {
         self
     }
 
-    pub(crate) fn revisions(&self) -> &BTreeMap<ShardId, Revision> {
+    #[doc(hidden)]
+    pub fn revisions(&self) -> &BTreeMap<ShardId, Revision> {
         &self.0
     }
 
-    pub(crate) fn advance(&mut self, shard: ShardId, next: Revision) {
+    #[doc(hidden)]
+    pub fn advance(&mut self, shard: ShardId, next: Revision) {
         let known = self.0.entry(shard).or_default();
         *known = next.max(*known);
     }
