@@ -28,6 +28,7 @@ pub fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 each(Access::Write, &put.key, &KeyEnd::Single)
             }
+            TxnStep::Increment(it) => each(Access::Write, &it.key, &KeyEnd::Single),
             TxnStep::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
             // Past revisions are immutable and need no lock.
             TxnStep::Range(query) if query.at.is_some() => {}
@@ -81,6 +82,7 @@ impl TxnOp {
     fn may_return(&self, key: &[u8]) -> bool {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.prev_kv && put.key == key,
+            TxnStep::Increment(it) => it.key == key,
             TxnStep::Delete(it) => it.prev_kv && it.end.contains(&it.key, key),
             TxnStep::Range(query) => !query.count_only && query.end.contains(&query.start, key),
             TxnStep::Txn(inner) => inner.may_return(key),

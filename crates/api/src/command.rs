@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::expiry::Expiry;
 use crate::history_op::HistoryOp;
+use crate::increment::Increment;
 use crate::lease_op::LeaseOp;
 use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
@@ -173,6 +174,7 @@ impl TxnOp {
         compare.or_else(|| {
             steps.find_map(|step| match step {
                 TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
+                TxnStep::Increment(increment) => Some(&increment.key),
                 TxnStep::Delete(delete) => Some(&delete.key),
                 TxnStep::Range(query) => Some(&query.start),
                 TxnStep::Txn(inner) => inner.first_key(),
@@ -193,9 +195,11 @@ impl TxnOp {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
             TxnStep::Stream(_) => true,
             TxnStep::Txn(inner) => inner.has_stream_steps(),
-            TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Delete(_) | TxnStep::Range(_) => {
-                false
-            }
+            TxnStep::Put(_)
+            | TxnStep::ExpiringPut(..)
+            | TxnStep::Increment(_)
+            | TxnStep::Delete(_)
+            | TxnStep::Range(_) => false,
         })
     }
 }
@@ -207,6 +211,8 @@ pub enum TxnStep {
     Put(PutOp),
     /// Sets a key that expires; it has no lease. Since format 5.
     ExpiringPut(PutOp, Expiry),
+    /// Sets a key to the sum of its number and an amount. Since format 5.
+    Increment(Increment),
     /// Removes keys; not those that the same transaction sets.
     Delete(DeleteOp),
     /// Reads a range; sees the writes of earlier steps.

@@ -17,6 +17,7 @@ use crate::command::{
 };
 use crate::expiry::Expiry;
 use crate::history_op::{COMPACT_FOR_ETCD, CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES};
+use crate::increment::Increment;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
@@ -61,6 +62,7 @@ const OP_USE_FORMAT_4_RULES: u8 = 82;
 const STEP_RANGE: u8 = 4;
 // 5, 6 and 8 are steps on streams.
 const STEP_EXPIRING_PUT: u8 = 7;
+const STEP_INCREMENT: u8 = 9;
 
 const WITH_ID: u8 = 1;
 /// The flag which says that an id is followed by its checksum.
@@ -399,6 +401,7 @@ fn encode_step(step: &TxnStep, w: &mut Writer) {
             encode_put(put, w.u8(STEP_EXPIRING_PUT));
             expiry.encode(w);
         }
+        TxnStep::Increment(increment) => increment.encode(w.u8(STEP_INCREMENT)),
         TxnStep::Delete(delete) => encode_delete(delete, w.u8(OP_DELETE)),
         TxnStep::Txn(txn) => encode_txn(txn, w.u8(OP_TXN)),
         TxnStep::Stream(step) => step.encode(w),
@@ -410,6 +413,7 @@ fn decode_step(r: &mut Reader, depth: u32) -> Result<TxnStep, DecodeError> {
     match r.u8("step")? {
         OP_PUT => decode_put(r).map(TxnStep::Put),
         STEP_EXPIRING_PUT => Ok(TxnStep::ExpiringPut(decode_put(r)?, Expiry::decode(r)?)),
+        STEP_INCREMENT => Increment::decode(r).map(TxnStep::Increment),
         OP_DELETE => decode_delete(r).map(TxnStep::Delete),
         OP_TXN => decode_txn(r, depth).map(TxnStep::Txn),
         STEP_RANGE => RangeQuery::decode(r).map(TxnStep::Range),
@@ -467,12 +471,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttls_and_naks_in_transactions_keep_their_bytes() {
+    fn newer_steps_of_transactions_keep_their_bytes() {
         let put = PutOp { key: "k".into(), value: "v".into(), ..PutOp::default() };
         let (stream, consumer) = ("s".into(), "c".into());
         let delivery = crate::DeliveryId { stream, consumer, offset: 2, token: crate::Token(3) };
         let nak = StreamStep::Nak { delivery, pause_ms: Some(9) };
-        let steps: [(TxnStep, &[u8], Feature); 2] = [
+        let steps: [(TxnStep, &[u8], Feature); 3] = [
+            (
+                TxnStep::Increment(
+                    Increment::new("k", -2).max(3).ttl(std::time::Duration::from_millis(5)),
+                ),
+                b"\x09\x01k\x03\x00\x01\x06\x01\x05",
+                Feature::Increments,
+            ),
             (
                 TxnStep::ExpiringPut(put, Expiry::After(5)),
                 b"\x07\x00\x01k\x01v\x00\x05",

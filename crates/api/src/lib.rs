@@ -15,6 +15,8 @@
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`], [`history_op`],
 //!   [`mark_op`]: one kind of command each.
 //! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
+//! - [`control_op`], [`consumer_control`], [`schedule`], [`unused_times`]: the pauses, limits and
+//!   schedules of streams.
 //! - [`stream_view`]: how a backup reads the streams of a shard at one moment.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
@@ -24,10 +26,13 @@ pub mod batch;
 pub mod command;
 pub mod command_codec;
 pub mod compare;
+pub mod consumer_control;
+pub mod control_op;
 pub mod description;
 pub mod event;
 mod expiry;
 pub mod history_op;
+pub mod increment;
 pub mod lease_op;
 mod lease_owner;
 pub mod load_op;
@@ -48,10 +53,12 @@ pub mod released;
 pub mod reply;
 mod reply_codec;
 pub mod resource;
+pub mod schedule;
 pub mod shape_op;
 pub mod stream_codec;
 pub mod stream_op;
 pub mod stream_view;
+pub mod unused_times;
 pub mod version;
 pub mod write;
 

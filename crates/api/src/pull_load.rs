@@ -1,5 +1,5 @@
-//! What backups hold of [`Extras`], of pull consumers, and of consumers with many unacknowledged
-//! messages: see `docs/formats/backup.md`.
+//! What backups hold of [`Extras`], of pull consumers, of controls, and of consumers with many
+//! unacknowledged messages: see `docs/formats/backup.md`.
 //!
 //! [`LoadData`] is public and can't get a variant. So each item is the body of a lone message at
 //! offset 0, which no stream has.
@@ -8,6 +8,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Feature, Timestamp};
 use bytes::Bytes;
 
+use crate::control_op::SavedControl;
 use crate::load_op::LoadData;
 use crate::pull_op::Extras;
 use crate::pull_query::PullInfo;
@@ -34,6 +35,8 @@ pub enum PullLoad {
         /// The new cursor, after all of them.
         cursor: u64,
     },
+    /// After everything else: a schedule, or the pause and limits of a consumer. Since format 5.
+    Control(SavedControl),
 }
 
 impl PullLoad {
@@ -45,6 +48,7 @@ impl PullLoad {
             Self::Extras(extras) => extras.encode(w.u8(1)),
             Self::Consumer(info) => info.encode(w.u8(2)),
             Self::End => _ = w.u8(3),
+            Self::Control(control) => control.encode(w.u8(5)),
             Self::Unacknowledged { consumer, offsets, cursor } => {
                 w.u8(4).bytes(consumer).varint(*cursor);
                 w.list(offsets, |offset, w| _ = w.varint(*offset));
@@ -76,6 +80,7 @@ impl PullLoad {
         let LoadData::Messages { messages, .. } = data else { return None };
         match Self::of(messages)?.ok()? {
             Self::Unacknowledged { .. } => Some(Feature::LargeConsumerRestores),
+            Self::Control(_) => Some(Feature::StreamControls),
             Self::Extras(extras) => extras.extension(),
             Self::Consumer(_) | Self::End => None,
         }
@@ -91,6 +96,7 @@ impl PullLoad {
                 cursor: r.varint("cursor")?,
                 offsets: r.list("offsets", |r| r.varint("offset"))?,
             }),
+            5 => SavedControl::decode(r).map(Self::Control),
             other => Err(unknown("pull load", other)),
         }
     }

@@ -75,6 +75,16 @@ refusals! {
     KeyNotFound = NotFound, "key not found";
     /// A transaction sets a key twice, or sets and deletes it.
     DuplicateKey = InvalidArgument, "duplicate key given in txn request";
+    /// An increment would pass its `min` or `max`.
+    OutOfBounds { key: &'a str, number: i64, amount: i64, bound: i64 } = PreconditionFailed,
+        "increment refused: key {key} is {number}, and adding {amount} would pass the bound {bound}";
+    /// The result of an increment does not fit its type.
+    Overflow { key: &'a str, number: i64, amount: i64 } = PreconditionFailed,
+        "increment refused: key {key} is {number}, and adding {amount} would overflow a signed \
+         64-bit number";
+    /// An increment has found a value that it can't read.
+    NotANumber { key: &'a str } = PreconditionFailed,
+        "increment refused: the value of key {key} is not a whole decimal number of 64 bits";
     /// A request has the command id of an earlier one, and other content.
     IdReused { sequence: u64, client: u64 } = InvalidArgument,
         "request {sequence} of client {client} was sent before with other content: use a new \
@@ -207,6 +217,9 @@ pub fn cause(failure: &Failure) -> Option<&'static str> {
     Some(match (Refusal::of(failure), failure.code) {
         (Some(Refusal::KeyNotFound), _) => "key_not_found",
         (Some(Refusal::DuplicateKey), _) => "duplicate_key",
+        (Some(Refusal::OutOfBounds { .. }), _) => "out_of_bounds",
+        (Some(Refusal::Overflow { .. }), _) => "overflow",
+        (Some(Refusal::NotANumber { .. }), _) => "not_a_number",
         (Some(Refusal::IdReused { .. }), _) => "id_reused",
         (Some(Refusal::LeaseNotFound { .. }), _) => "lease_not_found",
         (Some(Refusal::ByteQuota { .. }), _) => "byte_quota",
@@ -242,6 +255,14 @@ pub fn is_about_step(failure: &Failure, step: &TxnStep) -> bool {
                 starts_with(format!("key has {} bytes", put.key.len()))
                     || starts_with(format!("value has {} bytes", put.value.len()))
             }
+        },
+        TxnStep::Increment(increment) => match Refusal::of(failure) {
+            Some(
+                Refusal::OutOfBounds { key, .. }
+                | Refusal::Overflow { key, .. }
+                | Refusal::NotANumber { key },
+            ) => key == increment.shown_key(),
+            _ => starts_with(format!("key has {} bytes", increment.key.len())),
         },
         TxnStep::Stream(step) => {
             let stream = step.stream().escape_ascii();
@@ -310,6 +331,12 @@ impl<'a> Field<'a> for &'a str {
 }
 
 impl Field<'_> for u64 {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+}
+
+impl Field<'_> for i64 {
     fn parse(text: &str) -> Option<Self> {
         text.parse().ok()
     }

@@ -60,6 +60,7 @@ impl Resource {
                 TxnStep::Txn(inner) => all.extend(Self::changed_by_txn(inner)),
                 TxnStep::Put(_)
                 | TxnStep::ExpiringPut(..)
+                | TxnStep::Increment(_)
                 | TxnStep::Delete(_)
                 | TxnStep::Range(_) => {}
             }

@@ -3,6 +3,7 @@
 use atoll_base::Term;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
+use crate::control_op::ControlOp;
 use crate::lease_op::lease_id;
 use crate::lock_op::Token;
 use crate::pull_op::PullOp;
@@ -29,6 +30,7 @@ pub(crate) const PULL: u8 = 46;
 pub(crate) const LATER_FIRST: u8 = 96;
 pub(crate) const LATER_LAST: u8 = 127;
 const REPORT: u8 = 96;
+const CONTROL: u8 = 97;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
@@ -208,6 +210,7 @@ impl StreamOp {
             Self::Update { .. } => UPDATE,
             Self::Redrive { .. } => REDRIVE,
             Self::Pull { .. } => PULL,
+            Self::Control { .. } => CONTROL,
         }
     }
 
@@ -244,6 +247,7 @@ impl StreamOp {
                 w.bytes(stream).varint(*before).varint(*limit);
             }
             Self::Pull { stream, op } => op.encode(w.bytes(stream)),
+            Self::Control { stream, name, op } => op.encode(w.bytes(stream).bytes(name)),
         }
     }
 
@@ -283,6 +287,11 @@ impl StreamOp {
                 limit: r.varint("limit of a redrive")?,
             },
             PULL => Self::Pull { stream: r.bytes("stream name")?, op: PullOp::decode(r)? },
+            CONTROL => Self::Control {
+                stream: r.bytes("stream name")?,
+                name: r.bytes("name of a control")?,
+                op: ControlOp::decode(r)?,
+            },
             END_PAUSE | END_HOLD => {
                 let (delivery, term) = (DeliveryId::decode(r)?, Term(r.varint("term")?));
                 match number {

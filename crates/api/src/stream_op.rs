@@ -3,6 +3,7 @@
 use atoll_base::{Code, Failure, LeaseId, Term, Timestamp};
 use bytes::Bytes;
 
+use crate::control_op::ControlOp;
 use crate::lock_op::Token;
 use crate::pull_op::PullOp;
 
@@ -342,6 +343,15 @@ pub enum StreamOp {
         /// The command.
         op: PullOp,
     },
+    /// A command on a pause, on limits or on a schedule. Since format 5.
+    Control {
+        /// The stream.
+        stream: Bytes,
+        /// The consumer or the schedule.
+        name: Bytes,
+        /// The command.
+        op: ControlOp,
+    },
 }
 
 impl StreamOp {
@@ -362,6 +372,7 @@ impl StreamOp {
             | Self::Update { stream, .. }
             | Self::Redrive { stream, .. }
             | Self::Pull { stream, .. }
+            | Self::Control { stream, .. }
             | Self::DeleteConsumer { stream, .. } => stream,
         }
     }
@@ -446,6 +457,8 @@ pub struct Delivery {
     pub by_key: bool,
     /// A worker crashed while its program may have had the message.
     pub is_suspect: bool,
+    /// The consumer has a rate, so the worker should report at once when its program gets it.
+    pub is_rate_limited: bool,
 }
 
 /// The state of a delivery.

@@ -9,6 +9,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, NodeId};
 use bytes::Bytes;
 
+use crate::control_op::SavedControl;
 use crate::load_op::{decode_message, encode_message};
 use crate::pull_query::{Described, PullInfo};
 use crate::query::KeyRange;
@@ -78,6 +79,11 @@ pub enum ViewQuery {
         /// The first offset.
         from: u64,
     },
+    /// All controls of a stream, in one page. Since format 5.
+    Controls {
+        /// The stream.
+        stream: Bytes,
+    },
     /// The messages of a stream.
     Messages {
         /// The stream.
@@ -114,6 +120,8 @@ pub enum ViewResponse {
     Messages(Vec<Message>),
     /// Offsets, ascending.
     Offsets(Vec<u64>),
+    /// Controls.
+    Controls(Vec<SavedControl>),
     /// The response to `Renew` and `Close`.
     Done,
 }
@@ -167,6 +175,7 @@ impl ViewQuery {
             Self::Consumers { stream, after } => w.u8(2).bytes(stream).bytes(after),
             Self::Messages { stream, from } => w.u8(3).bytes(stream).varint(*from),
             Self::ConsumersWithoutDeferred { stream, after } => w.u8(4).bytes(stream).bytes(after),
+            Self::Controls { stream } => w.u8(6).bytes(stream),
             Self::Deferred { stream, consumer, from } => {
                 w.u8(5).bytes(stream).bytes(consumer).varint(*from)
             }
@@ -185,6 +194,7 @@ impl ViewQuery {
                 consumer: r.bytes("consumer name")?,
                 from: r.varint("first offset")?,
             },
+            6 => Self::Controls { stream },
             other => return Err(unknown("view query", other)),
         })
     }
@@ -199,6 +209,9 @@ impl ViewResponse {
             Self::Consumers(all) => all.iter().map(consumer_cost).sum(),
             Self::Messages(all) => all.iter().map(Message::cost).sum(),
             Self::Offsets(all) => OFFSET_COST * all.len() as u64,
+            Self::Controls(all) => {
+                all.iter().map(|it| (it.name.len() + it.record.len()) as u64).sum()
+            }
             Self::Opened(_) | Self::Done => 0,
         }
     }
@@ -214,6 +227,7 @@ impl ViewResponse {
             Self::Consumers(all) => w.u8(3).list(all, encode_consumer),
             Self::Messages(all) => w.u8(4).list(all, encode_message),
             Self::Done => w.u8(5),
+            Self::Controls(all) => w.u8(7).list(all, SavedControl::encode),
             Self::Offsets(all) => w.u8(6).list(all, |offset, w| _ = w.varint(*offset)),
         };
     }
@@ -237,6 +251,7 @@ impl ViewResponse {
             4 => Self::Messages(r.list("messages", decode_message)?),
             5 => Self::Done,
             6 => Self::Offsets(r.list("offsets", |r| r.varint("offset"))?),
+            7 => Self::Controls(r.list("controls", SavedControl::decode)?),
             other => return Err(unknown("view response", other)),
         })
     }

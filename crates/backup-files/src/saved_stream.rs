@@ -1,5 +1,6 @@
 //! The positions of a stream and its consumers, and the files that hold them.
 
+use atoll_api::control_op::SavedControl;
 use atoll_api::load_op::UNACKNOWLEDGED_MAX;
 use atoll_api::pull_load::{OFFSETS_MAX, PullLoad};
 use atoll_api::pull_op::{Acks, Extras, Keep, PullOptions};
@@ -27,6 +28,8 @@ pub struct SavedStream {
     pub pull: Vec<PullInfo>,
     /// How many pull consumers it has, with those that are left out.
     pub consumer_count: u64,
+    /// Its schedules, and the pauses and limits of its consumers.
+    pub controls: Vec<SavedControl>,
 }
 
 impl SavedStream {
@@ -39,7 +42,7 @@ impl SavedStream {
         }
         let has_gaps = described.next.saturating_sub(described.messages) > described.first;
         let Described { extras, edits, consumers: consumer_count, .. } = described;
-        Self { info, extras, edits, has_gaps, pull, consumer_count }
+        Self { info, extras, edits, has_gaps, pull, consumer_count, controls: Vec::new() }
     }
 
     /// Whether a copy that began after this many edits can be continued: a restore must leave out
@@ -110,9 +113,9 @@ pub fn stream_files(
     all: Vec<(Bytes, SavedStream, Option<DataFile>)>,
 ) -> Result<Vec<DataFile>, BackupError> {
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
-    let mut additions = Vec::new();
+    let (mut additions, mut controls) = (Vec::new(), Vec::new());
     for (stream, saved, messages) in all {
-        let SavedStream { info, extras, pull, .. } = saved;
+        let SavedStream { info, extras, pull, controls: own_controls, .. } = saved;
         let mut consumers: Vec<_> =
             info.consumers.into_iter().map(ConsumerPosition::from).collect();
         for position in &mut consumers {
@@ -134,12 +137,15 @@ pub fn stream_files(
             let (stream, options) = (stream.clone(), info.options);
             positions.push(LoadData::Stream { stream, options, first: info.next });
         }
+        controls.extend(own_controls.into_iter().map(|it| PullLoad::Control(it).to_data(&stream)));
         positions.push(LoadData::Consumers { stream, consumers });
     }
     if !streams.is_empty() {
         files.insert(0, write(folder, format!("streams-{keyspace}"), streams)?);
         files.push(write(folder, format!("consumers-{keyspace}"), positions)?);
     }
+    // A schedule publishes as soon as it is loaded.
+    additions.append(&mut controls);
     if !additions.is_empty() {
         files.push(write(folder, format!("{PULL_FILES}{keyspace}"), additions)?);
     }

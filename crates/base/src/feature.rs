@@ -272,6 +272,10 @@ features! {
         DatabaseQuotes = "jobs with --quotes database",
         /// A command id has a checksum of its request, which is stored with the reply.
         RequestChecksums = "checksums of requests",
+        /// A consumer is paused or has limits, or a schedule publishes to a stream.
+        StreamControls = "pauses, limits and schedules of streams",
+        /// A step of a transaction adds to a number.
+        Increments = "increments",
 
         /// The command that switches a shard to the rules of this format, such as those below.
         Format5Rules = "upgrades by a leader",

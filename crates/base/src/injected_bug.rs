@@ -165,6 +165,16 @@ bugs! {
     KeyOrderIgnored,
     /// The crash of a worker fails messages that its program has not received.
     WaitingMessageFails,
+    /// A paused consumer gets messages (STREAM-15).
+    PauseIgnored,
+    /// A consumer gets one message more than its limit allows (STREAM-15).
+    InProgressLimitExceeded,
+    /// A new leader forgets the deliveries that count against a consumer's rate (STREAM-16).
+    RateForgottenByNewLeader,
+    /// A step of a schedule is applied although the schedule has changed since (SCHEDULE-1).
+    OccurrenceRepeated,
+    /// Of the occurrences that an election has held up, only the latest is published (SCHEDULE-2).
+    LateOccurrenceLost,
     /// Snapshots leave out which messages are not settled.
     OpenNotInSnapshot,
     /// Snapshots leave the message ids out.

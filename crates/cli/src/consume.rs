@@ -12,7 +12,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_client::{Bytes, Code, Consumer, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX};
+use atoll_client::{
+    Bytes, Code, Consumer, DUE_HEADER, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX, SCHEDULE_HEADER,
+};
 use clap::Args;
 use rustix::process::Signal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
@@ -343,11 +345,18 @@ impl Runner {
             None => command.env_remove("ATOLL_PARTITION"),
         };
         command.env("ATOLL_FAILURES", delivery.failures().to_string());
+        // Another value would keep the command from starting.
+        let fits = |value: &[u8]| !value.contains(&0) && value.len() <= MESSAGE_KEY_BYTES_MAX;
+        for (name, header) in [("ATOLL_SCHEDULE", SCHEDULE_HEADER), ("ATOLL_DUE", DUE_HEADER)] {
+            match message.headers.iter().find(|(name, _)| name == header) {
+                Some((_, value)) if fits(value) => command.env(name, OsStr::from_bytes(value)),
+                _ => command.env_remove(name),
+            };
+        }
         for (name, value) in [("ATOLL_SUBJECT", &message.subject), ("ATOLL_KEY", &message.key)] {
-            // Such a value would keep the command from starting.
-            match value.contains(&0) || value.len() > MESSAGE_KEY_BYTES_MAX {
-                true => command.env_remove(name),
-                false => command.env(name, OsStr::from_bytes(value)),
+            match fits(value) {
+                true => command.env(name, OsStr::from_bytes(value)),
+                false => command.env_remove(name),
             };
         }
         Some(command)

@@ -26,6 +26,7 @@ mod export;
 mod guard;
 mod history;
 mod import;
+mod increment;
 mod input_lines;
 mod job;
 mod keyspace;
@@ -44,6 +45,7 @@ mod semaphore;
 mod set_replicas;
 mod sim;
 mod stream;
+mod stream_controls;
 mod subscribe;
 mod supervised_command;
 mod text;
@@ -79,6 +81,8 @@ pub enum Command {
     Watch(watch::WatchArgs),
     /// Run a transaction: compare keys, then change them atomically
     Txn(txn::TxnArgs),
+    /// Add to the number that is a key's value, and print the sum
+    Increment(increment::IncrementArgs),
     /// Change and read counters of a leaderless keyspace
     Counter(collections::CounterArgs),
     /// Change and read sets of a leaderless keyspace
@@ -179,6 +183,7 @@ async fn dispatch(command: Command) -> Result<Ended, Problem> {
         Command::History(args) => args.run().await,
         Command::Watch(args) => args.run().await,
         Command::Txn(args) => args.run().await,
+        Command::Increment(args) => args.run().await,
         Command::Counter(args) => args.run().await,
         Command::Set(args) => args.run().await,
         Command::Lock(args) => args.run().await,

@@ -1,10 +1,13 @@
-//! Stream selection and message output for the `stream` commands.
+//! Stream selection, parsers of flags and message output for the `stream` commands.
 
 use std::ffi::OsString;
+use std::time::SystemTime;
 
-use atoll_client::{Message, Stream, StreamPosition};
+use atoll_client::{Bytes, Header, Message, Stream, StreamPosition};
 use clap::Args;
 use serde_json::json;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::connect::DataArgs;
 use super::exit::Problem;
@@ -47,6 +50,33 @@ impl Start {
             false => text.parse::<u64>().map(Self::Offset).map_err(|error| error.to_string()),
         }
     }
+}
+
+pub(super) fn count_limit(text: &str) -> Result<u64, String> {
+    limit_or_none(text, text.parse().map_err(|_| "it is not a number".to_owned()))
+}
+
+/// A limit as an update takes it: `none` is 0.
+pub(super) fn limit_or_none(text: &str, parsed: Result<u64, String>) -> Result<u64, String> {
+    match parsed {
+        _ if text == "none" => Ok(0),
+        Ok(0) => Err("it must be greater than 0; none removes the limit".to_owned()),
+        parsed => parsed.map_err(|cause| format!("{cause}; none removes the limit")),
+    }
+}
+
+pub(super) fn header(text: &str) -> Result<Header, Problem> {
+    let (name, value) =
+        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(|| {
+            Problem::usage(format!("--header \"{}\" is not NAME=VALUE", text.escape_debug()))
+        })?;
+    Ok((Bytes::from(name.to_owned()), Bytes::from(value.to_owned())))
+}
+
+pub(crate) fn rfc3339(text: &str) -> Result<SystemTime, String> {
+    let time = OffsetDateTime::parse(text, &Rfc3339);
+    time.map(Into::into)
+        .map_err(|error| format!("{error}; expected a time like 2030-01-31T09:00:00Z"))
 }
 
 /// Prints one message: only the body in table format, all fields in JSON. A terminal gets

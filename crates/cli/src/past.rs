@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::connect::DataArgs;
 use crate::exit::{Ended, Problem};
 use crate::expiry::show;
+use crate::message::rfc3339;
 use crate::output::{Format, LongTable, cell, kv_json, note, print_line};
-use crate::stream::rfc3339;
 use crate::text::TextArgs;
 
 /// The nodes tolerate the same difference between their clocks.

@@ -14,9 +14,9 @@ use crate::confirm::{confirm, has_terminal};
 use crate::connect::ConnectArgs;
 use crate::exit::Problem;
 use crate::expiry::show;
+use crate::message::rfc3339;
 use crate::output::{Format, note, print_line, table};
 use crate::past::PastTime;
-use crate::stream::rfc3339;
 use crate::text::TextArgs;
 
 /// Later, the same command may be meant for another mistake.

@@ -4,20 +4,18 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
-    Appended, Bytes, Header, NewMessage, Retention, Stream, StreamOptions, StreamStatus,
-    StreamUpdate,
+    Appended, Bytes, NewMessage, Retention, Stream, StreamOptions, StreamStatus, StreamUpdate,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
 use super::input_lines::{InputLines, LineArgs, read_stdin};
-use super::message::{Start, StreamName, print};
+use super::message::{Start, StreamName, count_limit, header, limit_or_none, print, rfc3339};
 use super::output::{Format, Printer, note, print_line, print_lines, table};
+use super::stream_controls::{self, ConsumerName, LimitArgs, PauseArgs, ScheduleArgs};
 use super::text::{Encoding, TextArgs};
 use atoll_text::quantity;
 
@@ -51,6 +49,14 @@ enum StreamCommand {
     Read(ReadArgs),
     /// Consume messages: run a command for each, or print them
     Consume(ConsumeArgs),
+    /// Stop the deliveries to a consumer; messages in progress finish
+    Pause(PauseArgs),
+    /// End the pause of a consumer
+    Resume(ConsumerName),
+    /// Limit the messages in progress and the rate of a consumer, over all its workers
+    Limit(LimitArgs),
+    /// Publish a message at an interval or by a cron expression
+    Schedule(ScheduleArgs),
     /// Move dead letters back to their stream, each for the consumer at which it failed
     Redrive {
         #[command(flatten)]
@@ -59,7 +65,7 @@ enum StreamCommand {
         #[arg(long, short = 'n', value_name = "COUNT")]
         limit: Option<u64>,
     },
-    /// Show the size of a stream and the status of its consumers
+    /// Show the size of a stream, and the status of its consumers and schedules
     Info(StreamName),
     /// List streams
     List {
@@ -68,13 +74,16 @@ enum StreamCommand {
         #[command(flatten)]
         text: TextArgs,
     },
-    /// Delete a stream with its messages, or one of its consumers
+    /// Delete a stream with its messages, or one of its consumers or schedules
     Delete {
         #[command(flatten)]
         at: StreamName,
         /// Delete only this consumer
         #[arg(long, value_name = "CONSUMER")]
         consumer: Option<OsString>,
+        /// Delete only this schedule
+        #[arg(long, value_name = "SCHEDULE", conflicts_with = "consumer")]
+        schedule: Option<OsString>,
     },
 }
 
@@ -184,17 +193,11 @@ impl StreamArgs {
             StreamCommand::Publish(args) => args.run().await?,
             StreamCommand::Read(args) => args.run().await?,
             StreamCommand::Consume(args) => return args.run().await,
-            StreamCommand::Info(at) => {
-                let stream = at.stream().await?;
-                let (total, partitions) = stream.counts().await?;
-                let (subjects, encoding) = (stream.subjects(), at.text.encoding());
-                match at.data.format() {
-                    Format::Json => {
-                        print_line(info_json(&total, &partitions, &subjects, encoding))?
-                    }
-                    Format::Table => show(&at.shown(), &total, &partitions, &subjects, encoding)?,
-                }
-            }
+            StreamCommand::Pause(args) => args.run().await?,
+            StreamCommand::Resume(consumer) => consumer.resume().await?,
+            StreamCommand::Limit(args) => args.run().await?,
+            StreamCommand::Schedule(args) => args.run().await?,
+            StreamCommand::Info(at) => print_info(&at).await?,
             StreamCommand::List { data, text } => {
                 let names = data.keyspace().await?.streams().await?;
                 print_lines(names.iter().map(|name| match data.format() {
@@ -202,13 +205,12 @@ impl StreamArgs {
                     Format::Json => text.encoding().object(&[("stream", name)]).to_string(),
                 }))?;
             }
-            StreamCommand::Delete { at, consumer } => {
-                let stream = at.stream().await?;
-                match consumer {
-                    Some(consumer) => {
-                        stream.delete_consumer(at.text.encoding().decode(consumer)?).await?;
-                    }
-                    None => stream.delete().await?,
+            StreamCommand::Delete { at, consumer, schedule } => {
+                let (stream, encoding) = (at.stream().await?, at.text.encoding());
+                match (consumer, schedule) {
+                    (Some(name), _) => stream.delete_consumer(encoding.decode(name)?).await?,
+                    (_, Some(name)) => stream.delete_schedule(encoding.decode(name)?).await?,
+                    (None, None) => stream.delete().await?,
                 }
             }
         }
@@ -258,19 +260,6 @@ impl UpdateArgs {
 
 fn age_limit(text: &str) -> Result<u64, String> {
     limit_or_none(text, quantity::duration(text).map(millis))
-}
-
-fn count_limit(text: &str) -> Result<u64, String> {
-    limit_or_none(text, text.parse().map_err(|_| "it is not a number".to_owned()))
-}
-
-/// A limit as [`StreamUpdate`] takes it: `none` is 0.
-fn limit_or_none(text: &str, parsed: Result<u64, String>) -> Result<u64, String> {
-    match parsed {
-        _ if text == "none" => Ok(0),
-        Ok(0) => Err("it must be greater than 0; none removes the limit".to_owned()),
-        parsed => parsed.map_err(|cause| format!("{cause}; none removes the limit")),
-    }
 }
 
 impl PublishArgs {
@@ -357,20 +346,6 @@ async fn publish_lines(
     format.print(json!({ "published": count }), format!("{count} messages published"))
 }
 
-fn header(text: &str) -> Result<Header, Problem> {
-    let (name, value) =
-        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(|| {
-            Problem::usage(format!("--header \"{}\" is not NAME=VALUE", text.escape_debug()))
-        })?;
-    Ok((Bytes::from(name.to_owned()), Bytes::from(value.to_owned())))
-}
-
-pub(crate) fn rfc3339(text: &str) -> Result<SystemTime, String> {
-    let time = OffsetDateTime::parse(text, &Rfc3339);
-    time.map(Into::into)
-        .map_err(|error| format!("{error}; expected a time like 2030-01-31T09:00:00Z"))
-}
-
 impl ReadArgs {
     async fn run(self) -> Result<(), Problem> {
         let mut read = self.at.stream().await?.read();
@@ -418,6 +393,19 @@ impl ReadArgs {
         }
         Ok(())
     }
+}
+
+async fn print_info(at: &StreamName) -> Result<(), Problem> {
+    let stream = at.stream().await?;
+    let ((total, partitions), controls) = (stream.counts().await?, stream.controls().await?);
+    let (subjects, encoding) = (stream.subjects(), at.text.encoding());
+    if at.data.format() == Format::Json {
+        let mut info = info_json(&total, &partitions, &subjects, encoding);
+        stream_controls::add_json(&controls, encoding, &mut info);
+        return print_line(info);
+    }
+    show(&at.shown(), &total, &partitions, &subjects, encoding)?;
+    stream_controls::show(&controls, encoding)
 }
 
 fn info_json(

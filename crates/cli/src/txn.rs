@@ -121,6 +121,14 @@ enum Step {
         #[serde(default)]
         previous: bool,
     },
+    Increment {
+        key: Text,
+        amount: Text,
+        keyspace: Option<String>,
+        min: Option<Text>,
+        max: Option<Text>,
+        ttl: Option<Text>,
+    },
     Publish {
         stream: Text,
         message: Text,
@@ -282,7 +290,9 @@ impl Condition {
 impl Step {
     fn build(self, home: &str, txn: Txn) -> Result<Txn, Problem> {
         let keyspace = match &self {
-            Self::Put { keyspace, .. } | Self::Publish { keyspace, .. } => keyspace,
+            Self::Put { keyspace, .. }
+            | Self::Increment { keyspace, .. }
+            | Self::Publish { keyspace, .. } => keyspace,
             Self::Delete(range) | Self::Get(range) => &range.keyspace,
         };
         let txn = txn.keyspace(keyspace.as_deref().unwrap_or(home));
@@ -291,6 +301,10 @@ impl Step {
                 let flags = [("keep_ttl", keep_ttl), ("previous", previous)];
                 let words = option_words([("ttl", ttl), ("lease", lease)], &flags)?;
                 Options(&words).put(txn, key.bytes()?, value.bytes()?)
+            }
+            Self::Increment { key, amount, min, max, ttl, .. } => {
+                let words = option_words([("min", min), ("max", max), ("ttl", ttl)], &[])?;
+                Options(&words).increment(txn, key.bytes()?, &amount.bytes()?)
             }
             Self::Publish { stream, message, id, key, subject, delay, headers, .. } => {
                 let values = [("id", id), ("key", key), ("subject", subject), ("delay", delay)];

@@ -2,7 +2,8 @@
 //! the JSON form both list them as names with values.
 
 use atoll_client::{
-    Bytes, DeleteOp, Direction, KeyEnd, Keys, LeaseId, NewMessage, PutOp, RangeQuery, Txn, TxnStep,
+    Bytes, DeleteOp, Direction, Increment, KeyEnd, Keys, LeaseId, NewMessage, PutOp, RangeQuery,
+    Txn, TxnStep,
 };
 use atoll_text::quantity;
 
@@ -30,6 +31,21 @@ impl Options<'_> {
             (None, None, _) | (None, _, false) => Ok(txn.step(TxnStep::Put(put))),
             _ => Err("put takes only one of ttl, keep_ttl and lease".to_owned()),
         }
+    }
+
+    pub(super) fn increment(mut self, txn: Txn, key: Bytes, amount: &[u8]) -> Result<Txn, String> {
+        let mut increment = Increment::new(key, number(&String::from_utf8_lossy(amount))?);
+        while let Some(name) = self.next_name() {
+            match name.as_str() {
+                "min" => increment.min = Some(self.parse(&name, number)?),
+                "max" => increment.max = Some(self.parse(&name, number)?),
+                "ttl" => increment = increment.ttl(self.parse(&name, parse_ttl)?),
+                _ => {
+                    return Err(unknown("increment", &name, "min NUMBER, max NUMBER and ttl TIME"));
+                }
+            }
+        }
+        Ok(txn.increment(increment))
     }
 
     pub(super) fn publish(mut self, txn: Txn, stream: Bytes, body: Bytes) -> Result<Txn, String> {
@@ -100,7 +116,7 @@ fn end_of(keys: &Keys) -> KeyEnd {
     }
 }
 
-fn number(text: &str) -> Result<u64, String> {
+fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text:?} is not a number"))
 }
 

@@ -44,11 +44,13 @@ Conditions, which must all hold:
   version KEY = N              or create_revision, mod_revision; or !=, <, >
 Steps:
   put KEY VALUE
+  increment KEY AMOUNT
   publish STREAM MESSAGE
   get KEY                      or: get prefix KEY, get from KEY to KEY
   delete KEY                   or: delete prefix KEY, delete from KEY to KEY
 Options, at the end of a step:
   put                          ttl TIME, keep_ttl, lease ID, previous
+  increment                    min NUMBER, max NUMBER, ttl TIME
   publish                      id ID, key KEY, subject SUBJECT, header NAME VALUE, delay TIME
   get                          limit KEYS, descending, keys_only
   delete                       previous
@@ -158,6 +160,9 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
         (b"put", [key, value, options @ ..]) => {
             Options(options).put(txn, key.clone(), value.clone())
         }
+        (b"increment", [key, amount, options @ ..]) => {
+            Options(options).increment(txn, key.clone(), amount)
+        }
         (b"get", words) => {
             let (keys, options) = keys(words)?;
             Options(options).get(txn, &keys)
@@ -168,8 +173,8 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
             Options(options).delete(txn, &keys)
         }
         _ => Err(format!(
-            "expected put KEY VALUE, publish STREAM MESSAGE, get or delete; found {:?} with {} \
-             arguments",
+            "expected put KEY VALUE, publish STREAM MESSAGE, get or delete, or increment KEY AMOUNT; \
+             found {:?} with {} arguments",
             show(kind),
             rest.len()
         )),

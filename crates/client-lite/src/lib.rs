@@ -71,7 +71,13 @@ pub use admin::operation::OperationInfo;
 pub use admin::prefixes::{PrefixUsage, Prefixes};
 pub use admin::regions::{Place, RoundTrips};
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
+pub use atoll_api::consumer_control::{ConsumerControl, ConsumerLimits, DeliveryRate, WaitReason};
+pub use atoll_api::control_op::StreamControls;
+pub use atoll_api::increment::Increment;
 pub use atoll_api::released::{StreamStep, TxnOp, TxnStep};
+pub use atoll_api::schedule::{
+    DUE_HEADER, Missed, Occurrence, Overlap, SCHEDULE_HEADER, Schedule, ScheduleStatus, Timing,
+};
 pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_api::{
     AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,

@@ -1,13 +1,77 @@
-//! The state of a cluster and of its jobs as JSON.
+//! The state of a cluster, of its jobs and of the controls of streams as JSON.
 
 use atoll_base::NodeId;
-use atoll_client_lite::{ClusterStatus, KeyspaceUsage, LeaseOwner, Quota};
+use atoll_client_lite::{
+    ClusterStatus, ConsumerControl, DeliveryRate, KeyspaceUsage, LeaseOwner, Quota, ScheduleStatus,
+    Timing,
+};
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::job::{JobId, JobState};
 use atoll_cluster::placement::Placement;
 use atoll_cluster::usage::ClusterUsage;
 use atoll_cluster::{Catalog, ReplicaStatus};
 use serde_json::{Value, json};
+
+/// Describes the pause and the limits of a consumer, without its name.
+#[must_use]
+pub fn consumer_control_json(control: &ConsumerControl) -> Value {
+    let rate = |it: DeliveryRate| json!({ "deliveries": it.deliveries, "period_ms": it.period_ms, "text": describe_rate(it) });
+    json!({
+        "exists": control.exists,
+        "paused": control.is_paused,
+        "paused_until_ms": control.paused_until_ms,
+        "in_progress_max": control.in_progress_max,
+        "rate": control.rate.map(rate),
+        "wait_reason": control.wait_reason.map(|it| it.name()),
+    })
+}
+
+/// Describes a schedule, without its name and its message.
+#[must_use]
+pub fn schedule_json(status: &ScheduleStatus) -> Value {
+    let schedule = &status.schedule;
+    let mut object = json!({
+        "when": describe_timing(&schedule.timing),
+        "missed": schedule.missed.name(),
+        "overlap": schedule.overlap.name(),
+        "grace_ms": schedule.grace_ms,
+        "next": Vec::from_iter(status.next.iter().map(|it| &it.time)),
+        "last": status.last.as_ref().map(|it| &it.time),
+        "published": status.published,
+        "skipped": status.skipped,
+        "problem": status.problem,
+    });
+    if let Timing::Every(ms) = schedule.timing {
+        object["every_ms"] = ms.into();
+    } else if let Timing::Cron { expression, time_zone } = &schedule.timing {
+        object["cron"] = expression.as_str().into();
+        object["time_zone"] = time_zone.as_str().into();
+    }
+    object
+}
+
+/// Returns a text such as `10 deliveries in 1s`.
+#[must_use]
+pub fn describe_rate(rate: DeliveryRate) -> String {
+    let noun = if rate.deliveries == 1 { "delivery" } else { "deliveries" };
+    format!("{} {noun} in {}", rate.deliveries, describe_period(rate.period_ms))
+}
+
+/// Returns a text such as `every 30s` or `0 9 * * * in Europe/Berlin`.
+#[must_use]
+pub fn describe_timing(timing: &Timing) -> String {
+    match timing {
+        Timing::Every(ms) => format!("every {}", describe_period(*ms)),
+        Timing::Cron { expression, time_zone } => format!("{expression} in {time_zone}"),
+        other => format!("{other:?}"),
+    }
+}
+
+fn describe_period(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (length, unit) = units.into_iter().find(|it| ms.is_multiple_of(it.0)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / length)
+}
 
 /// Describes a keyspace as `atoll keyspace usage --output json` and the console show it.
 #[must_use]

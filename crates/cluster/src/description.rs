@@ -262,7 +262,7 @@ impl<'a> RequestDescription<'a> {
             StreamQuery::Deliveries { stream, .. } => {
                 Self { is_charged: false, ..read("Consume", stream) }
             }
-            StreamQuery::Info { stream, .. } => {
+            StreamQuery::Info { stream, .. } | StreamQuery::Controls { stream, .. } => {
                 Self { is_charged: false, ..read("ReadStream", stream) }
             }
             StreamQuery::List => Self {

@@ -1,5 +1,6 @@
 //! Read-only queries on streams.
 
+use atoll_api::control_op::StreamControls;
 use atoll_api::pull_query::{PullQuery, PullResponse};
 use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
@@ -29,6 +30,13 @@ pub enum StreamQuery {
         counts_only: bool,
         /// Leaves out the offsets of deferred messages, which have never been delivered.
         without_deferred: bool,
+    },
+    /// The pauses, limits and schedules of the stream. Since format 5.
+    Controls {
+        /// The stream.
+        stream: Bytes,
+        /// Only those of this name, and the consumer of this name even if it has none.
+        only: Option<Bytes>,
     },
     /// The names of the shard's streams.
     List,
@@ -79,6 +87,7 @@ impl StreamQuery {
             Self::Messages(MessagesQuery { stream, .. })
             | Self::Deliveries { stream, .. }
             | Self::Pull { stream, .. }
+            | Self::Controls { stream, .. }
             | Self::Info { stream, .. } => Some(stream),
             Self::List | Self::Targets(_) => None,
         }
@@ -91,7 +100,11 @@ impl StreamQuery {
             Self::Messages(query) => query.waits,
             Self::Deliveries { .. } => true,
             Self::Pull { query: PullQuery::Scan { unless, .. }, .. } => unless.is_some(),
-            Self::Info { .. } | Self::List | Self::Pull { .. } | Self::Targets(_) => false,
+            Self::Info { .. }
+            | Self::Controls { .. }
+            | Self::List
+            | Self::Pull { .. }
+            | Self::Targets(_) => false,
         }
     }
 }
@@ -110,6 +123,8 @@ pub enum StreamQueryResponse {
     Deliveries(Vec<Delivery>),
     /// A stream.
     Info(StreamStatus),
+    /// Its controls.
+    Controls(StreamControls),
     /// Names, in order.
     Names(Vec<Bytes>),
     /// The response to `Pull` or `Targets`.

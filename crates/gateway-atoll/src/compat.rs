@@ -166,6 +166,7 @@ fn op_depends_on_boundaries(op: &Op) -> bool {
 /// Whether a split could divide the transaction. Nested ones and streams count as several keys.
 pub(super) fn has_several_keys(txn: &TxnOp) -> bool {
     let steps = txn.then.iter().chain(&txn.otherwise).map(|step| match step {
+        TxnStep::Increment(increment) => Some(&increment.key),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
         TxnStep::Delete(delete) => (delete.end == KeyEnd::Single).then_some(&delete.key),
         TxnStep::Range(query) => (query.end == KeyEnd::Single).then_some(&query.start),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{
-    Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
-    Token, TxnOutcome,
+    Bytes, Client, Guard, Increment, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan,
+    SessionToken, Token, TxnOutcome,
 };
 use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
@@ -18,8 +18,8 @@ use atoll_state_machine::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
 };
 use atoll_transport::call::{
-    check_steps, decode_delete, decode_leaderless, decode_put_op, decode_range, decode_txn,
-    encode_leaderless, encode_page, encode_reply, key_value,
+    check_steps, decode_delete, decode_increment, decode_leaderless, decode_put_op, decode_range,
+    decode_txn, encode_leaderless, encode_page, encode_reply, key_value,
 };
 use atoll_transport::stub::v1::kv_server;
 use atoll_wire::v1 as pb;
@@ -138,7 +138,16 @@ async fn try_execute(
     id: Option<CommandId>,
     op: Op,
 ) -> Result<Body, Failure> {
-    let reply = match (id, op) {
+    apply(keyspace, key, id, op).await.and_then(encode_reply)
+}
+
+async fn apply(
+    keyspace: &Keyspace,
+    key: Bytes,
+    id: Option<CommandId>,
+    op: Op,
+) -> Result<Reply, Failure> {
+    match (id, op) {
         (None, Op::Put(op)) => {
             let done = keyspace.put_with(op).await;
             done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
@@ -158,8 +167,7 @@ async fn try_execute(
             Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
         }
         (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
-    };
-    reply.and_then(encode_reply)
+    }
 }
 
 /// The error for a response of the wrong kind.
@@ -182,6 +190,7 @@ async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
 fn first_key(op: &TxnOp) -> Option<Bytes> {
     let step = |step: &TxnStep| match step {
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(put.key.clone()),
+        TxnStep::Increment(increment) => Some(increment.key.clone()),
         TxnStep::Delete(delete) => Some(delete.key.clone()),
         TxnStep::Range(query) => Some(query.start.clone()),
         TxnStep::Stream(step) => Some(stream_home(step.stream())),
@@ -338,6 +347,27 @@ impl kv_server::Kv for Services {
         }
         match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
             Body::Delete(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn increment(
+        &self,
+        request: Request<pb::IncrementRequest>,
+    ) -> RpcResult<pb::IncrementResponse> {
+        let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let id = self.id_for(wire.id.take(), &wire);
+        let keyspace =
+            guarded(keyspace.on_behalf_of(&user), std::mem::take(&mut wire.guards)).await?;
+        let key = wire.key.clone();
+        let txn =
+            TxnOp { then: vec![TxnStep::Increment(decode_increment(wire))], ..TxnOp::default() };
+        match apply(&keyspace, key, id, Op::Txn(txn)).await.map_err(refused)? {
+            Reply::Txn { revision, results, .. } => {
+                let value = results.first().and_then(Increment::number_in).ok_or_else(mismatch)?;
+                Ok(Response::new(pb::IncrementResponse { value, revision: revision.0 }))
+            }
             _ => Err(mismatch()),
         }
     }

@@ -599,6 +599,7 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
             let consumers = status.info.consumers.iter();
             consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
         }
+        StreamQueryResponse::Controls(controls) => controls.cost() as usize,
         StreamQueryResponse::Pull(response) => response.cost() as usize,
         StreamQueryResponse::Names(names) => {
             names.iter().map(|name| name.len() + 16).sum::<usize>()

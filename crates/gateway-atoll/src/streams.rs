@@ -1,12 +1,13 @@
 //! The gRPC service for streams. Any node forwards requests to the shard's leader. It keeps the lease
 //! of a worker of `Consume` alive for the duration of the call.
 
+mod controls;
 mod deliveries;
 mod fetch;
 mod subjects;
 mod worker_state;
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::observer::inherited;
@@ -29,6 +30,7 @@ use atoll_wire::v1 as pb;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use pb::stream_consume_request::Request as IncomingCall;
+use pb::stream_pause_request::End;
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -142,9 +144,7 @@ impl streams_server::Streams for Services {
         let read = match query.from {
             ReadFrom::Offset(offset) => read.from(offset),
             ReadFrom::Age(ms) => read.since(Duration::from_millis(ms)),
-            ReadFrom::Time(ms) => {
-                read.since_time(std::time::UNIX_EPOCH + Duration::from_millis(ms))
-            }
+            ReadFrom::Time(ms) => read.since_time(UNIX_EPOCH + Duration::from_millis(ms)),
             ReadFrom::End => read.from_end(),
         };
         let read = if query.waits { read.follow() } else { read };
@@ -190,6 +190,70 @@ impl streams_server::Streams for Services {
         let stream = keyspace.stream(wire.stream);
         stream.delete_consumer(wire.consumer).await.map_err(refused)?;
         Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
+    }
+
+    async fn pause(
+        &self,
+        request: Request<pb::StreamPauseRequest>,
+    ) -> RpcResult<pb::StreamPauseResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let (stream, consumer) = (keyspace.stream(wire.stream), wire.consumer);
+        let paused = match wire.end {
+            Some(End::ForMs(ms)) => stream.pause_for(consumer, Duration::from_millis(ms)).await,
+            Some(End::UntilMs(ms)) => {
+                stream.pause_until(consumer, UNIX_EPOCH + Duration::from_millis(ms)).await
+            }
+            None => stream.pause(consumer).await,
+        };
+        paused.map(|()| Response::new(pb::StreamPauseResponse {})).map_err(refused)
+    }
+
+    async fn resume(
+        &self,
+        request: Request<pb::StreamResumeRequest>,
+    ) -> RpcResult<pb::StreamResumeResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        keyspace.stream(wire.stream).resume(wire.consumer).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamResumeResponse {}))
+    }
+
+    async fn limit(
+        &self,
+        request: Request<pb::StreamLimitRequest>,
+    ) -> RpcResult<pb::StreamLimitResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let limits = controls::decode_limits(&wire).map_err(refused)?;
+        keyspace.stream(wire.stream).limit(wire.consumer, limits).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamLimitResponse {}))
+    }
+
+    async fn set_schedule(
+        &self,
+        request: Request<pb::StreamSetScheduleRequest>,
+    ) -> RpcResult<pb::ScheduleStatus> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let schedule =
+            controls::decode_schedule(wire.schedule.unwrap_or_default()).map_err(refused)?;
+        let status = keyspace.stream(wire.stream).set_schedule(wire.name, schedule).await;
+        Ok(Response::new(controls::encode_status(status.map_err(refused)?)))
+    }
+
+    async fn delete_schedule(
+        &self,
+        request: Request<pb::StreamDeleteScheduleRequest>,
+    ) -> RpcResult<pb::StreamDeleteScheduleResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        keyspace.stream(wire.stream).delete_schedule(wire.name).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamDeleteScheduleResponse {}))
+    }
+
+    async fn controls(
+        &self,
+        request: Request<pb::StreamControlsRequest>,
+    ) -> RpcResult<pb::StreamControlsResponse> {
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
+        let controls = keyspace.stream(wire.stream).controls().await.map_err(refused)?;
+        Ok(Response::new(controls::encode_controls(controls)))
     }
 
     async fn fetch(
@@ -450,6 +514,7 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
         by_key: delivery.is_by_key(),
         partition: delivery.partition(),
         suspect: false,
+        rate_limited: false,
         message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one], confirmations: Vec::new() }

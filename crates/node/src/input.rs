@@ -1,5 +1,7 @@
 //! The inputs of a lane.
 
+use std::collections::BTreeMap;
+
 use atoll_base::{ClusterFormat, Failure, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId};
 use atoll_cluster::{CallerId, Descriptor, ShardRequest};
 use atoll_raft::InSyncRecord;
@@ -35,6 +37,8 @@ pub enum Input {
     DiskFull(Option<Failure>),
     /// Whether the disk has too little space for more replicas.
     DiskLow(bool),
+    /// The shards whose keyspace is over its byte quota, each with the refusal of a write.
+    OverQuota(BTreeMap<ShardId, Failure>),
     /// Descriptors from the catalog. The lane creates, updates or deletes replicas to match.
     Catalog(Vec<Descriptor>),
     /// In-sync records of primary-backup shards that changed in the catalog.

@@ -61,6 +61,7 @@
 //! | `health` | Finding a hanging disk or a wrong clock | |
 
 mod activity;
+mod calendar;
 mod chunk_window;
 pub mod config;
 mod error_text;

@@ -70,6 +70,8 @@ pub(crate) struct TurnContext {
     pub(crate) jobs_keyspace: Option<KeyspaceId>,
     /// Why new writes are refused, while the disk is (nearly) full.
     pub(crate) disk_full: Option<Failure>,
+    /// See `Input::OverQuota`.
+    pub(crate) over_quota: BTreeMap<ShardId, Failure>,
 }
 
 /// Further reads wait for the next turn, so that heartbeats and writes are not delayed for long.
@@ -117,6 +119,7 @@ impl TurnContext {
             catalog_format: ClusterFormat::FIRST,
             jobs_keyspace: None,
             disk_full: None,
+            over_quota: BTreeMap::new(),
         }
     }
 

@@ -4,7 +4,10 @@ use clap::Command;
 
 const GROUPS: [(&str, &str); 7] = [
     ("Run nodes", "dev serve"),
-    ("Keys and values", "put get delete scan history watch txn counter set import export"),
+    (
+        "Keys and values",
+        "put get delete scan history watch txn increment counter set import export",
+    ),
     ("Coordination", "lock semaphore elect lease"),
     ("Messages and jobs", "pub sub request stream job"),
     ("Operate a cluster", "keyspace compact cluster clients backup doctor"),

@@ -6,13 +6,16 @@ import { messages, streamLink } from './messages.js';
 
 const PARTIAL = 'Only the first 10,000 keys were searched for locks of etcd clients. Enter a prefix.';
 
-const poll = (tab, toRows, empty) => (selection, signal, onError) => {
+const poll = (tab, toRows, empty, showMore) => (selection, signal, onError) => {
   let shown;
   repeat(signal, async () => {
     const { rows, next, complete } = await request(tab, tab === 'jobs' ? undefined : selection, signal);
     // An unchanged table is not redrawn, so that selected text stays selected.
     const text = JSON.stringify(rows, (key, value) => (key === 'session_age_ms' ? coarseAge(value) : value));
-    if (shown !== text) showRows(tab, rows.flatMap((row) => toRows(row, selection)));
+    if (shown !== text) {
+      showRows(tab, rows.flatMap((row) => toRows(row, selection)));
+      showMore?.(rows);
+    }
     shown = text;
     showNext(next);
     setText('error', '');
@@ -21,12 +24,13 @@ const poll = (tab, toRows, empty) => (selection, signal, onError) => {
 };
 
 export const locks = poll('locks', lockRows, 'No lock is held. Try: atoll lock report');
-const streamList = poll('streams', streamRows, 'No streams. Try: atoll stream create mail');
+const streamList = poll('streams', streamRows, 'No streams. Try: atoll stream create mail', showSchedules);
 export const jobs = poll('jobs', jobRows, 'No jobs. Try: atoll job run wordcount --input FILE');
 
 export function streams(selection, ...rest) {
   byId('stream-list').hidden = Boolean(selection.stream);
   byId('stream').hidden = !selection.stream;
+  byId('schedules').hidden = true;
   (selection.stream ? messages : streamList)(selection, ...rest);
 }
 
@@ -61,7 +65,34 @@ function streamRows({ name, messages: count, bytes, consumers }, { keyspace }) {
   return (consumers.length ? consumers : [{}]).map((c) => [
     cell(streamLink(keyspace, name), 'data'), cell(count, 'number'), cell(size(bytes), 'number'), cell(c.name, 'data'),
     ...[c.workers, c.backlog, c.held, c.failures].map((number) => cell(number, 'number')),
+    lines(consumerState(c)),
   ]);
+}
+
+// Says why a consumer's messages wait, and which limits it has.
+function consumerState({ control, backlog, workers }) {
+  const { paused, paused_until_ms: until, in_progress_max: max, rate, wait_reason: reason } = control ?? {};
+  const limit = { in_progress_limit: 'a message in progress to finish', rate_limit: 'its rate limit' }[reason];
+  const awaited = backlog > 0 && !paused && (workers ? limit : 'a worker');
+  return [
+    paused && (until ? `paused until ${new Date(until).toISOString().replace(/\.\d+/, '')}` : 'paused'),
+    awaited && `waits for ${awaited}`,
+    max && `at most ${max} in progress`,
+    rate && `at most ${rate.text}`,
+  ];
+}
+
+function showSchedules(all) {
+  const rows = all.flatMap(({ name, schedules, schedule_count: count }) => schedules.map((it, at) => [
+    cell(name, 'data'), cell(it.name, 'data'), cell(it.when, 'text'), cell(it.next[0]),
+    cell(it.published, 'number'), cell(it.skipped, 'number'),
+    lines([
+      it.problem && `can't publish: ${it.problem}`,
+      at + 1 === schedules.length && count > at + 1 && `${count - at - 1} more schedules: see atoll stream info`,
+    ]),
+  ]));
+  byId('schedules').hidden = rows.length === 0;
+  showRows('schedules', rows);
 }
 
 function jobRows(job) {

@@ -284,7 +284,7 @@ impl StateMachine {
         let scope = &self.scope;
         let wanted = self.streams.inspect(scope, self.counters.rules);
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
-        self.check_records(view, "records of streams", keys::STREAM..keys::MESSAGE_ID + 1, wanted)?;
+        self.check_records(view, "records of streams", keys::STREAM..keys::CONTROL + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;
         messages.retain(|(key, _)| !is_index_entry(key) && !is_segment_key(key));
         let ids: Vec<_> = messages.extract_if(.., |(key, _)| is_id_key(key)).collect();

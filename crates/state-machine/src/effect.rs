@@ -5,6 +5,8 @@ use atoll_api::{DeliveryId, Leadership, LockRequestId, Token, Worker};
 use atoll_base::LeaseId;
 use bytes::Bytes;
 
+use crate::stream::ControlId;
+
 /// A result of a command other than its reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
@@ -121,6 +123,8 @@ pub enum StreamEffect {
         /// The delivery.
         delivery: DeliveryId,
     },
+    /// The time for which a control waits may have changed.
+    ControlDue(ControlId),
 }
 
 /// Why a request left a lock's queue.

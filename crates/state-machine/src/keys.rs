@@ -50,6 +50,8 @@ pub(crate) const WORKER: u8 = 16;
 pub(crate) const OPEN: u8 = 17;
 /// `(shard, MESSAGE_ID, stream, offset)`: the id that a message was published with.
 pub(crate) const MESSAGE_ID: u8 = 18;
+/// `(shard, CONTROL, stream, name, kind)`: a schedule, or the pause and limits of a consumer.
+pub(crate) const CONTROL: u8 = 19;
 /// `(shard, INTENT, client, sequence)`: a prepared part of a transaction over several shards.
 pub(crate) const INTENT: u8 = 24;
 /// `(shard, DECISION, client, sequence)`: such a transaction that this shard has committed.

@@ -235,6 +235,7 @@ pub(crate) fn txn_touches<'t>(txn: &'t TxnOp, all: &mut Vec<Touched<'t>>) {
     for step in txn.then.iter().chain(&txn.otherwise) {
         match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => all.push(Touched::Put(&put.key)),
+            TxnStep::Increment(increment) => all.push(Touched::Put(&increment.key)),
             TxnStep::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
             TxnStep::Txn(txn) => txn_touches(txn, all),
             TxnStep::Range(_) | TxnStep::Stream(_) => {}

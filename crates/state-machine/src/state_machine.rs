@@ -338,7 +338,7 @@ pub(crate) fn load_tables(
         intents.load(&key, value).map_err(|e| scope.record("transaction", e))?;
     }
     let mut streams = StreamTable::default();
-    for pair in scope.records(view, keys::STREAM..keys::MESSAGE_ID + 1) {
+    for pair in scope.records(view, keys::STREAM..keys::CONTROL + 1) {
         let (key, value) = pair?;
         streams.load(&key, value).map_err(|e| scope.record("stream", e))?;
     }

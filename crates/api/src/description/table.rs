@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::{Description, Proposer, Right, Space, Target, Waits};
 use crate::command::{CommitOnceOp, GuardedOp, IntentOp, Op, PartKey, PutOp, TxnOp, TxnStep};
+use crate::control_op::ControlOp;
 use crate::history_op::HistoryOp;
 use crate::lease_op::LeaseOp;
 use crate::load_op::{LoadData, LoadOp};
@@ -186,6 +187,7 @@ impl StreamOp {
                 ..read_write(Space::Grows)
             },
             Self::Pull { stream, op } => Description::pull(stream, op),
+            Self::Control { stream, op, .. } => Description::control(stream, op),
         }
     }
 }
@@ -438,6 +440,32 @@ impl<'a> Description<'a> {
         }
     }
 
+    fn control(stream: &'a Bytes, op: &'a ControlOp) -> Self {
+        // Stopping the work must be possible when a disk or a quota is full.
+        let base = Self {
+            right: Right::ReadWrite,
+            partition_right: Right::ReadWrite,
+            space: Space::Frees,
+            feature: Some(Feature::Streams),
+            extension: Some(Feature::StreamControls),
+            ..Self::new("streams", Target::Stream(stream))
+        };
+        match op {
+            ControlOp::Pause(_)
+            | ControlOp::Resume
+            | ControlOp::Limit(_)
+            | ControlOp::DeleteSchedule => base,
+            ControlOp::SetSchedule(_) => Self { space: Space::Grows, takes_memory: true, ..base },
+            ControlOp::Wake => Self { proposer: LEADER_EXPIRES, ..base },
+            ControlOp::Advance(_) => Self {
+                proposer: Proposer::Leader("advances a schedule"),
+                resource: Some(Resource::Tail(stream.clone())),
+                space: Space::Grows,
+                ..base
+            },
+        }
+    }
+
     fn load(load: &'a LoadOp) -> Self {
         let is_for_jetstream = matches!(
             &load.data,
@@ -457,6 +485,7 @@ impl<'a> Description<'a> {
 fn newer_steps(txn: &TxnOp) -> Option<Feature> {
     txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
         TxnStep::ExpiringPut(..) => Some(Feature::TtlsInTransactions),
+        TxnStep::Increment(_) => Some(Feature::Increments),
         TxnStep::Stream(StreamStep::Nak { .. }) => Some(Feature::NaksInTransactions),
         TxnStep::Txn(inner) => newer_steps(inner),
         TxnStep::Put(_)

@@ -11,6 +11,21 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         (KeyNotFound, NotFound, "key not found"),
         (DuplicateKey, InvalidArgument, "duplicate key given in txn request"),
         (
+            OutOfBounds { key: "a b", number: -1, amount: 4, bound: 2 },
+            PreconditionFailed,
+            "increment refused: key a b is -1, and adding 4 would pass the bound 2",
+        ),
+        (
+            Overflow { key: "a", number: 1, amount: 4 },
+            PreconditionFailed,
+            "increment refused: key a is 1, and adding 4 would overflow a signed 64-bit number",
+        ),
+        (
+            NotANumber { key: "a" },
+            PreconditionFailed,
+            "increment refused: the value of key a is not a whole decimal number of 64 bits",
+        ),
+        (
             IdReused { sequence: 4, client: 7 },
             InvalidArgument,
             "request 4 of client 7 was sent before with other content: use a new sequence",
@@ -220,6 +235,9 @@ fn causes_keep_their_names_whatever_a_user_has_named() {
             "key_not_found",
             "lease_not_found",
             "login_failed",
+            "not_a_number",
+            "out_of_bounds",
+            "overflow",
             "rate_quota",
         ];
         assert_eq!(causes, expected.into(), "{name}");

@@ -248,6 +248,7 @@ async fn read_stream(
             has_gaps: false,
             pull,
             consumer_count: 0,
+            controls: Vec::new(),
         });
     }
     let pull = stream.pull_consumers(Bytes::new(), expected);

@@ -287,7 +287,14 @@ impl View {
                 pull.extend(pull_info);
             }
         }
-        Ok(SavedStream::new(info, described, pull))
+        let mut saved = SavedStream::new(info, described, pull);
+        if self.transfer.client.catalog().format().has(Feature::StreamControls) {
+            saved.controls = match self.read(ViewQuery::Controls { stream: name.clone() }).await? {
+                ViewResponse::Controls(all) => all,
+                other => return Err(unexpected("a list of schedules and limits", &other)),
+            };
+        }
+        Ok(saved)
     }
 
     /// Completes the unacknowledged offsets of a consumer.

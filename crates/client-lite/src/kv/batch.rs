@@ -170,6 +170,7 @@ fn commit_part(
     Box::pin(async move {
         let key = |step: &TxnStep| match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.clone(),
+            TxnStep::Increment(increment) => increment.key.clone(),
             TxnStep::Delete(delete) => delete.key.clone(),
             TxnStep::Txn(txn) => txn.first_key().cloned().unwrap_or_default(),
             TxnStep::Range(_) | TxnStep::Stream(_) => Bytes::new(),

@@ -2,6 +2,7 @@
 
 mod acks;
 mod consumer;
+mod controls;
 mod creation;
 mod delivery;
 mod gateway;

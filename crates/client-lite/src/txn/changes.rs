@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::increment::Increment;
 use atoll_api::refusal::Refusal;
 use atoll_api::{Expiry, KeyEnd, KeyValue, PutOp, StreamStep, TxnStep};
-use atoll_base::Failure;
 use atoll_base::ordkey::successor;
+use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
 use super::publication::Publication;
@@ -19,6 +20,7 @@ pub(super) struct Changes {
     /// Newer than the deletes that cover them.
     puts: BTreeMap<Bytes, (PutOp, Option<Expiry>)>,
     deletes: Vec<Keys>,
+    increments: BTreeMap<Bytes, Increment>,
     pub(super) messages: Vec<StreamStep>,
     /// One for each publish among `messages`.
     pub(super) publications: Vec<Publication>,
@@ -80,6 +82,27 @@ impl Changes {
         Ok(())
     }
 
+    /// Buffers an increment. Two of one key become one, unless a bound applies to each of them.
+    pub(super) fn increment(&mut self, mut increment: Increment) -> Result<(), Failure> {
+        if let Some(earlier) = self.increments.get(&increment.key) {
+            let has_no_bound = [earlier, &increment].iter().all(|it| it.min.or(it.max).is_none());
+            let sum = earlier.amount.checked_add(increment.amount).filter(|_| has_no_bound);
+            increment.amount = sum.ok_or(Refusal::DuplicateKey)?;
+            increment.ttl_ms = earlier.ttl_ms.or(increment.ttl_ms);
+        }
+        self.increments.insert(increment.key.clone(), increment);
+        Ok(())
+    }
+
+    /// Refuses to read a key whose new number is known only after the commit.
+    pub(super) fn check_readable(&self, keys: &Keys) -> Result<(), Failure> {
+        let first = self.increments.range(keys.start().clone()..).next();
+        let Some((key, _)) = first.filter(|(key, _)| contains(keys, key)) else { return Ok(()) };
+        let text =
+            format!("a transaction can't read key {} after it increments it", key.escape_ascii());
+        Err(Failure::new(Code::InvalidArgument, text))
+    }
+
     pub(super) fn delete(&mut self, keys: Keys) {
         self.puts.retain(|key, _| !contains(&keys, key));
         self.deletes.push(keys);
@@ -103,7 +126,11 @@ impl Changes {
         });
         let deletes = pieces.iter().filter(|keys| !keys.is_empty()).map(span);
         let deletes = deletes.map(|(key, end)| TxnStep::delete(key, end));
-        puts.chain(deletes).chain(self.messages.into_iter().map(TxnStep::Stream)).collect()
+        let increments = self.increments.into_values().map(TxnStep::Increment);
+        puts.chain(increments)
+            .chain(deletes)
+            .chain(self.messages.into_iter().map(TxnStep::Stream))
+            .collect()
     }
 }
 

@@ -5,6 +5,7 @@ mod changes;
 mod contention;
 pub(crate) mod coordinator;
 mod delegate;
+mod increment;
 pub(crate) mod once;
 pub(crate) mod publication;
 pub(crate) mod scan;

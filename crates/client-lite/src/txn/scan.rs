@@ -84,6 +84,7 @@ impl TransactionScan {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
+        transaction.with(&keyspace, |changes| changes.check_readable(&keys))?;
         let limit = limit.map_or(usize::MAX, |it| usize::try_from(it).unwrap_or(usize::MAX));
         let mut read = RangeRead::of_query(transaction.keyspace_id(&keyspace).await?, query);
         loop {

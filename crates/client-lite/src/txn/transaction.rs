@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use atoll_api::increment::Increment;
 use atoll_api::{
     Compare, CompareTarget, Expiry, Guard, KeyEnd, NewMessage, PartKey, PutOp, StreamStep,
     TxnResult,
@@ -217,6 +218,7 @@ impl Transaction {
         key: impl Into<Bytes>,
     ) -> Result<Option<Bytes>, Failure> {
         let key = key.into();
+        self.with(keyspace, |changes| changes.check_readable(&Keys::one(key.clone())))?;
         if let Some(known) = self.with(keyspace, |changes| changes.known(&key)) {
             return Ok(known);
         }
@@ -277,6 +279,15 @@ impl Transaction {
 
     fn buffer_put(&self, keyspace: &str, op: PutOp, expiry: Option<Expiry>) {
         if let Err(failure) = self.with(keyspace, |changes| changes.put(op, expiry)) {
+            self.lock().refusal.get_or_insert(failure);
+        }
+    }
+
+    /// Adds to a number when the transaction is committed, as
+    /// [`Keyspace::increment_with`] does. It reads nothing, so it causes no retry. The transaction
+    /// can't read the key afterwards, and can't also put or delete it.
+    pub fn increment(&self, keyspace: &str, increment: Increment) {
+        if let Err(failure) = self.with(keyspace, |changes| changes.increment(increment)) {
             self.lock().refusal.get_or_insert(failure);
         }
     }

@@ -200,6 +200,7 @@ impl Check<'_> {
         self.compares(&txn.compares)?;
         txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.put(put),
+            TxnStep::Increment(increment) => self.key(Action::ReadWrite, &increment.key),
             TxnStep::Delete(delete) => self.delete(delete),
             TxnStep::Range(query) => self.keys(Action::Read, &query.start, &query.end),
             TxnStep::Stream(step) => self.stream(Action::Write, step.stream()),

@@ -116,7 +116,8 @@ fn of_txn(txn: &TxnOp, leases: &mut Vec<LeaseAt>) {
                 leases.extend(put.lease.map(|id| (put.key.clone(), id)))
             }
             TxnStep::Txn(inner) => of_txn(inner, leases),
-            TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
+            TxnStep::Increment(_) | TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {
+            }
         }
     }
 }

@@ -63,7 +63,7 @@ pub fn change_of(op: &Op) -> Option<&TxnOp> {
         txn.then.iter().chain(&txn.otherwise).all(|step| match step {
             TxnStep::Put(put) if put.key.starts_with(LOCATIONS.as_bytes()) => false,
             TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
-            TxnStep::ExpiringPut(..) | TxnStep::Delete(_) => false,
+            TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Delete(_) => false,
             TxnStep::Txn(inner) => is_independent(inner),
             TxnStep::Range(_) | TxnStep::Stream(_) => true,
         })
@@ -116,6 +116,9 @@ fn check_steps(txn: &TxnOp) -> Checked {
             TxnStep::ExpiringPut(put, _) => {
                 return Err(format!("record {} would expire", put.key.escape_ascii()));
             }
+            TxnStep::Increment(increment) => {
+                return Err(format!("record {} is not a number", increment.key.escape_ascii()));
+            }
             TxnStep::Delete(delete) => (&delete.key, &delete.end),
             TxnStep::Txn(inner) => {
                 check_steps(inner)?;
@@ -159,6 +162,8 @@ fn apply(
     let revision = catalog.revision().next();
     for step in if holds(&txn.compares)? { &txn.then } else { &txn.otherwise } {
         match step {
+            // `check_steps` has refused it.
+            TxnStep::Increment(_) => {}
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                 let changed = catalog.put(&put.key, &put.value, revision);
                 let changed = changed.map_err(|error| refused(error.to_string()))?;

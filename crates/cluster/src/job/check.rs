@@ -36,7 +36,9 @@ fn is_step(txn: &TxnOp) -> bool {
         TxnStep::Put(put) => is_record(put),
         TxnStep::Delete(delete) if delete.end == KeyEnd::Single => delete.key != NEXT_KEY,
         TxnStep::Delete(delete) => deletes_below("job/", delete) || deletes_below("input/", delete),
-        TxnStep::ExpiringPut(..) | TxnStep::Txn(_) | TxnStep::Stream(_) => false,
+        TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => {
+            false
+        }
     })
 }
 

@@ -121,6 +121,7 @@ fn added_by(txn: &TxnOp) -> Adds {
     let of_step = |step: &TxnStep| match step {
         TxnStep::Put(_)
         | TxnStep::ExpiringPut(..)
+        | TxnStep::Increment(_)
         | TxnStep::Stream(StreamStep::Publish { .. }) => Adds::Data,
         TxnStep::Txn(inner) => added_by(inner),
         TxnStep::Delete(_)

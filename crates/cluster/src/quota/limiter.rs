@@ -6,7 +6,7 @@ use atoll_api::refusal::Refusal;
 use atoll_base::{Failure, KeyspaceId, NodeId, ShardId, Time};
 use bytes::Bytes;
 
-use super::cost::Cost;
+use super::cost::{Adds, Cost};
 use super::rate::RateLimit;
 use super::size::ByteLimit;
 use super::{EXEMPT_FOR, QuotaReport};
@@ -87,6 +87,16 @@ impl Limiter {
         }
         rate.charge(cost.requests);
         Ok(())
+    }
+
+    /// The shards that may take no more data, each with the refusal.
+    #[must_use]
+    pub fn full_shards(&self) -> BTreeMap<ShardId, Failure> {
+        let refusal = |shard: &Shard| {
+            let limited = self.keyspaces.get(&shard.keyspace)?;
+            limited.bytes.as_ref()?.check(Adds::Data, &limited.name).err()
+        };
+        self.shards.iter().filter_map(|(id, shard)| Some((*id, refusal(shard)?))).collect()
     }
 
     /// Exempts a connection from rates for a while.

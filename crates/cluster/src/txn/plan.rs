@@ -223,6 +223,8 @@ fn anchor_rank(step: &TxnStep, before: &TxnOp) -> u8 {
         // Prepared, it would block every other publisher of the stream.
         TxnStep::Stream(StreamStep::Publish { .. }) => 3,
         TxnStep::Range(query) if before.would_stop_reads(&query.start, &query.end) => 2,
+        // Its key is likely to be hot, and a lock would make all other callers wait.
+        TxnStep::Increment(_) => 2,
         TxnStep::Range(_) => 0,
         _ => 1,
     }
@@ -301,6 +303,7 @@ fn ranges_of<'s>(
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
             ranges.push((keyspace, put.key.clone(), &KeyEnd::Single))
         }
+        TxnStep::Increment(it) => ranges.push((keyspace, it.key.clone(), &KeyEnd::Single)),
         TxnStep::Delete(delete) => ranges.push((keyspace, delete.key.clone(), &delete.end)),
         TxnStep::Range(query) => ranges.push((keyspace, query.start.clone(), &query.end)),
         TxnStep::Stream(step) => {
@@ -340,6 +343,7 @@ fn check_parts(parts: &[Part]) -> Result<(), Failure> {
 
 fn bytes_of(step: &TxnStep) -> usize {
     match step {
+        TxnStep::Increment(increment) => increment.key.len(),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
         TxnStep::Stream(StreamStep::Publish { message, .. }) => message.cost() as usize,
         _ => 0,

@@ -453,6 +453,7 @@ impl Fetch {
             token: token_with_partition(delivery.token, at as u32).0,
             partition: self.is_partitioned.then_some(at as u32),
             suspect: false,
+            rate_limited: false,
             ..encode_delivery(delivery)
         }
     }

@@ -75,6 +75,9 @@ pub(super) struct ConsumerConfig {
     mem_storage: bool,
     #[serde(skip_serializing_if = "is_default")]
     metadata: BTreeMap<String, String>,
+    /// Only in the request that creates a consumer.
+    #[serde(skip_serializing)]
+    pub(super) pause_until: Option<String>,
     #[serde(flatten, skip_serializing)]
     unknown: Unknown,
 }

@@ -20,6 +20,7 @@ use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::error::{ApiError, ApiResult, first_broken};
 use super::inbox::Inbox;
 use super::json::{Unknown, format_time};
+use super::pause;
 use super::stream_access::is_name;
 use super::stream_config::{Retention, StreamConfig};
 use super::streams::{LIST_MAX, ListRequest, NAMES_MAX, page};
@@ -72,6 +73,7 @@ pub(super) async fn create(
     let described = stream.describe().await?;
     let retention = StreamConfig::of(name_of(&stream), &described)?.config.retention;
     set_name(&mut config, &subject)?;
+    let paused_until = pause::parse_end(config.pause_until.take().as_deref())?;
     config.normalize(call.replicas(&stream))?;
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;
@@ -90,6 +92,10 @@ pub(super) async fn create(
             }
             None => {
                 check_start(&config, retention, described.next)?;
+                if paused_until.is_some() {
+                    // It comes first, so that nothing is delivered in between.
+                    pause::set(&consumer, paused_until).await?;
+                }
                 (call.node.ctx.health.time().0, None)
             }
             Some(old) => {
@@ -116,7 +122,7 @@ pub(super) async fn create(
                     }
                     return Err(error);
                 }
-                let info = describe(call, &consumer, loaded).await?;
+                let info = describe_with_pause(call, &consumer, loaded).await?;
                 return Ok((consumer, config, info));
             }
             Err(failure) if failure.code == Code::PreconditionFailed => {
@@ -294,7 +300,7 @@ pub(super) async fn expire_soon(consumer: &Consumer, idle_ms: u64) -> Result<(),
 }
 
 pub(super) async fn info(call: &ApiCall<'_>, consumer: Consumer) -> ApiResult {
-    describe(call, &consumer, consumer.load().await?).await
+    describe_with_pause(call, &consumer, consumer.load().await?).await
 }
 
 pub(super) async fn delete(consumer: Consumer) -> ApiResult {
@@ -316,16 +322,36 @@ pub(super) async fn list(call: &ApiCall<'_>, stream: Stream) -> ApiResult {
     let request = ListRequest::of(call)?;
     let all = stream.pull_consumers(Bytes::new(), u64::MAX).await?;
     let (all, mut response) = page(all, request.offset, LIST_MAX);
-    let mut described = Vec::new();
+    let (mut described, controls) = (Vec::new(), stream.controls().await?.consumers);
     for info in all {
         let consumer = Consumer { stream: stream.clone(), name: info.name.clone() };
         match describe(call, &consumer, ConsumerState::new(info)?).await {
             Err(error) if error.code == ApiError::NOT_FOUND => {}
-            info => described.push(info?),
+            info => {
+                let mut info = info?;
+                pause::describe(
+                    call,
+                    controls.iter().find(|it| it.name == consumer.name),
+                    &mut info,
+                );
+                described.push(info);
+            }
         }
     }
     response["consumers"] = described.into();
     Ok(response)
+}
+
+async fn describe_with_pause(
+    call: &ApiCall<'_>,
+    consumer: &Consumer,
+    state: ConsumerState,
+) -> ApiResult {
+    let controls = consumer.stream.controls_named(Some(&consumer.name));
+    let (info, controls) = tokio::join!(describe(call, consumer, state), controls);
+    let mut info = info?;
+    pause::describe(call, controls?.consumers.first(), &mut info);
+    Ok(info)
 }
 
 async fn describe(call: &ApiCall<'_>, consumer: &Consumer, mut state: ConsumerState) -> ApiResult {

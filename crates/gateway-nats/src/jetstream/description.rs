@@ -53,6 +53,7 @@ pub(super) enum StreamCall {
     ConsumerList,
     ConsumerInfo,
     DeleteConsumer,
+    PauseConsumer,
     Pull,
 }
 
@@ -100,6 +101,8 @@ pub const CALLS: &[CallDescription] = {
             .search(),
         on("$JS.API.CONSUMER.DELETE.*.*", "CONSUMER.DELETE", ReadWrite, It::DeleteConsumer)
             .json("consumer_delete"),
+        on("$JS.API.CONSUMER.PAUSE.*.*", "CONSUMER", ReadWrite, It::PauseConsumer)
+            .json("consumer_pause"),
     ]
 };
 

@@ -43,6 +43,7 @@ mod inbox;
 mod json;
 mod messages;
 mod page;
+mod pause;
 mod queue;
 mod receiver;
 mod session;

@@ -284,6 +284,9 @@ impl Session {
             StreamCall::ConsumerInfo => {
                 consumers::info(call, Consumer::new(stream, consumer)).await
             }
+            StreamCall::PauseConsumer => {
+                super::pause::call(call, Consumer::new(stream, consumer)).await
+            }
             StreamCall::DeleteConsumer => consumers::delete(Consumer::new(stream, consumer)).await,
             StreamCall::CreateConsumer | StreamCall::CreateDurableConsumer => {
                 let is_durable = matches!(kind, StreamCall::CreateDurableConsumer);

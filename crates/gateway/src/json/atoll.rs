@@ -153,6 +153,10 @@ fn read_value(kind: Kind, json: Json, place: &str) -> Result<Value, String> {
         Kind::Uint64 | Kind::Fixed64 => {
             (number().map(Value::U64), format!("a whole number from 0 to {}", u64::MAX))
         }
+        Kind::Int64 => {
+            let value = json.as_i64().or_else(|| json.as_str()?.parse().ok()).map(Value::I64);
+            (value, format!("a whole number from {} to {}", i64::MIN, i64::MAX))
+        }
         Kind::Uint32 | Kind::Fixed32 => {
             let value = number().and_then(|it| it.try_into().ok()).map(Value::U32);
             (value, format!("a whole number from 0 to {}", u32::MAX))
@@ -209,6 +213,7 @@ fn write_value(kind: &Kind, value: &Value) -> Json {
         Value::Bool(flag) => (*flag).into(),
         // Many parsers of JSON round large numbers.
         Value::U64(number) => number.to_string().into(),
+        Value::I64(number) => number.to_string().into(),
         Value::U32(number) => (*number).into(),
         Value::EnumNumber(number) => {
             let name = kind.as_enum().and_then(|names| names.get_value(*number));

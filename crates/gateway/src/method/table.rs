@@ -143,6 +143,9 @@ fn kv(method: &str) -> Option<Method> {
         "Delete" => unary(message!(|call, m: pb::DeleteRequest| {
             call.guarded(&m.keyspace, &m.guards)?.delete(&decode_delete(m.clone()))
         })),
+        "Increment" => unary(message!(|call, m: pb::IncrementRequest| {
+            call.guarded(&m.keyspace, &m.guards)?.key(ReadWrite, &m.key)
+        })),
         "Txn" => unary(message!(|call, m: pb::TxnRequest| {
             let check = call.guarded(&m.keyspace, &m.guards)?;
             let txn = decode_txn(pb::TxnRequest { guards: Vec::new(), id: None, ..m.clone() });
@@ -218,6 +221,12 @@ fn streams(method: &str) -> Option<Method> {
         "Redrive" => unary(field!(pb::StreamRedriveRequest, ReadWrite, stream)),
         "Publish" => unary(field!(pb::StreamPublishRequest, Write, stream)),
         "DeleteConsumer" => unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
+        "Pause" => unary(field!(pb::StreamPauseRequest, ReadWrite, stream)),
+        "Resume" => unary(field!(pb::StreamResumeRequest, ReadWrite, stream)),
+        "Limit" => unary(field!(pb::StreamLimitRequest, ReadWrite, stream)),
+        "SetSchedule" => unary(field!(pb::StreamSetScheduleRequest, ReadWrite, stream)),
+        "DeleteSchedule" => unary(field!(pb::StreamDeleteScheduleRequest, ReadWrite, stream)),
+        "Controls" => unary(field!(pb::StreamControlsRequest, Read, stream)),
         "Info" => unary(field!(pb::StreamInfoRequest, Read, stream)),
         "Read" => stream(field!(pb::StreamReadRequest, Read, stream)).lasting(Follows),
         // The service filters the list.

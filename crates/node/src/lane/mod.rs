@@ -298,6 +298,7 @@ impl Lane {
                 self.retirements.on_durable(ticket);
             }
             Input::DiskFull(failure) => self.turn.on_disk_full(failure),
+            Input::OverQuota(shards) => self.turn.over_quota = shards,
             Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
             Input::Catalog(descriptors) => self.on_catalog(descriptors, output),
             Input::InSync(records) => self.on_in_sync(records),

@@ -68,11 +68,12 @@ impl Deliveries {
             StreamQueryResponse::Messages { page, .. } => page.messages.is_empty(),
             StreamQueryResponse::Deliveries(all) => all.is_empty(),
             StreamQueryResponse::Info(_)
+            | StreamQueryResponse::Controls(_)
             | StreamQueryResponse::Names(_)
             | StreamQueryResponse::Pull(_) => false,
         };
         if !is_empty || !query.may_wait() {
-            if matches!(response, StreamQueryResponse::Pull(_)) {
+            if matches!(response, StreamQueryResponse::Pull(_) | StreamQueryResponse::Controls(_)) {
                 turn.count_scan();
             }
             let body = ResponseBody::Stream(response);
@@ -102,7 +103,10 @@ impl Deliveries {
             StreamQuery::Pull { ref stream, .. } => {
                 self.readers.entry(stream.clone()).or_default().push((caller, query));
             }
-            StreamQuery::Info { .. } | StreamQuery::List | StreamQuery::Targets(_) => {}
+            StreamQuery::Info { .. }
+            | StreamQuery::Controls { .. }
+            | StreamQuery::List
+            | StreamQuery::Targets(_) => {}
         }
     }
 
@@ -123,6 +127,7 @@ impl Deliveries {
             }
             StreamEffect::Paused { .. }
             | StreamEffect::Held { .. }
+            | StreamEffect::ControlDue(_)
             | StreamEffect::HoldEnded { .. } => {}
         }
     }
@@ -282,6 +287,9 @@ fn read(
             }
             StreamQueryResponse::Info(status)
         }
+        StreamQuery::Controls { stream, only } => StreamQueryResponse::Controls(
+            super::stream_controls::read((stream, only.as_ref()), state_machine, turn)?,
+        ),
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }

@@ -42,7 +42,8 @@ impl Replica {
                 self.leases.rearm(&due, Some(at), turn.now);
             }
         }
-        if all.is_empty() {
+        let controls = self.control_commands(&mut all, turn);
+        if all.is_empty() && controls.is_empty() {
             return;
         }
         let mut batch = BatchWriter::new(turn.wall);
@@ -51,6 +52,10 @@ impl Replica {
                 self.note_delete(&op, turn);
                 batch.push(&Command::anonymous(op));
             }
+        }
+        for (due, op) in controls {
+            batch.push(&Command::anonymous(op));
+            all.push(due);
         }
         match self.propose(vec![batch.finish()], turn) {
             Ok((_, index)) => self.leases.proposed(all, index),

@@ -1,4 +1,5 @@
-//! The leader's timers for leases, lock waits, lock delays and message redelivery.
+//! The leader's timers for leases, lock waits, lock delays, message redelivery and the controls of
+//! streams.
 //!
 //! The state machine stores durations. This module keeps the deadlines in memory, on the lane's
 //! monotonic clock, for one term. When one passes, the leader proposes an expiry, and the state
@@ -24,6 +25,7 @@ use atoll_base::{
 use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use atoll_state_machine::refusal::Refusal;
+use atoll_state_machine::stream::ControlId;
 use atoll_state_machine::{
     DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op, StateMachine, StreamEffect,
     StreamOp,
@@ -33,6 +35,7 @@ use bytes::Bytes;
 use super::deliveries::Deliveries;
 use super::history::HistoryHolds;
 use super::lock_waiters::LockWaiters;
+use super::stream_controls::WaitingSchedules;
 use crate::pending_request::PendingRequest;
 use crate::turn::{CLOCK_POLL, TurnContext};
 
@@ -70,12 +73,15 @@ pub(crate) enum Due {
     },
     Pause(DeliveryId),
     Hold(DeliveryId),
+    /// The leader looks at the control, and proposes what is due.
+    Control(ControlId),
     /// Stream retention is due.
     Clean,
 }
 
 impl Due {
-    /// The expiry command. Stream retention needs only an empty entry.
+    /// The expiry command. Stream retention needs only an empty entry, and the command of a control
+    /// depends on its state.
     pub(crate) fn op(&self, term: Term) -> Option<Op> {
         Some(match self.clone() {
             Self::Lease { id, birth } => Op::Lease(LeaseOp::Expire { id, birth, term }),
@@ -83,7 +89,7 @@ impl Due {
             Self::Delay { lock, number } => Op::Lock(LockOp::EndDelay { lock, number, term }),
             Self::Pause(delivery) => Op::Stream(StreamOp::EndPause { delivery, term }),
             Self::Hold(delivery) => Op::Stream(StreamOp::EndHold { delivery, term }),
-            Self::Clean => return None,
+            Self::Clean | Self::Control(_) => return None,
         })
     }
 
@@ -95,7 +101,7 @@ impl Due {
                 state_machine.delivery_state(delivery) == DeliveryState::Paused
             }
             Self::Hold(delivery) => state_machine.delivery_state(delivery) == DeliveryState::Held,
-            Self::Lease { .. } | Self::Wait { .. } | Self::Delay { .. } => true,
+            Self::Lease { .. } | Self::Wait { .. } | Self::Delay { .. } | Self::Control(_) => true,
             Self::Clean => false,
         }
     }
@@ -113,6 +119,7 @@ pub(crate) struct Leases {
     pub(crate) lock_waiters: LockWaiters,
     pub(crate) history: HistoryHolds,
     pub(crate) deliveries: Deliveries,
+    pub(crate) waiting_schedules: WaitingSchedules,
     /// The term that the timers belong to (TIMER-1).
     pub(crate) term: Option<Term>,
     timers: BTreeMap<Due, Timer>,
@@ -160,7 +167,7 @@ impl Leases {
         self.timers.insert(due, Timer { length, at: Some(at) });
     }
 
-    fn unset(&mut self, due: &Due) {
+    pub(crate) fn unset(&mut self, due: &Due) {
         if let Some(Timer { at: Some(at), .. }) = self.timers.remove(due) {
             self.order.remove(&(at, due.clone()));
         }
@@ -309,6 +316,9 @@ impl Leases {
             }
             Effect::Stream(StreamEffect::HoldEnded { delivery }) => {
                 self.unset(&Due::Hold(delivery.clone()));
+            }
+            Effect::Stream(StreamEffect::ControlDue(id)) => {
+                self.set(Due::Control(id.clone()), 0, now)
             }
             Effect::Waits { wait_ms: None, .. } | Effect::Leads { .. } | Effect::Stream(_) => {}
         }

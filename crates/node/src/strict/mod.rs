@@ -25,6 +25,7 @@ pub(crate) mod reshape;
 mod retention;
 pub(crate) mod snapshot;
 pub(crate) mod state;
+mod stream_controls;
 mod time_correction;
 pub(crate) mod unsettled;
 pub(crate) mod usage;

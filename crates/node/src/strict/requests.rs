@@ -14,15 +14,17 @@ use atoll_cluster::{
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::command_codec::DEPTH_MAX;
+use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
-    Proposer, PutOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
+    Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
 use super::reads::ReadOp;
 use super::replica::{Replica, ReplicaState, not_leader};
+use crate::calendar::Calendar;
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
@@ -312,7 +314,8 @@ impl Replica {
         match op {
             Op::Intent(IntentOp::Prepare { part, .. })
                 if self.reads.have_waited_for(part, turn.now)
-                    || self.writes.have_waited_for(part, turn.now) =>
+                    || self.writes.have_waited_for(part, turn.now)
+                    || self.leases.waiting_schedules.wait_for(part, turn.now) =>
             {
                 atoll_base::cov_mark!("a transaction had to wait for those before it");
                 let text = "earlier requests are waiting for keys of the transaction";
@@ -329,6 +332,9 @@ impl Replica {
                 let text =
                     format!("the open transactions of shard {shard} have {max} bytes, the limit");
                 Err(Failure::new(Code::Conflict, text))
+            }
+            Op::Stream(StreamOp::Control { op: ControlOp::SetSchedule(schedule), .. }) => {
+                Calendar::check(schedule, turn.wall.0)
             }
             Op::CommitOnce(commit) => check_id(&commit.request),
             Op::Lock(LockOp::Acquire(_))
@@ -410,6 +416,12 @@ impl Replica {
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {
                 TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => self.check_put(put, turn)?,
+                TxnStep::Increment(increment) => {
+                    self.check_put(
+                        &PutOp { key: increment.key.clone(), ..PutOp::default() },
+                        turn,
+                    )?;
+                }
                 TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
                 TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
                 TxnStep::Txn(inner) => self.check_txn(inner, depth + 1, turn)?,

@@ -246,6 +246,7 @@ impl LoadSample {
 
 fn first_written(txn: &TxnOp) -> Option<&Bytes> {
     txn.then.iter().find_map(|step| match step {
+        TxnStep::Increment(increment) => Some(&increment.key),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(&put.key),
         TxnStep::Delete(delete) => Some(&delete.key),
         _ => None,

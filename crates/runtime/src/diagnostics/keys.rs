@@ -177,6 +177,7 @@ impl Summary {
 
 fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
     let step = txn.then.iter().chain(&txn.otherwise).find_map(|step| match step {
+        TxnStep::Increment(increment) => Some(Keys::key(shard, &increment.key)),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => Some(Keys::key(shard, &put.key)),
         TxnStep::Delete(delete) => Some(Keys::range(shard, &delete.key, &delete.end)),
         TxnStep::Range(query) => Some(Keys::range(shard, &query.start, &query.end)),
@@ -188,6 +189,7 @@ fn first_keys(shard: ShardId, txn: &TxnOp) -> Option<Keys> {
 
 fn txn_bytes(txn: &TxnOp) -> usize {
     let bytes = |step: &TxnStep| match step {
+        TxnStep::Increment(increment) => increment.key.len(),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => put.key.len() + put.value.len(),
         TxnStep::Delete(delete) => delete.key.len(),
         TxnStep::Range(query) => query.start.len(),

@@ -47,6 +47,7 @@ mod import;
 mod import_batches;
 mod interrupted;
 mod jetstream;
+mod job_queue;
 mod jobs;
 mod jobs_keyspaces;
 mod languages;

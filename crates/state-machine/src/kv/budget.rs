@@ -104,6 +104,11 @@ impl KvBatch<'_> {
                 TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => {
                     self.try_put(put, meter, &mut sizes, changes)?
                 }
+                TxnStep::Increment(increment) => {
+                    let (put, _) = self.put_of(increment)?;
+                    sizes.returned += (put.key.len() + put.value.len()) as u64;
+                    self.try_put(&put, meter, &mut sizes, changes)?;
+                }
                 TxnStep::Delete(delete) => {
                     let (reads, mut changes) = (meter.on(&self.overlay), changes);
                     let keys = (&delete.key, &delete.end);
@@ -190,7 +195,10 @@ impl Sizes {
 /// Most transactions compare one key and then put or get it. They are not run twice.
 fn is_small(txn: &TxnOp) -> bool {
     let is_one_key = |steps: &[TxnStep]| match steps {
-        [] | [TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Stream(_)] => true,
+        []
+        | [
+            TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Increment(_) | TxnStep::Stream(_),
+        ] => true,
         [TxnStep::Delete(delete)] => delete.end == KeyEnd::Single,
         [TxnStep::Range(query)] => query.end == KeyEnd::Single,
         _ => false,

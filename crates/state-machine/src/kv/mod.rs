@@ -25,6 +25,7 @@ mod budget;
 mod change;
 mod collect;
 mod history;
+mod increment;
 mod key_history;
 mod past;
 mod preview;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::{RangePage, RangeQuery, StreamReply, TxnResult, TxnStep};
+use atoll_api::{KeyEnd, RangePage, RangeQuery, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Revision};
 
 use super::read::read_range;
@@ -28,6 +28,14 @@ impl KvBatch<'_> {
                     scratch.changes.insert(key.clone(), Some(record.encode(Vec::new()).into()));
                     let previous = old.filter(|_| put.prev_kv).map(|old| old.with_key(key));
                     TxnResult::Put { previous }
+                }
+                TxnStep::Increment(increment) => {
+                    let ((put, old), newest) = (self.put_of(increment)?, self.state.revision);
+                    let old = old.map(|found| found.record);
+                    let (key, record) = next_version(put, old.as_ref(), newest.next());
+                    scratch.changes.insert(key.clone(), Some(record.encode(Vec::new()).into()));
+                    let query = RangeQuery::new(key, KeyEnd::Single);
+                    TxnResult::Range(self.preview_range(&scratch, &query)?)
                 }
                 TxnStep::Delete(delete) => {
                     let mut found = self.to_delete(delete)?;

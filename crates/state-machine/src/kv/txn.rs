@@ -195,6 +195,7 @@ impl KvBatch<'_> {
                 check_covers(&self.scope, &query.start, &query.end)?;
                 check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
             }
+            TxnStep::Increment(increment) => drop(self.put_of(increment)?),
             TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
         }
         Ok(())
@@ -242,6 +243,9 @@ impl KvBatch<'_> {
                     _ => None,
                 };
                 TxnResult::Put { previous: self.do_put(put.clone(), expires_at, old, changes)? }
+            }
+            TxnStep::Increment(it) => {
+                self.do_increment(it, changes).map_err(|stop| late(stop, self))?
             }
             TxnStep::Delete(delete) => {
                 let to_delete = self.to_delete(delete).map_err(|stop| late(stop, self))?;
@@ -320,6 +324,7 @@ fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
         let mut one = Touched::default();
         match step {
             TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => drop(one.puts.insert(&put.key)),
+            TxnStep::Increment(increment) => drop(one.puts.insert(&increment.key)),
             TxnStep::Delete(delete) if delete.end == KeyEnd::Single => {
                 one.deleted_keys.insert(&delete.key);
             }

@@ -125,7 +125,7 @@ impl ApplyBatch<'_> {
                 keys::FLOOR => self.kv.marks().absorb_floor(key_in(&left, &key), value)?,
                 keys::DECISION if injected_bug!(DecisionsNotMerged) => {}
                 keys::ATTACHED..=keys::MARK
-                | keys::STREAM..=keys::MESSAGE_ID
+                | keys::STREAM..=keys::CONTROL
                 | keys::DECISION
                 | keys::EXPIRY => {
                     self.kv.overlay.put(Tree::Meta, key_in(&left, &key), value);

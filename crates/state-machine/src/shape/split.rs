@@ -86,7 +86,7 @@ impl ApplyBatch<'_> {
         let home = match tag {
             keys::ATTACHED => parse_attached_key(key),
             keys::LOCK | keys::EXPIRY => Some(key.slice(9..)),
-            keys::CLAIM | keys::MARK | keys::STREAM..=keys::MESSAGE_ID => {
+            keys::CLAIM | keys::MARK | keys::STREAM..=keys::CONTROL => {
                 KeyReader::new(&key[9..]).string().map(|name| Bytes::copy_from_slice(&name))
             }
             keys::DECISION => {

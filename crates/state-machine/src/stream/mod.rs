@@ -29,6 +29,8 @@
 //! By the rules of format 5, an open message that waits for its due time or for its key is
 //! *deferred*: it is in the engine only (see `consumers/backlog.rs`).
 //!
+//! A consumer may be paused or have limits, and a stream may have schedules (see `controls/mod.rs`).
+//!
 //! For JetStream's API, a *pull consumer* has no workers (see `jetstream/pull.rs`), and a stream may have
 //! *extras*: further options, an index by subject, removal of any message, and a time to live per
 //! message (see `jetstream/expire.rs`).
@@ -52,7 +54,7 @@
 //!   Then it is never delivered again.
 //! - **STREAM-5** With ordering by key, only the first open message of a key is delivered.
 //! - **STREAM-6** No deliverable message waits while a worker is below its prefetch limit and
-//!   not busy.
+//!   not busy, unless a pause or a limit holds it back.
 //! - **STREAM-7** The workers of a lease that ended hold nothing. All of them leave before their
 //!   messages are reassigned.
 //! - **STREAM-8** A work stream removes a message that all of its consumers have settled.
@@ -70,6 +72,7 @@
 
 mod backup;
 mod consumers;
+mod controls;
 mod jetstream;
 mod messages;
 mod records;
@@ -84,6 +87,8 @@ pub use atoll_api::stream_op::{
 
 pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
+pub use controls::ControlId;
+pub use controls::schedule::ScheduleState;
 pub use jetstream::pull_read::NewSubjects;
 pub(crate) use messages::stored_ids::is_id_key;
 pub(crate) use table::StreamTable;

@@ -8,6 +8,7 @@ use atoll_base::Timestamp;
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
+use super::controls::Controls;
 use super::messages::ids::MessageIds;
 use crate::lock::Step;
 
@@ -27,6 +28,7 @@ pub(crate) struct StreamState {
     /// The stream is being deleted incrementally and accepts no commands.
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
+    pub(super) controls: Controls,
     /// Whether deleted consumers have left deferred messages in the engine.
     pub(super) has_dropped_backlogs: bool,
     pub(super) ids: MessageIds,

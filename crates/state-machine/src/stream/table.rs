@@ -12,6 +12,7 @@ use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
+use super::controls::ControlId;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};
@@ -30,6 +31,7 @@ pub(crate) struct StreamTable {
     pub(super) by_lease: BTreeMap<LeaseId, BTreeSet<Membership>>,
     /// Streams changed since the last flush.
     pub(super) changed: BTreeSet<Bytes>,
+    pub(super) changed_controls: BTreeSet<ControlId>,
     /// Whether the entry may have changed a stream so far. Its commands reach one only through
     /// `live_mut` and `insert`.
     pub(crate) is_touched: bool,
@@ -147,11 +149,9 @@ impl StreamTable {
             }
             StreamOp::Join(join) => return self.join(join, step).map(Reply::Stream),
             StreamOp::Pull { stream, op } => return self.pull(&stream, op, step).map(Reply::Pull),
+            StreamOp::Control { stream, name, op } => self.control((&stream, &name), op, step)?,
             StreamOp::Leave { stream, consumer, worker } => {
-                let left = self.consumer_mut(&stream, &consumer)?.leave(worker);
-                left.ok_or_else(|| not_joined(&stream, &consumer, worker))?;
-                self.forget_worker(&stream, &consumer, worker, step);
-                self.deliver(&stream, &consumer, step)?;
+                self.leave((&stream, &consumer), worker, step)?;
             }
             StreamOp::Report(report) => self.report(&report, step)?,
             StreamOp::Ack(delivery) => self.ack(&delivery, step)?,
@@ -179,7 +179,12 @@ impl StreamTable {
                 self.deliver(&stream, &consumer, step)?;
             }
             StreamOp::DeleteConsumer { stream, consumer } => {
-                let workers = self.consumer_mut(&stream, &consumer)?.members().len();
+                // Limits can be set before their consumer exists.
+                let has_limits = self.live_mut(&stream)?.controls.consumers.contains_key(&consumer);
+                let workers = match self.consumer_mut(&stream, &consumer) {
+                    Err(_) if has_limits => 0,
+                    found => found?.members().len(),
+                };
                 if workers > 0 {
                     let text = format!("consumer {} has {workers} workers", text(&consumer));
                     return refuse(Code::PreconditionFailed, text);
@@ -275,6 +280,7 @@ impl StreamTable {
             for consumer in &consumers {
                 self.delete_consumer(&name, consumer, step);
             }
+            self.delete_controls(&name, step);
             if let Ok(stream) = self.live_mut(&name) {
                 stream.is_deleted = true;
             }

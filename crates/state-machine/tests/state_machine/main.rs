@@ -7,6 +7,7 @@ mod budgets;
 mod change_records;
 mod expiry;
 mod golden;
+mod increments;
 mod intents;
 mod kv;
 mod leases;

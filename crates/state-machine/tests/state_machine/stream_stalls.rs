@@ -1,6 +1,7 @@
 //! Queues keep moving: behind a waiting message, a busy key or a wrong clock.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod controls;
 mod deferred;
 
 use crate::support::Replica;

@@ -41,12 +41,13 @@ pub use lock::{
     encode_lock_info, encode_observed, guarded,
 };
 pub use op::transact::{decode_transacted, encode_transact};
-pub use op::{check_steps, decode_delete, decode_put, decode_txn, encode_reply};
+pub use op::{check_steps, decode_delete, decode_increment, decode_put, decode_txn, encode_reply};
 pub use read::{decode_range, encode_page, key_value, range_end};
 pub use request::{decode_call, encode_call, encode_member};
 pub use stream::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_delivery,
-    encode_message, encode_messages, encode_published, encode_stream_info, encode_stream_options,
+    encode_message, encode_messages, encode_new_message, encode_published, encode_stream_info,
+    encode_stream_options,
 };
 pub use watch::{decode_watch, encode_watch_events};
 

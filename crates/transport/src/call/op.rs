@@ -5,6 +5,7 @@ pub(super) mod transact;
 
 use std::time::Duration;
 
+use atoll_api::increment::Increment;
 use atoll_api::{
     Compare, CompareTarget, DeleteOp, KeyValue, PutOp, Relation, Reply, StreamReply, StreamStep,
     TxnOp, TxnResult, TxnStep,
@@ -90,6 +91,7 @@ pub fn check_steps(txn: &pb::TxnRequest, keyspace: &str) -> Result<(), Failure> 
     for step in txn.then.iter().chain(&txn.otherwise).filter_map(|it| it.step.as_ref()) {
         let (named, id) = match step {
             Step::Put(put) => (&put.keyspace, put.id),
+            Step::Increment(increment) => (&increment.keyspace, increment.id),
             Step::Delete(delete) => (&delete.keyspace, delete.id),
             Step::Range(range) => (&range.keyspace, None),
             Step::Publish(publish) => (&publish.keyspace, None),
@@ -131,6 +133,7 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
     use pb::txn_step::Step;
     let guards = match &wire.step {
         Some(Step::Put(put)) => &put.guards[..],
+        Some(Step::Increment(increment)) => &increment.guards,
         Some(Step::Delete(delete)) => &delete.guards,
         Some(Step::Txn(txn)) => &txn.guards,
         Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_) | Step::Nak(_)) | None => &[],
@@ -144,6 +147,7 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
             Some(expiry) => TxnStep::ExpiringPut(decode_put(put), expiry),
             None => TxnStep::Put(decode_put(put)),
         }),
+        Some(Step::Increment(increment)) => Ok(TxnStep::Increment(decode_increment(increment))),
         Some(Step::Delete(delete)) => Ok(TxnStep::Delete(decode_delete(delete))),
         Some(Step::Range(range)) if range.with_expiry => {
             Err(malformed("transaction refused: a step takes no with_expiry; use Range"))
@@ -160,6 +164,14 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         }
         None => Err(malformed("transaction refused: a step is empty or unknown")),
     }
+}
+
+/// Decodes an increment, without its id and guards.
+#[must_use]
+pub fn decode_increment(wire: pb::IncrementRequest) -> Increment {
+    let mut increment = Increment::new(wire.key, wire.amount.unwrap_or(1));
+    (increment.min, increment.max, increment.ttl_ms) = (wire.min, wire.max, wire.ttl_ms);
+    increment
 }
 
 pub(super) fn decode_compare(wire: pb::Compare) -> Result<Compare, Failure> {
@@ -216,6 +228,14 @@ fn encode_step(step: TxnStep) -> pb::TxnStep {
             let (ttl_ms, expires_at_ms) = encode_expiry(expiry);
             Step::Put(pb::PutRequest { ttl_ms, expires_at_ms, ..encode_put(put) })
         }
+        TxnStep::Increment(it) => Step::Increment(pb::IncrementRequest {
+            key: it.key,
+            amount: Some(it.amount),
+            min: it.min,
+            max: it.max,
+            ttl_ms: it.ttl_ms,
+            ..pb::IncrementRequest::default()
+        }),
         TxnStep::Delete(delete) => Step::Delete(encode_delete(delete)),
         TxnStep::Range(query) => Step::Range(encode_range(query, Consistency::Linearizable)),
         TxnStep::Txn(txn) => Step::Txn(encode_txn(txn)),

@@ -1,5 +1,6 @@
 //! Encoding and decoding of stream commands, queries and responses.
 
+use atoll_api::control_op::StreamControls;
 use atoll_api::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
     Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamStep,
@@ -15,6 +16,7 @@ use pb::stream_query::Query;
 use pb::stream_query_response::Response as WireResponse;
 use pb::stream_read_request::From;
 
+use super::encoded::{decode, encode};
 use super::{malformed, pull};
 
 const NO_POSITION: &str = "a call to a shard takes no position: use the service Streams";
@@ -78,7 +80,9 @@ pub fn decode_new_messages(wire: Vec<pb::NewStreamMessage>) -> Vec<NewMessage> {
     wire.into_iter().map(message).collect()
 }
 
-fn encode_new_message(message: NewMessage) -> pb::NewStreamMessage {
+/// Encodes a message to publish.
+#[must_use]
+pub fn encode_new_message(message: NewMessage) -> pb::NewStreamMessage {
     pb::NewStreamMessage {
         subject: message.subject,
         key: message.key,
@@ -377,6 +381,9 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
         Query::Info(pb::StreamInfoRequest { stream, counts_only, .. }) => {
             StreamQuery::Info { stream, counts_only, without_deferred: wire.without_deferred }
         }
+        Query::Controls(pb::StreamControlsQuery { stream, only }) => {
+            StreamQuery::Controls { stream, only }
+        }
         Query::List(_) => StreamQuery::List,
         Query::Pull(wire) => pull::decode_query(wire)?,
         Query::Targets(wire) => StreamQuery::Targets(wire.subjects),
@@ -395,6 +402,9 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
         }
         StreamQuery::Info { stream, counts_only, .. } => {
             Query::Info(pb::StreamInfoRequest { keyspace, stream, counts_only })
+        }
+        StreamQuery::Controls { stream, only } => {
+            Query::Controls(pb::StreamControlsQuery { stream, only })
         }
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
         StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
@@ -421,7 +431,15 @@ pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse
 /// Encodes a delivery as a shard has it.
 #[must_use]
 pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
-    let Delivery { token, failures, message, hold_ms, by_key, is_suspect: suspect } = delivery;
+    let Delivery {
+        token,
+        failures,
+        message,
+        hold_ms,
+        by_key,
+        is_suspect: suspect,
+        is_rate_limited,
+    } = delivery;
     let message = Some(encode_message(message));
     pb::StreamDelivery {
         token: token.0,
@@ -431,14 +449,31 @@ pub fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
         by_key,
         partition: None,
         suspect,
+        rate_limited: is_rate_limited,
     }
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
-    let pb::StreamDelivery { token, failures, message, hold_ms, by_key, partition: _, suspect } =
-        wire;
+    let pb::StreamDelivery {
+        token,
+        failures,
+        message,
+        hold_ms,
+        by_key,
+        partition: _,
+        suspect,
+        rate_limited,
+    } = wire;
     let message = decode_message(message.ok_or_else(unknown_response)?);
-    Ok(Delivery { token: Token(token), failures, message, hold_ms, by_key, is_suspect: suspect })
+    Ok(Delivery {
+        token: Token(token),
+        failures,
+        message,
+        hold_ms,
+        by_key,
+        is_suspect: suspect,
+        is_rate_limited: rate_limited,
+    })
 }
 
 /// Encodes a stream's state.
@@ -519,6 +554,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
         }
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),
         StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
+        StreamQueryResponse::Controls(it) => WireResponse::Controls(encode(|w| it.encode(w))),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
@@ -542,6 +578,12 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
         ),
         WireResponse::Info(wire) => StreamQueryResponse::Info(decode_info(wire)),
         WireResponse::Pull(encoded) => StreamQueryResponse::Pull(pull::decode_response(encoded)?),
+        WireResponse::Controls(encoded) => StreamQueryResponse::Controls(decode(
+            "controls",
+            encoded,
+            StreamControls::decode,
+            Code::Internal,
+        )?),
         WireResponse::List(wire) => StreamQueryResponse::Names(wire.streams),
     }))
 }

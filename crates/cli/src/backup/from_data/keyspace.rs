@@ -151,7 +151,8 @@ impl<'a> KeyspaceWriter<'a> {
         let (described, pull) = state.describe(stream)?;
         let mut info = state.stream_info(stream)?;
         state.list_deferred(&**engine, stream, &mut info, usize::MAX)?;
-        let saved = SavedStream::new(info, described, pull);
+        let mut saved = SavedStream::new(info, described, pull);
+        saved.controls = state.saved_controls(stream);
         Ok(Some((saved, DataFile::new(name, writer.finish()?))))
     }
 

@@ -1,6 +1,7 @@
 //! A node's part in quotas: it admits requests, and exchanges reports with the other nodes.
 //! [`atoll_cluster::quota`] has the rules.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use atoll_cluster::quota::{QuotaReport, QuotaRequest, QuotaResponse};
 use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
 use atoll_cluster::usage::ReplicaUsage;
 use atoll_cluster::{LaneAddress, RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_node::Input;
 use atoll_state_machine::{Command, KeyRange, Op};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
@@ -89,6 +91,7 @@ pub async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
     let (mut changes, mut caller) = (ctx.catalog.readiness(), LocalCaller::new(ctx.clone()));
     let (mut known, mut next_round, mut next_compaction) =
         (Revision::ZERO, Instant::now(), Instant::now());
+    let mut full_shards = BTreeMap::new();
     loop {
         changes.mark_unchanged();
         // A copy, so that lanes do not wait for the lock of the catalog.
@@ -98,6 +101,12 @@ pub async fn follow_quotas(ctx: Arc<NodeContext>, client: Client) {
             let mut limiter = lock(&ctx.quotas.limiter);
             limiter.on_catalog(&catalog, ctx.now());
             ctx.quotas.has_any.store(!limiter.is_empty(), Relaxed);
+        }
+        // Schedules publish without a request, so the lanes check their quota.
+        let full = lock(&ctx.quotas.limiter).full_shards();
+        if full != full_shards {
+            full_shards = full;
+            ctx.lanes.broadcast(|| Input::OverQuota(full_shards.clone()));
         }
         if !ctx.quotas.has_any.load(Relaxed) {
             // Cannot fail: `ctx` owns the sender.

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use atoll_client::{Client, NewMessage, Retention, StreamOptions};
+use atoll_client::{Client, ConsumerLimits, NewMessage, Retention, Schedule, StreamOptions};
 use serde_json::{Value, json};
 
 use super::browser::{Browser, ENTER};
@@ -97,4 +97,28 @@ async fn messages_have_pages_and_the_permissions_of_their_stream() {
         assert_eq!(send("messages", &format!("{name}.dead"), start).1["rows"], json!([]));
     }
     assert_eq!(send("messages", "app/plain", start).1["last"], "151");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_shows_why_a_consumer_waits_and_the_schedules() {
+    let Some(page) = Browser::start().await else { return };
+    let dev = DevCluster::start(1).await;
+    let stream = dev.client().await.stream("mail");
+    stream
+        .create(StreamOptions { retention: Retention::Work, ..Default::default() })
+        .await
+        .unwrap();
+    stream.publish_all(vec![NewMessage::default(); 3]).await.unwrap();
+    let limits = ConsumerLimits::default().rate(1, std::time::Duration::from_secs(3600));
+    stream.limit("sender", limits).await.unwrap();
+    let _worker = stream.consumer("sender").start().await.unwrap();
+    let schedule = Schedule::cron("0 9 * * MON-FRI", "Europe/Berlin", NewMessage::default());
+    stream.set_schedule(MARKUP, schedule).await.unwrap();
+    page.open(&format!("http://{}/#streams", dev.console));
+    page.shows("#streams-rows", "waits for its rate limit\nat most 1 delivery in 1h").await;
+    let rows = page.shows("#schedules-rows", "0 9 * * MON-FRI in Europe/Berlin").await;
+    assert!(rows.contains(MARKUP) && rows.contains("T09:00:00+0"), "{rows}");
+    stream.pause("sender").await.unwrap();
+    page.shows("#streams-rows", "paused").await;
+    page.audit("schedules");
 }

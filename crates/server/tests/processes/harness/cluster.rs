@@ -213,7 +213,8 @@ impl Cluster {
         let name = format!("command-{}", args.join("-").replace('/', "_"));
         let _ = std::fs::remove_file(self.folder().join(format!("{name}.log")));
         let mut all: Vec<String> = args.iter().map(|&a| a.to_owned()).collect();
-        all.push(format!("--endpoints={}", self.endpoints()));
+        let flags_end = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
+        all.insert(flags_end, format!("--endpoints={}", self.endpoints()));
         let mut process = Process::start(self.folder(), &name, &all);
         let code = process.exit_code(WAIT_TIMEOUT * 2).await;
         (code, process.said())

@@ -209,3 +209,40 @@ async fn listings_miss_no_key_while_keys_are_overwritten() {
         tokio::join!(list, write);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_is_the_same_state_as_that_of_atolls_own_api() {
+    const LATER: &str = "2200-01-01T00:00:00.000Z";
+    let nodes = Nodes::start(1).await;
+    let (mut nats, stream) = (nodes.connect(1).await, nodes.cluster.client(LONG).await.stream("S"));
+    nats.add_stream("S", json!({})).await;
+    nats.store("S.a", "", "1").await;
+    let info = nats.add_consumer("S.c", json!({ "pause_until": LATER })).await;
+    assert_eq!((&info["paused"], &info["config"]["pause_until"]), (&json!(true), &json!(LATER)));
+    assert!(stream.controls().await.expect("its controls").consumers[0].is_paused);
+    assert_eq!(bodies(&nats.pull("S.c", json!({ "expires": 50 * MS })).await), ["408"]);
+
+    // A request that waits gets its message when the pause ends, by a call or by time.
+    nats.ask("S.c", &json!({})).await;
+    assert_eq!(nats.must("CONSUMER.PAUSE.S.c", Value::Null).await["paused"], false);
+    assert_eq!(nats.next("pull").await.body, "1");
+    let paused = nats.must("CONSUMER.PAUSE.S.c", json!({ "pause_until": LATER })).await;
+    assert!(paused["paused"] == true && paused["pause_remaining"].as_u64() > Some(0), "{paused}");
+    nats.store("S.a", "", "2").await;
+    let info = nats.add_consumer("S.c", json!({ "max_deliver": 9 })).await;
+    assert_eq!((&info["paused"], &info["num_pending"]), (&json!(true), &json!(1)), "an update");
+    nats.ask("S.c", &json!({})).await;
+    stream.pause_for("c", std::time::Duration::from_millis(200)).await.expect("a pause");
+    assert_eq!(nats.next("pull").await.body, "2");
+    assert!(nats.must("CONSUMER.INFO.S.c", Value::Null).await.get("paused").is_none());
+
+    assert_error(
+        &nats.call("CONSUMER.PAUSE.S.other", Value::Null).await,
+        10014,
+        "consumer not found",
+    );
+    let limits = atoll_client::ConsumerLimits::default().in_progress(1);
+    assert!(
+        stream.limit("c", limits).await.is_err_and(|it| it.message.contains("max_ack_pending"))
+    );
+}

@@ -21,7 +21,7 @@ fn post(cluster: &Cluster, node: usize, route: &str, body: &Value) -> (u16, Valu
 
 /// Makes a call to node 1 that must succeed.
 #[track_caller]
-fn call(cluster: &Cluster, route: &str, body: &Value) -> Value {
+pub(crate) fn call(cluster: &Cluster, route: &str, body: &Value) -> Value {
     let (status, response) = post(cluster, 1, route, body);
     assert_eq!(status, 200, "{route}: {response}");
     response
@@ -29,7 +29,7 @@ fn call(cluster: &Cluster, route: &str, body: &Value) -> Value {
 
 /// Makes a call to node 1 that must fail, and returns its error.
 #[track_caller]
-fn refusal(cluster: &Cluster, route: &str, body: &Value) -> Value {
+pub(crate) fn refusal(cluster: &Cluster, route: &str, body: &Value) -> Value {
     let (status, mut response) = post(cluster, 1, route, body);
     assert!(status >= 400, "{route}: {response}");
     response["error"].take()

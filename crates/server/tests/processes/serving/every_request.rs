@@ -62,14 +62,14 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
             ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
             ("TTL" | "lease", Kind::Int64) if kind.name() != "PutRequest" => Value::I64(60),
             ("session" | "token" | "client" | "sequence", Kind::Uint64) => Value::U64(60),
-            ("ttl_ms", Kind::Uint64) => Value::U64(60_000),
+            ("ttl_ms" | "every_ms", Kind::Uint64) => Value::U64(60_000),
             ("id", Kind::Message(id)) if kind.name() == "TransactRequest" => {
                 Value::Message(sample_message(&id))
             }
             ("limit", Kind::Uint32) => Value::U32(1),
             (
                 "range" | "join" | "parts" | "messages" | "then" | "success" | "request_range"
-                | "leader",
+                | "leader" | "schedule",
                 Kind::Message(inner),
             ) => Value::Message(sample_message(&inner)),
             _ => continue,

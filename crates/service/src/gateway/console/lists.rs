@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use atoll_client::{Code, ConsumerInfo, StreamStatus};
+use atoll_client::json::{consumer_control_json, schedule_json};
+use atoll_client::{Code, ConsumerInfo, ScheduleStatus, StreamControls, StreamStatus};
 use axum::extract::State;
 use axum::response::Json;
 use serde_json::{Value, json};
@@ -11,6 +12,9 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::keys::{PAGE_ROWS, Selection};
 use super::{ConsoleUser, Live};
+
+/// The schedules of a stream that the list shows.
+const SCHEDULES_MAX: usize = 20;
 
 /// Names the keyspaces in which the caller may read some key.
 pub(super) async fn readable(caller: ConsoleUser) -> Result<Json<Value>, ApiError> {
@@ -26,8 +30,10 @@ pub(super) async fn streams(
     let streams = range.streams(PAGE_ROWS + 1).await?;
     let mut rows = Vec::new();
     for stream in streams.iter().take(PAGE_ROWS) {
-        match stream.counts().await {
-            Ok((status, _)) => rows.push(stream_json(stream.name(), &status)),
+        match tokio::try_join!(stream.counts(), stream.controls()) {
+            Ok(((status, _), controls)) => {
+                rows.push(stream_json(stream.name(), &status, &controls))
+            }
             // Deleted since it was listed.
             Err(failure) if failure.code == Code::NotFound => {}
             Err(failure) => return Err(failure.into()),
@@ -49,14 +55,25 @@ pub(super) async fn jobs(
     Ok(Json(json!({ "rows": rows })))
 }
 
-fn stream_json(name: &[u8], StreamStatus { info, messages, .. }: &StreamStatus) -> Value {
+fn stream_json(
+    name: &[u8],
+    StreamStatus { info, messages, .. }: &StreamStatus,
+    controls: &StreamControls,
+) -> Value {
+    let schedule = |status: &ScheduleStatus| {
+        let mut object = schedule_json(status);
+        object["name"] = escape(&status.name).into();
+        object
+    };
     let consumer = |consumer: &ConsumerInfo| {
+        let control = controls.consumers.iter().find(|it| it.name == consumer.name);
         json!({
             "name": escape(&consumer.name),
             "workers": consumer.workers,
             "backlog": consumer.waiting + consumer.paused + consumer.spent,
             "held": consumer.held,
             "failures": consumer.failures,
+            "control": control.map(consumer_control_json),
         })
     };
     json!({
@@ -64,5 +81,7 @@ fn stream_json(name: &[u8], StreamStatus { info, messages, .. }: &StreamStatus) 
         "messages": messages,
         "bytes": info.bytes,
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
+        "schedules": controls.schedules.iter().take(SCHEDULES_MAX).map(schedule).collect::<Vec<_>>(),
+        "schedule_count": controls.schedules.len(),
     })
 }

@@ -103,6 +103,9 @@ impl StreamTable {
         load: PullLoad,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
+        if let PullLoad::Control(control) = load {
+            return self.load_control(name, control, step);
+        }
         if is_dead_letters(name) && !matches!(load, PullLoad::Unacknowledged { .. }) {
             return invalid(name, "it holds dead letters");
         }
@@ -129,7 +132,7 @@ impl StreamTable {
                 stream.load_unacknowledged((name, &consumer), (&offsets, cursor), step)?;
                 stream.restore()
             }
-            PullLoad::Extras(_) | PullLoad::End => return Ok(()),
+            PullLoad::Extras(_) | PullLoad::End | PullLoad::Control(_) => return Ok(()),
         };
         stream.extended.iter_mut().for_each(|extended| extended.restore = restore);
         self.removable.insert(name.clone());

@@ -3,6 +3,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::control_op::{ControlKind, SavedControl};
 use atoll_api::pull_query::{Described, PullInfo};
 use atoll_api::stream_view::{OFFSET_COST, ViewQuery, ViewResponse, consumer_cost, stream_cost};
 use atoll_api::{ConsumerInfo, KeyRange, Message, stream_home};
@@ -65,6 +66,7 @@ impl StreamView {
             ViewQuery::Consumers { stream, .. }
             | ViewQuery::ConsumersWithoutDeferred { stream, .. }
             | ViewQuery::Deferred { stream, .. }
+            | ViewQuery::Controls { stream }
             | ViewQuery::Messages { stream, .. }
                 if !self.holds(stream) =>
             {
@@ -82,6 +84,7 @@ impl StreamView {
             ViewQuery::Deferred { stream, consumer, from } => {
                 self.deferred((stream, consumer), *from).map(ViewResponse::Offsets)
             }
+            ViewQuery::Controls { stream } => self.controls(stream).map(ViewResponse::Controls),
             ViewQuery::Messages { stream, from } => {
                 self.messages(stream, *from).map(ViewResponse::Messages)
             }
@@ -190,6 +193,21 @@ impl StreamView {
         let Some(found) = found.map_err(|e| scope.engine(e))? else { return Ok(Vec::new()) };
         let found = record::decode_consumer(found).map_err(|e| scope.record("consumer", e))?;
         page(found.backlog.offsets(Lookup { scope, reads: &view, name }, from), |_| OFFSET_COST)
+    }
+
+    fn controls(&self, stream: &Bytes) -> Result<Vec<SavedControl>, Stop> {
+        let (view, scope, mut all) = (&*self.view, &self.scope, Vec::new());
+        let start = scope.control_key(stream, ControlKind::Consumer, &Bytes::new());
+        for pair in scope.scan(&view, Tree::Meta, &self.records_after(start, keys::CONTROL)) {
+            let (key, record) = pair?;
+            match record::parse_key(&key) {
+                Some(Place::Control(of, kind, name)) if of == *stream => {
+                    all.push(SavedControl { kind, name, record });
+                }
+                _ => break,
+            }
+        }
+        Ok(all)
     }
 
     fn messages(&self, name: &Bytes, from: u64) -> Result<Vec<Message>, Stop> {

@@ -94,6 +94,11 @@ impl Member {
         later.map(|(token, offset)| (*token, *offset))
     }
 
+    /// Its deliveries that its program is not known to have received.
+    pub(crate) fn unreported_count(&self) -> u64 {
+        self.held_after(self.progress.started).count() as u64
+    }
+
     /// The oldest message that an idle worker may take from it.
     fn first_waiting(&self) -> Option<u64> {
         let mut waiting = self.held_after(self.progress.reserved);
@@ -156,6 +161,16 @@ impl Consumer {
 
     pub(crate) fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members
+    }
+
+    /// The messages that its workers have.
+    pub(crate) fn held_count(&self) -> u64 {
+        self.members.values().map(|member| member.held.len() as u64).sum()
+    }
+
+    /// Those of them that no program is known to have received.
+    pub(crate) fn unreported_count(&self) -> u64 {
+        self.members.values().map(Member::unreported_count).sum()
     }
 
     pub(crate) fn spent(&self) -> &BTreeSet<u64> {
@@ -517,9 +532,6 @@ impl Consumer {
         if self.cursor > next || self.floor() < first {
             let (floor, cursor) = (self.floor(), self.cursor);
             return Err(format!("floor {floor} and cursor {cursor}, stream is {first}..{next}"));
-        }
-        if let Some(what) = self.deliverable.first().filter(|_| !self.free.is_empty()) {
-            return Err(format!("message {what} waits though a worker is free (STREAM-6)"));
         }
         let indexed = self.pull.as_ref().map(|pull| pull.waiting.len() + pull.exhausted.len());
         if let Some(indexed) = indexed.filter(|indexed| *indexed != self.open.len()) {

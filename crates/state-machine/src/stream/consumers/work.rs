@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::control_op::ControlKind;
 use atoll_api::pull_op::Keep;
 use atoll_api::refusal::message_lost;
 use atoll_api::{
@@ -19,6 +20,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::stream::controls::ControlId;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use crate::stream::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
@@ -32,6 +34,9 @@ impl StreamTable {
     ) {
         self.changed.insert(name.clone());
         let Some(stream) = self.streams.get_mut(name) else { return };
+        if stream.controls.consumers.remove(consumer).is_some() {
+            self.changed_controls.insert(ControlId::new(name, ControlKind::Consumer, consumer));
+        }
         let Some(gone) = stream.consumers.remove(consumer) else { return };
         if gone.backlog.count() > 0 {
             gone.backlog.mark_dropped(name, step);
@@ -173,6 +178,21 @@ impl StreamTable {
         let retention = Retention::Work;
         let options = StreamOptions { retention, max_bytes, max_age_ms: None, max_messages: None };
         self.insert(dead, options, step)
+    }
+
+    pub(crate) fn leave(
+        &mut self,
+        (stream, consumer): (&Bytes, &Bytes),
+        worker: Worker,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let left = self.consumer_mut(stream, consumer)?.leave(worker);
+        let left = left.ok_or_else(|| not_joined(stream, consumer, worker))?;
+        if let Some(limits) = self.live_mut(stream)?.controls.consumers.get_mut(consumer) {
+            limits.give_back(left.unreported_count());
+        }
+        self.forget_worker(stream, consumer, worker, step);
+        Ok(self.deliver(stream, consumer, step)?)
     }
 
     pub(crate) fn report(
@@ -374,15 +394,30 @@ impl StreamTable {
             let key = if by_key { order_key(&message, rules) } else { Bytes::new() };
             Ok::<_, MachineError>(Taken::Message(key, delay))
         };
-        let given = found.deliver((name, end), &mut self.passed, step, take)?;
+        let mut limits = stream.controls.consumers.get_mut(consumer);
+        let allowance = limits.as_mut().map_or(i64::MAX, |limits| {
+            limits.before_assignment(found.unreported_count(), now, step.term);
+            limits.allowance(found.held_count())
+        });
+        let given = found.deliver((name, end), (&mut self.passed, allowance), step, take)?;
+        let has_rate = limits.as_ref().is_some_and(|limits| limits.rate.is_some());
+        if let Some(limits) = limits {
+            let started = given.iter().filter(|it| it.is_started).count() as u64;
+            limits.after_assignment(found.unreported_count(), started, now);
+        }
+        let wants_more =
+            found.wants_more(end, rules) && !stream.controls.holds_back(consumer, found);
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
-        if rules.has(Feature::BoundedAssignment) && (has_skipped || found.wants_more(end, rules)) {
+        if rules.has(Feature::BoundedAssignment) && (has_skipped || wants_more) {
             self.removable.insert(name.clone());
         }
         let has_backlog = found.backlog.count() > 0;
         skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;
         if has_delays || has_backlog {
             self.note_age(name);
+        }
+        if has_rate {
+            self.note_control(ControlId::new(name, ControlKind::Consumer, consumer), step);
         }
         Ok(Some((given, hold_ms)))
     }
@@ -391,6 +426,9 @@ impl StreamTable {
     pub(crate) fn timed(&self) -> Vec<Effect> {
         let mut all = Vec::new();
         for (stream, found) in &self.streams {
+            let controls =
+                found.controls.names().map(|(kind, it)| ControlId::new(stream, kind, it));
+            all.extend(controls.map(StreamEffect::ControlDue));
             for (consumer, found) in &found.consumers {
                 let is_started = |token, place| {
                     found.members().get(&place).is_some_and(|it| token <= it.progress.started)

@@ -113,6 +113,9 @@ impl StreamTable {
         };
         let (mut expired, mut next) = (Vec::new(), None::<Timestamp>);
         for (consumer, found) in &mut stream.consumers {
+            if stream.controls.is_paused(consumer) {
+                continue;
+            }
             if step.counters.rules.has(Feature::ActiveWhileWaiting)
                 && let Some(pull) = &mut found.pull
                 && pull.expiry().is_some_and(|at| at <= now)
@@ -205,6 +208,11 @@ impl StreamState {
         self.check_pull_options(&options)?;
         if self.consumers.contains_key(consumer) {
             let text = format!("consumer {} of {} already exists", text(consumer), text(name));
+            return refuse(Code::PreconditionFailed, text);
+        }
+        if self.controls.consumers.get(consumer).is_some_and(|it| it.has_limits()) {
+            let text =
+                format!("consumer {} of {} has limits for workers", text(consumer), text(name));
             return refuse(Code::PreconditionFailed, text);
         }
         let own = self.extras().map(|extras| extras.consumers_max as usize).filter(|max| *max > 0);
@@ -303,6 +311,12 @@ impl StreamState {
         check_count("offsets", offsets.len(), TAKEN_MAX)?;
         if !offsets.is_empty() || cursor > 0 {
             self.check_version(names, version)?;
+        }
+        if !offsets.is_empty() && self.controls.is_paused(names.1) {
+            return refuse(
+                Code::PreconditionFailed,
+                format!("consumer {} is paused", text(names.1)),
+            );
         }
         self.note_active(names.1, step.clock);
         let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);

@@ -258,7 +258,8 @@ impl StreamState {
         };
         let (found, pull) = self.pull_consumer((name, consumer))?;
         let (version, open) = (pull.version, found.open().len() as u64);
-        Ok(Seen { next: self.next, version, open, next_due: pull.next_due(now) })
+        let next_due = pull.next_due(now).filter(|_| !self.controls.is_paused(consumer));
+        Ok(Seen { next: self.next, version, open, next_due })
     }
 
     /// The subjects of the messages from an offset on; `None` if there are many messages.
@@ -294,6 +295,9 @@ impl StreamState {
             }
             Select::Consumer(consumer) => {
                 let (found, pull) = self.pull_consumer((lookup.name, consumer))?;
+                if self.controls.is_paused(consumer) {
+                    space.messages = 0;
+                }
                 for offset in pull.due(now) {
                     let found = lookup.message(offset)?;
                     if !space.admits(&found) {

@@ -192,7 +192,10 @@ impl StreamTable {
         let rules = step.counters.rules;
         let stream = self.streams.get(name).filter(|_| rules.has(Feature::BoundedAssignment));
         stream.is_some_and(|stream| {
-            stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
+            let wants_more = |(name, found): (&Bytes, &Consumer)| {
+                found.wants_more(stream.next, rules) && !stream.controls.holds_back(name, found)
+            };
+            stream.consumers.iter().any(wants_more)
                 || stream.has_dropped_backlogs
                 || stream.removes_settled(step) && stream.floor() > Some(stream.first)
         })
@@ -228,7 +231,10 @@ impl StreamTable {
             }
             *deferred_budget -= advanced;
             was_enough &= advanced < allowed || found.backlog.count() == 0;
-            if rules.has(Feature::BoundedAssignment) && found.wants_more(stream.next, rules) {
+            if rules.has(Feature::BoundedAssignment)
+                && found.wants_more(stream.next, rules)
+                && !stream.controls.holds_back(consumer, found)
+            {
                 *budget = budget.saturating_sub(TAKING_COST);
             }
             if *budget < before || advanced > 0 {

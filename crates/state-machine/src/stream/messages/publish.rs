@@ -140,7 +140,7 @@ impl StreamTable {
 }
 
 /// Refuses messages that exceed the limits that extras add.
-fn check_extras<'m>(
+pub(crate) fn check_extras<'m>(
     stream: &StreamState,
     messages: impl Iterator<Item = &'m NewMessage>,
     lookup: Lookup<'_>,

@@ -109,7 +109,7 @@ impl StateMachine {
         bytes.fold(0, u64::saturating_add)
     }
 
-    /// About the bytes of the shard's consumers and their workers, without their open messages.
+    /// About the bytes of the shard's consumers, workers and controls, without open messages.
     pub(crate) fn consumer_bytes(&self) -> u64 {
         let consumers = self.streams.streams.values().flat_map(|it| &it.consumers);
         let bytes = consumers.map(|(name, consumer)| {
@@ -119,7 +119,7 @@ impl StateMachine {
             });
             (name.len() + options) as u64 + ITEM_BYTES * (1 + consumer.members().len() as u64)
         });
-        bytes.sum()
+        bytes.chain(self.streams.streams.values().map(|it| it.controls.bytes())).sum()
     }
 
     /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about
@@ -215,6 +215,8 @@ impl StateMachine {
         let found = stream.consumers.get(consumer);
         let member = found.and_then(|found| Some((found, found.member(worker)?)));
         let (found, member) = member.ok_or_else(|| not_joined(name, consumer, worker))?;
+        let is_rate_limited =
+            stream.controls.consumers.get(consumer).is_some_and(|it| it.rate.is_some());
         let mut deliveries = Vec::new();
         let (view, mut bytes) = (engine.view(), 0);
         for (token, offset) in member.held.range(Token(after.0.saturating_add(1))..) {
@@ -234,6 +236,7 @@ impl StateMachine {
                 hold_ms,
                 by_key,
                 is_suspect,
+                is_rate_limited,
             });
         }
         Ok(deliveries)

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::control_op::ControlKind;
 use atoll_api::message_ttl::MessageTtl;
 use atoll_api::pull_op::{Extras, PullOptions};
 use atoll_api::stream_codec::{decode_headers, encode_headers};
@@ -96,6 +97,10 @@ impl Scope {
         stream_part(self.meta(keys::MESSAGE_ID), stream).u64(offset).finish()
     }
 
+    pub(crate) fn control_key(&self, stream: &Bytes, kind: ControlKind, name: &Bytes) -> Vec<u8> {
+        stream_part(self.meta(keys::CONTROL), stream).string(name).u8(kind as u8).finish()
+    }
+
     /// The messages from `offset` on.
     pub(crate) fn messages_from(stream: &Bytes, offset: u64) -> Span {
         let from = Bytes::from(message_key(stream, offset));
@@ -118,6 +123,8 @@ pub(crate) enum Place {
     Open(Bytes, Bytes, u64),
     /// With the offset.
     MessageId(Bytes, u64),
+    /// With the name of the consumer or schedule.
+    Control(Bytes, ControlKind, Bytes),
 }
 
 pub(crate) fn parse_key(bytes: &[u8]) -> Option<Place> {
@@ -132,6 +139,10 @@ pub(crate) fn parse_key(bytes: &[u8]) -> Option<Place> {
                 keys::CONSUMER => Place::Consumer(stream, consumer),
                 keys::WORKER => Place::Worker(stream, consumer, r.u64()?),
                 keys::OPEN => Place::Open(stream, consumer, r.u64()?),
+                keys::CONTROL => {
+                    let kinds = [ControlKind::Consumer, ControlKind::Schedule];
+                    Place::Control(stream, *kinds.get(usize::from(r.u8()?))?, consumer)
+                }
                 _ => return None,
             }
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::Message;
+use atoll_api::control_op::SavedControl;
 use atoll_base::codec::DecodeError;
 use atoll_base::{Feature, Timestamp};
 use atoll_storage::{Direction, Tree};
@@ -15,6 +16,7 @@ use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
 use crate::stream::consumers::backlog;
 use crate::stream::consumers::delay::Delay;
+use crate::stream::controls::ControlId;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::jetstream::{subjects, ttl};
 use crate::stream::messages::stored_ids;
@@ -34,6 +36,7 @@ impl StreamTable {
         | Place::Consumer(name, _)
         | Place::Worker(name, ..)
         | Place::Open(name, ..)
+        | Place::Control(name, ..)
         | Place::MessageId(name, _)) = &place;
         let stream = self.streams.get_mut(name).ok_or_else(orphan)?;
         match place {
@@ -54,6 +57,9 @@ impl StreamTable {
             Place::Open(_, consumer, offset) => {
                 let found = stream.consumers.get_mut(&consumer).ok_or_else(orphan)?;
                 record::decode_open(found, offset, value)?;
+            }
+            Place::Control(_, kind, name) => {
+                stream.controls.load(SavedControl { kind, name, record: value })?;
             }
             Place::MessageId(_, offset) => {
                 let (at, id) = record::decode_message_id(value)?;
@@ -94,6 +100,10 @@ impl StreamTable {
         for key in std::mem::take(&mut self.gone) {
             overlay.delete(Tree::Meta, key);
         }
+        for ControlId { stream, kind, name } in std::mem::take(&mut self.changed_controls) {
+            let record = self.streams.get(&stream).and_then(|it| it.controls.record(kind, &name));
+            overlay.set(Tree::Meta, scope.control_key(&stream, kind, &name), record);
+        }
         for name in std::mem::take(&mut self.changed) {
             let Some(stream) = self.streams.get_mut(&name) else {
                 overlay.delete(Tree::Meta, scope.stream_key(&name));
@@ -131,6 +141,9 @@ impl StreamTable {
         };
         for (name, stream) in &self.streams {
             put(scope.stream_key(name), record::encode_stream(stream));
+            for control in stream.controls.records() {
+                put(scope.control_key(name, control.kind, &control.name), control.record.into());
+            }
             for (offset, at, id) in stream.ids.iter() {
                 put(scope.message_id_key(name, offset), record::encode_message_id(at, id));
             }
@@ -138,10 +151,12 @@ impl StreamTable {
                 let mut valid = found.validate(stream.first, stream.next);
                 let continues =
                     rules.has(Feature::BoundedAssignment) && self.removable.contains(name);
-                if found.wants_more(stream.next, rules) && !continues {
-                    let cursor = found.cursor;
+                let unopened = found.wants_more(stream.next, rules) && !continues;
+                if let Some(offset) = found.assignable().or(unopened.then_some(found.cursor))
+                    && !stream.controls.holds_back(consumer, found)
+                {
                     valid =
-                        Err(format!("message {cursor} waits though a worker is free (STREAM-6)"));
+                        Err(format!("message {offset} waits though a worker is free (STREAM-6)"));
                 }
                 valid.map_err(|what| format!("{} of {}: {what}", text(consumer), text(name)))?;
                 put(scope.consumer_key(name, consumer), record::encode_consumer(found));

@@ -172,6 +172,7 @@ impl Model {
                     false => &txn.otherwise,
                 })?,
                 TxnStep::ExpiringPut(..)
+                | TxnStep::Increment(_)
                 | TxnStep::Delete(_)
                 | TxnStep::Range(_)
                 | TxnStep::Stream(_) => {}
@@ -192,6 +193,7 @@ impl Model {
                 TxnStep::Put(put) => self.put(put, pairs, events)?,
                 TxnStep::Delete(delete) => self.delete(delete, pairs, events),
                 TxnStep::ExpiringPut(..) => panic!("expiry has a model of its own"),
+                TxnStep::Increment(_) => panic!("increments have tests of their own"),
                 TxnStep::Stream(_) => panic!("streams have a model of their own"),
                 TxnStep::Range(query) => {
                     self.readable(query.at)?;
@@ -342,6 +344,7 @@ enum Touch<'a> {
 
 fn touches<'a>(step: &'a TxnStep, out: &mut Vec<Touch<'a>>) {
     match step {
+        TxnStep::Increment(increment) => out.push(Touch::Put(&increment.key)),
         TxnStep::Put(put) | TxnStep::ExpiringPut(put, _) => out.push(Touch::Put(&put.key)),
         TxnStep::Delete(delete) => out.push(Touch::Delete(&delete.key, &delete.end)),
         TxnStep::Range(_) | TxnStep::Stream(_) => {}

@@ -37,27 +37,32 @@ pub(in crate::stream) struct Given {
 impl Consumer {
     /// Assigns deliverable messages to free workers, and then those that wait at busy workers.
     /// `end` is the next offset of the stream `name`, `take` reads the message at an offset, and
-    /// `passed` counts against [`PASSED_PER_ENTRY`].
+    /// `passed` counts against [`PASSED_PER_ENTRY`]. Workers end up with at most `allowance` more
+    /// messages; if that is negative, busy workers lose messages that wait.
     pub(in crate::stream) fn deliver(
         &mut self,
         (name, end): (&Bytes, u64),
-        passed: &mut usize,
+        (passed, mut allowance): (&mut usize, i64),
         step: &mut Step<'_, '_>,
         mut take: impl FnMut(u64, &Step<'_, '_>) -> Result<Taken, MachineError>,
     ) -> Result<Vec<Given>, MachineError> {
         let (mut given, rules) = (Vec::new(), step.counters.rules);
         self.shorten_keys(rules);
+        while allowance < 0 && self.take_from_busy_worker(&mut allowance) {}
         // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
+            if allowance <= 0 && !self.take_from_busy_worker(&mut allowance) {
+                break;
+            }
             if let Some(offset) = self.next_to_recall(rules) {
                 let message = self.backlog.take(name, offset, step)?;
                 self.hold_in_memory(message);
             }
             let Some(offset) = self.deliverable.first().copied() else {
                 if !self.can_take(end, rules) {
-                    let Some(&offset) = self.waiting_at_busy.first() else { break };
-                    atoll_base::cov_mark!("a message went from a busy worker to an idle one");
-                    self.set(offset, State::Ready);
+                    if !self.take_from_busy_worker(&mut allowance) {
+                        break;
+                    }
                     continue;
                 }
                 match take(self.cursor, step)? {
@@ -72,6 +77,7 @@ impl Consumer {
                 }
                 continue;
             };
+            allowance -= 1;
             step.counters.fence += 1;
             let token = Token(step.counters.fence);
             self.set(offset, State::Held { token, place });
@@ -79,6 +85,20 @@ impl Consumer {
             given.push(Given { offset, token, worker, is_started: token <= progress.started });
         }
         Ok(given)
+    }
+
+    /// Makes the oldest message that waits at a busy worker ready. Returns whether there was one.
+    fn take_from_busy_worker(&mut self, allowance: &mut i64) -> bool {
+        let Some(&offset) = self.waiting_at_busy.first() else { return false };
+        atoll_base::cov_mark!("a message went from a busy worker to an idle one");
+        self.set(offset, State::Ready);
+        *allowance = allowance.saturating_add(1);
+        true
+    }
+
+    /// A deliverable message, if a worker is free to take it.
+    pub(in crate::stream) fn assignable(&self) -> Option<u64> {
+        self.deliverable.first().copied().filter(|_| !self.free.is_empty())
     }
 
     /// Whether a worker is free and a further message can be brought into memory, so that

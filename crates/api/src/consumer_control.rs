@@ -1,0 +1,191 @@
+//! The pause and the limits of a consumer, as programs set and see them.
+
+use std::time::Duration;
+
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Code, Failure};
+use bytes::Bytes;
+
+use crate::stream_op::DELAY_MS_MAX;
+
+/// The largest value of a limit.
+const LIMIT_MAX: u64 = 1_000_000_000;
+/// The shortest period of a rate, milliseconds.
+const PERIOD_MS_MIN: u64 = 10;
+
+/// New limits for a consumer, over all its workers. Those that are `None` stay as they are.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct ConsumerLimits {
+    /// The most messages that workers have at once; 0 removes the limit.
+    pub in_progress: Option<u64>,
+    /// The most deliveries in any period; 0 deliveries remove the limit.
+    pub rate: Option<DeliveryRate>,
+}
+
+/// A number of deliveries in a period.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct DeliveryRate {
+    /// How many; 0: any number.
+    pub deliveries: u64,
+    /// The period, milliseconds.
+    pub period_ms: u64,
+}
+
+/// Why a consumer gets no further message now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum WaitReason {
+    /// It is paused.
+    Paused,
+    /// Its workers have as many messages as the limit allows.
+    InProgressLimit,
+    /// It has used up the deliveries of the period.
+    RateLimit,
+}
+
+/// The pause and the limits of a consumer.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct ConsumerControl {
+    /// The consumer's name.
+    pub name: Bytes,
+    /// False while the limits wait for the consumer's first worker.
+    pub exists: bool,
+    /// Whether it is paused.
+    pub is_paused: bool,
+    /// When the pause ends by itself, milliseconds since 1970.
+    pub paused_until_ms: Option<u64>,
+    /// The most messages that workers have at once.
+    pub in_progress_max: Option<u64>,
+    /// The most deliveries in any period.
+    pub rate: Option<DeliveryRate>,
+    /// What holds its messages back now. With partitions: those of at least one partition.
+    pub wait_reason: Option<WaitReason>,
+}
+
+impl ConsumerLimits {
+    /// Sets the most messages that workers have at once; 0 removes the limit.
+    #[must_use]
+    pub fn in_progress(self, messages: u64) -> Self {
+        Self { in_progress: Some(messages), ..self }
+    }
+
+    /// Sets the most deliveries in any period of this length; 0 removes the limit.
+    #[must_use]
+    pub fn rate(self, deliveries: u64, period: Duration) -> Self {
+        let period_ms = u64::try_from(period.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        Self { rate: Some(DeliveryRate { deliveries, period_ms }), ..self }
+    }
+
+    /// Checks that so many partitions can share the limits; 1 for an ordinary stream.
+    #[doc(hidden)]
+    pub fn check(self, partitions: u64) -> Result<(), Failure> {
+        let invalid = |text| Err(Failure::new(Code::InvalidArgument, text));
+        let rate = self.rate.unwrap_or_default();
+        let limits = [
+            ("messages in progress", self.in_progress.unwrap_or(0)),
+            ("deliveries", rate.deliveries),
+        ];
+        for (what, limit) in limits {
+            if limit > LIMIT_MAX {
+                return invalid(format!("limit of {what} is {limit}, {LIMIT_MAX} is the most"));
+            }
+            if (1..partitions).contains(&limit) {
+                return invalid(format!(
+                    "limit of {what} is {limit}, {partitions} is the least: the stream's \
+                     {partitions} partitions share it, and each needs one"
+                ));
+            }
+        }
+        let period = rate.period_ms;
+        if rate.deliveries > 0 && !(PERIOD_MS_MIN..=DELAY_MS_MAX).contains(&period) {
+            return invalid(format!(
+                "period of the rate is {period} ms, {PERIOD_MS_MIN} ms to 365 days are allowed"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The share of one of several partitions. The shares add up to the limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn share(self, partition: u64, partitions: u64) -> Self {
+        let share = |limit: u64| limit / partitions + u64::from(partition < limit % partitions);
+        Self {
+            in_progress: self.in_progress.map(share),
+            rate: self.rate.map(|it| DeliveryRate { deliveries: share(it.deliveries), ..it }),
+        }
+    }
+
+    pub(crate) fn encode(self, w: &mut Writer) {
+        w.optional(self.in_progress, Writer::varint).optional(self.rate, |w, it| it.encode(w));
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            in_progress: r.optional("limit in progress", Reader::varint)?,
+            rate: r.optional("rate", |r, _| DeliveryRate::decode(r))?,
+        })
+    }
+}
+
+impl DeliveryRate {
+    #[doc(hidden)]
+    pub fn encode(self, w: &mut Writer) -> &mut Writer {
+        w.varint(self.deliveries).varint(self.period_ms)
+    }
+
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { deliveries: r.varint("deliveries")?, period_ms: r.varint("period")? })
+    }
+}
+
+impl WaitReason {
+    const ALL: [Self; 3] = [Self::Paused, Self::InProgressLimit, Self::RateLimit];
+
+    /// The name in JSON and gRPC: `paused`, `in_progress_limit` or `rate_limit`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Paused => "paused",
+            Self::InProgressLimit => "in_progress_limit",
+            Self::RateLimit => "rate_limit",
+        }
+    }
+}
+
+impl ConsumerControl {
+    /// Adds the same consumer of another partition. It counts as paused only if all parts are.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.exists |= other.exists;
+        self.is_paused &= other.is_paused;
+        self.paused_until_ms =
+            self.paused_until_ms.max(other.paused_until_ms).filter(|_| self.is_paused);
+        self.in_progress_max = self.in_progress_max.zip(other.in_progress_max).map(|(a, b)| a + b);
+        let sum = |(a, b): (DeliveryRate, DeliveryRate)| DeliveryRate {
+            deliveries: a.deliveries + b.deliveries,
+            period_ms: a.period_ms.min(b.period_ms),
+        };
+        self.rate = self.rate.zip(other.rate).map(sum);
+        self.wait_reason = self.wait_reason.or(other.wait_reason);
+    }
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        w.bytes(&self.name).u8(self.exists.into()).u8(self.is_paused.into());
+        w.optional(self.paused_until_ms, Writer::varint);
+        ConsumerLimits { in_progress: self.in_progress_max, rate: self.rate }.encode(w);
+        w.optional(self.wait_reason, |w, it| w.u8(it as u8));
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let (name, exists) = (r.bytes("consumer name")?, r.bool("exists")?);
+        let is_paused = r.bool("is paused")?;
+        let paused_until_ms = r.optional("end of a pause", Reader::varint)?;
+        let ConsumerLimits { in_progress: in_progress_max, rate } = ConsumerLimits::decode(r)?;
+        let wait_reason = r.optional("wait reason", |r, what| r.one_of(what, &WaitReason::ALL))?;
+        Ok(Self { name, exists, is_paused, paused_until_ms, in_progress_max, rate, wait_reason })
+    }
+}

@@ -1,0 +1,186 @@
+//! The *controls* of a stream: the pauses and limits of its consumers, and its schedules. Since
+//! format 5. The bytes are described in `docs/formats/commands.md`.
+
+use std::collections::BTreeSet;
+
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use bytes::Bytes;
+
+use crate::consumer_control::{ConsumerControl, ConsumerLimits};
+use crate::expiry::Expiry;
+use crate::schedule::{Occurrence, Schedule, ScheduleStatus};
+use crate::unused_times::UnusedTimes;
+
+/// A command on one consumer or schedule. The consumer need not exist.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ControlOp {
+    /// Stops the consumer's deliveries, until this time or until `Resume`.
+    Pause(Option<Expiry>),
+    /// Ends the consumer's pause.
+    Resume,
+    /// Changes the consumer's limits.
+    Limit(ConsumerLimits),
+    /// Ends the consumer's pause if its time has come, and delivers what its rate allows by now.
+    /// Proposed by the leader only.
+    Wake,
+    /// Creates or changes the schedule. Nothing happens if it is the same.
+    SetSchedule(Box<Schedule>),
+    /// Deletes the schedule.
+    DeleteSchedule,
+    /// Publishes or skips occurrences of the schedule. Proposed by the leader only.
+    Advance(Box<Advance>),
+}
+
+/// A step of a schedule. The leader works out the times, because the builds of replicas may have
+/// different rules for a time zone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Advance {
+    /// The command is refused unless the schedule is at this version (SCHEDULE-1).
+    pub version: u64,
+    /// The occurrence to publish.
+    pub occurrence: Option<Occurrence>,
+    /// How many earlier ones are left out.
+    pub missed: u64,
+    /// The times that are left after this step.
+    pub unused: UnusedTimes,
+}
+
+/// Whether a control belongs to a consumer or is a schedule. Each kind has its own names.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ControlKind {
+    /// The pause and the limits of a consumer.
+    Consumer,
+    /// A schedule.
+    Schedule,
+}
+
+/// A control in a backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SavedControl {
+    /// What it is.
+    pub kind: ControlKind,
+    /// The name of the consumer or schedule.
+    pub name: Bytes,
+    /// Its record in the shard.
+    pub record: Bytes,
+}
+
+/// The pauses, limits and schedules of a stream.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct StreamControls {
+    /// The consumers that are paused or have limits, by name.
+    pub consumers: Vec<ConsumerControl>,
+    /// The schedules, by name.
+    pub schedules: Vec<ScheduleStatus>,
+}
+
+impl ControlOp {
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        match self {
+            Self::Pause(None) => _ = w.u8(1),
+            Self::Pause(Some(until)) => until.encode(w.u8(2)),
+            Self::Resume => _ = w.u8(3),
+            Self::Limit(limits) => limits.encode(w.u8(4)),
+            Self::Wake => _ = w.u8(5),
+            Self::SetSchedule(schedule) => schedule.encode(w.u8(6)),
+            Self::DeleteSchedule => _ = w.u8(7),
+            Self::Advance(it) => {
+                w.u8(8).varint(it.version).optional(it.occurrence.as_ref(), |w, it| it.encode(w));
+                it.unused.encode(w.varint(it.missed));
+            }
+        }
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match r.u8("control command")? {
+            1 => Self::Pause(None),
+            2 => Self::Pause(Some(Expiry::decode(r)?)),
+            3 => Self::Resume,
+            4 => Self::Limit(ConsumerLimits::decode(r)?),
+            5 => Self::Wake,
+            6 => Self::SetSchedule(Box::new(Schedule::decode(r)?)),
+            7 => Self::DeleteSchedule,
+            8 => Self::Advance(Box::new(Advance {
+                version: r.varint("version of a schedule")?,
+                occurrence: r.optional("occurrence", |r, _| Occurrence::decode(r))?,
+                missed: r.varint("missed occurrences")?,
+                unused: UnusedTimes::decode(r)?,
+            })),
+            other => return Err(unknown("control command", other)),
+        })
+    }
+}
+
+impl SavedControl {
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        w.u8(self.kind as u8).bytes(&self.name).bytes(&self.record);
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            kind: r.one_of("kind of control", &[ControlKind::Consumer, ControlKind::Schedule])?,
+            name: r.bytes("name of a control")?,
+            record: r.bytes("record of a control")?,
+        })
+    }
+}
+
+impl StreamControls {
+    /// Combines those of all partitions of a stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sum(partitions: Vec<Self>) -> Self {
+        let names = partitions.iter().flat_map(|it| &it.consumers).map(|it| &it.name);
+        let sum_of = |name: &Bytes| {
+            let parts = partitions.iter().map(|partition| {
+                let found = partition.consumers.iter().find(|it| it.name == name).cloned();
+                found
+                    .unwrap_or_else(|| ConsumerControl { name: name.clone(), ..Default::default() })
+            });
+            parts.reduce(|mut sum, part| {
+                sum.add(&part);
+                sum
+            })
+        };
+        let consumers = BTreeSet::from_iter(names).into_iter().filter_map(sum_of).collect();
+        let mut schedules: Vec<_> = partitions.into_iter().flat_map(|it| it.schedules).collect();
+        schedules.sort_by(|a, b| a.name.cmp(&b.name));
+        Self { consumers, schedules }
+    }
+
+    /// Bytes that it counts against limits of responses.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        let consumers = self.consumers.iter().map(|it| it.name.len() as u64 + 64);
+        let schedules = self.schedules.iter().map(|it| it.schedule.message.cost() + 1024);
+        consumers.chain(schedules).sum()
+    }
+
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
+        w.list(&self.consumers, ConsumerControl::encode)
+            .list(&self.schedules, ScheduleStatus::encode);
+    }
+
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            consumers: r.list("consumers", ConsumerControl::decode)?,
+            schedules: r.list("schedules", ScheduleStatus::decode)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_controls() {
+        atoll_fuzz::check(|bytes| ControlOp::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| SavedControl::decode(&mut Reader::new(bytes)));
+        atoll_fuzz::check(|bytes| StreamControls::decode(&mut Reader::new(bytes)));
+    }
+}

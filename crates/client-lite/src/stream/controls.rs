@@ -1,0 +1,223 @@
+//! The pauses and limits of consumers, and schedules. All need cluster format 5.
+
+use std::time::{Duration, SystemTime};
+
+use atoll_api::consumer_control::ConsumerLimits;
+use atoll_api::control_op::{ControlOp, StreamControls};
+use atoll_api::refusal::Refusal;
+use atoll_api::schedule::{Schedule, ScheduleStatus};
+use atoll_api::{Expiry, NewMessage, StreamOp};
+use atoll_base::{Code, Failure, Feature, Happened, Timestamp};
+use atoll_client_connection::clock::millis;
+use atoll_cluster::catalog::partitions::{Partitions, partition_of};
+use atoll_cluster::{StreamQuery, StreamQueryResponse};
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+
+use super::{Stream, partitions};
+use crate::kv::past;
+use crate::rpc::call::unexpected;
+
+impl Stream {
+    /// Stops the deliveries to a consumer until [`Stream::resume`]. Messages in progress finish.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream or the consumer does not exist; otherwise as
+    /// [`Keyspace::put`](crate::Keyspace::put).
+    pub async fn pause(&self, consumer: impl Into<Bytes>) -> Result<(), Failure> {
+        self.control_existing(consumer.into(), ControlOp::Pause(None)).await
+    }
+
+    /// As [`Stream::pause`], and resumes by itself after this time.
+    ///
+    /// # Errors
+    /// As [`Stream::pause`].
+    pub async fn pause_for(
+        &self,
+        consumer: impl Into<Bytes>,
+        time: Duration,
+    ) -> Result<(), Failure> {
+        let end = Expiry::After(millis(time));
+        self.control_existing(consumer.into(), ControlOp::Pause(Some(end))).await
+    }
+
+    /// As [`Stream::pause`], and resumes by itself at this time. A past time resumes at once.
+    ///
+    /// # Errors
+    /// As [`Stream::pause`].
+    pub async fn pause_until(
+        &self,
+        consumer: impl Into<Bytes>,
+        time: SystemTime,
+    ) -> Result<(), Failure> {
+        let end = Expiry::At(Timestamp(past::millis(time)));
+        self.control_existing(consumer.into(), ControlOp::Pause(Some(end))).await
+    }
+
+    /// Ends a consumer's pause. Nothing happens if it has none.
+    ///
+    /// # Errors
+    /// As [`Stream::pause`].
+    pub async fn resume(&self, consumer: impl Into<Bytes>) -> Result<(), Failure> {
+        self.control_existing(consumer.into(), ControlOp::Resume).await
+    }
+
+    /// Changes the limits of a consumer, over all its workers. They can be set before its first
+    /// worker joins. Partitions get equal shares.
+    ///
+    /// ```no_run
+    /// # async fn example(mail: atoll_client_lite::Stream) -> Result<(), atoll_client_lite::Failure> {
+    /// let limits = atoll_client_lite::ConsumerLimits::default();
+    /// mail.limit("mailer", limits.in_progress(4).rate(10, std::time::Duration::from_secs(1))).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist, `InvalidArgument` for a limit below the number of
+    /// partitions, `Unsupported` for a consumer of JetStream; otherwise as
+    /// [`Keyspace::put`](crate::Keyspace::put).
+    pub async fn limit(
+        &self,
+        consumer: impl Into<Bytes>,
+        limits: ConsumerLimits,
+    ) -> Result<(), Failure> {
+        self.control_parts(&consumer.into(), |partition, count| {
+            limits.check(count).map(|()| ControlOp::Limit(limits.share(partition, count)))
+        })
+        .await
+    }
+
+    /// Creates or changes a schedule, and returns it with its next three times. Nothing changes if
+    /// it is the same, so every instance of a program can set it at its start. With partitions, its
+    /// name is the key of its messages.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: atoll_client_lite::Stream) -> Result<(), atoll_client_lite::Failure> {
+    /// use atoll_client_lite::{NewMessage, Schedule};
+    ///
+    /// let report = NewMessage { body: "send the report".into(), ..NewMessage::default() };
+    /// let schedule = Schedule::cron("0 9 * * MON-FRI", "Europe/Berlin", report);
+    /// println!("{:?}", jobs.set_schedule("report", schedule).await?.next);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist, `InvalidArgument` for a bad expression or time zone,
+    /// `Overloaded` for too many schedules; otherwise as [`Keyspace::put`](crate::Keyspace::put).
+    pub async fn set_schedule(
+        &self,
+        name: impl Into<Bytes>,
+        schedule: Schedule,
+    ) -> Result<ScheduleStatus, Failure> {
+        let (name, schedule) = (&name.into(), &schedule);
+        schedule.check()?;
+        self.routed(|record| async move {
+            let (part, mut schedule) = (self.part_of(name, record.as_ref()), schedule.clone());
+            if record.is_some() {
+                if !schedule.message.key.is_empty() && schedule.message.key != name {
+                    let text =
+                        "with partitions, the key of a schedule's message is the schedule's name";
+                    return Err(Failure::new(Code::InvalidArgument, text));
+                }
+                schedule.message.key = name.clone();
+            }
+            part.control(name, ControlOp::SetSchedule(Box::new(schedule))).await?;
+            let found = part.own_controls(Some(name)).await.map(|mut it| it.schedules.pop());
+            let deleted =
+                || Failure::new(Code::NotFound, "the schedule was set, and deleted again");
+            found
+                .and_then(|it| it.ok_or_else(deleted))
+                .map_err(|it| it.with_happened(Happened::Maybe))
+        })
+        .await
+    }
+
+    /// Deletes a schedule. The messages that it has published stay.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream or the schedule does not exist; otherwise as
+    /// [`Keyspace::put`](crate::Keyspace::put).
+    pub async fn delete_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
+        let name = &name.into();
+        self.routed(|record| async move {
+            self.part_of(name, record.as_ref()).control(name, ControlOp::DeleteSchedule).await
+        })
+        .await
+    }
+
+    /// Returns the stream's schedules, and the pauses and limits of its consumers.
+    ///
+    /// # Errors
+    /// As [`Stream::counts`].
+    pub async fn controls(&self) -> Result<StreamControls, Failure> {
+        self.controls_named(None).await
+    }
+
+    /// As [`Stream::controls`]. With `only`, returns those of that name, and the consumer of that
+    /// name even if it has none.
+    #[doc(hidden)]
+    pub async fn controls_named(&self, only: Option<&Bytes>) -> Result<StreamControls, Failure> {
+        if !self.keyspace.client().catalog().format().has(Feature::StreamControls) {
+            // Older nodes don't know the query.
+            return Ok(StreamControls::default());
+        }
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            try_join_all(parts.iter().map(|it| it.own_controls(only)))
+                .await
+                .map(StreamControls::sum)
+        })
+        .await
+    }
+
+    /// Applies a command to this ordinary stream or partition.
+    #[doc(hidden)]
+    pub async fn control(&self, name: &Bytes, op: ControlOp) -> Result<(), Failure> {
+        self.apply(StreamOp::Control { stream: self.name.clone(), name: name.clone(), op }).await
+    }
+
+    async fn own_controls(&self, only: Option<&Bytes>) -> Result<StreamControls, Failure> {
+        let query = StreamQuery::Controls { stream: self.name.clone(), only: only.cloned() };
+        match self.query(query).await? {
+            StreamQueryResponse::Controls(controls) => Ok(controls),
+            other => Err(unexpected("a stream query", &other)),
+        }
+    }
+
+    /// A misspelled name must not look like a pause.
+    async fn control_existing(&self, name: Bytes, op: ControlOp) -> Result<(), Failure> {
+        if !self.keyspace.client().catalog().format().has(Feature::StreamControls) {
+            let catalog = self.keyspace.client().newest_catalog().await?;
+            catalog.format().require_feature(Feature::StreamControls)?;
+        }
+        if self.controls_named(Some(&name)).await?.consumers.is_empty() {
+            let [stream, consumer] = &[&self.name, &name].map(|it| it.escape_ascii().to_string());
+            return Err(Refusal::ConsumerNotFound { stream, consumer }.into());
+        }
+        self.control_parts(&name, |_, _| Ok(op.clone())).await
+    }
+
+    /// Applies the command that `op` makes from the number of a partition and their count.
+    async fn control_parts(
+        &self,
+        name: &Bytes,
+        op: impl Fn(u64, u64) -> Result<ControlOp, Failure>,
+    ) -> Result<(), Failure> {
+        let op = &op;
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            let ops = (0..parts.len() as u64).map(|at| op(at, parts.len() as u64));
+            let calls = parts.iter().zip(ops.collect::<Result<Vec<_>, _>>()?);
+            let calls: Vec<_> = calls.map(|(part, op)| part.control(name, op)).collect();
+            partitions::each(join_all(calls).await).map(drop)
+        })
+        .await
+    }
+
+    /// The partition of a schedule, or this stream if it has none.
+    fn part_of(&self, name: &Bytes, record: Option<&Partitions>) -> Self {
+        let message = NewMessage { key: name.clone(), ..NewMessage::default() };
+        record.map_or_else(|| self.clone(), |it| self.at(it, partition_of(&message, it.count, 0)))
+    }
+}

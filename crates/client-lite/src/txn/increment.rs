@@ -1,0 +1,56 @@
+//! Atomic additions to the numbers in strict keyspaces.
+
+use atoll_api::TxnStep;
+use atoll_api::increment::Increment;
+use atoll_base::Failure;
+use bytes::Bytes;
+
+use super::Txn;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::unexpected;
+
+impl Keyspace {
+    /// Adds to the decimal number that is a key's value, and returns the new number. A missing key
+    /// counts as 0. The shard does the addition, so concurrent callers never conflict. Needs cluster
+    /// format 5.
+    ///
+    /// # Errors
+    /// `PreconditionFailed` if the value is no whole number or the sum does not fit an `i64`;
+    /// otherwise as [`Txn::commit`].
+    pub async fn increment(&self, key: impl Into<Bytes>, amount: i64) -> Result<i64, Failure> {
+        self.increment_with(Increment::new(key, amount)).await
+    }
+
+    /// As [`Keyspace::increment`], with a bound or a time to live.
+    ///
+    /// ```no_run
+    /// # async fn example(limits: atoll_client_lite::Keyspace) -> Result<(), atoll_client_lite::Failure> {
+    /// use atoll_client_lite::Increment;
+    ///
+    /// let call = Increment::new("calls/alice", 1).max(100).ttl(std::time::Duration::from_secs(60));
+    /// match limits.increment_with(call).await {
+    ///     Ok(number) => println!("call {number} of this minute"),
+    ///     Err(failure) if Increment::is_out_of_bounds(&failure) => println!("too many calls"),
+    ///     Err(failure) => return Err(failure),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Keyspace::increment`]; also `PreconditionFailed` at the bound.
+    pub async fn increment_with(&self, increment: Increment) -> Result<i64, Failure> {
+        let results = self.txn().increment(increment).commit().await?.results;
+        let number = results.first().and_then(Increment::number_in);
+        number.ok_or_else(|| unexpected("an increment", &results))
+    }
+}
+
+impl Txn {
+    /// Adds an increment. If it is refused, so is the transaction. Its result is that of a read of
+    /// the key: see [`Increment::number_in`]. Needs cluster format 5.
+    #[must_use]
+    pub fn increment(self, increment: Increment) -> Self {
+        self.push(TxnStep::Increment(increment))
+    }
+}

@@ -1,0 +1,150 @@
+//! The leader's part in the controls of streams: it ends pauses, continues deliveries that a rate
+//! has held back, and publishes the occurrences of schedules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{Failure, Time, Timestamp};
+use atoll_state_machine::control_op::{ControlKind, ControlOp, StreamControls};
+use atoll_state_machine::stream::ControlId;
+use atoll_state_machine::{Op, StateMachine, StreamOp, TxnOp};
+use bytes::Bytes;
+
+use super::leases::{Due, RETRY_AFTER};
+use super::replica::Replica;
+use crate::calendar::{Calendar, MISSED_MAX, Plan};
+use crate::turn::{TurnContext, wake_for};
+
+/// The missed occurrences that one turn looks at, about.
+const WORK_PER_TURN: usize = 2 * MISSED_MAX;
+/// How often a schedule that can't publish is checked.
+const BLOCKED_POLL: Duration = Duration::from_millis(500);
+/// How often a schedule whose stream a transaction has locked is checked.
+const LOCKED_POLL: Duration = Duration::from_millis(5);
+
+/// The streams whose schedules wait for the lock of a transaction, and until when further
+/// transactions must yield to them. A steady flow of transactions would hold them up for ever.
+#[derive(Default)]
+pub(crate) struct WaitingSchedules(BTreeMap<Bytes, Time>);
+
+impl WaitingSchedules {
+    pub(crate) fn wait_for(&self, part: &TxnOp, now: Time) -> bool {
+        self.0.iter().any(|(stream, until)| now < *until && part.publishes_to(stream))
+    }
+}
+
+/// What to do when the timer of a control fires.
+enum Next {
+    Propose(ControlOp),
+    LookAgain(Time),
+    Stop,
+}
+
+impl Replica {
+    /// Takes the timers of controls out of `due`. Returns those that have a command now.
+    pub(crate) fn control_commands(
+        &mut self,
+        due: &mut Vec<Due>,
+        turn: &TurnContext,
+    ) -> Vec<(Due, Op)> {
+        let (mut commands, mut work, now) = (Vec::new(), 0, turn.now);
+        self.leases.waiting_schedules.0.retain(|_, until| now < *until);
+        for timer in due.extract_if(.., |it| matches!(it, Due::Control(_))) {
+            let (Due::Control(id), Some(state_machine)) = (&timer, self.state_machine()) else {
+                continue;
+            };
+            let next = match id.kind {
+                // A node that has heard no other clock may be wrong about the time.
+                _ if turn.expiry_time() < turn.wall || state_machine.is_closed() => {
+                    Next::LookAgain(now.after(RETRY_AFTER))
+                }
+                ControlKind::Consumer => match state_machine.next_wake(id, turn.wall) {
+                    Some(at) if at <= turn.wall => Next::Propose(ControlOp::Wake),
+                    Some(at) => Next::LookAgain(wake_for(at, turn)),
+                    None => Next::Stop,
+                },
+                ControlKind::Schedule if work > WORK_PER_TURN => {
+                    Next::LookAgain(now.after(Duration::from_millis(1)))
+                }
+                ControlKind::Schedule => self.next_of_schedule(id, state_machine, turn, &mut work),
+            };
+            match next {
+                Next::Propose(op) => {
+                    let op = command(id, op);
+                    if state_machine.is_locked_for(&op) {
+                        let waiting = &mut self.leases.waiting_schedules.0;
+                        waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
+                        self.leases.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
+                    } else {
+                        commands.push((timer, op));
+                    }
+                }
+                Next::LookAgain(at) => self.leases.rearm(&timer, Some(at), now),
+                Next::Stop => self.leases.unset(&timer),
+            }
+        }
+        commands
+    }
+
+    fn next_of_schedule(
+        &self,
+        id: &ControlId,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+        work: &mut usize,
+    ) -> Next {
+        let Some(state) = state_machine.schedule(id) else { return Next::Stop };
+        let blocked = Next::LookAgain(turn.now.after(BLOCKED_POLL));
+        let Ok(calendar) = Calendar::of(&state.schedule.timing) else { return blocked };
+        let publish = StreamOp::Publish { stream: id.stream.clone(), messages: Vec::new() };
+        let has_room = check_room(id, state_machine, turn).is_ok()
+            && self.check_space(&publish.describe(), turn).is_ok();
+        if !has_room {
+            return blocked;
+        }
+        match calendar.plan(&state.schedule, (&state.unused, state.version), turn.wall.0, work) {
+            Plan::Wait(until) => Next::LookAgain(wake_for(Timestamp(until), turn)),
+            Plan::Advance(advance) => Next::Propose(ControlOp::Advance(Box::new(advance))),
+        }
+    }
+}
+
+fn command(id: &ControlId, op: ControlOp) -> Op {
+    Op::Stream(StreamOp::Control { stream: id.stream.clone(), name: id.name.clone(), op })
+}
+
+/// Answers a query for the controls of a stream.
+pub(crate) fn read(
+    (stream, only): (&Bytes, Option<&Bytes>),
+    state_machine: &StateMachine,
+    turn: &TurnContext,
+) -> Result<StreamControls, Failure> {
+    let mut controls = state_machine.controls(stream, only, turn.wall)?;
+    for status in &mut controls.schedules {
+        let id = ControlId {
+            stream: stream.clone(),
+            kind: ControlKind::Schedule,
+            name: status.name.clone(),
+        };
+        let calendar = Calendar::of(&status.schedule.timing);
+        if let (Ok(calendar), Some(state)) = (&calendar, state_machine.schedule(&id)) {
+            status.next = calendar.upcoming(&state.unused, turn.wall.0).take(3).collect();
+        }
+        let problem = calendar.and_then(|_| check_room(&id, state_machine, turn)).err();
+        status.problem = problem.map(|failure| failure.message);
+    }
+    Ok(controls)
+}
+
+/// Checks that the stream, the keyspace's quota and this node's disk have room for a message of the
+/// schedule.
+fn check_room(
+    id: &ControlId,
+    state_machine: &StateMachine,
+    turn: &TurnContext,
+) -> Result<(), Failure> {
+    match turn.over_quota.get(&state_machine.shard()).or(turn.disk_full.as_ref()) {
+        Some(failure) => Err(failure.clone()),
+        None => state_machine.check_occurrence(turn.engine.as_ref(), id),
+    }
+}

@@ -1,0 +1,105 @@
+//! The queries on controls.
+
+use atoll_api::consumer_control::ConsumerControl;
+use atoll_api::control_op::{ControlKind, SavedControl, StreamControls};
+use atoll_api::schedule::ScheduleStatus;
+use atoll_base::{Failure, Timestamp};
+use atoll_storage::{Engine, ReadView};
+use bytes::Bytes;
+
+use super::ControlId;
+use super::delivery_limits::{DeliveryLimits, NEVER};
+use super::schedule::{ScheduleState, message_for};
+use crate::kv::Stop;
+use crate::state_machine::{StateMachine, damaged};
+use crate::stream::consumers::consumer::Consumer;
+use crate::stream::messages::publish::{Encoded, check_extras, check_space};
+use crate::stream::records::lookup::Lookup;
+
+impl StateMachine {
+    /// Returns the controls of a stream, without what only the leader knows of a schedule: its next
+    /// times and its problem. With `only`, returns those of that name, and the consumer of that name
+    /// even if it has none.
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist.
+    pub fn controls(
+        &self,
+        stream: &Bytes,
+        only: Option<&Bytes>,
+        now: Timestamp,
+    ) -> Result<StreamControls, Failure> {
+        let stream = self.streams.live(stream)?;
+        let is_wanted = |name: &Bytes| only.is_none_or(|only| only == name);
+        let mut all = StreamControls::default();
+        for (name, limits) in stream.controls.consumers.iter().filter(|it| is_wanted(it.0)) {
+            all.consumers.push(describe(name, limits, stream.consumers.get(name), now));
+        }
+        if let Some((name, found)) = only.and_then(|it| stream.consumers.get_key_value(it))
+            && all.consumers.is_empty()
+        {
+            all.consumers.push(describe(name, &DeliveryLimits::default(), Some(found), now));
+        }
+        for (name, state) in stream.controls.schedules.iter().filter(|it| is_wanted(it.0)) {
+            let mut status = ScheduleStatus::new(name.clone(), state.schedule.clone());
+            status.last = state.last.as_ref().map(|(last, _)| last.clone());
+            (status.published, status.skipped) = (state.published, state.skipped);
+            all.schedules.push(status);
+        }
+        Ok(all)
+    }
+
+    /// Returns the controls of a stream for a backup.
+    #[must_use]
+    pub fn saved_controls(&self, stream: &Bytes) -> Vec<SavedControl> {
+        self.streams.live(stream).map_or(Vec::new(), |it| it.controls.records().collect())
+    }
+
+    /// When the leader must propose `Wake` for a consumer.
+    #[must_use]
+    pub fn next_wake(&self, id: &ControlId, now: Timestamp) -> Option<Timestamp> {
+        self.streams.live(&id.stream).ok()?.controls.consumers.get(&id.name)?.next_due(now)
+    }
+
+    /// Returns a schedule, if it exists.
+    #[must_use]
+    pub fn schedule(&self, id: &ControlId) -> Option<&ScheduleState> {
+        self.streams.schedule(id).ok().filter(|_| id.kind == ControlKind::Schedule)
+    }
+
+    /// Checks that the stream would take a message of the schedule now.
+    ///
+    /// # Errors
+    /// Those of a publish.
+    pub fn check_occurrence(&self, engine: &dyn Engine, id: &ControlId) -> Result<(), Failure> {
+        let (stream, state) = (self.streams.live(&id.stream)?, self.streams.schedule(id)?);
+        let message = message_for(&id.name, &state.schedule, "2000-01-01T00:00:00+00:00");
+        let stamp = self.streams.clock();
+        let bytes = Encoded::new(&message, stamp, stamp, stream.allows_ttl()).bytes.len();
+        let view: &dyn ReadView = &*engine.view();
+        let lookup = Lookup { scope: &self.scope, reads: &view, name: &id.stream };
+        check_space(&id.stream, stream, (1, bytes as u64))
+            .and_then(|()| check_extras(stream, [&message].into_iter(), lookup))
+            .map_err(|stop| match stop {
+                Stop::Refused(failure) => failure,
+                Stop::Broken(error) => damaged(&error),
+            })
+    }
+}
+
+fn describe(
+    name: &Bytes,
+    limits: &DeliveryLimits,
+    consumer: Option<&Consumer>,
+    now: Timestamp,
+) -> ConsumerControl {
+    let mut control = ConsumerControl::default();
+    control.name = name.clone();
+    control.exists = consumer.is_some();
+    control.is_paused = limits.pause.is_some();
+    control.paused_until_ms = limits.pause.filter(|end| *end != NEVER).map(|end| end.0);
+    control.in_progress_max = limits.in_progress_max;
+    control.rate = limits.rate;
+    control.wait_reason = limits.wait_reason(consumer.map_or(0, Consumer::held_count), now);
+    control
+}

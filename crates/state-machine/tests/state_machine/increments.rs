@@ -1,0 +1,127 @@
+//! Increments, alone and as steps.
+
+use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::increment::Increment;
+use atoll_state_machine::refusal::cause;
+use atoll_state_machine::{
+    Command, Decision, IntentOp, IntentReply, KeyEnd, LeaseOp, MachineLimits, Op, PartKey, PutOp,
+    RangeQuery, Reply, TxnId, TxnOp, TxnStep,
+};
+use atoll_storage::Engine;
+use std::time::Duration;
+
+use crate::support::Replica;
+
+fn txn(then: Vec<TxnStep>) -> TxnOp {
+    TxnOp { then, ..TxnOp::default() }
+}
+
+fn run(replica: &mut Replica, stamp: u64, op: Op) -> Reply {
+    replica.run(stamp, Command::anonymous(op))
+}
+
+fn add_at(replica: &mut Replica, stamp: u64, increment: Increment) -> Result<i64, Failure> {
+    match run(replica, stamp, Op::Txn(txn(vec![TxnStep::Increment(increment)]))) {
+        Reply::Txn { results, .. } => Ok(Increment::number_in(&results[0]).unwrap()),
+        Reply::Failed(failure) => Err(failure),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The value of the key `n`, its lease and its expiry time.
+fn stored(replica: &Replica) -> Option<(String, Option<LeaseId>, Option<u64>)> {
+    let query = RangeQuery::new("n".into(), KeyEnd::Single);
+    let (mut page, times) =
+        replica.state_machine.expiring_range(&*replica.engine.view(), &query).unwrap();
+    let kv = page.kvs.pop()?;
+    Some((String::from_utf8(kv.value.into()).unwrap(), kv.lease, times.first().map(|it| it.1.0)))
+}
+
+#[test]
+fn numbers_are_added_within_their_bounds() {
+    let add = |amount| Increment::new("n", amount);
+    for (old, increment, expected) in [
+        (None, add(5), Ok(5)),
+        (Some(" +41\r\n"), add(1), Ok(42)),
+        (Some("1"), add(-3), Ok(-2)),
+        (Some("9"), add(1).max(10), Ok(10)),
+        (Some("10"), add(1).max(10), Err("out_of_bounds")),
+        (None, add(-1).min(0), Err("out_of_bounds")),
+        // A number beyond its bound may move toward it.
+        (Some("15"), add(-1).min(0).max(10), Ok(14)),
+        (Some("9223372036854775807"), add(1), Err("overflow")),
+        (Some("-1"), add(i64::MIN), Err("overflow")),
+        (Some("1.5"), add(1), Err("not_a_number")),
+        (Some(""), add(1), Err("not_a_number")),
+        (Some("9223372036854775808"), add(-1), Err("not_a_number")),
+    ] {
+        let mut replica = Replica::new(MachineLimits::default());
+        if let Some(value) = old {
+            run(&mut replica, 1, Op::Txn(txn(vec![TxnStep::put("n", value)])));
+        }
+        let result = add_at(&mut replica, 2, increment).map_err(|it| cause(&it).unwrap());
+        assert_eq!(result, expected, "{old:?}");
+        let value = expected.map_or(old.map(str::to_owned), |it| Some(it.to_string()));
+        assert_eq!(stored(&replica).map(|it| it.0), value);
+    }
+}
+
+#[test]
+fn key_keeps_its_first_expiry_time_or_its_lease() {
+    let mut replica = Replica::new(MachineLimits::default());
+    let add = || Increment::new("n", 1).ttl(Duration::from_millis(50));
+    add_at(&mut replica, 90, Increment::new("n", 1)).unwrap();
+    add_at(&mut replica, 100, add()).unwrap();
+    add_at(&mut replica, 120, add()).unwrap();
+    add_at(&mut replica, 130, Increment::new("n", 1)).unwrap();
+    assert_eq!(stored(&replica), Some(("4".into(), None, Some(150))));
+    run(&mut replica, 150, Op::ExpireKeys);
+    assert_eq!(add_at(&mut replica, 160, add()), Ok(1));
+    let lease = Some(LeaseId(7));
+    run(&mut replica, 170, Op::Lease(LeaseOp::Grant { id: lease, ttl_ms: 5000, lock_delay_ms: 0 }));
+    run(
+        &mut replica,
+        170,
+        Op::Put(PutOp { key: "n".into(), value: "9".into(), lease, ..PutOp::default() }),
+    );
+    add_at(&mut replica, 180, add()).unwrap();
+    assert_eq!(stored(&replica), Some(("10".into(), lease, None)));
+    replica.hash();
+}
+
+#[test]
+fn refused_increment_refuses_its_whole_transaction() {
+    let mut replica = Replica::new(MachineLimits::default());
+    let add = |key: &'static str| TxnStep::Increment(Increment::new(key, 1).max(0));
+    for (steps, code) in [
+        (vec![TxnStep::put("n", "1"), add("other")], Code::PreconditionFailed),
+        (vec![TxnStep::put("n", "-1"), add("n")], Code::InvalidArgument),
+        (vec![TxnStep::put("n", "1"), add("")], Code::InvalidArgument),
+    ] {
+        let reply = run(&mut replica, 1, Op::Txn(txn(steps)));
+        assert!(matches!(&reply, Reply::Failed(it) if it.code == code), "{reply:?}");
+        assert_eq!(stored(&replica), None);
+    }
+}
+
+#[test]
+fn prepared_increment_locks_its_key_and_knows_its_number() {
+    let mut replica = Replica::new(MachineLimits::default());
+    add_at(&mut replica, 1, Increment::new("n", 40)).unwrap();
+    let id = TxnId { client: ClientId(5), sequence: Sequence(3) };
+    let (key, anchor) = ("n".into(), PartKey { keyspace: KeyspaceId(9), key: "z".into() });
+    let part = txn(vec![TxnStep::Increment(Increment::new("n", 2))]);
+    let prepare = IntentOp::Prepare { txn: id, key, anchor, part, guards: Vec::new() };
+    let Reply::Intent(IntentReply::Prepared { results, .. }) =
+        run(&mut replica, 2, Op::Intent(prepare))
+    else {
+        panic!("it is not prepared")
+    };
+    assert_eq!(Increment::number_in(&results[0]), Some(42));
+    assert_eq!(add_at(&mut replica, 3, Increment::new("n", 1)).unwrap_err().code, Code::Conflict);
+    replica.reopen();
+    let resolve =
+        IntentOp::Resolve { txn: id, key: "n".into(), decision: Decision::Commit, time: None };
+    run(&mut replica, 4, Op::Intent(resolve));
+    assert_eq!(add_at(&mut replica, 5, Increment::new("n", 1)), Ok(43));
+}
