@@ -109,6 +109,10 @@ impl FaultKind {
         matches!(self, Self::BitFlip | Self::LostStretch)
     }
 
+    pub(crate) fn sets_clocks(self) -> bool {
+        matches!(self, Self::WallJump | Self::WrongClock)
+    }
+
     /// Whether only runs with half failures have it.
     pub(crate) fn is_half_failure(self) -> bool {
         matches!(self, Self::DiskHang | Self::WrongClock | Self::Lasting)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::Rng;
+use atoll_base::injected_bug::InjectedBug;
 
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::options::Options;
@@ -13,6 +14,7 @@ const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
 const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
 const BACKLOGS_SEED: u64 = 0x51ee_b11f_0000_0049;
+const CONTROLS_SEED: u64 = 0x51ee_b11f_0000_004a;
 /// With this weight, about a dozen of the simulator's writes use up the burst of a flow.
 const HEAVY_WRITE_WEIGHT: usize = 128;
 
@@ -51,6 +53,10 @@ pub(crate) struct Mix {
     pub(crate) has_half_failures: bool,
     /// Whether the engine of a node with slow syncs reports a backlog, and all writes are heavy.
     pub(crate) has_backlogs: bool,
+    /// Set if a stream has a schedule and a consumer with limits.
+    pub(crate) controls_seed: Option<u64>,
+    /// Whether no fault sets a wall clock, so that rates and due times can be checked.
+    pub(crate) has_true_clocks: bool,
     /// The longest pause of the operator.
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
@@ -113,6 +119,8 @@ impl Mix {
         shape.has_pulls = shape::has_pulls(seed);
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
         self.has_backlogs = wants_backlogs(options);
+        self.controls_seed = wants_controls(options).then_some(seed ^ CONTROLS_SEED);
+        self.has_true_clocks = self.controls_seed.is_some() && (seed / 7) % 3 != 2;
         if self.has_half_failures {
             (self.reactions, self.operator_pause) = (Vec::new(), Duration::from_millis(200));
         } else if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
@@ -151,7 +159,8 @@ impl Mix {
             true => !kind.damages_logs() && *kind != FaultKind::WallJump,
             false => !kind.is_half_failure(),
         };
-        let kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
+        let mut kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
+        kinds.retain(|kind| !self.has_true_clocks || !kind.sets_clocks());
         if self.focus == Focus::Any {
             let mut schedule = Schedule::random(rng, scale, &kinds);
             let cuts = self.regions.cuts.iter().filter(|cut| kinds.contains(&cut.kind));
@@ -169,6 +178,21 @@ impl Mix {
         let mut faults = schedules.concat();
         faults.sort_by_key(|planned| planned.from);
         Schedule { faults }
+    }
+}
+
+/// In a seventh of the runs, and in all that must catch one of their bugs.
+fn wants_controls(options: &Options) -> bool {
+    match options.injected_bug {
+        None => options.shell_bug.is_none() && options.seed % 7 == 3,
+        Some(bug) => matches!(
+            bug,
+            InjectedBug::PauseIgnored
+                | InjectedBug::InProgressLimitExceeded
+                | InjectedBug::RateForgottenByNewLeader
+                | InjectedBug::OccurrenceRepeated
+                | InjectedBug::LateOccurrenceLost
+        ),
     }
 }
 

@@ -5,7 +5,7 @@
 //! [`machines`], [`cut`], [`bounds`], [`ranges`], [`splits`]). History checkers compare the
 //! responses that clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`],
 //! [`bank`], [`holding`], [`importing`], [`lists`], [`streams`], [`pulling`], [`subjects`],
-//! [`liveness`], [`progress`]).
+//! [`controls`], [`liveness`], [`progress`]).
 
 use std::fmt;
 
@@ -16,6 +16,7 @@ pub mod bank;
 pub mod bounds;
 pub mod cache;
 pub mod continuity;
+pub mod controls;
 pub mod cut;
 pub mod effects;
 pub mod election;

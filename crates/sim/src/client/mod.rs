@@ -3,8 +3,8 @@
 //! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
 //! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`reserver`],
-//! [`worker`] (streams), [`puller`] (pull consumers) and [`leaderless_user`]. The [`operator`] asks
-//! for changes of the cluster, and the [`controller`] carries them out.
+//! [`worker`] (streams), [`puller`] (pull consumers), [`control_user`] (limits and schedules) and
+//! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
 
 pub(crate) mod account_group;
 mod account_lists;
@@ -12,6 +12,7 @@ pub(crate) mod agent;
 pub(crate) mod appender;
 pub(crate) mod bootstrap;
 mod context;
+pub(crate) mod control_user;
 pub(crate) mod controller;
 mod goals;
 pub(crate) mod holder;

@@ -7,6 +7,7 @@ use atoll_base::{Revision, Rng, ShardId};
 use crate::client::account_group::Group;
 use crate::client::agent::Agent;
 use crate::client::appender::Appender;
+use crate::client::control_user::ControlUser;
 use crate::client::controller::Controller;
 use crate::client::holder::Holder;
 use crate::client::importer::Importer;
@@ -100,6 +101,16 @@ impl Agents {
         }
         if shape.has_transfers && shape.has_reservations {
             others.push(Box::new(Reserver::new(number(), Group::all(shape, shards), rng.fork())));
+        }
+        if let Some(mut rng) = shell.mix.controls_seed.map(Rng::new)
+            && let Some(shard) = rng.pick(shards)
+        {
+            others.push(Box::new(ControlUser::new(
+                number(),
+                *shard,
+                shell.mix.has_true_clocks,
+                rng,
+            )));
         }
         Self { clients, closers, watchers, trader, leaderless_user, load: None, others }
     }

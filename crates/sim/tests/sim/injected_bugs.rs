@@ -213,6 +213,19 @@ fn failure_of_a_waiting_message_is_caught() {
     is_caught(InjectedBug::WaitingMessageFails, &["streams"]);
 }
 
+#[test]
+fn exceeded_limits_of_a_consumer_are_caught() {
+    is_caught(InjectedBug::PauseIgnored, &["limits: the cursor"]);
+    is_caught(InjectedBug::InProgressLimitExceeded, &["limits: messages"]);
+    is_caught(InjectedBug::RateForgottenByNewLeader, &["limits: programs got"]);
+}
+
+#[test]
+fn doubled_and_lost_occurrences_are_caught() {
+    is_caught(InjectedBug::OccurrenceRepeated, &["schedules"]);
+    is_caught(InjectedBug::LateOccurrenceLost, &["schedules"]);
+}
+
 const CALL_CHECKERS: &[&str] =
     &["no lies", "exactly once", "linearizability", "lists", "imports", "streams"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];

@@ -1,0 +1,103 @@
+//! Checker of a consumer's pause and limits, and of a schedule, as programs see them.
+//!
+//! Source: the invariants STREAM-15, STREAM-16, SCHEDULE-1 and SCHEDULE-2 of
+//! `atoll_state_machine::stream`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use atoll_base::Time;
+
+use super::{Violation, require};
+
+/// The limit of messages in progress.
+pub const IN_PROGRESS_MAX: u64 = 3;
+/// The deliveries in any [`PERIOD`].
+pub const DELIVERIES_MAX: u64 = 5;
+/// The period of the rate.
+pub const PERIOD: Duration = Duration::from_millis(1500);
+
+/// What the programs of one consumer have got.
+#[derive(Default, Debug)]
+pub struct Received {
+    /// When they got each message, in virtual time.
+    times: Vec<Time>,
+    /// The offsets that they have got and not begun to acknowledge.
+    in_progress: BTreeSet<u64>,
+}
+
+impl Received {
+    /// Notes that a program gets a message.
+    ///
+    /// # Errors
+    /// If programs now work on too many.
+    pub fn on_received(&mut self, offset: u64, now: Time) -> Result<(), Violation> {
+        self.times.push(now);
+        self.in_progress.insert(offset);
+        require(self.in_progress.len() as u64 <= IN_PROGRESS_MAX, "limits", || {
+            format!("messages {:?} are in progress at once (STREAM-15)", self.in_progress)
+        })
+    }
+
+    /// Notes that a program has finished its work on a message.
+    pub fn on_finished(&mut self, offset: u64) {
+        self.in_progress.remove(&offset);
+    }
+
+    /// The number of messages so far.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.times.len()
+    }
+
+    /// Checks the rate. It holds only if most clocks are right.
+    ///
+    /// # Errors
+    /// The first period with too many messages.
+    pub fn check_rate(&self) -> Result<(), Violation> {
+        self.times.windows(DELIVERIES_MAX as usize + 1).try_for_each(|times| {
+            let length = times[times.len() - 1].since(times[0]);
+            require(length >= PERIOD, "limits", || {
+                format!(
+                    "programs got {} messages in {length:?}: {times:?} (STREAM-16)",
+                    times.len()
+                )
+            })
+        })
+    }
+}
+
+/// Checks the cursors of a consumer at the start and at the end of a pause.
+///
+/// # Errors
+/// If it has moved.
+pub fn check_pause(start: u64, end: u64) -> Result<(), Violation> {
+    require(start == end, "limits", || {
+        format!("the cursor of a paused consumer went from {start} to {end} (STREAM-15)")
+    })
+}
+
+/// Checks the due times of a schedule that publishes each second, in the order of their messages.
+/// `may_skip` says that its policy may leave some out.
+///
+/// # Errors
+/// The first time that is there twice or is missing.
+pub fn check_occurrences(times: &[String], may_skip: bool) -> Result<(), Violation> {
+    let mut seen = BTreeSet::new();
+    for time in times {
+        require(seen.insert(time), "schedules", || {
+            format!("{time} is published twice (SCHEDULE-1)")
+        })?;
+    }
+    times.windows(2).try_for_each(|pair| {
+        let (first, second) = (second_of_day(&pair[0]), second_of_day(&pair[1]));
+        require(may_skip || (first + 1) % 86_400 == second, "schedules", || {
+            format!("{} is followed by {} (SCHEDULE-2)", pair[0], pair[1])
+        })
+    })
+}
+
+fn second_of_day(time: &str) -> u64 {
+    let fields = time.get(11..19).unwrap_or_default().split(':');
+    fields.fold(0, |sum, field| 60 * sum + field.parse().unwrap_or(0))
+}

@@ -1,0 +1,352 @@
+//! Simulated users of a stream with a schedule, whose consumer has limits and is paused now and
+//! then. Its workers never crash, and take their time to start and to report a message.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use atoll_base::{Code, LeaseId, Rng, ShardId};
+use atoll_cluster::{
+    MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
+};
+use atoll_state_machine::consumer_control::ConsumerLimits;
+use atoll_state_machine::control_op::ControlOp;
+use atoll_state_machine::schedule::{DUE_HEADER, Schedule};
+use atoll_state_machine::{
+    Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
+    StreamOptions, Token, Worker, WorkerReport, WorkerState,
+};
+use bytes::Bytes;
+
+use super::ClientContext;
+use super::agent::Caller;
+use super::jobs::command;
+use super::request_slots::{RequestSlots, SlotOutcome};
+use super::retrying_call::{End, RetryingCall};
+use crate::check::controls::{
+    DELIVERIES_MAX, IN_PROGRESS_MAX, PERIOD, Received, check_occurrences, check_pause,
+};
+use crate::history::KeyNumber;
+use crate::value::{LISTED, encode_key};
+
+/// The first slot is the operator, the others are workers.
+const SLOTS: usize = 4;
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than any run.
+const HOUR: Duration = Duration::from_secs(3600);
+/// The name of the consumer, and of the schedule.
+const NAME: Bytes = Bytes::from_static(b"c");
+
+/// What the operator does. It repeats each step until that succeeds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Create,
+    Limit,
+    Grant,
+    Publish,
+    /// Each round sets the same schedule again.
+    Schedule,
+    Pause,
+    /// With the cursor of the first read in this pause.
+    ReadCursor(Option<u64>),
+    Resume,
+    /// After the faults: waits for more than so many occurrences and deliveries.
+    AwaitProgress(Option<(u64, usize)>),
+    ReadMessages,
+    Revoke,
+    Delete,
+    Done,
+}
+
+/// What a worker does. It repeats each step until the shard has answered it.
+#[derive(Default)]
+enum Work {
+    #[default]
+    Join,
+    Fetch,
+    Start,
+    Report(Delivery),
+    Ack(Delivery),
+}
+
+#[derive(Default)]
+struct Member {
+    work: Work,
+    fetched: VecDeque<Delivery>,
+    after: Token,
+}
+
+/// The users of one stream with controls.
+pub(crate) struct ControlUser {
+    requests: RequestSlots<()>,
+    rng: Rng,
+    shard: ShardId,
+    stream: Bytes,
+    /// Otherwise a wrong clock may skip occurrences, stop them, and end periods early.
+    has_true_clocks: bool,
+    stage: Stage,
+    /// A pause or resume has timed out, and may still be applied at any time.
+    has_late_command: bool,
+    lease: Option<LeaseId>,
+    members: [Member; SLOTS],
+    received: Received,
+}
+
+impl ControlUser {
+    pub(crate) fn new(number: u32, shard: ShardId, has_true_clocks: bool, mut rng: Rng) -> Self {
+        Self {
+            requests: RequestSlots::new(number, SLOTS, rng.fork()),
+            rng,
+            shard,
+            stream: encode_key(shard, KeyNumber(LISTED + 2)),
+            has_true_clocks,
+            stage: Stage::Create,
+            has_late_command: false,
+            lease: None,
+            members: Default::default(),
+            received: Received::default(),
+        }
+    }
+
+    fn operator_request(&self) -> Option<RequestBody> {
+        let stream = self.stream.clone();
+        let control =
+            |op| command(Op::Stream(StreamOp::Control { stream: stream.clone(), name: NAME, op }));
+        Some(match self.stage {
+            Stage::Create => {
+                command(Op::Stream(StreamOp::Create { stream, options: StreamOptions::default() }))
+            }
+            Stage::Limit => {
+                let limits = ConsumerLimits::default().in_progress(IN_PROGRESS_MAX);
+                control(ControlOp::Limit(limits.rate(DELIVERIES_MAX, PERIOD)))
+            }
+            Stage::Grant => {
+                let ttl_ms = HOUR.as_millis() as u64;
+                command(Op::Lease(LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 }))
+            }
+            Stage::Publish => {
+                let messages = vec![NewMessage::default(); 60];
+                command(Op::Stream(StreamOp::Publish { stream, messages }))
+            }
+            Stage::Schedule => {
+                let schedule = Schedule::every(Duration::from_secs(1), NewMessage::default());
+                let grace = if self.has_true_clocks { HOUR } else { Duration::from_secs(2) };
+                control(ControlOp::SetSchedule(Box::new(schedule.grace(grace))))
+            }
+            Stage::Pause => control(ControlOp::Pause(None)),
+            Stage::ReadCursor(_) => RequestBody::Stream(StreamQuery::Info {
+                stream,
+                counts_only: true,
+                without_deferred: true,
+            }),
+            Stage::Resume => control(ControlOp::Resume),
+            Stage::AwaitProgress(_) => {
+                RequestBody::Stream(StreamQuery::Controls { stream, only: None })
+            }
+            Stage::ReadMessages => {
+                let from = ReadFrom::Offset(1);
+                let query = MessagesQuery { stream, birth: None, from, limit: 1000, waits: false };
+                RequestBody::Stream(StreamQuery::Messages(query))
+            }
+            Stage::Revoke => command(Op::Lease(LeaseOp::Revoke { id: self.lease? })),
+            Stage::Delete => command(Op::Stream(StreamOp::Delete { stream })),
+            Stage::Done => return None,
+        })
+    }
+
+    /// Returns the stage after a response.
+    fn next_stage(&mut self, response: ResponseBody, ctx: &mut ClientContext<'_>) -> Stage {
+        match (self.stage, response) {
+            (Stage::Create, _) => Stage::Limit,
+            (Stage::Limit, _) => Stage::Grant,
+            (Stage::Grant, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
+                self.lease = Some(id);
+                Stage::Publish
+            }
+            (Stage::Schedule, _) if ctx.record.is_closing => Stage::AwaitProgress(None),
+            (Stage::Schedule, _) if self.rng.chance(1, 6) => Stage::Pause,
+            (Stage::Publish | Stage::Schedule | Stage::Resume, _) => Stage::Schedule,
+            (Stage::Pause, _) => Stage::ReadCursor(None),
+            (Stage::ReadCursor(first), ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
+                let cursor = status.info.consumers.first().map_or(1, |it| it.cursor);
+                let Some(first) = first else { return Stage::ReadCursor(Some(cursor)) };
+                if !self.has_late_command {
+                    ctx.record.note(check_pause(first, cursor));
+                }
+                Stage::Resume
+            }
+            (
+                Stage::AwaitProgress(first),
+                ResponseBody::Stream(StreamQueryResponse::Controls(it)),
+            ) => {
+                if it.consumers.iter().any(|it| it.is_paused) {
+                    return Stage::Resume;
+                }
+                let now = (it.schedules.iter().map(|it| it.published).sum(), self.received.count());
+                let (published, received) = first.unwrap_or(now);
+                match !self.has_true_clocks || now.0 > published && now.1 > received {
+                    true => Stage::ReadMessages,
+                    false => Stage::AwaitProgress(Some((published, received))),
+                }
+            }
+            (
+                Stage::ReadMessages,
+                ResponseBody::Stream(StreamQueryResponse::Messages { page, .. }),
+            ) => {
+                let times: Vec<_> = page.messages.iter().filter_map(due_time).collect();
+                ctx.record.note(check_occurrences(&times, !self.has_true_clocks));
+                if self.has_true_clocks {
+                    ctx.record.note(self.received.check_rate());
+                }
+                Stage::Revoke
+            }
+            (Stage::Revoke, _) => Stage::Delete,
+            (Stage::Delete, _) => Stage::Done,
+            (stage, _) => stage,
+        }
+    }
+
+    fn worker_request(&mut self, slot: usize, ctx: &mut ClientContext<'_>) -> Option<RequestBody> {
+        let worker = Worker { lease: self.lease?, number: slot as u64 };
+        let (stream, consumer, member) = (self.stream.clone(), NAME, &mut self.members[slot]);
+        let op = match &member.work {
+            Work::Join => StreamOp::Join(JoinOp {
+                stream,
+                consumer,
+                worker,
+                prefetch: self.rng.range(1, 6),
+                from: Some(1),
+                by_key: false,
+                tries: Some(0),
+                hold_ms: None,
+                reports: true,
+            }),
+            Work::Fetch => {
+                let query =
+                    StreamQuery::Deliveries { stream, consumer, worker, after: member.after };
+                return Some(RequestBody::Stream(query));
+            }
+            Work::Start => {
+                let delivery = member.fetched.pop_front()?;
+                ctx.record
+                    .note(self.received.on_received(delivery.message.offset, ctx.fabric.now()));
+                member.work =
+                    if self.rng.chance(1, 2) { Work::Report } else { Work::Ack }(delivery);
+                return None;
+            }
+            Work::Report(delivery) => StreamOp::Report(WorkerReport {
+                stream,
+                consumer,
+                worker,
+                number: delivery.token.0,
+                started: delivery.token,
+                state: WorkerState::Asking,
+            }),
+            Work::Ack(Delivery { token, message, .. }) => {
+                self.received.on_finished(message.offset);
+                StreamOp::Ack(DeliveryId {
+                    stream,
+                    consumer,
+                    offset: message.offset,
+                    token: *token,
+                })
+            }
+        };
+        Some(command(Op::Stream(op)))
+    }
+
+    fn worker_ended(&mut self, slot: usize, end: End) {
+        let member = &mut self.members[slot];
+        member.work = match (std::mem::take(&mut member.work), end.into_result()) {
+            (Work::Fetch, Ok(ResponseBody::Stream(StreamQueryResponse::Deliveries(all)))) => {
+                member.after = all.last().map_or(member.after, |it| it.token);
+                member.fetched.extend(all);
+                Work::Start
+            }
+            (Work::Report(delivery), Ok(_)) => Work::Ack(delivery),
+            (Work::Join | Work::Ack(_), Ok(_)) => Work::Start,
+            // An earlier attempt was applied.
+            (Work::Ack(_), Err(it)) if it.code == Code::PreconditionFailed => Work::Start,
+            (work, _) => work,
+        };
+        if matches!(member.work, Work::Start) && member.fetched.is_empty() {
+            member.work = Work::Fetch;
+        }
+    }
+
+    fn begin(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let request = match (slot, self.stage) {
+            (0, _) => self.operator_request(),
+            (_, Stage::Revoke | Stage::Delete | Stage::Done) => return,
+            _ => self.worker_request(slot, ctx),
+        };
+        match request {
+            Some(body) => {
+                ctx.record.others.0 += 1;
+                self.requests.start_call(
+                    slot,
+                    (),
+                    RetryingCall::new(self.shard, body, TIMEOUT),
+                    ctx,
+                );
+            }
+            None if self.stage == Stage::Done => {}
+            None => self.think(slot, ctx),
+        }
+    }
+
+    fn think(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let most = match slot {
+            _ if ctx.record.is_closing => 50_000,
+            0 if self.lease.is_some() => 1_000_000,
+            _ => 200_000,
+        };
+        self.requests.set_timer(slot, Duration::from_micros(self.rng.below(most)), ctx);
+    }
+}
+
+fn due_time(message: &Message) -> Option<String> {
+    let (_, time) = message.headers.iter().find(|(name, _)| name == DUE_HEADER)?;
+    Some(String::from_utf8_lossy(time).into_owned())
+}
+
+impl Caller for ControlUser {
+    type Job = ();
+
+    fn requests(&mut self) -> &mut RequestSlots<()> {
+        &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        (0..SLOTS).for_each(|slot| self.think(slot, ctx));
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        let (shard, stage) = (self.shard, self.stage);
+        (stage != Stage::Done)
+            .then(|| format!("the stream with controls of shard {shard}: {stage:?}"))
+    }
+
+    fn settle(&mut self, outcome: SlotOutcome<()>, ctx: &mut ClientContext<'_>) {
+        let (slot, end) = match outcome {
+            SlotOutcome::Open => return,
+            SlotOutcome::Free(slot) => return self.begin(slot, ctx),
+            SlotOutcome::Ended { slot, end, .. } => (slot, end),
+        };
+        ctx.record.others.1 += u64::from(matches!(end, End::Answered(_)));
+        match (slot, end) {
+            (1.., end) => self.worker_ended(slot, end),
+            (0, End::Answered(response)) => self.stage = self.next_stage(*response, ctx),
+            // An earlier attempt was applied.
+            (0, End::Refused(failure)) if failure.code == Code::NotFound => match self.stage {
+                Stage::Revoke => self.stage = Stage::Delete,
+                Stage::Delete => self.stage = Stage::Done,
+                _ => {}
+            },
+            (0, End::Unknown(_)) if matches!(self.stage, Stage::Pause | Stage::Resume) => {
+                self.has_late_command = true;
+            }
+            (0, _) => {}
+        }
+        self.think(slot, ctx);
+    }
+}
