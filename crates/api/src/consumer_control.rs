@@ -170,7 +170,8 @@ impl ConsumerControl {
             period_ms: a.period_ms.min(b.period_ms),
         };
         self.rate = self.rate.zip(other.rate).map(sum);
-        self.wait_reason = self.wait_reason.or(other.wait_reason);
+        let reasons = [self.wait_reason, other.wait_reason];
+        self.wait_reason = WaitReason::ALL.into_iter().find(|it| reasons.contains(&Some(*it)));
     }
 
     pub(crate) fn encode(&self, w: &mut Writer) {

@@ -154,7 +154,7 @@ impl StreamControls {
     #[must_use]
     pub fn cost(&self) -> u64 {
         let consumers = self.consumers.iter().map(|it| it.name.len() as u64 + 64);
-        let schedules = self.schedules.iter().map(|it| it.schedule.message.cost() + 1024);
+        let schedules = self.schedules.iter().map(|it| it.schedule.cost());
         consumers.chain(schedules).sum()
     }
 

@@ -32,7 +32,7 @@ pub struct Schedule {
     pub missed: Missed,
     /// What happens while the last message is unacknowledged.
     pub overlap: Overlap,
-    /// How late an occurrence may be before it counts as missed, milliseconds.
+    /// How far it may fall behind before that counts as an outage, milliseconds.
     pub grace_ms: u64,
 }
 
@@ -60,7 +60,7 @@ pub enum Missed {
     One,
     /// The latest 1,000, oldest first.
     All,
-    /// Only those that are within the grace period.
+    /// The latest one if it is within the grace period, otherwise none.
     Skip,
 }
 
@@ -99,7 +99,7 @@ pub struct ScheduleStatus {
     pub last: Option<Occurrence>,
     /// The occurrences that it has published.
     pub published: u64,
-    /// The occurrences that it has left out. One outage adds at most 1,000.
+    /// The occurrences that it has left out. For a cron expression, an outage adds about 100 at most.
     pub skipped: u64,
     /// Why it can't publish now, such as a full stream.
     pub problem: Option<String>,
@@ -145,10 +145,17 @@ impl Schedule {
         Self { overlap, ..self }
     }
 
-    /// Sets how late an occurrence may be before it counts as missed: by default 10 seconds.
+    /// Sets how far it may fall behind before that counts as an outage: by default 10 seconds.
     #[must_use]
     pub fn grace(self, grace: Duration) -> Self {
         Self { grace_ms: millis(grace), ..self }
+    }
+
+    /// What it counts against limits: its message, and an allowance for all else.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        self.message.cost() + 1024
     }
 
     /// Checks everything but the meaning of a cron expression and of a time zone.

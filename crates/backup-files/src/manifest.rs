@@ -26,6 +26,8 @@ use crate::error::{BackupError, refuse_secret};
 pub const VERSION: u32 = 4;
 /// The start of the names of the files that need version 3.
 pub const PULL_FILES: &str = "pull-";
+/// The start of the names of the files with schedules, and the pauses and limits of consumers.
+pub const CONTROL_FILES: &str = "controls-";
 /// The manifest of a complete backup.
 pub const COMPLETE: &str = "backup.json";
 /// The manifest of a backup that is being written.
@@ -498,7 +500,8 @@ impl Manifest {
     pub fn completed(&self) -> Self {
         let has_expiry = self.files().any(|file| file.summary.expiring > 0);
         let has_regions = self.keyspaces.iter().any(|keyspace| keyspace.regions.is_some());
-        let is_new = self.has_jetstream() || self.has_partitions() || has_regions;
+        let is_new =
+            self.has_jetstream() || self.has_controls() || self.has_partitions() || has_regions;
         let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
         let is_packed = self.files().any(|file| file.summary.unpacked_bytes > 0);
         let version = if is_packed { 4 } else { version };
@@ -508,6 +511,11 @@ impl Manifest {
     /// Whether it holds pull consumers or streams with extras.
     pub fn has_jetstream(&self) -> bool {
         self.files().any(|file| file.name.starts_with(PULL_FILES))
+    }
+
+    /// Whether it holds schedules, or pauses or limits of consumers.
+    pub fn has_controls(&self) -> bool {
+        self.files().any(|file| file.name.starts_with(CONTROL_FILES))
     }
 
     /// Whether the backup has a partitioned stream.

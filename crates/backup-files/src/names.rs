@@ -1,6 +1,6 @@
 //! The names of a backup's data files.
 
-use super::manifest::PULL_FILES;
+use super::manifest::{CONTROL_FILES, PULL_FILES};
 
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
@@ -13,8 +13,18 @@ pub const COUNTERS: &str = "counters-";
 /// The prefix of the files with its sets.
 pub const SETS: &str = "sets-";
 
-const DATA_FILES: [&str; 9] =
-    ["shard-", "streams-", "messages-", "consumers-", PULL_FILES, USERS, VALUES, COUNTERS, SETS];
+const DATA_FILES: [&str; 10] = [
+    "shard-",
+    "streams-",
+    "messages-",
+    "consumers-",
+    PULL_FILES,
+    CONTROL_FILES,
+    USERS,
+    VALUES,
+    COUNTERS,
+    SETS,
+];
 
 pub(crate) fn is_data_file(name: &str) -> bool {
     DATA_FILES.iter().any(|prefix| name.starts_with(prefix))

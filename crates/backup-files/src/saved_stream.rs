@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::blocks::BlockWriter;
 use crate::error::BackupError;
 use crate::folder::Folder;
-use crate::manifest::{DataFile, PULL_FILES};
+use crate::manifest::{CONTROL_FILES, DataFile, PULL_FILES};
 
 /// A stream without its messages.
 #[derive(Clone)]
@@ -144,10 +144,12 @@ pub fn stream_files(
         files.insert(0, write(folder, format!("streams-{keyspace}"), streams)?);
         files.push(write(folder, format!("consumers-{keyspace}"), positions)?);
     }
-    // A schedule publishes as soon as it is loaded.
-    additions.append(&mut controls);
     if !additions.is_empty() {
         files.push(write(folder, format!("{PULL_FILES}{keyspace}"), additions)?);
+    }
+    // They come last, because a schedule publishes as soon as it is loaded.
+    if !controls.is_empty() {
+        files.push(write(folder, format!("{CONTROL_FILES}{keyspace}"), controls)?);
     }
     Ok(files)
 }

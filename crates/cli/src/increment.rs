@@ -11,12 +11,11 @@ use super::connect::DataArgs;
 use super::data::parse_ttl;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::note;
 use super::text::TextArgs;
 
 /// `atoll increment`.
 #[derive(Args)]
-#[command(allow_negative_numbers = true, after_help = "Exit code: 3 if --min or --max refuses it.")]
+#[command(allow_negative_numbers = true)]
 pub struct IncrementArgs {
     #[command(flatten)]
     data: DataArgs,
@@ -46,16 +45,8 @@ impl IncrementArgs {
         (increment.min, increment.max) = (self.min, self.max);
         let increment = self.ttl.into_iter().fold(increment, Increment::ttl);
         let keyspace = self.guards.over(self.data.keyspace().await?).await?;
-        match keyspace.increment_with(increment).await {
-            Ok(number) => {
-                self.data.format().print(json!({ "value": number }), number.to_string())?
-            }
-            Err(failure) if Increment::is_out_of_bounds(&failure) => {
-                note!("atoll: {}", failure.message);
-                return Ok(Ended::ConditionsFailed);
-            }
-            Err(failure) => return Err(failure.into()),
-        }
+        let number = keyspace.increment_with(increment).await?;
+        self.data.format().print(json!({ "value": number }), number.to_string())?;
         Ok(Ended::Success)
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use atoll_client::json::{consumer_control_json, describe_rate, describe_timing, schedule_json};
 use atoll_client::{
     Bytes, ConsumerControl, ConsumerLimits, Missed, NewMessage, Overlap, Schedule, ScheduleStatus,
-    Stream, StreamControls,
+    Stream, StreamControls, WaitReason,
 };
 use atoll_text::quantity;
 use clap::{ArgGroup, Args};
@@ -72,7 +72,7 @@ pub(super) struct ScheduleArgs {
     /// What to publish after an outage: one (the latest occurrence), all or skip
     #[arg(long, value_name = "POLICY", default_value = "one")]
     missed: Missed,
-    /// How late an occurrence may be before it counts as missed [default: 10s]
+    /// How far it may fall behind before that counts as an outage [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = quantity::time)]
     grace: Option<Duration>,
     /// What to do with an occurrence while the last one is unacknowledged: allow or skip
@@ -116,7 +116,7 @@ impl ConsumerName {
         control.name = name;
         let encoding = self.at.text.encoding();
         if !control.exists {
-            note!("atoll: the consumer does not exist yet; limits apply from its first worker on");
+            note!("atoll: the consumer does not exist yet; this applies from its first worker on");
         }
         self.at.data.format().print(control_json(&control, encoding), describe(&control, encoding))
     }
@@ -189,11 +189,14 @@ fn describe(control: &ConsumerControl, encoding: Encoding) -> String {
             atoll_client::rfc3339(UNIX_EPOCH + Duration::from_millis(ms))
         ),
         None if control.is_paused => "paused".to_owned(),
+        None if control.wait_reason == Some(WaitReason::Paused) => {
+            "paused in some partitions: repeat pause or resume".to_owned()
+        }
         None => "not paused".to_owned(),
     }];
     parts.extend(control.in_progress_max.map(|max| format!("at most {max} in progress")));
     parts.extend(control.rate.map(|rate| format!("at most {}", describe_rate(rate))));
-    let reason = control.wait_reason.filter(|_| !control.is_paused);
+    let reason = control.wait_reason.filter(|it| *it != WaitReason::Paused);
     parts.extend(reason.map(|it| format!("now at its {}", it.name().replace('_', " "))));
     format!("consumer {}: {}", encoding.show(&control.name), parts.join(", "))
 }

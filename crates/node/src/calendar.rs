@@ -3,16 +3,23 @@
 //! The rules of time zones are part of the binary, so nothing here reads a file. Times are
 //! milliseconds since 1970.
 
+use std::ops::{Range, RangeInclusive};
+
 use atoll_base::{Code, Failure, injected_bug};
 use atoll_state_machine::control_op::Advance;
 use atoll_state_machine::schedule::{Missed, Occurrence, Schedule, Timing};
+use atoll_state_machine::stream::ScheduleState;
 use atoll_state_machine::unused_times::UnusedTimes;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// The missed occurrences that are looked at after an outage.
+/// The missed occurrences that [`Missed::All`] publishes after an outage.
 pub(crate) const MISSED_MAX: usize = 1000;
+/// The occurrences of a cron expression that count as skipped after an outage. Each takes a search.
+const COUNTED_MAX: usize = 100;
+/// The most time between two steps of a schedule that publishes what it has missed.
+const CATCH_UP_GAP_MS: u64 = 10_000;
 
 /// The parsed timing of a schedule.
 pub(crate) enum Calendar {
@@ -37,6 +44,10 @@ impl Calendar {
         };
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
         let cron = parser.sloppy_ranges(true).build().parse(expression).map_err(|error| {
+            let error = match expression.split_whitespace().count() {
+                count @ (0..5 | 7..) => format!("its number of fields is {count}"),
+                _ => error.to_string().trim_end_matches('.').to_owned(),
+            };
             invalid(format!(
                 "cron expression {expression:?} is refused: {error}; write MINUTE HOUR DAY MONTH \
                  WEEKDAY, as in \"0 9 * * MON-FRI\""
@@ -115,58 +126,52 @@ impl Calendar {
         self.unused_from(unused, now.saturating_add(1), now).map(|due| self.occurrence(due))
     }
 
-    /// Decides the next step of a schedule at this version (SCHEDULE-2). `work` counts the missed
-    /// occurrences that it looks at.
-    pub(crate) fn plan(
-        &self,
-        schedule: &Schedule,
-        (unused, version): (&UnusedTimes, u64),
-        now: u64,
-        work: &mut usize,
-    ) -> Plan {
+    /// Decides the next step of a schedule (SCHEDULE-2). `work` counts the missed occurrences that it
+    /// looks at.
+    pub(crate) fn plan(&self, state: &ScheduleState, now: u64, work: &mut usize) -> Plan {
+        let ScheduleState { schedule, unused, version, .. } = state;
         let in_time_from = now.saturating_sub(schedule.grace_ms);
         // Before it was set, a schedule has missed nothing.
-        let start = Some(unused.current(now).start).filter(|it| *it > 0).unwrap_or(in_time_from);
-        let first = match self.first_from(start) {
+        let start = Some(unused.current(now).start).filter(|it| *it > 0);
+        let first = match self.first_from(start.unwrap_or(in_time_from)) {
             Some(first) if first <= now => first,
             later => return Plan::Wait(later.unwrap_or(u64::MAX)),
         };
-        let (due, is_published, missed) =
-            if first >= in_time_from && !injected_bug!(LateOccurrenceLost) {
-                (first, true, 0)
-            } else {
-                self.after_outage(schedule, first..=now, work)
-            };
-        let mut unused = unused.clone();
-        unused.pass(due, due > first || !is_published || unused.current(now).start == 0, now);
+        // Then an earlier step has left out what the policy does not keep.
+        let is_catching_up = schedule.missed == Missed::All
+            && (now.saturating_sub(CATCH_UP_GAP_MS)..=now).contains(&state.advanced_at);
+        let is_outage = first < in_time_from && !is_catching_up;
+        let due = match is_outage || injected_bug!(LateOccurrenceLost) {
+            true => self.oldest_kept(schedule.missed, first..=now, work),
+            false => first,
+        };
+        let is_published = schedule.missed != Missed::Skip || due >= in_time_from;
+        let missed = self.count(first..due, work) + u64::from(!is_published);
+        let (mut unused, jumps) = (unused.clone(), missed > 0 || start.is_none());
+        unused.pass(due, jumps, now);
         let occurrence = is_published.then(|| self.occurrence(due));
-        Plan::Advance(Advance { version, occurrence, missed, unused })
+        Plan::Advance(Advance { version: *version, occurrence, missed, unused })
     }
 
-    /// Returns the occurrence at which the schedule continues, whether that is published, and how
-    /// many are left out. `overdue` begins with an occurrence, and ends now.
-    fn after_outage(
-        &self,
-        schedule: &Schedule,
-        overdue: std::ops::RangeInclusive<u64>,
-        work: &mut usize,
-    ) -> (u64, bool, u64) {
+    /// The occurrence at which a schedule continues after an outage. `overdue` begins with an
+    /// occurrence.
+    fn oldest_kept(&self, missed: Missed, overdue: RangeInclusive<u64>, work: &mut usize) -> u64 {
         let (first, now) = overdue.into_inner();
-        let kept = if schedule.missed == Missed::All { MISSED_MAX } else { 1 };
+        let kept = if missed == Missed::All { MISSED_MAX } else { 1 };
         let earlier = std::iter::successors(self.last_before(now + 1), |it| self.last_before(*it));
-        let mut newest_first: Vec<u64> =
-            earlier.take_while(|due| *due > first).take(kept + MISSED_MAX - 1).collect();
-        newest_first.push(first);
-        *work += newest_first.len();
-        let is_late = |due: &u64| now - due > schedule.grace_ms;
-        let place = match schedule.missed {
-            // All that are late are skipped, and the others follow.
-            Missed::Skip => newest_first.iter().position(is_late).unwrap_or(0),
-            _ => kept.min(newest_first.len()) - 1,
-        };
-        let is_published = schedule.missed != Missed::Skip;
-        let missed = newest_first.len() - place - usize::from(is_published);
-        (newest_first[place], is_published, missed.min(MISSED_MAX) as u64)
+        let kept = earlier.take_while(|due| *due >= first).take(kept);
+        kept.inspect(|_| *work += 1).last().unwrap_or(first)
+    }
+
+    /// Counts the occurrences in a range that begins with one.
+    fn count(&self, times: Range<u64>, work: &mut usize) -> u64 {
+        if let Self::Every(ms) = self {
+            return (times.end - times.start) / ms;
+        }
+        let all = std::iter::successors(Some(times.start), |due| self.first_from(due + 1));
+        let count = all.take_while(|due| *due < times.end).take(COUNTED_MAX).count();
+        *work += count;
+        count as u64
     }
 }
 

@@ -72,7 +72,11 @@ function streamRows({ name, messages: count, bytes, consumers }, { keyspace }) {
 // Says why a consumer's messages wait, and which limits it has.
 function consumerState({ control, backlog, workers }) {
   const { paused, paused_until_ms: until, in_progress_max: max, rate, wait_reason: reason } = control ?? {};
-  const limit = { in_progress_limit: 'a message in progress to finish', rate_limit: 'its rate limit' }[reason];
+  const limit = {
+    paused: 'the end of a pause in some partitions',
+    in_progress_limit: 'a message in progress to finish',
+    rate_limit: 'its rate limit',
+  }[reason];
   const awaited = backlog > 0 && !paused && (workers ? limit : 'a worker');
   return [
     paused && (until ? `paused until ${new Date(until).toISOString().replace(/\.\d+/, '')}` : 'paused'),

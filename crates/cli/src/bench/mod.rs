@@ -32,6 +32,8 @@ enum Workload {
     Range,
     /// 90% reads, 10% writes
     Mixed,
+    /// Add 1 to random counters; --keys 1 makes one hot counter
+    Increment,
 }
 
 /// `atoll bench`.
@@ -98,8 +100,8 @@ impl BenchArgs {
             keyspace = copies.apply(keyspace);
         }
         let cached = match (self.cached, self.work) {
-            (true, Workload::Range) => {
-                return Err(Problem::usage("--cached does not cache ranges"));
+            (true, Workload::Range | Workload::Increment) => {
+                return Err(Problem::usage("--cached does not cache ranges and increments"));
             }
             (true, _) => Some(client.cached(keyspace.name()).start().await?),
             (false, _) => None,
@@ -107,7 +109,7 @@ impl BenchArgs {
         if self.fill {
             self.fill_keys(&keyspace).await?;
         }
-        if self.work != Workload::Put {
+        if !matches!(self.work, Workload::Put | Workload::Increment) {
             self.check_keys(&keyspace).await?;
         }
         if let Some(cached) = &cached {
@@ -297,6 +299,9 @@ impl Load {
             Workload::Range => {
                 let keys = Keys::between(key(i), key(i + RANGE_KEYS));
                 self.keyspace.scan(keys).collect().await.map(drop)
+            }
+            Workload::Increment => {
+                self.keyspace.increment(format!("count-{i:010}"), 1).await.map(drop)
             }
             Workload::Get | Workload::Mixed => self.keyspace.get(key(i)).await.map(drop),
         }

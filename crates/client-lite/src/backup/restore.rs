@@ -184,6 +184,9 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     if manifest.has_jetstream() {
         format.require_feature(Feature::JetStream)?;
     }
+    if manifest.has_controls() {
+        format.require_feature(Feature::StreamControls)?;
+    }
     if manifest.has_partitions() {
         format.require_feature(Feature::PartitionedStreams)?;
     }

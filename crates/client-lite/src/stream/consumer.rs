@@ -515,8 +515,7 @@ impl Consumer {
     fn hand_out(&self, Received { given, at, membership, received_at, .. }: Received) -> Delivery {
         let held_since = if membership.reports { Instant::now() } else { received_at };
         if given.is_rate_limited {
-            // The message's period begins with the report.
-            tokio::spawn(Arc::clone(&membership).report_started());
+            membership.report_rate_limited();
         }
         let running = self.isolation.start(&given, Arc::clone(&membership));
         let place = (self.name.clone(), self.has_partitions.then_some(at));

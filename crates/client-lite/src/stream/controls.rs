@@ -141,7 +141,12 @@ impl Stream {
     pub async fn delete_schedule(&self, name: impl Into<Bytes>) -> Result<(), Failure> {
         let name = &name.into();
         self.routed(|record| async move {
-            self.part_of(name, record.as_ref()).control(name, ControlOp::DeleteSchedule).await
+            let part = self.part_of(name, record.as_ref());
+            part.control(name, ControlOp::DeleteSchedule).await.map_err(|mut failure| {
+                let [own, whole] = [&part.name, &self.name].map(|it| it.escape_ascii().to_string());
+                failure.message = failure.message.replacen(&own, &whole, 1);
+                failure
+            })
         })
         .await
     }

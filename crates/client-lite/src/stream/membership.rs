@@ -61,6 +61,8 @@ pub(super) struct Membership {
     progress: Mutex<Progress>,
     fetched: Notify,
     has_ended: AtomicBool,
+    /// Whether the program has got a delivery that counts against a rate.
+    is_rate_limited: AtomicBool,
 }
 
 /// A worker that may have joined. Dropping it removes the worker (HOLD-4).
@@ -79,7 +81,7 @@ impl Joining {
 impl Drop for Joining {
     fn drop(&mut self) {
         if let Some(membership) = self.0.take() {
-            membership.spawn_leave(membership.last_command(false));
+            membership.spawn_leave(membership.last_commands(false));
         }
     }
 }
@@ -91,8 +93,18 @@ impl Membership {
         worker: Worker,
         reports: bool,
     ) -> Self {
-        let (progress, fetched, has_ended) = Default::default();
-        Self { stream, consumer, session, worker, reports, progress, fetched, has_ended }
+        let (progress, fetched, has_ended, is_rate_limited) = Default::default();
+        Self {
+            stream,
+            consumer,
+            session,
+            worker,
+            reports,
+            progress,
+            fetched,
+            has_ended,
+            is_rate_limited,
+        }
     }
 
     /// Whether the worker has lost its messages, or is giving them back.
@@ -167,6 +179,12 @@ impl Membership {
         }
     }
 
+    /// Reports a delivery that counts against a rate. Its period begins with the report.
+    pub(super) fn report_rate_limited(self: &Arc<Self>) {
+        self.is_rate_limited.store(self.reports, Ordering::Relaxed);
+        tokio::spawn(Arc::clone(self).report_started());
+    }
+
     /// Reserves a delivery for the program, or skips it if the worker has lost it.
     pub(super) async fn reserve(self: Arc<Self>, token: Token) -> Result<(), Failure> {
         let report = self.progress().report(WorkerState::Reserving(token));
@@ -185,31 +203,44 @@ impl Membership {
     /// Removes the worker. After a transient error a task repeats that, since other workers may keep
     /// the session alive.
     pub(super) async fn leave(&self, has_crashed: bool) -> Result<(), Failure> {
-        let op = self.last_command(has_crashed);
-        let left = self.stream.command(op.clone()).await.map(drop);
+        let ops = self.last_commands(has_crashed);
+        let left = run_all(&self.stream, &ops).await;
         if left.as_ref().is_err_and(is_unanswered) {
-            self.spawn_leave(op);
+            self.spawn_leave(ops);
         }
         left
     }
 
-    fn spawn_leave(&self, op: StreamOp) {
+    fn spawn_leave(&self, ops: Vec<StreamOp>) {
         let stream = self.stream_for_cleanup();
         let lease = Arc::clone(&self.session.tracked_lease);
         self.stream.keyspace.inner().runtime.spawn(async move {
-            if let Err(failure) = lease.withdraw(|| stream.command(op.clone())).await {
+            if let Err(failure) = lease.withdraw(|| run_all(&stream, &ops)).await {
                 tracing::debug!(%failure, "a worker did not leave its consumer");
             }
         });
     }
 
-    fn last_command(&self, has_crashed: bool) -> StreamOp {
+    fn last_commands(&self, has_crashed: bool) -> Vec<StreamOp> {
         if has_crashed && self.reports {
-            return self.op(self.progress().report(WorkerState::Crashed));
+            return vec![self.op(self.progress().report(WorkerState::Crashed))];
         }
+        // What is unreported when the worker leaves does not count against the rate.
+        let is_rate_limited = self.is_rate_limited.load(Ordering::Relaxed);
+        let report = is_rate_limited.then(|| self.op(self.progress().report_started()));
         let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
-        StreamOp::Leave { stream, consumer, worker: self.worker }
+        report
+            .into_iter()
+            .chain([StreamOp::Leave { stream, consumer, worker: self.worker }])
+            .collect()
     }
+}
+
+async fn run_all(stream: &Stream, ops: &[StreamOp]) -> Result<(), Failure> {
+    for op in ops {
+        stream.command(op.clone()).await?;
+    }
+    Ok(())
 }
 
 /// Whether the worker should retry after this error.

@@ -82,12 +82,19 @@ impl Changes {
         Ok(())
     }
 
-    /// Buffers an increment. Two of one key become one, unless a bound applies to each of them.
+    /// Buffers an increment. Two of one key become one, so neither may have a bound.
     pub(super) fn increment(&mut self, mut increment: Increment) -> Result<(), Failure> {
         if let Some(earlier) = self.increments.get(&increment.key) {
             let has_no_bound = [earlier, &increment].iter().all(|it| it.min.or(it.max).is_none());
             let sum = earlier.amount.checked_add(increment.amount).filter(|_| has_no_bound);
-            increment.amount = sum.ok_or(Refusal::DuplicateKey)?;
+            increment.amount = sum.ok_or_else(|| {
+                let key = increment.key.escape_ascii();
+                let text = format!(
+                    "key {key} is incremented twice, so it can have no bound, and the sum of the \
+                     amounts must fit 64 bits"
+                );
+                Failure::new(Code::InvalidArgument, text)
+            })?;
             increment.ttl_ms = earlier.ttl_ms.or(increment.ttl_ms);
         }
         self.increments.insert(increment.key.clone(), increment);

@@ -26,7 +26,8 @@ pub(super) fn decode_schedule(wire: pb::Schedule) -> Result<Schedule, Failure> {
         (0, false, "") => Schedule::cron(wire.cron, "UTC", message),
         (0, false, zone) => Schedule::cron(wire.cron, zone, message),
         (ms @ 1.., true, "") => Schedule::every(Duration::from_millis(ms), message),
-        _ => return Err(invalid("schedule refused: give either every_ms, or cron and time_zone")),
+        (1.., true, _) => return Err(invalid("schedule refused: only cron has a time_zone")),
+        _ => return Err(invalid("schedule refused: give either every_ms or cron")),
     };
     if !wire.missed.is_empty() {
         schedule.missed = wire.missed.parse()?;

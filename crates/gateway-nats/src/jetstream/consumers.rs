@@ -78,11 +78,26 @@ pub(super) async fn create(
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;
     }
-    let is_work_queue = retention == Retention::WorkQueue;
-    if is_work_queue {
+    if retention == Retention::WorkQueue {
         check_work_queue(&stream, &config, None).await?;
     }
     let consumer = Consumer::new(stream, &config.name);
+    let info =
+        store(call, &consumer, (&config, action, paused_until), (retention, described.next)).await;
+    if info.is_err() && paused_until.is_some() && consumer.find().await?.is_none() {
+        // Otherwise a later consumer of this name would be paused.
+        pause::set(&consumer, None).await?;
+    }
+    Ok((consumer, config, info?))
+}
+
+/// Stores a consumer of a stream with this retention and next sequence, and describes it.
+async fn store(
+    call: &ApiCall<'_>,
+    consumer: &Consumer,
+    (config, action, paused_until): (&ConsumerConfig, CreateAction, Option<Timestamp>),
+    (retention, next): (Retention, u64),
+) -> ApiResult {
     let mut refusal = None;
     for _ in 0..TRIES_MAX {
         let old = consumer.find().await?;
@@ -91,15 +106,15 @@ pub(super) async fn create(
                 return Err(ApiError::new(JsCode::ConsumerDoesNotExist, "consumer does not exist"));
             }
             None => {
-                check_start(&config, retention, described.next)?;
+                check_start(config, retention, next)?;
                 if paused_until.is_some() {
                     // It comes first, so that nothing is delivered in between.
-                    pause::set(&consumer, paused_until).await?;
+                    pause::set(consumer, paused_until).await?;
                 }
                 (call.node.ctx.health.time().0, None)
             }
             Some(old) => {
-                check_update(call, &consumer, &config, action, &old.config)?;
+                check_update(call, consumer, config, action, &old.config)?;
                 (old.created, Some(old.info.version))
             }
         };
@@ -113,17 +128,16 @@ pub(super) async fn create(
                 // Another consumer may have been created since the first check. The later one goes.
                 let loaded = consumer.load().await?;
                 let version = Some(loaded.info.version);
-                if is_work_queue
+                if retention == Retention::WorkQueue
                     && replaces.is_none()
-                    && let Err(error) = check_work_queue(&consumer.stream, &config, version).await
+                    && let Err(error) = check_work_queue(&consumer.stream, config, version).await
                 {
                     if error.code == 400 {
-                        consumer.stream.delete_consumer(consumer.name).await?;
+                        consumer.stream.delete_consumer(consumer.name.clone()).await?;
                     }
                     return Err(error);
                 }
-                let info = describe_with_pause(call, &consumer, loaded).await?;
-                return Ok((consumer, config, info));
+                return describe_with_pause(call, consumer, loaded).await;
             }
             Err(failure) if failure.code == Code::PreconditionFailed => {
                 if refusal.replace(failure) == refusal {

@@ -22,25 +22,26 @@ fn every(seconds: u64) -> Schedule {
 
 /// A schedule, and a leader that takes all steps that are due.
 struct Running {
-    schedule: Schedule,
-    unused: UnusedTimes,
+    state: ScheduleState,
     missed: u64,
+    work: usize,
 }
 
 impl Running {
     fn since(schedule: Schedule, now: u64) -> Self {
-        Self { schedule, unused: UnusedTimes::new(now), missed: 0 }
+        Self { state: ScheduleState::new(schedule, 1, now), missed: 0, work: 0 }
     }
 
     fn occurrences_at(&mut self, now: u64) -> Vec<Occurrence> {
-        let (calendar, mut published) = (Calendar::of(&self.schedule.timing).unwrap(), Vec::new());
+        let calendar = Calendar::of(&self.state.schedule.timing).unwrap();
+        let mut published = Vec::new();
         for _ in 0..=MISSED_MAX + 1 {
-            match calendar.plan(&self.schedule, (&self.unused, 1), now, &mut 0) {
+            match calendar.plan(&self.state, now, &mut self.work) {
                 Plan::Wait(until) => return Some(published).filter(|_| until > now).unwrap(),
                 Plan::Advance(advance) => {
                     published.extend(advance.occurrence);
                     self.missed += advance.missed;
-                    self.unused = advance.unused;
+                    (self.state.unused, self.state.advanced_at) = (advance.unused, now);
                 }
             }
         }
@@ -134,7 +135,7 @@ fn short_delay_loses_nothing_and_an_outage_follows_the_policy() {
     for (missed, expected, left_out) in [
         (Missed::One, after(&[36]), 6),
         (Missed::All, after(&[12, 16, 20, 24, 28, 32, 36]), 0),
-        (Missed::Skip, after(&[28, 32, 36]), 4),
+        (Missed::Skip, after(&[36]), 6),
     ] {
         let mut running = Running::since(every(4).missed(missed), start);
         assert_eq!(running.dues_at(start + 11 * SECOND), after(&[4, 8]));
@@ -142,9 +143,22 @@ fn short_delay_loses_nothing_and_an_outage_follows_the_policy() {
         assert_eq!(running.missed, left_out, "{missed:?}");
         assert_eq!(running.dues_at(start + 40 * SECOND), after(&[40]));
     }
-    let mut running = Running::since(every(1).missed(Missed::All), start);
-    let dues = running.dues_at(start + DAY);
-    assert_eq!((dues.len(), dues.last()), (MISSED_MAX, Some(&(start + DAY))));
+    let mut running = Running::since(every(3600).missed(Missed::Skip), start);
+    assert_eq!((running.dues_at(start + 3 * HOUR + 11 * SECOND), running.missed), (vec![], 3));
+}
+
+#[test]
+fn long_outage_takes_little_work() {
+    let start = at("2027-01-01T00:00Z");
+    for (missed, count) in [(Missed::One, 1), (Missed::Skip, 1), (Missed::All, MISSED_MAX)] {
+        let with_long_grace = every(1).grace(Duration::from_secs(1800));
+        for schedule in [with_long_grace, cron("* * * * * *", "Europe/Berlin")] {
+            let mut running = Running::since(schedule.missed(missed), start);
+            let dues = running.dues_at(start + DAY);
+            assert_eq!((dues.len(), dues.last()), (count, Some(&(start + DAY))), "{missed:?}");
+            assert!(running.work <= count + COUNTED_MAX, "{missed:?}: {}", running.work);
+        }
+    }
 }
 
 #[test]
@@ -160,7 +174,7 @@ fn clock_that_was_ahead_neither_stops_a_schedule_nor_repeats_a_time() {
         assert_eq!(later, [day(2), day(3), day(5)], "{missed:?}");
     }
     let mut set_in_the_future = Running::since(every(3600).missed(Missed::All), start + 3650 * DAY);
-    assert_eq!(set_in_the_future.dues_at(start + HOUR / 2), []);
+    assert_eq!(set_in_the_future.dues_at(start + HOUR / 2), [0_u64; 0]);
     assert_eq!(set_in_the_future.dues_at(start + HOUR), [start - SECOND + HOUR]);
 }
 

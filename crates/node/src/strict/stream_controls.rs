@@ -102,7 +102,7 @@ impl Replica {
         if !has_room {
             return blocked;
         }
-        match calendar.plan(&state.schedule, (&state.unused, state.version), turn.wall.0, work) {
+        match calendar.plan(state, turn.wall.0, work) {
             Plan::Wait(until) => Next::LookAgain(wake_for(Timestamp(until), turn)),
             Plan::Advance(advance) => Next::Propose(ControlOp::Advance(Box::new(advance))),
         }

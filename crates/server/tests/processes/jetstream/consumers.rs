@@ -241,6 +241,14 @@ async fn pause_is_the_same_state_as_that_of_atolls_own_api() {
         10014,
         "consumer not found",
     );
+    // A refused create leaves no pause behind.
+    nats.add_stream("ONE", json!({ "max_consumers": 1 })).await;
+    nats.add_consumer("ONE.a", json!({})).await;
+    let config = json!({ "durable_name": "b", "ack_policy": "explicit", "pause_until": LATER });
+    let request = json!({ "stream_name": "ONE", "config": config });
+    assert_error(&nats.call("CONSUMER.CREATE.ONE.b", request).await, 10026, "maximum consumers");
+    let left = stream.keyspace().stream("ONE").controls().await.expect("its controls");
+    assert_eq!(left.consumers, []);
     let limits = atoll_client::ConsumerLimits::default().in_progress(1);
     assert!(
         stream.limit("c", limits).await.is_err_and(|it| it.message.contains("max_ack_pending"))

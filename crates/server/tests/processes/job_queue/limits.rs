@@ -123,6 +123,20 @@ async fn pause_lets_a_message_finish_and_ends_by_itself() {
     assert_eq!(stream.controls().await.unwrap().consumers.len(), 1);
 }
 
+#[tokio::test]
+async fn message_that_a_program_has_seen_counts_though_its_worker_leaves_at_once() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = queue(&cluster.client(LONG).await.keyspace("default"), "jobs", 9).await;
+    stream.limit("c", ConsumerLimits::default().rate(5, 60 * LONG)).await.unwrap();
+    for _ in 0..3 {
+        let mut worker = stream.consumer("c").start().await.unwrap();
+        let _job = worker.next().await.unwrap().unwrap();
+        worker.close().await.unwrap();
+    }
+    let _worker = stream.consumer("c").start().await.unwrap();
+    assert_eq!(stream.info().await.unwrap().consumers[0].held, 2);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_share_the_limits_and_pause_together() {
     let cluster = Cluster::start(1, &[]).await;

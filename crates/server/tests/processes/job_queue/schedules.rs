@@ -118,7 +118,7 @@ async fn wrong_clocks_repeat_no_occurrence_and_stop_no_schedule() {
     assert_each_second_once(&dues(&stream).await);
 
     cluster.all().for_each(|node| faults.set_clock_error(node, YEAR_SECONDS));
-    await_status(&stream, |it| it.skipped == 1000).await;
+    await_status(&stream, |it| it.skipped >= 1000).await;
     cluster.all().for_each(|node| faults.set_clock_error(node, 0));
     await_occurrence(&stream).await;
     let dues = dues(&stream).await;

@@ -32,7 +32,20 @@ async fn data_opens_and_upgrades() {
     unpack("format-4-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
     check_keyspaces(&nodes).await;
+    stdout(&nodes.cluster, "stream create new-jobs --work");
+    let of_format_5 = [
+        "increment new-count",
+        "stream limit new-jobs c --rate 1/s",
+        "stream pause new-jobs c",
+        "stream schedule new-jobs tick --every 1h",
+    ];
+    for line in of_format_5 {
+        let (code, said) = nodes.cluster.run(&Vec::from_iter(line.split(' '))).await;
+        assert!(code == 3 && said.contains("need cluster format 5"), "{line}: {said}");
+    }
     upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V4).await;
+    of_format_5.into_iter().for_each(|line| _ = stdout(&nodes.cluster, line));
+    stdout(&nodes.cluster, "delete new-count");
     check_keyspaces(&nodes).await;
     check_consumers(&nodes).await;
     let schedule = object(&nodes.cluster, "backup schedule list");

@@ -396,12 +396,14 @@ impl StreamTable {
         };
         let mut limits = stream.controls.consumers.get_mut(consumer);
         let allowance = limits.as_mut().map_or(i64::MAX, |limits| {
-            limits.before_assignment(found.unreported_count(), now, step.term);
+            if limits.rate.is_some() {
+                limits.before_assignment(found.unreported_count(), now, step.term);
+            }
             limits.allowance(found.held_count())
         });
         let given = found.deliver((name, end), (&mut self.passed, allowance), step, take)?;
         let has_rate = limits.as_ref().is_some_and(|limits| limits.rate.is_some());
-        if let Some(limits) = limits {
+        if let Some(limits) = limits.filter(|_| has_rate) {
             let started = given.iter().filter(|it| it.is_started).count() as u64;
             limits.after_assignment(found.unreported_count(), started, now);
         }

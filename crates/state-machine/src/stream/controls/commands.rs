@@ -5,13 +5,12 @@ use atoll_api::control_op::{Advance, ControlKind, ControlOp, SavedControl};
 use atoll_api::is_dead_letters;
 use atoll_api::pull_op::Keep;
 use atoll_api::schedule::{Overlap, Schedule};
-use atoll_api::unused_times::UnusedTimes;
 use atoll_base::{Code, Failure, Timestamp, injected_bug};
 use bytes::Bytes;
 
 use super::ControlId;
 use super::delivery_limits::{DeliveryLimits, NEVER};
-use super::schedule::{ScheduleState, cost, message_for};
+use super::schedule::{ScheduleState, message_for};
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -22,7 +21,7 @@ use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, check_length, full, text};
 use crate::stream::{CONSUMERS_MAX, PULL_CONSUMERS_MAX};
 
-/// The [`cost`] of the schedules of one stream, which one response lists.
+/// The [`Schedule::cost`] of the schedules of one stream, which one response lists.
 const STREAM_SCHEDULE_BYTES_MAX: u64 = 2 << 20;
 /// Likewise of a shard. A merge may leave it with more.
 const SHARD_SCHEDULE_BYTES_MAX: u64 = 16 << 20;
@@ -151,10 +150,7 @@ impl StreamTable {
                 }
                 ScheduleState { schedule, version, ..state }
             }
-            None => {
-                let unused = UnusedTimes::new(now);
-                ScheduleState { schedule, version, unused, last: None, published: 0, skipped: 0 }
-            }
+            None => ScheduleState::new(schedule, version, now),
         };
         // Its record keeps nothing of the log entry in memory.
         let state = ScheduleState::decode(&state.encode());
@@ -173,8 +169,8 @@ impl StreamTable {
 
     fn check_schedule_bytes(&self, id: &ControlId, schedule: &Schedule) -> Result<(), Stop> {
         let controls = &self.live(&id.stream)?.controls;
-        let before = controls.schedules.get(&id.name).map_or(0, |it| cost(&it.schedule));
-        let added = cost(schedule).saturating_sub(before);
+        let before = controls.schedules.get(&id.name).map_or(0, |it| it.schedule.cost());
+        let added = schedule.cost().saturating_sub(before);
         let in_shard = self.streams.values().map(|it| it.controls.schedule_bytes()).sum();
         for (place, bytes, limit) in [
             ("stream", controls.schedule_bytes(), STREAM_SCHEDULE_BYTES_MAX),
@@ -231,6 +227,7 @@ impl StreamTable {
             None => {}
         }
         state.skipped = state.skipped.saturating_add(missed);
+        state.advanced_at = step.clock.0;
         (state.unused, state.version) = (unused, step.counters.next_serial());
         self.store_schedule(id, state, step)
     }

@@ -57,11 +57,16 @@ impl DeliveryLimits {
         let left = |max: u64, used: u64| (max as i64).saturating_sub_unsigned(used);
         let held = held.saturating_sub(injected_bug!(InProgressLimitExceeded).into());
         let in_progress = self.in_progress_max.map_or(i64::MAX, |max| left(max, held));
-        in_progress.min(self.rate.map_or(i64::MAX, |rate| left(rate.deliveries, self.used(0))))
+        in_progress.min(self.rate.map_or(i64::MAX, |rate| left(rate.deliveries, self.used())))
     }
 
-    /// The deliveries that count against the rate, without those whose period is over at `now`.
-    fn used(&self, now: u64) -> u64 {
+    /// The deliveries that counted against the rate when messages were last assigned.
+    fn used(&self) -> u64 {
+        self.used_at(0)
+    }
+
+    /// Likewise, without those whose period is over at `now`.
+    fn used_at(&self, now: u64) -> u64 {
         let counted = self.received.iter().filter(|(at, _)| self.end_of_period(*at) > now);
         counted.fold(self.unreported, |sum, (_, count)| sum.saturating_add(*count))
     }
@@ -97,12 +102,10 @@ impl DeliveryLimits {
         self.unreported = unreported;
     }
 
-    /// `started` deliveries went to workers without reports, whose programs have them at once.
+    /// With a rate: `started` deliveries went to workers without reports, whose programs have them at once.
     pub(crate) fn after_assignment(&mut self, unreported: u64, started: u64, now: Timestamp) {
-        if self.rate.is_some() {
-            self.add_received(now.0, started);
-            self.unreported = unreported;
-        }
+        self.add_received(now.0, started);
+        self.unreported = unreported;
     }
 
     /// Frees the deliveries that a worker gives back before its program has received them.
@@ -124,7 +127,7 @@ impl DeliveryLimits {
         if let Some(end) = self.pause {
             return Some(end).filter(|end| *end != NEVER);
         }
-        self.rate.filter(|rate| self.used(0) >= rate.deliveries)?;
+        self.rate.filter(|rate| self.used() >= rate.deliveries)?;
         let (first, _) = *self.received.first()?;
         let has_clock_gone_back = first > self.round_up(now.0).saturating_add(LEADER_SKEW_MS);
         Some(if has_clock_gone_back { now } else { Timestamp(self.end_of_period(first)) })
@@ -136,7 +139,9 @@ impl DeliveryLimits {
         } else if self.in_progress_max.is_some_and(|max| held >= max) {
             Some(WaitReason::InProgressLimit)
         } else {
-            self.rate.filter(|it| self.used(now.0) >= it.deliveries).map(|_| WaitReason::RateLimit)
+            self.rate
+                .filter(|it| self.used_at(now.0) >= it.deliveries)
+                .map(|_| WaitReason::RateLimit)
         }
     }
 

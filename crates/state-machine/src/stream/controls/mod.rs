@@ -78,7 +78,7 @@ impl Controls {
     }
 
     fn schedule_bytes(&self) -> u64 {
-        self.schedules.values().map(|it| schedule::cost(&it.schedule)).sum()
+        self.schedules.values().map(|it| it.schedule.cost()).sum()
     }
 
     pub(super) fn record(&self, kind: ControlKind, name: &[u8]) -> Option<Vec<u8>> {

@@ -17,15 +17,12 @@ pub struct ScheduleState {
     pub version: u64,
     /// The times for which it may still publish.
     pub unused: UnusedTimes,
+    /// When it has last published or skipped an occurrence, milliseconds since 1970.
+    pub advanced_at: u64,
     /// The occurrence that it has published last, and the offset of that message.
     pub(crate) last: Option<(Occurrence, u64)>,
     pub(crate) published: u64,
     pub(crate) skipped: u64,
-}
-
-/// What a schedule counts against limits: its message, and an allowance for all else.
-pub(super) fn cost(schedule: &Schedule) -> u64 {
-    schedule.message.cost() + 1024
 }
 
 /// The message that a schedule publishes for the time with this text.
@@ -37,12 +34,19 @@ pub(super) fn message_for(name: &Bytes, schedule: &Schedule, time: &str) -> NewM
 }
 
 impl ScheduleState {
+    /// A schedule that is set at `now`.
+    #[must_use]
+    pub fn new(schedule: Schedule, version: u64, now: u64) -> Self {
+        let unused = UnusedTimes::new(now);
+        Self { schedule, version, unused, advanced_at: 0, last: None, published: 0, skipped: 0 }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         self.schedule.encode(w.u8(VERSION));
         self.unused.encode(w.varint(self.version));
         w.optional(self.last.as_ref(), |w, (last, offset)| last.encode(w).varint(*offset));
-        w.varint(self.published).varint(self.skipped);
+        w.varint(self.published).varint(self.skipped).varint(self.advanced_at);
         w.finish()
     }
 
@@ -57,6 +61,7 @@ impl ScheduleState {
             last: r.optional("last", |r, _| Ok((Occurrence::decode(r)?, r.varint("offset")?)))?,
             published: r.varint("published")?,
             skipped: r.varint("skipped")?,
+            advanced_at: r.varint("time of the last step")?,
         };
         r.finish("schedule").map(|()| state)
     }

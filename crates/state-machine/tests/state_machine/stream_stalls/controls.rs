@@ -131,6 +131,26 @@ fn limit_in_progress_counts_all_workers_and_can_change() {
 }
 
 #[test]
+fn workers_take_turns_at_a_small_limit() {
+    let mut shard = queue_of(6);
+    shard.limit(|it| it.in_progress(1));
+    let workers = [1, 2, 3].map(|number| Worker { number, ..WORKER });
+    workers.into_iter().for_each(|worker| shard.join_with_reports(worker));
+    let mut done = [0; 3];
+    for at in (0..3).cycle().take(18) {
+        let Replica { state_machine, engine, .. } = &shard.steady;
+        let held = state_machine.deliveries(engine, (&JOBS, &A), workers[at], (Token(0), u64::MAX));
+        for it in held.unwrap() {
+            let (offset, token) = (it.message.offset, it.token);
+            let id = DeliveryId { stream: JOBS, consumer: A, offset, token };
+            shard.run(StreamOp::Ack(id)).unwrap();
+            done[at] += 1;
+        }
+    }
+    assert!(done.iter().all(|count| *count > 0), "{done:?}");
+}
+
+#[test]
 fn period_of_a_delivery_begins_when_the_program_has_it() {
     let mut shard = queue_of(9);
     shard.limit(|it| it.rate(2, SECOND));

@@ -48,6 +48,7 @@ impl Consumer {
     ) -> Result<Vec<Given>, MachineError> {
         let (mut given, rules) = (Vec::new(), step.counters.rules);
         self.shorten_keys(rules);
+        let has_limits = allowance < i64::MAX;
         while allowance < 0 && self.take_from_busy_worker(&mut allowance) {}
         // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
@@ -79,12 +80,22 @@ impl Consumer {
             };
             allowance -= 1;
             step.counters.fence += 1;
+            let place = if has_limits { self.free_in_turn(step.counters.fence) } else { place };
             let token = Token(step.counters.fence);
             self.set(offset, State::Held { token, place });
             let Member { worker, progress, .. } = self.members[&place];
             given.push(Given { offset, token, worker, is_started: token <= progress.started });
         }
         Ok(given)
+    }
+
+    /// One of the free workers with the fewest messages, by turns. Otherwise all partitions would
+    /// give their small shares of a limit to the same worker.
+    fn free_in_turn(&self, turn: u64) -> u64 {
+        let fewest = self.free.first().map_or(0, |(held, _)| *held);
+        let mut tied = self.free.range((fewest, 0)..=(fewest, u64::MAX));
+        let at = turn % tied.clone().count().max(1) as u64;
+        tied.nth(at as usize).map_or(0, |(_, place)| *place)
     }
 
     /// Makes the oldest message that waits at a busy worker ready. Returns whether there was one.
