@@ -6,7 +6,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
-use crate::stream_op::DELAY_MS_MAX;
+use crate::message::DELAY_MS_MAX;
 
 /// The largest value of a limit.
 const LIMIT_MAX: u64 = 1_000_000_000;

@@ -54,6 +54,25 @@ pub enum ControlKind {
     Schedule,
 }
 
+/// Names one control of a shard.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ControlId {
+    /// Its stream.
+    pub stream: Bytes,
+    /// What it is.
+    pub kind: ControlKind,
+    /// The name of the consumer or schedule.
+    pub name: Bytes,
+}
+
+impl ControlId {
+    /// Copies the names, or they would keep their log entry in memory.
+    #[must_use]
+    pub fn new(stream: &[u8], kind: ControlKind, name: &[u8]) -> Self {
+        Self { stream: Bytes::copy_from_slice(stream), kind, name: Bytes::copy_from_slice(name) }
+    }
+}
+
 /// A control in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SavedControl {

@@ -7,7 +7,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
-use crate::stream_op::{DELAY_MS_MAX, NewMessage};
+use crate::message::{DELAY_MS_MAX, NewMessage};
 
 /// The header that names the schedule which has published a message.
 pub const SCHEDULE_HEADER: &str = "atoll-schedule";

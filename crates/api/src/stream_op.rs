@@ -1,20 +1,17 @@
 //! Stream commands, their replies, and the types that readers and workers see.
 
-use atoll_base::{Code, Failure, LeaseId, Term, Timestamp};
+use atoll_base::{LeaseId, Term, Timestamp};
 use bytes::Bytes;
 
 use crate::control_op::ControlOp;
 use crate::lock_op::Token;
+pub use crate::message::{DELAY_MS_MAX, Header, MESSAGE_KEY_BYTES_MAX, Message, NewMessage};
 use crate::pull_op::PullOp;
 
 /// Messages of one publish.
 pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
 /// Bytes of the messages of one publish.
 pub const PUBLISH_BYTES_MAX: u64 = 1 << 20;
-/// Bytes of a message's key, and of its subject. Linux passes no longer environment variable.
-pub const MESSAGE_KEY_BYTES_MAX: usize = 128_000;
-/// Bytes of a message's id, which outlasts the message and the limits of its stream.
-const MESSAGE_ID_BYTES_MAX: usize = 16 << 10;
 
 /// The name suffix of dead-letter streams.
 const DEAD_SUFFIX: &[u8] = b".dead";
@@ -84,89 +81,6 @@ pub struct StreamUpdate {
     pub max_bytes: Option<u64>,
     /// Maximum number of messages; 0 removes the limit. Not for dead-letter streams.
     pub max_messages: Option<u64>,
-}
-
-/// A message header: name and value.
-pub type Header = (Bytes, Bytes);
-
-/// A message to publish.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct NewMessage {
-    /// The subject; may be empty.
-    pub subject: Bytes,
-    /// The key for ordered processing; if empty, the subject is used.
-    pub key: Bytes,
-    /// Messages with the same id are deduplicated for two minutes.
-    pub id: Option<Bytes>,
-    /// The headers.
-    pub headers: Vec<Header>,
-    /// The content.
-    pub body: Bytes,
-    /// Delay from append to delivery to consumers, milliseconds. Readers see the message at once.
-    pub delay_ms: u64,
-}
-
-impl NewMessage {
-    /// Bytes that it counts against limits.
-    #[must_use]
-    pub fn cost(&self) -> u64 {
-        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len() + 8);
-        let id = self.id.as_ref().map_or(0, Bytes::len);
-        let parts = self.subject.len() + self.key.len() + id + self.body.len();
-        (parts + headers.sum::<usize>()) as u64
-    }
-
-    /// Checks the lengths of key, subject and id. The leader does so before it proposes the message.
-    ///
-    /// # Errors
-    /// `TooLarge` if the key or the subject has more than 128,000 bytes, or the id more than 16 KiB.
-    pub fn check_key(&self) -> Result<(), Failure> {
-        for (what, bytes, limit) in [
-            ("key", self.key.len(), MESSAGE_KEY_BYTES_MAX),
-            ("subject", self.subject.len(), MESSAGE_KEY_BYTES_MAX),
-            ("id", self.id.as_ref().map_or(0, Bytes::len), MESSAGE_ID_BYTES_MAX),
-        ] {
-            if bytes > limit {
-                let text = format!("message {what} has {bytes} bytes, limit is {limit}");
-                return Err(Failure::new(Code::TooLarge, text));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A message of a stream.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Message {
-    /// Its position, from 1.
-    pub offset: u64,
-    /// When it was appended, by the leader's clock; never before an earlier message.
-    pub appended_at: Timestamp,
-    /// The subject; may be empty.
-    pub subject: Bytes,
-    /// The key for ordered processing; if empty, the subject is used.
-    pub key: Bytes,
-    /// The headers.
-    pub headers: Vec<Header>,
-    /// The content.
-    pub body: Bytes,
-    /// Delay from append to delivery to consumers, milliseconds. Readers see the message at once.
-    pub delay_ms: u64,
-}
-
-impl Message {
-    /// The key for ordered processing.
-    pub fn order_key(&self) -> &Bytes {
-        if self.key.is_empty() { &self.subject } else { &self.key }
-    }
-
-    /// Bytes that it counts against limits of responses.
-    #[must_use]
-    pub fn cost(&self) -> u64 {
-        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len() + 8);
-        let parts = self.subject.len() + self.key.len() + self.body.len();
-        (parts + headers.sum::<usize>()) as u64 + 32
-    }
 }
 
 /// A client that receives messages for a consumer until it leaves or its lease ends.
@@ -556,6 +470,3 @@ impl StreamStatus {
         Self { info, messages }
     }
 }
-
-/// The longest delay of a message, milliseconds: a year.
-pub const DELAY_MS_MAX: u64 = 365 * 24 * 3_600_000;

@@ -1,11 +1,10 @@
 //! Effects of an applied command: timers to set and callers to notify. They change no state, and
 //! only the leader acts on them.
 
+use atoll_api::control_op::ControlId;
 use atoll_api::{DeliveryId, Leadership, LockRequestId, Token, Worker};
 use atoll_base::LeaseId;
 use bytes::Bytes;
-
-use crate::stream::ControlId;
 
 /// A result of a command other than its reply.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -288,7 +288,7 @@ fn read(
             StreamQueryResponse::Info(status)
         }
         StreamQuery::Controls { stream, only } => StreamQueryResponse::Controls(
-            super::stream_controls::read((stream, only.as_ref()), state_machine, turn)?,
+            super::schedules::read_controls((stream, only.as_ref()), state_machine, turn)?,
         ),
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())

@@ -24,8 +24,8 @@ use atoll_base::{
 };
 use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
+use atoll_state_machine::control_op::ControlId;
 use atoll_state_machine::refusal::Refusal;
-use atoll_state_machine::stream::ControlId;
 use atoll_state_machine::{
     DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op, StateMachine, StreamEffect,
     StreamOp,
@@ -35,7 +35,7 @@ use bytes::Bytes;
 use super::deliveries::Deliveries;
 use super::history::HistoryHolds;
 use super::lock_waiters::LockWaiters;
-use super::stream_controls::WaitingSchedules;
+use super::schedules::WaitingSchedules;
 use crate::pending_request::PendingRequest;
 use crate::turn::{CLOCK_POLL, TurnContext};
 

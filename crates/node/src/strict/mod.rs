@@ -23,6 +23,7 @@ pub(crate) mod requests;
 mod reservations;
 pub(crate) mod reshape;
 mod retention;
+mod schedules;
 pub(crate) mod snapshot;
 pub(crate) mod state;
 mod stream_controls;

@@ -1,17 +1,15 @@
 //! The leader's part in the controls of streams: it ends pauses, continues deliveries that a rate
 //! has held back, and publishes the occurrences of schedules.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Failure, Time, Timestamp};
-use atoll_state_machine::control_op::{ControlKind, ControlOp, StreamControls};
-use atoll_state_machine::stream::ControlId;
-use atoll_state_machine::{Op, StateMachine, StreamOp, TxnOp};
-use bytes::Bytes;
+use atoll_base::{Time, Timestamp};
+use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
+use atoll_state_machine::{Op, StateMachine, StreamOp};
 
 use super::leases::{Due, RETRY_AFTER};
 use super::replica::Replica;
+use super::schedules::check_room;
 use crate::calendar::{Calendar, MISSED_MAX, Plan};
 use crate::turn::{TurnContext, wake_for};
 
@@ -21,17 +19,6 @@ const WORK_PER_TURN: usize = 2 * MISSED_MAX;
 const BLOCKED_POLL: Duration = Duration::from_millis(500);
 /// How often a schedule whose stream a transaction has locked is checked.
 const LOCKED_POLL: Duration = Duration::from_millis(5);
-
-/// The streams whose schedules wait for the lock of a transaction, and until when further
-/// transactions must yield to them. A steady flow of transactions would hold them up for ever.
-#[derive(Default)]
-pub(crate) struct WaitingSchedules(BTreeMap<Bytes, Time>);
-
-impl WaitingSchedules {
-    pub(crate) fn wait_for(&self, part: &TxnOp, now: Time) -> bool {
-        self.0.iter().any(|(stream, until)| now < *until && part.publishes_to(stream))
-    }
-}
 
 /// What to do when the timer of a control fires.
 enum Next {
@@ -111,40 +98,4 @@ impl Replica {
 
 fn command(id: &ControlId, op: ControlOp) -> Op {
     Op::Stream(StreamOp::Control { stream: id.stream.clone(), name: id.name.clone(), op })
-}
-
-/// Answers a query for the controls of a stream.
-pub(crate) fn read(
-    (stream, only): (&Bytes, Option<&Bytes>),
-    state_machine: &StateMachine,
-    turn: &TurnContext,
-) -> Result<StreamControls, Failure> {
-    let mut controls = state_machine.controls(stream, only, turn.wall)?;
-    for status in &mut controls.schedules {
-        let id = ControlId {
-            stream: stream.clone(),
-            kind: ControlKind::Schedule,
-            name: status.name.clone(),
-        };
-        let calendar = Calendar::of(&status.schedule.timing);
-        if let (Ok(calendar), Some(state)) = (&calendar, state_machine.schedule(&id)) {
-            status.next = calendar.upcoming(&state.unused, turn.wall.0).take(3).collect();
-        }
-        let problem = calendar.and_then(|_| check_room(&id, state_machine, turn)).err();
-        status.problem = problem.map(|failure| failure.message);
-    }
-    Ok(controls)
-}
-
-/// Checks that the stream, the keyspace's quota and this node's disk have room for a message of the
-/// schedule.
-fn check_room(
-    id: &ControlId,
-    state_machine: &StateMachine,
-    turn: &TurnContext,
-) -> Result<(), Failure> {
-    match turn.over_quota.get(&state_machine.shard()).or(turn.disk_full.as_ref()) {
-        Some(failure) => Err(failure.clone()),
-        None => state_machine.check_occurrence(turn.engine.as_ref(), id),
-    }
 }

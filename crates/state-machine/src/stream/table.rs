@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::control_op::ControlId;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
     DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
@@ -12,7 +13,6 @@ use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
-use super::controls::ControlId;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};

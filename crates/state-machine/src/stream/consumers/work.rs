@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::control_op::ControlKind;
+use atoll_api::control_op::{ControlId, ControlKind};
 use atoll_api::pull_op::Keep;
 use atoll_api::refusal::message_lost;
 use atoll_api::{
@@ -20,7 +20,6 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream::controls::ControlId;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use crate::stream::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};

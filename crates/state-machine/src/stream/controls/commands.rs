@@ -1,14 +1,13 @@
 //! The commands on controls.
 
 use atoll_api::consumer_control::ConsumerLimits;
-use atoll_api::control_op::{Advance, ControlKind, ControlOp, SavedControl};
+use atoll_api::control_op::{Advance, ControlId, ControlKind, ControlOp, SavedControl};
 use atoll_api::is_dead_letters;
 use atoll_api::pull_op::Keep;
 use atoll_api::schedule::{Overlap, Schedule};
 use atoll_base::{Code, Failure, Timestamp, injected_bug};
 use bytes::Bytes;
 
-use super::ControlId;
 use super::delivery_limits::{DeliveryLimits, NEVER};
 use super::schedule::{ScheduleState, message_for};
 use crate::effect::{Effect, StreamEffect};

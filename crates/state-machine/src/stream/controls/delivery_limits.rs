@@ -168,3 +168,13 @@ impl DeliveryLimits {
         r.finish("limits").map(|()| limits)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_record_of_limits() {
+        atoll_fuzz::check(DeliveryLimits::decode);
+    }
+}

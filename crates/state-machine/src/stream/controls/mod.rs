@@ -30,24 +30,6 @@ use super::consumers::consumer::Consumer;
 use crate::effect::StreamEffect;
 use crate::limits::ITEM_BYTES;
 
-/// Names one control of a shard.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ControlId {
-    /// Its stream.
-    pub stream: Bytes,
-    /// What it is.
-    pub kind: ControlKind,
-    /// The name of the consumer or schedule.
-    pub name: Bytes,
-}
-
-impl ControlId {
-    /// Copies the names, or they would keep their log entry in memory.
-    pub(super) fn new(stream: &[u8], kind: ControlKind, name: &[u8]) -> Self {
-        Self { stream: Bytes::copy_from_slice(stream), kind, name: Bytes::copy_from_slice(name) }
-    }
-}
-
 /// The controls of one stream.
 #[derive(Default, Debug)]
 pub(super) struct Controls {
@@ -105,16 +87,5 @@ impl Controls {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fuzz_control_records() {
-        atoll_fuzz::check(DeliveryLimits::decode);
-        atoll_fuzz::check(|bytes| ScheduleState::decode(&bytes));
     }
 }

@@ -1,13 +1,12 @@
 //! The queries on controls.
 
 use atoll_api::consumer_control::ConsumerControl;
-use atoll_api::control_op::{ControlKind, SavedControl, StreamControls};
+use atoll_api::control_op::{ControlId, ControlKind, SavedControl, StreamControls};
 use atoll_api::schedule::ScheduleStatus;
 use atoll_base::{Failure, Timestamp};
 use atoll_storage::{Engine, ReadView};
 use bytes::Bytes;
 
-use super::ControlId;
 use super::delivery_limits::{DeliveryLimits, NEVER};
 use super::schedule::{ScheduleState, message_for};
 use crate::kv::Stop;

@@ -66,3 +66,13 @@ impl ScheduleState {
         r.finish("schedule").map(|()| state)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_record_of_schedule() {
+        atoll_fuzz::check(|bytes| ScheduleState::decode(&bytes));
+    }
+}

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::Message;
-use atoll_api::control_op::SavedControl;
+use atoll_api::control_op::{ControlId, SavedControl};
 use atoll_base::codec::DecodeError;
 use atoll_base::{Feature, Timestamp};
 use atoll_storage::{Direction, Tree};
@@ -16,7 +16,6 @@ use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
 use crate::stream::consumers::backlog;
 use crate::stream::consumers::delay::Delay;
-use crate::stream::controls::ControlId;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::jetstream::{subjects, ttl};
 use crate::stream::messages::stored_ids;

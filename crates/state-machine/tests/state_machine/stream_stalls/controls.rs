@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use atoll_base::codec::Writer;
 use atoll_state_machine::consumer_control::{ConsumerLimits, WaitReason};
-use atoll_state_machine::control_op::{Advance, ControlKind, ControlOp};
+use atoll_state_machine::control_op::{Advance, ControlId, ControlKind, ControlOp};
 use atoll_state_machine::schedule::{Missed, Occurrence, Overlap, Schedule};
-use atoll_state_machine::stream::ControlId;
 use atoll_state_machine::{Expiry, WorkerReport, WorkerState};
 
 use super::*;
