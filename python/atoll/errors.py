@@ -49,6 +49,10 @@ class PreconditionFailed(Error):
     """A lock is no longer held, another worker has the message, or a job has failed."""
 
 
+class OutOfBounds(PreconditionFailed):
+    """An increment would have passed its `min` or `max`."""
+
+
 class Compacted(Error):
     """The history that a watch or snapshot needs was removed."""
 

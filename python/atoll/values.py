@@ -1,6 +1,6 @@
 """Arguments and results that the blocking and the asyncio API share."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import NamedTuple, TypeAlias
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
@@ -39,6 +39,14 @@ class Message(NamedTuple):
     headers: list[tuple[bytes, bytes]]
     partition: int | None
 
+    @property
+    def due(self) -> datetime | None:
+        """The time for which a schedule has published the message, in the schedule's time zone."""
+        try:
+            return datetime.fromisoformat(dict(self.headers)[b"atoll-due"].decode())
+        except (KeyError, ValueError):
+            return None
+
 
 class Published(NamedTuple):
     """Where a message is. `duplicate` says that the stream already had one with its id."""
@@ -67,6 +75,39 @@ class StreamInfo(NamedTuple):
     max_bytes: int
     max_messages: int | None
     consumers: list[ConsumerInfo]
+
+
+class ConsumerControl(NamedTuple):
+    """The pause and the limits of a consumer: at most `rate` deliveries in any `per` seconds.
+
+    `paused_until` is in seconds since 1970. `wait_reason` is "paused", "in_progress_limit", "rate_limit" or None.
+    """
+
+    name: bytes
+    paused: bool
+    paused_until: float | None
+    in_progress: int | None
+    rate: int | None
+    per: float | None
+    wait_reason: str | None
+
+
+class ScheduleInfo(NamedTuple):
+    """A schedule with its next three times. `problem` says why it can't publish now."""
+
+    name: bytes
+    when: str
+    published: int
+    skipped: int
+    problem: str | None
+    next: list[datetime]
+
+
+class StreamControls(NamedTuple):
+    """The consumers of a stream that are paused or have limits, and its schedules."""
+
+    consumers: list[ConsumerControl]
+    schedules: list[ScheduleInfo]
 
 
 class SubjectMessage(NamedTuple):

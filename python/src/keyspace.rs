@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::{
-    Bytes, Cached, Code, Failure, KeyValue, LeaseId, Previous, PutOp, WatchPosition,
+    Bytes, Cached, Code, Failure, Increment, KeyValue, LeaseId, Previous, PutOp, WatchPosition,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -64,6 +64,21 @@ impl<'py> FromPyObject<'_, 'py> for Put {
     }
 }
 
+/// The arguments of an increment.
+pub(crate) struct Addition(pub(crate) Increment);
+
+impl FromPyObject<'_, '_> for Addition {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        type Arguments = (Data, i64, Option<i64>, Option<i64>, Option<Seconds>);
+        let (key, amount, min, max, ttl): Arguments = value.extract()?;
+        let mut increment = Increment::new(key, amount);
+        (increment.min, increment.max, increment.ttl_ms) = (min, max, ttl.map(Seconds::millis));
+        Ok(Self(increment))
+    }
+}
+
 #[pymethods]
 impl Keyspace {
     fn guarded_by(&self, held: &Held) -> PyResult<Self> {
@@ -96,6 +111,10 @@ impl Keyspace {
                 None => it.put_with(put).await.map(drop),
             }
         })
+    }
+
+    fn increment(&self, addition: Addition) -> PyResult<Call> {
+        self.0.call(|it| async move { it.increment_with(addition.0).await })
     }
 
     fn put_many(&self, pairs: Vec<(Data, Data)>) -> PyResult<Call> {

@@ -1,8 +1,11 @@
 //! Streams and their consumers.
 
+use std::time::UNIX_EPOCH;
+
+use atoll_client::json::describe_timing;
 use atoll_client::{
-    Bytes, ConsumerInfo, Header, Message, NewMessage, Retention, StreamOptions, StreamPosition,
-    StreamStatus, StreamUpdate,
+    Bytes, ConsumerControl, ConsumerInfo, ConsumerLimits, Header, Message, NewMessage, Retention,
+    Schedule, ScheduleStatus, StreamOptions, StreamPosition, StreamStatus, StreamUpdate,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -49,6 +52,17 @@ pub(crate) struct ConsumeOptions {
     ttl: Seconds,
 }
 
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct ScheduleOptions {
+    every: Option<Seconds>,
+    cron: Option<String>,
+    time_zone: Option<String>,
+    missed: String,
+    overlap: String,
+    grace: Seconds,
+}
+
 /// Where to begin: an offset, or the text of an offset or position.
 pub(crate) enum Start {
     Offset(u64),
@@ -90,6 +104,17 @@ pub(crate) fn message(
     partition: Option<u32>,
 ) -> (Bytes, Bytes, u64, f64, Bytes, Vec<Header>, Option<u32>) {
     (it.body, it.key, it.offset, it.appended_at.0 as f64 / 1e3, it.subject, it.headers, partition)
+}
+
+type ScheduleFields = (Vec<String>, (Bytes, String, u64, u64, Option<String>));
+
+/// The next times of a schedule, and the other fields of `atoll.ScheduleInfo`.
+fn schedule(it: ScheduleStatus) -> ScheduleFields {
+    let when = describe_timing(&it.schedule.timing);
+    (
+        it.next.into_iter().map(|it| it.time).collect(),
+        (it.name, when, it.published, it.skipped, it.problem),
+    )
 }
 
 #[pymethods]
@@ -147,6 +172,68 @@ impl Stream {
 
     fn delete_consumer(&self, name: Data) -> PyResult<Call> {
         self.0.call(|it| async move { it.delete_consumer(name).await })
+    }
+
+    /// `until` counts from 1970.
+    fn pause(&self, name: Data, time: Option<Seconds>, until: Option<Seconds>) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            match (time, until) {
+                (Some(time), _) => it.pause_for(name, time.0).await,
+                (_, Some(until)) => it.pause_until(name, UNIX_EPOCH + until.0).await,
+                (None, None) => it.pause(name).await,
+            }
+        })
+    }
+
+    fn resume(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.resume(name).await })
+    }
+
+    fn limit(
+        &self,
+        name: Data,
+        in_progress: Option<u64>,
+        rate: Option<u64>,
+        per: Seconds,
+    ) -> PyResult<Call> {
+        let limits = set(ConsumerLimits::default(), in_progress, ConsumerLimits::in_progress);
+        let limits = set(limits, rate, |it, deliveries| it.rate(deliveries, per.0));
+        self.0.call(|it| async move { it.limit(name, limits).await })
+    }
+
+    fn set_schedule(&self, name: Data, message: Publish, given: ScheduleOptions) -> PyResult<Call> {
+        let wanted = match (given.every, given.cron, given.time_zone) {
+            (Some(every), None, None) => Schedule::every(every.0, message.0),
+            (None, Some(cron), zone) => {
+                Schedule::cron(cron, zone.as_deref().unwrap_or("UTC"), message.0)
+            }
+            (Some(_), None, _) => return Err(PyValueError::new_err("only cron has a time_zone")),
+            _ => return Err(PyValueError::new_err("give either every or cron")),
+        };
+        self.0.call(|it| async move {
+            let wanted = wanted.missed(given.missed.parse()?).overlap(given.overlap.parse()?);
+            it.set_schedule(name, wanted.grace(given.grace.0)).await.map(schedule)
+        })
+    }
+
+    fn delete_schedule(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete_schedule(name).await })
+    }
+
+    /// The fields of each `atoll.ConsumerControl`, and the schedules.
+    fn controls(&self) -> PyResult<Call> {
+        let consumer = |it: ConsumerControl| {
+            let seconds = |ms: u64| ms as f64 / 1e3;
+            let (rate, per) = it.rate.map(|it| (it.deliveries, seconds(it.period_ms))).unzip();
+            let (until, reason) =
+                (it.paused_until_ms.map(seconds), it.wait_reason.map(|it| it.name()));
+            (it.name, it.is_paused, until, it.in_progress_max, rate, per, reason)
+        };
+        self.0.call(|it| async move {
+            let controls = it.controls().await?;
+            let consumers: Vec<_> = controls.consumers.into_iter().map(consumer).collect();
+            Ok((consumers, Vec::from_iter(controls.schedules.into_iter().map(schedule))))
+        })
     }
 
     fn delete(&self) -> PyResult<Call> {

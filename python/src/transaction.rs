@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use crate::call::Call;
 use crate::convert::{Data, Range, Seconds, exception, set};
 use crate::delivery::Delivery;
-use crate::keyspace::Put;
+use crate::keyspace::{Addition, Put};
 use crate::locks::Held;
 use crate::process::Owned;
 use crate::streams::Publish;
@@ -106,6 +106,11 @@ impl Transaction {
             Put(put, Some(ttl)) => self.0.get()?.put_op_with_ttl(keyspace, put, ttl),
             Put(put, None) => self.0.get()?.put_with(keyspace, put),
         }
+        Ok(())
+    }
+
+    fn increment(&self, keyspace: &str, addition: Addition) -> PyResult<()> {
+        self.0.get()?.increment(keyspace, addition.0);
         Ok(())
     }
 

@@ -81,9 +81,15 @@ def secure(tmp_path):
 class Node:
     """A node that can be killed and started again."""
 
-    def __init__(self, folder):
-        self.address, peer, http = free_addresses(3)
-        command = f"serve --node-id=1 --data={folder} --lanes=1 --disk-reserve-bytes=0 --wal-segment-bytes=32MiB"
+    def __init__(self, folder, number=1, members=None):
+        """`members` has the client, peer and HTTP address of each node of the cluster."""
+        members = members or [free_addresses(3)]
+        self.address, peer, http = members[number - 1]
+        command = f"serve --node-id={number} --data={folder} --lanes=1 --disk-reserve-bytes=0 --wal-segment-bytes=32MiB"
+        command += " --bootstrap=" + ",".join(
+            f"{at}=127.0.0.1:" + "/".join(address.split(":")[1] for address in member)
+            for at, member in enumerate(members, 1)
+        )
         self.command = [ATOLL, *f"{command} --listen={self.address} --peer-listen={peer} --http-listen={http}".split()]
 
     def start(self):

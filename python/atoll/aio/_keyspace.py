@@ -62,6 +62,16 @@ class Keyspace:
         """
         await run(self._native.put((key, value, ttl, None if lease is None else lease._native, keep_ttl)))
 
+    async def increment(
+        self, key: Data, amount: int = 1, *, min: int | None = None, max: int | None = None, ttl: Seconds | None = None
+    ) -> int:
+        """Adds to the decimal number that is a key's value, and returns the sum. A missing key counts as 0.
+
+        It raises OutOfBounds instead of passing `min` or `max`. `ttl` applies unless the key expires already. For a
+        leaderless keyspace, see `add`.
+        """
+        return await run(self._native.increment((key, amount, min, max, ttl)))
+
     async def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
         """Sets many keys with few requests. Unlike a transaction, it may fail in part.
 

@@ -2,10 +2,21 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
+from datetime import datetime
+from typing import Literal, TypeVar
 
 from .. import _native
-from ..values import ConsumerInfo, Data, Message, Published, Seconds, StreamInfo
+from ..values import (
+    ConsumerControl,
+    ConsumerInfo,
+    Data,
+    Message,
+    Published,
+    ScheduleInfo,
+    Seconds,
+    StreamControls,
+    StreamInfo,
+)
 from ._feed import Feed, has_crashed
 from ._run import Opening, opening, run
 
@@ -65,6 +76,68 @@ class Stream:
         """Deletes a consumer that has no workers. A work stream keeps no messages for it any more."""
         await run(self._native.delete_consumer(consumer))
 
+    async def pause(self, consumer: Data, duration: Seconds | None = None, *, until: datetime | None = None) -> None:
+        """Stops the deliveries to a consumer: for `duration`, until a time, or until `resume`.
+
+        Messages in progress finish.
+        """
+        if duration is not None and until is not None:
+            raise ValueError("a pause has a duration or an end, not both")
+        await run(self._native.pause(consumer, duration, None if until is None else until.timestamp()))
+
+    async def resume(self, consumer: Data) -> None:
+        """Ends the pause of a consumer, if it has one."""
+        await run(self._native.resume(consumer))
+
+    async def limit(
+        self, consumer: Data, *, in_progress: int | None = None, rate: int | None = None, per: Seconds = 1
+    ) -> None:
+        """Changes the limits that are given, over all workers of a consumer. It need not exist yet. 0 removes a limit.
+
+        Args:
+            in_progress: The most messages that its workers have at once.
+            rate: The most deliveries in any period of the length `per`.
+        """
+        if in_progress is None and rate is None:
+            raise ValueError("give in_progress or rate; 0 removes a limit")
+        await run(self._native.limit(consumer, in_progress, rate, per))
+
+    async def set_schedule(
+        self,
+        name: Data,
+        body: Data = "",
+        *,
+        every: Seconds | None = None,
+        cron: str | None = None,
+        time_zone: str | None = None,
+        key: Data = "",
+        headers: Mapping[str, Data] | None = None,
+        missed: Literal["one", "all", "skip"] = "one",
+        overlap: Literal["allow", "skip"] = "allow",
+        grace: Seconds = 10,
+    ) -> ScheduleInfo:
+        """Publishes a message at each multiple of `every`, or at the times of `cron`. A repeat changes nothing.
+
+        Args:
+            time_zone: That of `cron`, such as "Europe/Berlin"; by default UTC.
+            missed: What is published after an outage: the latest occurrence, all of them, or none.
+            overlap: Whether an occurrence is published while the last one is unacknowledged.
+            grace: How far it may fall behind before that counts as an outage.
+        """
+        message = (body, key, None, list((headers or {}).items()), 0)
+        timing = {"every": every, "cron": cron, "time_zone": time_zone}
+        options = {"missed": missed, "overlap": overlap, "grace": grace, **timing}
+        return schedule_info(*await run(self._native.set_schedule(name, message, options)))
+
+    async def delete_schedule(self, name: Data) -> None:
+        """Deletes a schedule. The messages that it has published stay."""
+        await run(self._native.delete_schedule(name))
+
+    async def controls(self) -> StreamControls:
+        """Returns the pauses and limits of the consumers, and the schedules."""
+        consumers, schedules = await run(self._native.controls())
+        return StreamControls([ConsumerControl(*it) for it in consumers], [schedule_info(*it) for it in schedules])
+
     async def delete(self) -> None:
         """Deletes the stream with its messages and consumers."""
         await run(self._native.delete())
@@ -118,6 +191,10 @@ class Stream:
         """
         options = {"prefetch": prefetch, "by_key": by_key, "tries": tries, "hold": hold, "ttl": ttl}
         return opening(self._native.consume(consumer, {"start": position_text(start), **options}), Worker)
+
+
+def schedule_info(times: list[str], fields: tuple[bytes, str, int, int, str | None]) -> ScheduleInfo:
+    return ScheduleInfo(*fields, [datetime.fromisoformat(time) for time in times])
 
 
 def position_text(position: T | bytes) -> T | str:

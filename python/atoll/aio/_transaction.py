@@ -90,6 +90,22 @@ class Transaction:
         put = (key, value, ttl, None if lease is None else lease._native, keep_ttl)
         self._native.put(self._to_write(keyspace), put)
 
+    def increment(
+        self,
+        keyspace: Keyspace | str,
+        key: Data,
+        amount: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Seconds | None = None,
+    ) -> None:
+        """Adds to a number at the commit, as `Keyspace.increment` does. It reads nothing, so it causes no retry.
+
+        The transaction can't read the key afterwards, and can't also put or delete it.
+        """
+        self._native.increment(self._to_write(keyspace), (key, amount, min, max, ttl))
+
     def delete(self, keyspace: Keyspace | str, key: Data) -> None:
         """Deletes a key."""
         self._native.delete(self._to_write(keyspace), key)
