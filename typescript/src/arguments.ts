@@ -24,6 +24,16 @@ export interface PutOptions {
   lease?: Lease;
 }
 
+/** The error at a bound has the cause "out_of_bounds". */
+export interface IncrementOptions {
+  /** A negative amount is refused if the result would be smaller. */
+  min?: number | bigint;
+  /** A positive amount is refused if the result would be larger. */
+  max?: number | bigint;
+  /** The key is deleted after this time, unless it expires or has a lease already. */
+  ttlMs?: number;
+}
+
 export function isData(value: unknown): value is Data {
   return typeof value === "string" || value instanceof Uint8Array;
 }
@@ -84,4 +94,17 @@ export function putOf(key: Data, value: Data, options: PutOptions) {
   checkNames(options, ["ttlMs", "lease", "signal", "timeoutMs"]);
   const { ttlMs, lease } = options;
   return { key: bytes(key), value: bytes(value), ttlMs: integer("ttlMs", ttlMs, 1), lease: lease?.id };
+}
+
+export function incrementOf(key: Data, amount: number | bigint, options: IncrementOptions) {
+  checkNames(options, ["min", "max", "ttlMs", "signal", "timeoutMs"]);
+  const min = options.min === undefined ? undefined : signed("min", options.min);
+  const max = options.max === undefined ? undefined : signed("max", options.max);
+  return { key: bytes(key), amount: signed("amount", amount), min, max, ttlMs: integer("ttlMs", options.ttlMs, 1) };
+}
+
+export function signed(name: string, value: number | bigint): bigint {
+  const fits = typeof value === "bigint" ? BigInt.asIntN(64, value) === value : Number.isSafeInteger(value);
+  if (!fits) throw invalid(`${name} is ${value}, but must be a whole number of 64 bits`);
+  return BigInt(value);
 }

@@ -5,9 +5,10 @@
  * retries, and `endpoint.ts` the single attempts. The other files build the API on those two.
  */
 
-export type { Data, KeyRange, PutOptions } from "./arguments.js";
+export type { Data, IncrementOptions, KeyRange, PutOptions } from "./arguments.js";
 export { connect, type Client, type KeyspaceOptions } from "./client.js";
 export type { CallOptions } from "./connection.js";
+export type { ConsumerControl, LimitOptions, PauseOptions, ScheduleInfo, ScheduleOptions } from "./controls.js";
 export {
   AlreadyExistsError,
   AtollError,

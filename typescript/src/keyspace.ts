@@ -1,4 +1,15 @@
-import { bytes, type Data, type KeyRange, putOf, type PutOptions, rangeOf, spanOf, spanToDelete } from "./arguments.js";
+import {
+  bytes,
+  type Data,
+  incrementOf,
+  type IncrementOptions,
+  type KeyRange,
+  putOf,
+  type PutOptions,
+  rangeOf,
+  spanOf,
+  spanToDelete,
+} from "./arguments.js";
 import type { CallOptions, Command, Connection } from "./connection.js";
 import { hasCode } from "./errors.js";
 import type { Guard, KeyValue } from "./generated/atoll/v1/atoll.js";
@@ -34,7 +45,7 @@ export class Keyspace {
     this.guards = guards;
   }
 
-  /** Returns a handle whose puts and deletes are refused once the lock has passed on. */
+  /** Returns a handle whose writes are refused once the lock has passed on. */
   guardedBy(held: HeldLock): Keyspace {
     return new Keyspace(this.#connection, this.name, [...this.guards, held.guard]);
   }
@@ -54,6 +65,16 @@ export class Keyspace {
   async put(key: Data, value: Data, options: PutOptions & CallOptions = {}): Promise<bigint> {
     const request = { keyspace: this.name, guards: this.guards, ...putOf(key, value, options) };
     return (await this.#write(Kv.put, request, options)).revision;
+  }
+
+  /** Adds to the decimal number that is a key's value, and returns the sum. A missing key counts as 0. */
+  async increment(
+    key: Data,
+    amount: number | bigint = 1,
+    options: IncrementOptions & CallOptions = {},
+  ): Promise<bigint> {
+    const request = { keyspace: this.name, guards: this.guards, ...incrementOf(key, amount, options) };
+    return (await this.#connection.command(Kv.increment, request, options)).value;
   }
 
   /** Returns whether the key existed. */

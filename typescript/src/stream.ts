@@ -1,7 +1,8 @@
 import { randomUUID } from "node:crypto";
 
-import { type Data, integer } from "./arguments.js";
+import { bytes, type Data, integer } from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
+import * as controls from "./controls.js";
 import { invalid } from "./errors.js";
 import { Message, newMessage, type PublishOptions } from "./message.js";
 import { Streams } from "./methods.js";
@@ -106,6 +107,41 @@ export class Stream {
         return { name: name.toString(), waiting, held, paused, failures, workers };
       }),
     };
+  }
+
+  /** Stops the deliveries to a consumer. Messages in progress finish. */
+  async pause(consumer: Data, options: controls.PauseOptions = {}): Promise<void> {
+    const request = { ...this.name, consumer: bytes(consumer), ...controls.pauseOf(options) };
+    await this.#connection.write(Streams.pause, request, options);
+  }
+
+  async resume(consumer: Data, options?: CallOptions): Promise<void> {
+    await this.#connection.write(Streams.resume, { ...this.name, consumer: bytes(consumer) }, options);
+  }
+
+  /** Changes the limits of a consumer, over all its workers. It need not exist yet. */
+  async limit(consumer: Data, options: controls.LimitOptions): Promise<void> {
+    const request = { ...this.name, consumer: bytes(consumer), ...controls.limitsOf(options) };
+    await this.#connection.write(Streams.limit, request, options);
+  }
+
+  /** Publishes a message at recurring times, with its time in the header `atoll-due`. A repeat changes nothing. */
+  async setSchedule(name: Data, body: Data, options: controls.ScheduleOptions): Promise<controls.ScheduleInfo> {
+    const request = { ...this.name, name: bytes(name), schedule: controls.scheduleOf(body, options) };
+    return controls.scheduleInfo(await this.#connection.write(Streams.setSchedule, request, options));
+  }
+
+  /** Fails with a `NotFoundError` if there is no such schedule, as it may after a lost response. */
+  async deleteSchedule(name: Data, options?: CallOptions): Promise<void> {
+    await this.#connection.write(Streams.deleteSchedule, { ...this.name, name: bytes(name) }, options);
+  }
+
+  /** Returns the consumers that are paused or have limits, and the schedules. */
+  async controls(
+    options?: CallOptions,
+  ): Promise<{ consumers: controls.ConsumerControl[]; schedules: controls.ScheduleInfo[] }> {
+    const { consumers, schedules } = await this.#connection.read(Streams.controls, this.name, options);
+    return { consumers: consumers.map(controls.consumerControl), schedules: schedules.map(controls.scheduleInfo) };
   }
 
   /** Reads the messages in order, without a consumer. */

@@ -5,9 +5,21 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import { bytes, type Data, integer, type KeyRange, putOf, type PutOptions, rangeOf, spanOf } from "./arguments.js";
+import {
+  bytes,
+  type Data,
+  incrementOf,
+  type IncrementOptions,
+  integer,
+  type KeyRange,
+  putOf,
+  type PutOptions,
+  rangeOf,
+  signed,
+  spanOf,
+} from "./arguments.js";
 import type { CallOptions, Connection } from "./connection.js";
-import { AtollError, closed, hasCode, withOutcome } from "./errors.js";
+import { AtollError, closed, hasCode, invalid, withOutcome } from "./errors.js";
 import * as wire from "./generated/atoll/v1/atoll.js";
 import type { Keyspace } from "./keyspace.js";
 import type { HeldLock } from "./lock.js";
@@ -33,12 +45,19 @@ class Part {
   readonly reads = new Map<string, Promise<Buffer | undefined>>();
   /** A delete has no `value`. */
   readonly writes = new Map<string, { key: Buffer; value?: Buffer }>();
+  readonly increments = new Map<string, ReturnType<typeof incrementOf>>();
   readonly compares: Fields<wire.Compare>[] = [];
   readonly messages: Fields<wire.TxnStep>[] = [];
 
   steps(): Fields<wire.TxnStep>[] {
     const steps = [...this.writes.values()].map((it) => (it.value ? { put: it } : { delete: { start: it.key } }));
-    return [...steps, ...this.messages];
+    return [...steps, ...[...this.increments.values()].map((increment) => ({ increment })), ...this.messages];
+  }
+
+  /** The number of an incremented key is known only after the commit. */
+  checkReadable(isRead: (key: Buffer) => boolean): void {
+    const found = [...this.increments.values()].find(({ key }) => isRead(key));
+    if (found) throw invalid(`a transaction can't read key ${found.key.toString()} after it increments it`);
   }
 }
 
@@ -65,6 +84,7 @@ export class Transaction {
     const part = this.#part(keyspace);
     const wanted = bytes(key);
     const text = textOf(wanted);
+    part.checkReadable((it) => it.equals(wanted));
     const written = part.writes.get(text);
     if (!written && !part.reads.has(text)) part.reads.set(text, this.#track(this.#get(keyspace, wanted, part)));
     const value = written ? written.value : await part.reads.get(text);
@@ -80,6 +100,18 @@ export class Transaction {
   put(keyspace: Keyspace | string, key: Data, value: Data, options: PutOptions = {}): void {
     const put = putOf(key, value, options);
     this.#part(keyspace).writes.set(textOf(put.key), put);
+  }
+
+  /** Adds at the commit, and causes no retry. The key can't be read afterwards, or also be put or deleted. */
+  increment(keyspace: Keyspace | string, key: Data, amount: number | bigint = 1, options: IncrementOptions = {}): void {
+    const step = incrementOf(key, amount, options);
+    const { increments } = this.#part(keyspace);
+    const earlier = increments.get(textOf(step.key));
+    if (earlier && [earlier, step].some((it) => (it.min ?? it.max) !== undefined)) {
+      throw invalid(`key ${step.key.toString()} is incremented twice, so it can have no bound`);
+    }
+    const sum = signed("amount", step.amount + (earlier?.amount ?? 0n));
+    increments.set(textOf(step.key), { ...step, amount: sum, ttlMs: earlier?.ttlMs ?? step.ttlMs });
   }
 
   delete(keyspace: Keyspace | string, key: Data): void {
@@ -148,6 +180,7 @@ export class Transaction {
     const part = this.#part(keyspace);
     const span = spanOf(range);
     const isInside = (key: Buffer) => key.compare(span.start) >= 0 && (!span.end || key.compare(span.end) < 0);
+    part.checkReadable(isInside);
     const writes = [...part.writes.values()].filter(({ key }) => isInside(key));
     const deletes = writes.filter((it) => !it.value).length;
     const stored = limit === undefined ? undefined : Number(integer("limit", limit)) + deletes;

@@ -1,0 +1,100 @@
+// The pauses and limits of consumers, and schedules, with their form in the schema.
+
+import { checkNames, type Data, integer } from "./arguments.js";
+import type { CallOptions } from "./connection.js";
+import { invalid } from "./errors.js";
+import type * as wire from "./generated/atoll/v1/streams.js";
+import { newMessage, type PublishOptions } from "./message.js";
+import type { Fields } from "./methods.js";
+
+/** At most one of these. Without any, the pause lasts until `resume`. */
+export interface PauseOptions extends CallOptions {
+  forMs?: number;
+  until?: Date;
+}
+
+/** A limit that is left out stays as it is, and 0 removes it. */
+export interface LimitOptions extends CallOptions {
+  /** The most messages that all workers have at once. */
+  inProgress?: number;
+  /** The most deliveries in any period of `perMs`. */
+  rate?: number;
+  /** By default a second. */
+  perMs?: number;
+}
+
+export interface ScheduleOptions extends Omit<PublishOptions, "id">, CallOptions {
+  /** At each multiple of this interval since 1970; whole seconds. */
+  everyMs?: number;
+  /** Or at the times of this expression, such as "0 9 * * MON-FRI". */
+  cron?: string;
+  /** That of `cron`, such as "Europe/Berlin"; by default UTC. */
+  timeZone?: string;
+  /** What is published after an outage; by default the latest occurrence. */
+  missed?: "one" | "all" | "skip";
+  /** Whether an occurrence is published while the last one is unacknowledged; by default it is. */
+  overlap?: "allow" | "skip";
+  /** How far it may fall behind before that counts as an outage; by default 10 seconds. */
+  graceMs?: number;
+}
+
+export interface ConsumerControl {
+  name: string;
+  paused: boolean;
+  pausedUntil: Date | undefined;
+  inProgress: bigint | undefined;
+  rate: { deliveries: bigint; periodMs: bigint } | undefined;
+  /** "paused", "in_progress_limit" or "rate_limit". */
+  waitReason: string | undefined;
+}
+
+export interface ScheduleInfo {
+  name: string;
+  /** The next three times. */
+  next: Date[];
+  published: bigint;
+  skipped: bigint;
+  /** Why it can't publish now. */
+  problem: string | undefined;
+}
+
+const CALL = ["signal", "timeoutMs"];
+
+/** @internal */
+export function pauseOf(options: PauseOptions): Fields<wire.StreamPauseRequest> {
+  checkNames(options, ["forMs", "until", ...CALL]);
+  if (options.until && options.forMs !== undefined) throw invalid("a pause has forMs or until, not both");
+  return { forMs: integer("forMs", options.forMs, 1), untilMs: integer("until", options.until?.getTime()) };
+}
+
+/** @internal */
+export function limitsOf(options: LimitOptions): Fields<wire.StreamLimitRequest> {
+  checkNames(options, ["inProgress", "rate", "perMs", ...CALL]);
+  // Rounding up would exceed the limit.
+  if (!Number.isInteger(options.rate ?? 0)) throw invalid(`rate is ${options.rate}, but must be whole: change perMs`);
+  const deliveries = integer("rate", options.rate);
+  const rate = deliveries === undefined ? undefined : { deliveries, periodMs: integer("perMs", options.perMs ?? 1000) };
+  return { inProgress: integer("inProgress", options.inProgress), rate };
+}
+
+/** @internal */
+export function scheduleOf(body: Data, options: ScheduleOptions): Fields<wire.Schedule> {
+  const own = ["everyMs", "cron", "timeZone", "missed", "overlap", "graceMs"];
+  checkNames(options, [...own, "key", "subject", "headers", "delayMs", ...CALL]);
+  const { cron, timeZone, missed, overlap } = options;
+  const times = { everyMs: integer("everyMs", options.everyMs, 1), graceMs: integer("graceMs", options.graceMs, 1) };
+  return { ...times, cron, timeZone, missed, overlap, message: newMessage(body, options) };
+}
+
+/** @internal */
+export function consumerControl(control: wire.ConsumerControl): ConsumerControl {
+  const { name, paused, pausedUntilMs, inProgressMax: inProgress, rate, waitReason } = control;
+  const pausedUntil = pausedUntilMs === undefined ? undefined : new Date(Number(pausedUntilMs));
+  return { name: name.toString(), paused, pausedUntil, inProgress, rate, waitReason: waitReason || undefined };
+}
+
+/** @internal */
+export function scheduleInfo({ name, next, published, skipped, problem }: wire.ScheduleStatus): ScheduleInfo {
+  const times = next.map((time) => new Date(time));
+  return { name: name.toString(), next: times, published, skipped, problem: problem || undefined };
+}
