@@ -20,6 +20,8 @@ pub(crate) const MISSED_MAX: usize = 1000;
 const COUNTED_MAX: usize = 100;
 /// The most time between two steps of a schedule that publishes what it has missed.
 const CATCH_UP_GAP_MS: u64 = 10_000;
+/// After so many such steps, it checks again how far it is behind. A full stream may slow it down.
+const CATCH_UP_STEPS: u64 = 100;
 
 /// The parsed timing of a schedule.
 pub(crate) enum Calendar {
@@ -139,7 +141,8 @@ impl Calendar {
         };
         // Then an earlier step has left out what the policy does not keep.
         let is_catching_up = schedule.missed == Missed::All
-            && (now.saturating_sub(CATCH_UP_GAP_MS)..=now).contains(&state.advanced_at);
+            && (now.saturating_sub(CATCH_UP_GAP_MS)..=now).contains(&state.advanced_at)
+            && !state.published.wrapping_add(state.skipped).is_multiple_of(CATCH_UP_STEPS);
         let is_outage = first < in_time_from && !is_catching_up;
         let due = match is_outage || injected_bug!(LateOccurrenceLost) {
             true => self.oldest_kept(schedule.missed, first..=now, work),

@@ -82,11 +82,16 @@ pub(super) async fn create(
         check_work_queue(&stream, &config, None).await?;
     }
     let consumer = Consumer::new(stream, &config.name);
+    // A create never changes the pause of a consumer that exists, whichever API has made it.
+    let paused_until = match paused_until {
+        Some(end) if pause::is_absent(&consumer).await? => Some(end),
+        _ => None,
+    };
     let info =
         store(call, &consumer, (&config, action, paused_until), (retention, described.next)).await;
-    if info.is_err() && paused_until.is_some() && consumer.find().await?.is_none() {
+    if info.is_err() && paused_until.is_some() && pause::is_absent(&consumer).await == Ok(true) {
         // Otherwise a later consumer of this name would be paused.
-        pause::set(&consumer, None).await?;
+        let _ = pause::set(&consumer, None).await;
     }
     Ok((consumer, config, info?))
 }

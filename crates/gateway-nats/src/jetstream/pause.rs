@@ -52,6 +52,12 @@ pub(super) async fn set(consumer: &Consumer, until: Option<Timestamp>) -> Result
     consumer.stream.control(&consumer.name, op).await
 }
 
+/// Whether the stream has no consumer of this name, of JetStream or with workers.
+pub(super) async fn is_absent(consumer: &Consumer) -> Result<bool, Failure> {
+    let controls = consumer.stream.controls_named(Some(&consumer.name)).await?;
+    Ok(!controls.consumers.iter().any(|it| it.exists))
+}
+
 /// Adds the pause to the description of a consumer.
 pub(super) fn describe(call: &ApiCall<'_>, control: Option<&ConsumerControl>, info: &mut Value) {
     if let Some(control) = control.filter(|it| it.is_paused) {

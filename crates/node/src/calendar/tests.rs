@@ -23,29 +23,32 @@ fn every(seconds: u64) -> Schedule {
 /// A schedule, and a leader that takes all steps that are due.
 struct Running {
     state: ScheduleState,
-    missed: u64,
     work: usize,
 }
 
 impl Running {
     fn since(schedule: Schedule, now: u64) -> Self {
-        Self { state: ScheduleState::new(schedule, 1, now), missed: 0, work: 0 }
+        Self { state: ScheduleState::new(schedule, 1, now), work: 0 }
+    }
+
+    /// Takes the step that is due, if there is one, and returns what it has published.
+    fn step(&mut self, now: u64) -> Option<Option<Occurrence>> {
+        let state = &mut self.state;
+        match Calendar::of(&state.schedule.timing).unwrap().plan(state, now, &mut self.work) {
+            Plan::Wait(until) => (until <= now).then(|| panic!("it waits for {until} at {now}")),
+            Plan::Advance(advance) => {
+                state.published += u64::from(advance.occurrence.is_some());
+                state.skipped += advance.missed;
+                (state.unused, state.advanced_at) = (advance.unused, now);
+                Some(advance.occurrence)
+            }
+        }
     }
 
     fn occurrences_at(&mut self, now: u64) -> Vec<Occurrence> {
-        let calendar = Calendar::of(&self.state.schedule.timing).unwrap();
-        let mut published = Vec::new();
-        for _ in 0..=MISSED_MAX + 1 {
-            match calendar.plan(&self.state, now, &mut self.work) {
-                Plan::Wait(until) => return Some(published).filter(|_| until > now).unwrap(),
-                Plan::Advance(advance) => {
-                    published.extend(advance.occurrence);
-                    self.missed += advance.missed;
-                    (self.state.unused, self.state.advanced_at) = (advance.unused, now);
-                }
-            }
-        }
-        panic!("the schedule does not come to rest at {now}");
+        let steps: Vec<_> = std::iter::from_fn(|| self.step(now)).take(2 * MISSED_MAX).collect();
+        assert!(steps.len() < 2 * MISSED_MAX, "the schedule does not come to rest at {now}");
+        steps.into_iter().flatten().collect()
     }
 
     fn dues_at(&mut self, now: u64) -> Vec<u64> {
@@ -58,7 +61,7 @@ fn two_days(expression: &str, zone: &str, start: &str) -> Vec<String> {
     let mut running = Running::since(cron(expression, zone), at(start));
     let minutes = (1..=2 * 24 * 60).map(|minute| at(start) + minute * 60 * SECOND);
     let all: Vec<_> = minutes.flat_map(|now| running.occurrences_at(now)).collect();
-    assert_eq!(running.missed, 0);
+    assert_eq!(running.state.skipped, 0);
     // After an outage the search goes back, and must find the same times.
     let mut late = Running::since(cron(expression, zone).missed(Missed::All), at(start));
     assert_eq!(late.occurrences_at(at(start) + 2 * DAY), all);
@@ -140,11 +143,14 @@ fn short_delay_loses_nothing_and_an_outage_follows_the_policy() {
         let mut running = Running::since(every(4).missed(missed), start);
         assert_eq!(running.dues_at(start + 11 * SECOND), after(&[4, 8]));
         assert_eq!(running.dues_at(start + 37 * SECOND), expected, "{missed:?}");
-        assert_eq!(running.missed, left_out, "{missed:?}");
+        assert_eq!(running.state.skipped, left_out, "{missed:?}");
         assert_eq!(running.dues_at(start + 40 * SECOND), after(&[40]));
     }
     let mut running = Running::since(every(3600).missed(Missed::Skip), start);
-    assert_eq!((running.dues_at(start + 3 * HOUR + 11 * SECOND), running.missed), (vec![], 3));
+    assert_eq!(
+        (running.dues_at(start + 3 * HOUR + 11 * SECOND), running.state.skipped),
+        (vec![], 3)
+    );
 }
 
 #[test]
@@ -156,9 +162,17 @@ fn long_outage_takes_little_work() {
             let mut running = Running::since(schedule.missed(missed), start);
             let dues = running.dues_at(start + DAY);
             assert_eq!((dues.len(), dues.last()), (count, Some(&(start + DAY))), "{missed:?}");
-            assert!(running.work <= count + COUNTED_MAX, "{missed:?}: {}", running.work);
+            assert!(running.work <= 7 * count + COUNTED_MAX, "{missed:?}: {}", running.work);
         }
     }
+}
+
+#[test]
+fn schedule_of_a_slow_stream_stays_a_bounded_number_behind() {
+    let start = at("2027-01-01T00:00Z");
+    let mut running = Running::since(every(1).missed(Missed::All), start);
+    (1..=2000).for_each(|step| _ = running.step(start + step * 5 * SECOND));
+    assert_eq!(running.dues_at(start + 10_000 * SECOND).len() / MISSED_MAX, 1);
 }
 
 #[test]

@@ -249,6 +249,13 @@ async fn pause_is_the_same_state_as_that_of_atolls_own_api() {
     assert_error(&nats.call("CONSUMER.CREATE.ONE.b", request).await, 10026, "maximum consumers");
     let left = stream.keyspace().stream("ONE").controls().await.expect("its controls");
     assert_eq!(left.consumers, []);
+    // Nor does it change the pause of a consumer with workers.
+    let _worker = stream.consumer("b").start().await.expect("a worker");
+    stream.pause("b").await.expect("a pause");
+    let request = json!({ "stream_name": "S", "config": config });
+    assert_error(&nats.call("CONSUMER.CREATE.S.b", request).await, 10012, "already exists");
+    let kept = stream.controls().await.expect("its controls").consumers.remove(0);
+    assert!(kept.is_paused && kept.paused_until_ms.is_none(), "{kept:?}");
     let limits = atoll_client::ConsumerLimits::default().in_progress(1);
     assert!(
         stream.limit("c", limits).await.is_err_and(|it| it.message.contains("max_ack_pending"))

@@ -21,8 +21,10 @@ pub struct ScheduleState {
     pub advanced_at: u64,
     /// The occurrence that it has published last, and the offset of that message.
     pub(crate) last: Option<(Occurrence, u64)>,
-    pub(crate) published: u64,
-    pub(crate) skipped: u64,
+    /// The occurrences that it has published.
+    pub published: u64,
+    /// Those that it has left out.
+    pub skipped: u64,
 }
 
 /// The message that a schedule publishes for the time with this text.

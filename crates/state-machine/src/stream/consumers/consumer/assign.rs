@@ -80,7 +80,7 @@ impl Consumer {
             };
             allowance -= 1;
             step.counters.fence += 1;
-            let place = if has_limits { self.free_in_turn(step.counters.fence) } else { place };
+            let place = if has_limits { self.free_in_turn(name, offset) } else { place };
             let token = Token(step.counters.fence);
             self.set(offset, State::Held { token, place });
             let Member { worker, progress, .. } = self.members[&place];
@@ -91,7 +91,9 @@ impl Consumer {
 
     /// One of the free workers with the fewest messages, by turns. Otherwise all partitions would
     /// give their small shares of a limit to the same worker.
-    fn free_in_turn(&self, turn: u64) -> u64 {
+    fn free_in_turn(&self, stream: &[u8], offset: u64) -> u64 {
+        // The name of a partition ends with its number.
+        let turn = offset.wrapping_add(stream.last().copied().unwrap_or(0).into());
         let fewest = self.free.first().map_or(0, |(held, _)| *held);
         let mut tied = self.free.range((fewest, 0)..=(fewest, u64::MAX));
         let at = turn % tied.clone().count().max(1) as u64;
