@@ -100,6 +100,8 @@ pub enum Op {
     Merge(MergeOp),
     /// Sets one key that expires; it has no lease. Since format 3.
     ExpiringPut(PutOp, Expiry),
+    /// Adds to the number of one key. It is cheaper than a transaction of that step. Since format 5.
+    Increment(Box<IncrementOp>),
     /// Deletes a batch of the keys whose time has come. Proposed by the leader. Since format 3.
     ExpireKeys,
     /// Adds a revision without changes and compacts to it, so that not even the values of the last
@@ -141,6 +143,23 @@ pub struct PutOp {
     pub ignore_value: bool,
     /// Keep the current lease or expiry time; fails if the key does not exist.
     pub ignore_lease: bool,
+}
+
+/// An increment as a command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct IncrementOp {
+    /// What is added.
+    pub increment: Increment,
+    /// A put of its key without a value. Locks, quotas and limits treat the command as this put.
+    pub(crate) put: PutOp,
+}
+
+impl From<Increment> for Op {
+    fn from(increment: Increment) -> Self {
+        let put = PutOp { key: increment.key.clone(), ..PutOp::default() };
+        Self::Increment(Box::new(IncrementOp { increment, put }))
+    }
 }
 
 /// Removes a key or a range of keys.

@@ -54,6 +54,7 @@ const OP_SPLIT: u8 = 56;
 
 const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
+const OP_INCREMENT: u8 = 74;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
@@ -140,6 +141,7 @@ fn number(op: &Op) -> u8 {
     match op {
         Op::Put(_) => OP_PUT,
         Op::ExpiringPut(..) => OP_EXPIRING_PUT,
+        Op::Increment(_) => OP_INCREMENT,
         Op::ExpireKeys => OP_EXPIRE_KEYS,
         Op::DropHistory => OP_DROP_HISTORY,
         Op::UpgradeRules => OP_UPGRADE_RULES,
@@ -173,6 +175,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             expiry.encode(w);
         }
         Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules | Op::UseFormat4Rules => {}
+        Op::Increment(op) => op.increment.encode(w),
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
@@ -199,6 +202,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
     Ok(match number {
         OP_PUT => Op::Put(decode_put(r)?),
         OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
+        OP_INCREMENT => Increment::decode(r)?.into(),
         OP_EXPIRE_KEYS => Op::ExpireKeys,
         OP_DROP_HISTORY => Op::DropHistory,
         OP_UPGRADE_RULES => Op::UpgradeRules,
@@ -214,7 +218,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_GUARDED => {
             let guards = r.list("guards", Guard::decode)?;
             let op = match r.u8("guarded command")? {
-                number @ (OP_PUT | OP_EXPIRING_PUT | OP_DELETE | OP_TXN) => {
+                number @ (OP_PUT | OP_EXPIRING_PUT | OP_INCREMENT | OP_DELETE | OP_TXN) => {
                     Box::new(decode_op(number, r)?)
                 }
                 other => return Err(unknown("guarded command", other)),

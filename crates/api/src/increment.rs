@@ -1,4 +1,4 @@
-//! The step of a transaction that adds to a number. Since format 5.
+//! The addition to a number, as a command and as a step of a transaction. Since format 5.
 
 use std::time::Duration;
 
@@ -49,24 +49,27 @@ impl Increment {
     }
 
     pub(crate) fn encode(&self, w: &mut Writer) {
-        let signed = |w: &mut Writer, it: i64| _ = w.varint(((it << 1) ^ (it >> 63)) as u64);
-        signed(w.bytes(&self.key), self.amount);
-        for bound in [self.min, self.max] {
-            w.u8(bound.is_some().into());
-            bound.into_iter().for_each(|bound| signed(w, bound));
-        }
+        encode_signed(w.bytes(&self.key), self.amount);
+        w.optional(self.min, encode_signed).optional(self.max, encode_signed);
         w.optional(self.ttl_ms, Writer::varint);
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let signed =
-            |r: &mut Reader, what| r.varint(what).map(|it| (it >> 1) as i64 ^ -((it & 1) as i64));
         Ok(Self {
             key: r.bytes("key")?,
-            amount: signed(r, "amount")?,
-            min: r.optional("min", signed)?,
-            max: r.optional("max", signed)?,
+            amount: decode_signed(r, "amount")?,
+            min: r.optional("min", decode_signed)?,
+            max: r.optional("max", decode_signed)?,
             ttl_ms: r.optional("time to live", Reader::varint)?,
         })
     }
+}
+
+/// Appends a number in zigzag encoding.
+pub(crate) fn encode_signed(w: &mut Writer, number: i64) -> &mut Writer {
+    w.varint(((number << 1) ^ (number >> 63)) as u64)
+}
+
+pub(crate) fn decode_signed(r: &mut Reader, what: &'static str) -> Result<i64, DecodeError> {
+    r.varint(what).map(|it| (it >> 1) as i64 ^ -((it & 1) as i64))
 }

@@ -25,6 +25,13 @@ pub enum Reply {
         /// The previous pair, if `prev_kv` was set.
         previous: Option<KeyValue>,
     },
+    /// The reply to an increment. Since format 5.
+    Incremented {
+        /// The revision of the change.
+        revision: Revision,
+        /// The key's new number.
+        number: i64,
+    },
     /// The reply to a delete.
     Delete {
         /// The revision of the change; the current one if no key was deleted.
@@ -133,6 +140,7 @@ impl Reply {
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Self::Put { revision, .. }
+            | Self::Incremented { revision, .. }
             | Self::Delete { revision, .. }
             | Self::Txn { revision, .. }
             | Self::Compact { revision, .. }

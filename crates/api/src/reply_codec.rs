@@ -9,6 +9,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Revision};
 
 use crate::command_codec::{FORGET, PREPARE};
+use crate::increment::{decode_signed, encode_signed};
 use crate::lease_op::{LeaseReply, REPLY_COPY_GRANTED, REPLY_ENDED, REPLY_GRANTED};
 use crate::lock_codec::{REPLY_ACQUIRED, REPLY_DONE};
 use crate::lock_op::LockReply;
@@ -31,6 +32,7 @@ const FAILED: u8 = 8;
 const RANGE: u8 = 9;
 const COMMITTED_ONCE: u8 = 53;
 const SPLIT: u8 = 56;
+const INCREMENTED: u8 = 74;
 const DONE: u8 = 83;
 const SWEPT: u8 = 87;
 // Tags 16 and 17: leases; 18 to 21: locks; 33 to 35 and 46: streams; 48 to 52: cross-shard
@@ -43,6 +45,9 @@ impl Reply {
             Self::Put { revision, previous: None } => drop(w.u8(PUT).varint(revision.0)),
             Self::Put { revision, previous: Some(kv) } => {
                 kv.encode(w.u8(PUT_PREVIOUS).varint(revision.0))
+            }
+            Self::Incremented { revision, number } => {
+                encode_signed(w.u8(INCREMENTED).varint(revision.0), *number);
             }
             Self::Delete { revision, deleted, previous } => {
                 w.u8(DELETE).varint(revision.0).varint(*deleted).list(previous, KeyValue::encode);
@@ -80,6 +85,10 @@ impl Reply {
             PUT | PUT_PREVIOUS => Self::Put {
                 revision: Revision(r.varint("reply revision")?),
                 previous: (tag == PUT_PREVIOUS).then(|| KeyValue::decode(r)).transpose()?,
+            },
+            INCREMENTED => Self::Incremented {
+                revision: Revision(r.varint("reply revision")?),
+                number: decode_signed(r, "reply number")?,
             },
             DELETE => Self::Delete {
                 revision: Revision(r.varint("reply revision")?),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision};
 use atoll_client::{
-    Bytes, Client, Guard, Increment, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan,
-    SessionToken, Token, TxnOutcome,
+    Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
+    Token, TxnOutcome,
 };
 use atoll_cluster::Consistency;
 use atoll_cluster::leaderless::unsupported;
@@ -153,6 +153,7 @@ async fn apply(
             done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
         }
         (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
+        (None, Op::Increment(op)) => keyspace.send_increment(op.increment).await,
         (None, Op::Delete(op)) => delete(keyspace, op).await,
         (None, Op::Txn(op)) => keyspace.transact_op(op).await.map(|done| Reply::Txn {
             revision: done.revision,
@@ -161,7 +162,7 @@ async fn apply(
         }),
         (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
         (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
-        (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_))
+        (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Increment(_) | Op::Delete(_))
             if keyspace.protocol().await?.is_hashed() =>
         {
             Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
@@ -361,12 +362,9 @@ impl kv_server::Kv for Services {
         let keyspace =
             guarded(keyspace.on_behalf_of(&user), std::mem::take(&mut wire.guards)).await?;
         let key = wire.key.clone();
-        let txn =
-            TxnOp { then: vec![TxnStep::Increment(decode_increment(wire))], ..TxnOp::default() };
-        match apply(&keyspace, key, id, Op::Txn(txn)).await.map_err(refused)? {
-            Reply::Txn { revision, results, .. } => {
-                let value = results.first().and_then(Increment::number_in).ok_or_else(mismatch)?;
-                Ok(Response::new(pb::IncrementResponse { value, revision: revision.0 }))
+        match apply(&keyspace, key, id, decode_increment(wire).into()).await.map_err(refused)? {
+            Reply::Incremented { revision, number } => {
+                Ok(Response::new(pb::IncrementResponse { value: number, revision: revision.0 }))
             }
             _ => Err(mismatch()),
         }

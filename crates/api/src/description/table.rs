@@ -35,6 +35,11 @@ impl Op {
                 expiry: Some(*expiry),
                 ..Description::put(put)
             },
+            Self::Increment(op) => Description {
+                right: Right::ReadWrite,
+                extension: Some(Feature::Increments),
+                ..Description::new("increments", Target::Put(&op.put))
+            },
             Self::Delete(delete) => Description {
                 right: if delete.prev_kv { Right::ReadWrite } else { Right::Write },
                 space: Space::DeletesKeys,
@@ -90,6 +95,7 @@ impl Op {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Put(_) | Self::ExpiringPut(..) => "Put",
+            Self::Increment(_) => "Increment",
             Self::Delete(_) => "Delete",
             Self::Txn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
             Self::Guarded(guarded) => guarded.op.name(),

@@ -456,7 +456,11 @@ impl Keyspace {
         let dest = Where::Key { keyspace: self.target(), key };
         let Command { id, op } = command;
         let op = match op {
-            op @ (Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
+            op @ (Op::Put(_)
+            | Op::ExpiringPut(..)
+            | Op::Increment(_)
+            | Op::Delete(_)
+            | Op::Txn(_)) => self.guard(op),
             Op::Lease(op) => {
                 let home = self.part_key(key).await?;
                 return self.send_lease_op(&home, (id, op)).await;
@@ -466,7 +470,7 @@ impl Keyspace {
         Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
     }
 
-    async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
+    pub(crate) async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
         let dest = Where::Key { keyspace: self.target(), key };
         self.send_command(dest, self.guard(op), self.deadline()).await
     }

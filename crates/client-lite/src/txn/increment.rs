@@ -1,7 +1,7 @@
 //! Atomic additions to the numbers in strict keyspaces.
 
-use atoll_api::TxnStep;
 use atoll_api::increment::Increment;
+use atoll_api::{Reply, TxnStep};
 use atoll_base::Failure;
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// `PreconditionFailed` if the value is no whole number or the sum does not fit an `i64`;
-    /// otherwise as [`Txn::commit`].
+    /// otherwise as [`Keyspace::put`].
     pub async fn increment(&self, key: impl Into<Bytes>, amount: i64) -> Result<i64, Failure> {
         self.increment_with(Increment::new(key, amount)).await
     }
@@ -40,9 +40,16 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::increment`]; also `PreconditionFailed` at the bound.
     pub async fn increment_with(&self, increment: Increment) -> Result<i64, Failure> {
-        let results = self.txn().increment(increment).commit().await?.results;
-        let number = results.first().and_then(Increment::number_in);
-        number.ok_or_else(|| unexpected("an increment", &results))
+        match self.send_increment(increment).await? {
+            Reply::Incremented { number, .. } => Ok(number),
+            other => Err(unexpected("an increment", &other)),
+        }
+    }
+
+    /// As [`Keyspace::increment_with`], and returns the whole reply.
+    #[doc(hidden)]
+    pub async fn send_increment(&self, increment: Increment) -> Result<Reply, Failure> {
+        Ok(self.command(&increment.key.clone(), increment.into()).await?.reply)
     }
 }
 

@@ -542,8 +542,8 @@ fn send_state(state: SendState) -> &'static str {
 /// Rejects a command that could not be decoded from the log. `Replica::propose` would otherwise
 /// reject its whole entry, with the commands of other callers.
 fn check_encoding(command: &Command) -> Result<(), Failure> {
-    // Every put can be decoded, so the most frequent command saves a copy of its value.
-    if matches!(command.op, Op::Put(_)) {
+    // These can always be decoded, so the most frequent commands save a copy.
+    if matches!(command.op, Op::Put(_) | Op::Increment(_)) {
         return Ok(());
     }
     command.check_encoding().map_err(|error| {

@@ -105,7 +105,7 @@ impl KvBatch<'_> {
                     self.try_put(put, meter, &mut sizes, changes)?
                 }
                 TxnStep::Increment(increment) => {
-                    let (put, _) = self.put_of(increment)?;
+                    let put = self.sum_of(increment)?.put;
                     sizes.returned += (put.key.len() + put.value.len()) as u64;
                     self.try_put(&put, meter, &mut sizes, changes)?;
                 }

@@ -1,17 +1,27 @@
 //! Increments, which are puts of the number that they compute.
 
 use atoll_api::increment::Increment;
-use atoll_api::{Expiry, PutOp, RangePage, TxnResult};
-use atoll_base::Code;
+use atoll_api::{Expiry, PutOp, RangePage, Reply, TxnResult};
+use atoll_base::{Code, Timestamp};
 use bytes::Bytes;
 
 use super::read::Found;
 use super::write::{Changes, KvBatch, next_version};
 use super::{Stop, refuse};
 
+/// What an increment writes.
+pub(super) struct Sum {
+    pub(super) put: PutOp,
+    /// The key's present version.
+    pub(super) old: Option<Found>,
+    number: i64,
+    /// Its new expiry time; otherwise it keeps what it has.
+    expires_at: Option<Timestamp>,
+}
+
 impl KvBatch<'_> {
-    /// Validates an increment. Returns its put and the key's present version.
-    pub(super) fn put_of(&self, increment: &Increment) -> Result<(PutOp, Option<Found>), Stop> {
+    /// Validates an increment, and computes what it writes.
+    pub(super) fn sum_of(&self, increment: &Increment) -> Result<Sum, Stop> {
         let mut put = PutOp { key: increment.key.clone(), ..PutOp::default() };
         self.check_put(&put)?;
         if let Some((min, max)) = increment.min.zip(increment.max).filter(|(min, max)| min > max) {
@@ -24,20 +34,27 @@ impl KvBatch<'_> {
         let number = increment.applied_to(old.as_ref().map(|it| &it.record.value[..]))?;
         put.value = Bytes::from(number.to_string());
         put.ignore_lease = old.is_some();
-        Ok((put, old))
+        let ends =
+            old.as_ref().is_some_and(|it| it.record.lease.is_some() || it.expires_at().is_some());
+        let ttl_ms = increment.ttl_ms.filter(|_| !ends);
+        let expires_at = ttl_ms.map(|ms| Expiry::After(ms).time(self.stamp));
+        Ok(Sum { put, old, number, expires_at })
     }
 
-    /// The result is that of a read of the key afterwards.
+    pub(crate) fn increment(&mut self, increment: &Increment) -> Result<Reply, Stop> {
+        let Sum { put, old, number, expires_at } = self.sum_of(increment)?;
+        let mut changes = self.changes();
+        self.do_put(put, expires_at, old, &mut changes)?;
+        Ok(Reply::Incremented { revision: self.commit(&changes), number })
+    }
+
+    /// Applies a step. Its result is that of a read of the key afterwards.
     pub(super) fn do_increment(
         &mut self,
         increment: &Increment,
         changes: &mut Changes,
     ) -> Result<TxnResult, Stop> {
-        let (put, old) = self.put_of(increment)?;
-        let ends =
-            old.as_ref().is_some_and(|it| it.record.lease.is_some() || it.expires_at().is_some());
-        let ttl_ms = increment.ttl_ms.filter(|_| !ends);
-        let expires_at = ttl_ms.map(|ms| Expiry::After(ms).time(self.stamp));
+        let Sum { put, old, expires_at, .. } = self.sum_of(increment)?;
         let before = old.as_ref().map(|it| &it.record);
         let (key, record) = next_version(put.clone(), before, changes.revision);
         self.do_put(put, expires_at, old, changes)?;

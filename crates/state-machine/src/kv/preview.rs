@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use atoll_api::{KeyEnd, RangePage, RangeQuery, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Revision};
 
+use super::increment::Sum;
 use super::read::read_range;
 use super::write::{KvBatch, next_version};
 use super::{Stop, refuse};
@@ -30,7 +31,8 @@ impl KvBatch<'_> {
                     TxnResult::Put { previous }
                 }
                 TxnStep::Increment(increment) => {
-                    let ((put, old), newest) = (self.put_of(increment)?, self.state.revision);
+                    let (Sum { put, old, .. }, newest) =
+                        (self.sum_of(increment)?, self.state.revision);
                     let old = old.map(|found| found.record);
                     let (key, record) = next_version(put, old.as_ref(), newest.next());
                     scratch.changes.insert(key.clone(), Some(record.encode(Vec::new()).into()));

@@ -195,7 +195,7 @@ impl KvBatch<'_> {
                 check_covers(&self.scope, &query.start, &query.end)?;
                 check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
             }
-            TxnStep::Increment(increment) => drop(self.put_of(increment)?),
+            TxnStep::Increment(increment) => drop(self.sum_of(increment)?),
             TxnStep::Put(_) | TxnStep::ExpiringPut(..) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
         }
         Ok(())

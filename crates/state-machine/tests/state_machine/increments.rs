@@ -1,6 +1,7 @@
 //! Increments, alone and as steps.
 
-use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, Sequence};
+use atoll_base::codec::Writer;
+use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, Revision, Sequence};
 use atoll_state_machine::increment::Increment;
 use atoll_state_machine::refusal::cause;
 use atoll_state_machine::{
@@ -20,8 +21,11 @@ fn run(replica: &mut Replica, stamp: u64, op: Op) -> Reply {
     replica.run(stamp, Command::anonymous(op))
 }
 
+/// Sends the increment as a command if the stamp is a multiple of 20, and otherwise as a step.
 fn add_at(replica: &mut Replica, stamp: u64, increment: Increment) -> Result<i64, Failure> {
-    match run(replica, stamp, Op::Txn(txn(vec![TxnStep::Increment(increment)]))) {
+    let step = |it| Op::Txn(txn(vec![TxnStep::Increment(it)]));
+    match run(replica, stamp, if stamp % 20 == 0 { increment.into() } else { step(increment) }) {
+        Reply::Incremented { number, .. } => Ok(number),
         Reply::Txn { results, .. } => Ok(Increment::number_in(&results[0]).unwrap()),
         Reply::Failed(failure) => Err(failure),
         other => panic!("{other:?}"),
@@ -55,14 +59,16 @@ fn numbers_are_added_within_their_bounds() {
         (Some(""), add(1), Err("not_a_number")),
         (Some("9223372036854775808"), add(-1), Err("not_a_number")),
     ] {
-        let mut replica = Replica::new(MachineLimits::default());
-        if let Some(value) = old {
-            run(&mut replica, 1, Op::Txn(txn(vec![TxnStep::put("n", value)])));
+        for stamp in [2, 20] {
+            let mut replica = Replica::new(MachineLimits::default());
+            if let Some(value) = old {
+                run(&mut replica, 1, Op::Txn(txn(vec![TxnStep::put("n", value)])));
+            }
+            let result = add_at(&mut replica, stamp, increment.clone());
+            assert_eq!(result.map_err(|it| cause(&it).unwrap()), expected, "{old:?}");
+            let value = expected.map_or(old.map(str::to_owned), |it| Some(it.to_string()));
+            assert_eq!(stored(&replica).map(|it| it.0), value);
         }
-        let result = add_at(&mut replica, 2, increment).map_err(|it| cause(&it).unwrap());
-        assert_eq!(result, expected, "{old:?}");
-        let value = expected.map_or(old.map(str::to_owned), |it| Some(it.to_string()));
-        assert_eq!(stored(&replica).map(|it| it.0), value);
     }
 }
 
@@ -118,10 +124,27 @@ fn prepared_increment_locks_its_key_and_knows_its_number() {
         panic!("it is not prepared")
     };
     assert_eq!(Increment::number_in(&results[0]), Some(42));
-    assert_eq!(add_at(&mut replica, 3, Increment::new("n", 1)).unwrap_err().code, Code::Conflict);
+    for stamp in [3, 20] {
+        let refusal = add_at(&mut replica, stamp, Increment::new("n", 1)).unwrap_err();
+        assert_eq!(refusal.code, Code::Conflict);
+    }
     replica.reopen();
     let resolve =
         IntentOp::Resolve { txn: id, key: "n".into(), decision: Decision::Commit, time: None };
-    run(&mut replica, 4, Op::Intent(resolve));
-    assert_eq!(add_at(&mut replica, 5, Increment::new("n", 1)), Ok(43));
+    run(&mut replica, 21, Op::Intent(resolve));
+    assert_eq!(add_at(&mut replica, 22, Increment::new("n", 1)), Ok(43));
+}
+
+#[test]
+fn bytes_of_increments_have_not_changed() {
+    let increment = Increment::new("n", -2).max(3).ttl(Duration::from_millis(5));
+    let mut w = Writer::default();
+    Command::anonymous(increment.clone().into()).encode(&mut w);
+    Command::anonymous(Op::Txn(txn(vec![TxnStep::Increment(increment)]))).encode(&mut w);
+    Reply::Incremented { revision: Revision(7), number: -1 }.encode(&mut w);
+    let body = [1, b'n', 3, 0, 1, 6, 1, 5];
+    assert_eq!(
+        w.finish(),
+        [&[74, 0][..], &body, &[3, 0, 0, 1, 9], &body, &[0], &[74, 7, 1]].concat()
+    );
 }

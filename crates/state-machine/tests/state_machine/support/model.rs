@@ -63,6 +63,7 @@ impl Model {
             Op::Load(_)
             | Op::LoadLease(_)
             | Op::ExpiringPut(..)
+            | Op::Increment(_)
             | Op::ExpireKeys
             | Op::DropHistory => fail(Code::Unsupported),
             Op::Compact { revision } => {
