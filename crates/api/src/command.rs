@@ -151,13 +151,13 @@ pub struct PutOp {
 pub struct IncrementOp {
     /// What is added.
     pub increment: Increment,
-    /// A put of its key without a value. Locks, quotas and limits treat the command as this put.
+    /// A put of its key that returns the value. Locks, quotas and limits treat the command as this put.
     pub(crate) put: PutOp,
 }
 
 impl From<Increment> for Op {
     fn from(increment: Increment) -> Self {
-        let put = PutOp { key: increment.key.clone(), ..PutOp::default() };
+        let put = PutOp { key: increment.key.clone(), prev_kv: true, ..PutOp::default() };
         Self::Increment(Box::new(IncrementOp { increment, put }))
     }
 }

@@ -4,6 +4,7 @@
 mod intent;
 
 use atoll_base::{Code, Failure, Revision};
+use bytes::Bytes;
 
 use crate::lease_op::LeaseReply;
 use crate::lock_op::LockReply;
@@ -29,6 +30,8 @@ pub enum Reply {
     Incremented {
         /// The revision of the change.
         revision: Revision,
+        /// The key, so that only those who may read it get a stored reply.
+        key: Bytes,
         /// The key's new number.
         number: i64,
     },
@@ -104,10 +107,13 @@ impl Reply {
         bytes
     }
 
-    /// Calls `each` for the pairs that it returns.
+    /// Calls `each` for the pairs that it returns. That of an increment has only its key.
     pub fn for_each_pair(&self, each: &mut impl FnMut(&KeyValue)) {
         match self {
             Self::Put { previous, .. } => previous.iter().for_each(each),
+            Self::Incremented { key, .. } => {
+                each(&KeyValue { key: key.clone(), ..KeyValue::default() })
+            }
             Self::Delete { previous, .. } => previous.iter().for_each(each),
             Self::Txn { results, .. }
             | Self::Intent(
@@ -121,6 +127,7 @@ impl Reply {
     pub fn remove_pairs(&mut self) {
         match self {
             Self::Put { previous, .. } => *previous = None,
+            Self::Incremented { .. } => *self = Self::Done,
             Self::Delete { previous, .. } => previous.clear(),
             Self::Txn { results, .. }
             | Self::Intent(

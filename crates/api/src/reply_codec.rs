@@ -46,8 +46,8 @@ impl Reply {
             Self::Put { revision, previous: Some(kv) } => {
                 kv.encode(w.u8(PUT_PREVIOUS).varint(revision.0))
             }
-            Self::Incremented { revision, number } => {
-                encode_signed(w.u8(INCREMENTED).varint(revision.0), *number);
+            Self::Incremented { revision, key, number } => {
+                encode_signed(w.u8(INCREMENTED).varint(revision.0).bytes(key), *number);
             }
             Self::Delete { revision, deleted, previous } => {
                 w.u8(DELETE).varint(revision.0).varint(*deleted).list(previous, KeyValue::encode);
@@ -88,6 +88,7 @@ impl Reply {
             },
             INCREMENTED => Self::Incremented {
                 revision: Revision(r.varint("reply revision")?),
+                key: r.bytes("reply key")?,
                 number: decode_signed(r, "reply number")?,
             },
             DELETE => Self::Delete {

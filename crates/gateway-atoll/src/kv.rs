@@ -363,7 +363,7 @@ impl kv_server::Kv for Services {
             guarded(keyspace.on_behalf_of(&user), std::mem::take(&mut wire.guards)).await?;
         let key = wire.key.clone();
         match apply(&keyspace, key, id, decode_increment(wire).into()).await.map_err(refused)? {
-            Reply::Incremented { revision, number } => {
+            Reply::Incremented { revision, number, .. } => {
                 Ok(Response::new(pb::IncrementResponse { value: number, revision: revision.0 }))
             }
             _ => Err(mismatch()),

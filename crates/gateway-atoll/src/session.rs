@@ -535,7 +535,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
     64 + match &answer.body {
         Ok(ResponseBody::Command(reply)) => match reply {
             Reply::Put { previous, .. } => some(previous),
-            Reply::Incremented { .. } => 0,
+            Reply::Incremented { key, .. } => key.len(),
             Reply::Delete { previous, .. } => many(previous),
             Reply::Txn { results, .. }
             | Reply::Intent(

@@ -16,7 +16,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// `PreconditionFailed` if the value is no whole number or the sum does not fit an `i64`;
-    /// otherwise as [`Keyspace::put`].
+    /// otherwise as [`Keyspace::put`]. To learn the outcome after a failure that may have happened,
+    /// use [`Txn::increment`], whose failure has a ticket.
     pub async fn increment(&self, key: impl Into<Bytes>, amount: i64) -> Result<i64, Failure> {
         self.increment_with(Increment::new(key, amount)).await
     }

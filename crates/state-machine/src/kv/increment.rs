@@ -45,7 +45,11 @@ impl KvBatch<'_> {
         let Sum { put, old, number, expires_at } = self.sum_of(increment)?;
         let mut changes = self.changes();
         self.do_put(put, expires_at, old, &mut changes)?;
-        Ok(Reply::Incremented { revision: self.commit(&changes), number })
+        Ok(Reply::Incremented {
+            revision: self.commit(&changes),
+            key: increment.key.clone(),
+            number,
+        })
     }
 
     /// Applies a step. Its result is that of a read of the key afterwards.

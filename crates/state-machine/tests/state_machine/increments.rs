@@ -24,7 +24,11 @@ fn run(replica: &mut Replica, stamp: u64, op: Op) -> Reply {
 /// Sends the increment as a command if the stamp is a multiple of 20, and otherwise as a step.
 fn add_at(replica: &mut Replica, stamp: u64, increment: Increment) -> Result<i64, Failure> {
     let step = |it| Op::Txn(txn(vec![TxnStep::Increment(it)]));
-    match run(replica, stamp, if stamp % 20 == 0 { increment.into() } else { step(increment) }) {
+    match run(
+        replica,
+        stamp,
+        if stamp.is_multiple_of(20) { increment.into() } else { step(increment) },
+    ) {
         Reply::Incremented { number, .. } => Ok(number),
         Reply::Txn { results, .. } => Ok(Increment::number_in(&results[0]).unwrap()),
         Reply::Failed(failure) => Err(failure),
@@ -136,15 +140,28 @@ fn prepared_increment_locks_its_key_and_knows_its_number() {
 }
 
 #[test]
+fn stored_number_goes_only_to_an_increment_of_its_key() {
+    let stored = Reply::Incremented { revision: Revision(7), key: "n".into(), number: 5 };
+    let add = |key: &'static str| Op::from(Increment::new(key, 1));
+    assert_eq!(add("n").reply_to_retry(stored.clone()), stored);
+    for other in [add("own"), Op::Put(PutOp { key: "n".into(), ..PutOp::default() })] {
+        assert!(matches!(other.reply_to_retry(stored.clone()), Reply::Failed(_)));
+    }
+    let mut filtered = stored;
+    filtered.remove_pairs();
+    assert_eq!(filtered, Reply::Done);
+}
+
+#[test]
 fn bytes_of_increments_have_not_changed() {
     let increment = Increment::new("n", -2).max(3).ttl(Duration::from_millis(5));
     let mut w = Writer::default();
     Command::anonymous(increment.clone().into()).encode(&mut w);
     Command::anonymous(Op::Txn(txn(vec![TxnStep::Increment(increment)]))).encode(&mut w);
-    Reply::Incremented { revision: Revision(7), number: -1 }.encode(&mut w);
+    Reply::Incremented { revision: Revision(7), key: "n".into(), number: -1 }.encode(&mut w);
     let body = [1, b'n', 3, 0, 1, 6, 1, 5];
     assert_eq!(
         w.finish(),
-        [&[74, 0][..], &body, &[3, 0, 0, 1, 9], &body, &[0], &[74, 7, 1]].concat()
+        [&[74, 0][..], &body, &[3, 0, 0, 1, 9], &body, &[0], &[74, 7, 1, b'n', 1]].concat()
     );
 }

@@ -92,8 +92,10 @@ impl Consumer {
     /// One of the free workers with the fewest messages, by turns. Otherwise all partitions would
     /// give their small shares of a limit to the same worker.
     fn free_in_turn(&self, stream: &[u8], offset: u64) -> u64 {
-        // The name of a partition ends with its number.
-        let turn = offset.wrapping_add(stream.last().copied().unwrap_or(0).into());
+        // The name of a partition ends with its number. A failed message goes to the next worker.
+        let failures = self.open.get(&offset).map_or(0, |it| it.failures);
+        let turn =
+            offset.wrapping_add(failures).wrapping_add(stream.last().map_or(0, |it| (*it).into()));
         let fewest = self.free.first().map_or(0, |(held, _)| *held);
         let mut tied = self.free.range((fewest, 0)..=(fewest, u64::MAX));
         let at = turn % tied.clone().count().max(1) as u64;
