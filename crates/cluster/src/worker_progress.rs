@@ -36,6 +36,8 @@ pub struct Progress {
     /// reservation.
     last_not_busy: u64,
     last_reservation: u64,
+    /// Whether the next tick reports being busy, whatever the program does.
+    must_offer: bool,
 }
 
 impl Progress {
@@ -71,6 +73,11 @@ impl Progress {
         self.unreported.remove(&token);
     }
 
+    /// Has the next tick offer the deliveries that wait, which a pause or a limit may take back.
+    pub fn offer_waiting(&mut self) {
+        self.must_offer = self.fetched > self.passed;
+    }
+
     /// Whether a tick may find something to report.
     pub fn needs_tick(&self) -> bool {
         !self.unreported.is_empty() || self.fetched > self.passed || self.may_be_busy()
@@ -79,7 +86,8 @@ impl Progress {
     /// Returns the report that is due. A delivery that is settled before its second tick needs none.
     pub fn tick(&mut self, is_program_away: bool) -> Option<Report> {
         let before = std::mem::replace(&mut self.passed_before, self.passed);
-        let is_busy = self.fetched > self.passed && (is_program_away || self.may_be_busy());
+        let offers = std::mem::take(&mut self.must_offer) || is_program_away;
+        let is_busy = self.fetched > self.passed && (offers || self.may_be_busy());
         let has_long_task = self.unreported.first().is_some_and(|it| *it <= before);
         let state = if is_busy { WorkerState::Busy } else { WorkerState::Asking };
         (has_long_task || is_busy != self.may_be_busy()).then(|| self.report(state))

@@ -55,6 +55,7 @@ impl Calendar {
                  WEEKDAY, as in \"0 9 * * MON-FRI\""
             ))
         })?;
+        check_steps(expression)?;
         let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|it| !it.is_unknown());
         let zone = found.ok_or_else(|| {
             invalid(format!(
@@ -176,6 +177,28 @@ impl Calendar {
         *work += count;
         count as u64
     }
+}
+
+/// Refuses a step such as `*/90` for minutes, which cron takes as once an hour.
+fn check_steps(expression: &str) -> Result<(), Failure> {
+    let units = [
+        (7, "weekdays"),
+        (12, "months"),
+        (31, "days"),
+        (24, "hours"),
+        (60, "minutes"),
+        (60, "seconds"),
+    ];
+    for (field, (most, unit)) in expression.split_whitespace().rev().zip(units) {
+        let mut steps = field.split(',').filter_map(|it| it.split_once('/')?.1.parse::<u64>().ok());
+        if let Some(step) = steps.find(|step| *step > most) {
+            return Err(invalid(format!(
+                "cron expression {expression:?} has a step of {step} {unit}, {most} is the most: \
+                 use an interval instead"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn instant(time: u64) -> Option<jiff::Timestamp> {

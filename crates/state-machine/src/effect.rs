@@ -94,6 +94,15 @@ pub enum StreamEffect {
         /// The worker.
         worker: Worker,
     },
+    /// A pause or a limit wants back the messages that wait at a worker.
+    OverLimit {
+        /// The stream.
+        stream: Bytes,
+        /// The consumer.
+        consumer: Bytes,
+        /// The worker.
+        worker: Worker,
+    },
     /// A worker left, or its lease ended.
     Left {
         /// The stream.

@@ -387,7 +387,11 @@ impl Poller {
                 // Another worker has set it.
                 return self.builder.no_hold.clone();
             }
-            let Some(last) = all.last().map(|it| it.token) else { continue };
+            let Some(last) = all.last().map(|it| it.token) else {
+                // The shard also ends a poll early when the consumer is paused or over a limit.
+                membership.progress().offer_waiting();
+                continue;
+            };
             membership.on_fetched(last);
             let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
             let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;

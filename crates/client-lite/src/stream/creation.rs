@@ -144,6 +144,15 @@ impl Stream {
                 Ok(_) => return self.yield_to_partitioned(deadline).await,
                 Err(failure) => failure,
             };
+            // A worker that creates its stream at its start must be able to drain a full keyspace.
+            if failure.code == Code::DiskFull
+                && self
+                    .counts()
+                    .await
+                    .is_ok_and(|(it, parts)| parts.is_empty() && it.info.options == options)
+            {
+                return Ok(());
+            }
             if !matches!(Refusal::of(&failure), Some(Refusal::StreamHasPartitions { .. })) {
                 return Err(failure);
             }

@@ -100,6 +100,7 @@ fn bad_schedule_is_refused_with_its_cause() {
         (cron("", "UTC"), "is refused"),
         (cron("@reboot", "UTC"), "cron expression \"@reboot\""),
         (cron("0 0 0 1 1 * 2030", "UTC"), "is refused"),
+        (cron("*/90 * * * *", "UTC"), "a step of 90 minutes, 60 is the most"),
         (cron("0 0 30 2 *", "UTC"), "matches no date"),
         (cron("0 9 * * *", "Europe/Berln"), "time zone \"Europe/Berln\" is not known"),
         (every(0), "interval is 0 ms"),

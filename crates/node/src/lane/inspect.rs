@@ -20,6 +20,10 @@ pub struct StreamReport {
     pub info: StreamInfo,
     /// The number of its messages.
     pub messages: u64,
+    /// Its paused consumers.
+    pub paused: Vec<Bytes>,
+    /// The number of its schedules that can't publish.
+    pub blocked_schedules: u64,
 }
 
 /// What the strict replicas of a lane store besides keys and messages.
@@ -79,11 +83,21 @@ impl Lane {
     #[must_use]
     pub fn streams(&self) -> Vec<StreamReport> {
         let leading = self.replicas.values().filter(|replica| replica.leads());
-        let leading = leading.filter_map(|r| Some((r.descriptor.keyspace, r.state_machine()?)));
-        let reports = leading.flat_map(|(keyspace, machine)| {
+        let leading = leading.filter_map(|r| Some((r, r.state_machine()?)));
+        let reports = leading.flat_map(|(replica, machine)| {
             machine.stream_names().filter_map(move |name| {
                 let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
-                Some(StreamReport { keyspace, name: name.clone(), info, messages })
+                let (keyspace, paused) =
+                    (replica.descriptor.keyspace, machine.paused_consumers(name));
+                let blocked_schedules = replica.leases.waiting_schedules.blocked_count(name);
+                Some(StreamReport {
+                    keyspace,
+                    name: name.clone(),
+                    info,
+                    messages,
+                    paused,
+                    blocked_schedules,
+                })
             })
         });
         reports.collect()

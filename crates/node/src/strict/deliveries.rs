@@ -33,12 +33,17 @@ pub(crate) struct Deliveries {
     /// Workers and streams that changed since the last `serve`.
     changed_workers: BTreeSet<WorkerName>,
     changed_streams: BTreeSet<Bytes>,
+    /// The requests of workers that are over a limit. An empty response makes such a worker offer
+    /// the messages that wait for its program.
+    over_limit: Vec<PendingRequest>,
 }
 
 impl Deliveries {
     /// The number of pending requests.
     pub(crate) fn len(&self) -> usize {
-        self.workers.len() + self.readers.values().map(Vec::len).sum::<usize>()
+        self.workers.len()
+            + self.over_limit.len()
+            + self.readers.values().map(Vec::len).sum::<usize>()
     }
 
     /// Responds to a request, or parks it if it is a long poll without a result.
@@ -125,6 +130,10 @@ impl Deliveries {
                     self.changed_workers.insert(name);
                 }
             }
+            StreamEffect::OverLimit { stream, consumer, worker } => {
+                let request = self.workers.remove(&(stream, consumer, worker));
+                self.over_limit.extend(request.map(|(caller, _)| caller));
+            }
             StreamEffect::Paused { .. }
             | StreamEffect::Held { .. }
             | StreamEffect::ControlDue(_)
@@ -140,6 +149,7 @@ impl Deliveries {
 
     /// Retries the marked requests, until the turn has read enough and one of each kind has a result.
     pub(crate) fn serve(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
+        self.over_limit.drain(..).for_each(|caller| turn.answer(caller, nothing()));
         let must_stop =
             |turn: &TurnContext, before| turn.has_read_enough() && turn.bytes_read > before;
         let before = turn.bytes_read;
@@ -171,12 +181,15 @@ impl Deliveries {
 
     /// Whether marked requests are left for the next turn.
     pub(crate) fn has_more(&self) -> bool {
-        !self.changed_workers.is_empty() || !self.changed_streams.is_empty()
+        !(self.changed_workers.is_empty()
+            && self.changed_streams.is_empty()
+            && self.over_limit.is_empty())
     }
 
     fn take_out(&mut self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
         let workers = self.workers.extract_if(.., |_, (caller, _)| is_meant(caller));
         let mut out: Vec<_> = workers.map(|(_, (caller, _))| caller).collect();
+        out.extend(self.over_limit.extract_if(.., |it| is_meant(it)));
         self.readers.retain(|_, waiting| {
             out.extend(waiting.extract_if(.., |it| is_meant(&it.0)).map(|(caller, _)| caller));
             !waiting.is_empty()

@@ -282,6 +282,7 @@ impl Leases {
             self.timers.clear();
             self.order.clear();
             self.proposed.clear();
+            self.waiting_schedules = WaitingSchedules::default();
         }
     }
 

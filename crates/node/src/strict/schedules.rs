@@ -1,6 +1,6 @@
 //! What only the leader knows of schedules: their next times, and what holds them up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Failure, Time};
 use atoll_state_machine::control_op::{ControlId, ControlKind, StreamControls};
@@ -10,14 +10,25 @@ use bytes::Bytes;
 use crate::calendar::Calendar;
 use crate::turn::TurnContext;
 
-/// The streams whose schedules wait for the lock of a transaction, and until when further
-/// transactions must yield to them. A steady flow of transactions would hold them up for ever.
+/// The schedules that can't publish now.
 #[derive(Default)]
-pub(crate) struct WaitingSchedules(pub(super) BTreeMap<Bytes, Time>);
+pub(crate) struct WaitingSchedules {
+    /// The streams whose schedules wait for the lock of a transaction, and until when further
+    /// transactions must yield to them. A steady flow of transactions would hold them up for ever.
+    pub(super) locked: BTreeMap<Bytes, Time>,
+    /// Those that have found no room.
+    pub(super) blocked: BTreeSet<ControlId>,
+}
 
 impl WaitingSchedules {
     pub(crate) fn wait_for(&self, part: &TxnOp, now: Time) -> bool {
-        self.0.iter().any(|(stream, until)| now < *until && part.publishes_to(stream))
+        self.locked.iter().any(|(stream, until)| now < *until && part.publishes_to(stream))
+    }
+
+    pub(crate) fn blocked_count(&self, stream: &Bytes) -> u64 {
+        let first =
+            ControlId { stream: stream.clone(), kind: ControlKind::Schedule, name: Bytes::new() };
+        self.blocked.range(first..).take_while(|it| it.stream == stream).count() as u64
     }
 }
 

@@ -24,6 +24,8 @@ const LOCKED_POLL: Duration = Duration::from_millis(5);
 enum Next {
     Propose(ControlOp),
     LookAgain(Time),
+    /// The schedule has no room for its message.
+    Blocked,
     Stop,
 }
 
@@ -35,11 +37,11 @@ impl Replica {
         turn: &TurnContext,
     ) -> Vec<(Due, Op)> {
         let (mut commands, mut work, now) = (Vec::new(), 0, turn.now);
-        self.leases.waiting_schedules.0.retain(|_, until| now < *until);
+        self.leases.waiting_schedules.locked.retain(|_, until| now < *until);
         for timer in due.extract_if(.., |it| matches!(it, Due::Control(_))) {
-            let (Due::Control(id), Some(state_machine)) = (&timer, self.state_machine()) else {
-                continue;
-            };
+            let Due::Control(id) = &timer else { continue };
+            self.leases.waiting_schedules.blocked.remove(id);
+            let Some(state_machine) = self.state_machine() else { continue };
             let next = match id.kind {
                 // A node that has heard no other clock may be wrong about the time.
                 _ if turn.expiry_time() < turn.wall || state_machine.is_closed() => {
@@ -59,7 +61,7 @@ impl Replica {
                 Next::Propose(op) => {
                     let op = command(id, op);
                     if state_machine.is_locked_for(&op) {
-                        let waiting = &mut self.leases.waiting_schedules.0;
+                        let waiting = &mut self.leases.waiting_schedules.locked;
                         waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
                         self.leases.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
                     } else {
@@ -67,6 +69,10 @@ impl Replica {
                     }
                 }
                 Next::LookAgain(at) => self.leases.rearm(&timer, Some(at), now),
+                Next::Blocked => {
+                    self.leases.waiting_schedules.blocked.insert(id.clone());
+                    self.leases.rearm(&timer, Some(now.after(BLOCKED_POLL)), now);
+                }
                 Next::Stop => self.leases.unset(&timer),
             }
         }
@@ -81,13 +87,12 @@ impl Replica {
         work: &mut usize,
     ) -> Next {
         let Some(state) = state_machine.schedule(id) else { return Next::Stop };
-        let blocked = Next::LookAgain(turn.now.after(BLOCKED_POLL));
-        let Ok(calendar) = Calendar::of(&state.schedule.timing) else { return blocked };
+        let Ok(calendar) = Calendar::of(&state.schedule.timing) else { return Next::Blocked };
         let publish = StreamOp::Publish { stream: id.stream.clone(), messages: Vec::new() };
         let has_room = check_room(id, state_machine, turn).is_ok()
             && self.check_space(&publish.describe(), turn).is_ok();
         if !has_room {
-            return blocked;
+            return Next::Blocked;
         }
         match calendar.plan(state, turn.wall.0, work) {
             Plan::Wait(until) => Next::LookAgain(wake_for(Timestamp(until), turn)),

@@ -47,24 +47,30 @@ impl StreamStats {
             vec![("keyspace", keyspace.unwrap_or_default()), ("stream", text(&stream.name))]
         };
         type OfStream = fn(&StreamReport, u64) -> u64;
-        let of_streams: [(_, _, OfStream); 3] = [
+        let of_streams: [(_, _, OfStream); 4] = [
             ("stream_messages", "Retained messages", |s, _| s.messages),
             ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
             ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
                 s.info.oldest.map_or(0, |at| now.saturating_sub(at.0) / 1000)
+            }),
+            ("stream_schedules_blocked", "Schedules that have no room to publish", |s, _| {
+                s.blocked_schedules
             }),
         ];
         for (name, help, value) in of_streams {
             let values = all.iter().map(|stream| (labels(stream), value(stream, now)));
             family(encoder, (name, help), values)?;
         }
-        type OfConsumer = fn(&ConsumerInfo) -> u64;
-        let of_consumers: [(_, _, OfConsumer); 5] = [
-            ("stream_waiting", "Messages waiting for delivery", |c| c.waiting),
-            ("stream_held", "Messages delivered and not yet acknowledged", |c| c.held),
-            ("stream_workers", "Workers of a consumer", |c| c.workers),
-            ("stream_failures", "Failed deliveries of a consumer", |c| c.failures),
-            ("stream_lost", "Messages removed before they were acknowledged", |c| c.lost),
+        type OfConsumer = fn(&ConsumerInfo, &StreamReport) -> u64;
+        let of_consumers: [(_, _, OfConsumer); 6] = [
+            ("stream_waiting", "Messages waiting for delivery", |c, _| c.waiting),
+            ("stream_held", "Messages delivered and not yet acknowledged", |c, _| c.held),
+            ("stream_workers", "Workers of a consumer", |c, _| c.workers),
+            ("stream_failures", "Failed deliveries of a consumer", |c, _| c.failures),
+            ("stream_lost", "Messages removed before they were acknowledged", |c, _| c.lost),
+            ("stream_paused", "1 if a consumer is paused", |c, s| {
+                s.paused.binary_search(&c.name).is_ok().into()
+            }),
         ];
         for (name, help, value) in of_consumers {
             let labels = &labels;
@@ -72,7 +78,7 @@ impl StreamStats {
                 stream.info.consumers.iter().map(move |consumer| {
                     let mut labels = labels(stream);
                     labels.push(("consumer", text(&consumer.name)));
-                    (labels, value(consumer))
+                    (labels, value(consumer, stream))
                 })
             });
             family(encoder, (name, help), values)?;

@@ -123,6 +123,30 @@ async fn pause_lets_a_message_finish_and_ends_by_itself() {
     assert_eq!(stream.controls().await.unwrap().consumers.len(), 1);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_takes_back_what_a_quick_worker_has_fetched_ahead() {
+    let cluster = Cluster::start(1, &[]).await;
+    let stream = queue(&cluster.client(LONG).await.keyspace("default"), "jobs", 1000).await;
+    let mut worker = stream.consumer("c").prefetch(1000).start().await.unwrap();
+    let mut job = worker.next().await.unwrap().unwrap();
+    stream.pause("c").await.unwrap();
+    // Each job takes a few calls, so the program is never away for long.
+    loop {
+        for _ in 0..5 {
+            stream.keyspace().increment("calls", 1).await.unwrap();
+        }
+        job.ack().await.unwrap();
+        let is_idle = eventually("the worker has no message", LONG, async || {
+            let consumer = stream.info().await.unwrap().consumers.remove(0);
+            (consumer.held == 0).then_some(consumer.waiting).ok_or(format!("{consumer:?}"))
+        });
+        tokio::select! {
+            next = worker.next() => job = next.unwrap().unwrap(),
+            waiting = is_idle => return assert!(waiting > 0, "the worker has done all jobs"),
+        }
+    }
+}
+
 #[tokio::test]
 async fn message_that_a_program_has_seen_counts_though_its_worker_leaves_at_once() {
     let cluster = Cluster::start(1, &[]).await;

@@ -9,7 +9,7 @@ use atoll_client::{
 use serde_json::json;
 
 use super::{LONG, SECOND, WORK, expect, queue};
-use crate::harness::{Cluster, HostFaults, eventually};
+use crate::harness::{Cluster, HostFaults, eventually, http_get};
 use crate::jetstream::stream_leader;
 use crate::languages::{call, refusal};
 
@@ -136,6 +136,13 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
         update.max_messages = Some(messages);
         stream.update(update).await.unwrap();
     };
+    let metric = async |line: &str| {
+        eventually("the metric has its value", LONG, async || {
+            let (_, text) = http_get(&cluster.http_address(1), "/metrics")?;
+            text.lines().any(|it| it == line).then_some(()).ok_or_else(|| line.to_owned())
+        })
+        .await;
+    };
     limit(1).await;
     let status = stream.set_schedule("tick", each_second().grace(LONG)).await.unwrap();
     assert!(status.problem.unwrap().contains("stream jobs is full"));
@@ -144,6 +151,13 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
     await_status(&stream, |it| it.problem.as_ref().is_some_and(|it| it.contains("byte quota")))
         .await;
     limit(0).await;
+    stream.create(stream.info().await.unwrap().options).await.expect("it exists");
+    assert!(keyspace.stream("other").create(WORK).await.is_err());
+    metric("atoll_stream_schedules_blocked{keyspace=\"team\",stream=\"jobs\"} 1").await;
+    stream.limit("c", ConsumerLimits::default().in_progress(1)).await.unwrap();
+    drop(stream.consumer("c").start().await.unwrap());
+    stream.pause("c").await.unwrap();
+    metric("atoll_stream_paused{keyspace=\"team\",stream=\"jobs\",consumer=\"c\"} 1").await;
     expect(
         &cluster,
         "stream info jobs -k team",
@@ -155,6 +169,7 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
     keyspace.delete("large").await.unwrap();
     await_status(&stream, |it| it.published > 1).await;
     assert_each_second_once(&dues(&stream).await);
+    metric("atoll_stream_schedules_blocked{keyspace=\"team\",stream=\"jobs\"} 0").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -99,6 +99,11 @@ impl Member {
         self.held_after(self.progress.started).count() as u64
     }
 
+    /// Whether messages wait at it that a report of being busy would free.
+    pub(crate) fn may_give_back(&self) -> bool {
+        !self.progress.is_busy && self.held_after(self.progress.started).next().is_some()
+    }
+
     /// The oldest message that an idle worker may take from it.
     fn first_waiting(&self) -> Option<u64> {
         let mut waiting = self.held_after(self.progress.reserved);

@@ -406,6 +406,14 @@ impl StreamTable {
             let started = given.iter().filter(|it| it.is_started).count() as u64;
             limits.after_assignment(found.unreported_count(), started, now);
         }
+        if stream.controls.is_over_limit(consumer, found) {
+            step.effects.extend(found.members().values().filter(|it| it.may_give_back()).map(
+                |it| {
+                    let (stream, consumer, worker) = (name.clone(), consumer.clone(), it.worker);
+                    Effect::Stream(StreamEffect::OverLimit { stream, consumer, worker })
+                },
+            ));
+        }
         let wants_more =
             found.wants_more(end, rules) && !stream.controls.holds_back(consumer, found);
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);

@@ -173,7 +173,7 @@ impl StreamTable {
         let in_shard = self.streams.values().map(|it| it.controls.schedule_bytes()).sum();
         for (place, bytes, limit) in [
             ("stream", controls.schedule_bytes(), STREAM_SCHEDULE_BYTES_MAX),
-            ("shard of stream", in_shard, SHARD_SCHEDULE_BYTES_MAX),
+            ("all streams in the shard of", in_shard, SHARD_SCHEDULE_BYTES_MAX),
         ] {
             if added > 0 && bytes + added > limit {
                 return Err(full(format!(

@@ -44,6 +44,11 @@ impl Controls {
         self.consumers.get(name).is_some_and(|it| it.allowance(consumer.held_count()) <= 0)
     }
 
+    /// Whether the consumer's workers have more messages than its pause or limits allow.
+    pub(super) fn is_over_limit(&self, name: &[u8], consumer: &Consumer) -> bool {
+        self.consumers.get(name).is_some_and(|it| it.allowance(consumer.held_count()) < 0)
+    }
+
     pub(super) fn is_paused(&self, consumer: &[u8]) -> bool {
         self.consumers.get(consumer).is_some_and(|it| it.pause.is_some())
     }

@@ -48,6 +48,13 @@ impl StateMachine {
         Ok(all)
     }
 
+    /// Returns the names of a stream's paused consumers, in order.
+    #[must_use]
+    pub fn paused_consumers(&self, stream: &Bytes) -> Vec<Bytes> {
+        let all = self.streams.live(stream).into_iter().flat_map(|it| &it.controls.consumers);
+        all.filter(|(_, it)| it.pause.is_some()).map(|(name, _)| name.clone()).collect()
+    }
+
     /// Returns the controls of a stream for a backup.
     #[must_use]
     pub fn saved_controls(&self, stream: &Bytes) -> Vec<SavedControl> {
