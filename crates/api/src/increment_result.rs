@@ -33,12 +33,9 @@ impl Increment {
             _ => None,
         };
         if let Some(bound) = bound {
-            return Err(
-                Refusal::OutOfBounds { key: &self.shown_key(), number, amount, bound }.into()
-            );
+            return Err(Refusal::OutOfBounds { key: &self.shown_key(), amount, bound }.into());
         }
-        i64::try_from(sum)
-            .map_err(|_| Refusal::Overflow { key: &self.shown_key(), number, amount }.into())
+        i64::try_from(sum).map_err(|_| Refusal::Overflow { key: &self.shown_key(), amount }.into())
     }
 
     /// The key as refusals show it. Those are stored, so a long key is cut.

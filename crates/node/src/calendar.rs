@@ -55,7 +55,6 @@ impl Calendar {
                  WEEKDAY, as in \"0 9 * * MON-FRI\""
             ))
         })?;
-        check_steps(expression)?;
         let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|it| !it.is_unknown());
         let zone = found.ok_or_else(|| {
             invalid(format!(
@@ -72,6 +71,7 @@ impl Calendar {
             (None, Timing::Cron { expression, .. }) => {
                 Err(invalid(format!("cron expression {expression:?} matches no date")))
             }
+            (_, Timing::Cron { expression, .. }) => check_steps(expression),
             _ => Ok(()),
         }
     }

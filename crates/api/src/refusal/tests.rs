@@ -11,14 +11,14 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         (KeyNotFound, NotFound, "key not found"),
         (DuplicateKey, InvalidArgument, "duplicate key given in txn request"),
         (
-            OutOfBounds { key: "a b", number: -1, amount: 4, bound: 2 },
+            OutOfBounds { key: "a b", amount: 4, bound: 2 },
             PreconditionFailed,
-            "increment refused: key a b is -1, and adding 4 would pass the bound 2",
+            "increment refused: adding 4 to key a b would pass the bound 2",
         ),
         (
-            Overflow { key: "a", number: 1, amount: 4 },
+            Overflow { key: "a", amount: 4 },
             PreconditionFailed,
-            "increment refused: key a is 1, and adding 4 would overflow a signed 64-bit number",
+            "increment refused: adding 4 to key a would overflow a signed 64-bit number",
         ),
         (
             NotANumber { key: "a" },

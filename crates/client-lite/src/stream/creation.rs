@@ -93,7 +93,12 @@ impl Stream {
         let create = |it: &Self| StreamOp::Create { stream: it.name.clone(), options };
         let created = try_join_all(partitions.iter().map(|it| it.command(create(it)))).await;
         if record.pending.is_none() {
-            return created.map(drop);
+            return match created {
+                Err(failure) if !partitions[0].exists_despite(&failure, options).await => {
+                    Err(failure)
+                }
+                _ => Ok(()),
+            };
         }
         let checked = match created {
             Ok(_) => self.check_not_ordinary().await,
@@ -113,6 +118,13 @@ impl Stream {
         }
         let found = self.known().filter(|it| it.keyspace == record.keyspace);
         found.map(drop).ok_or_else(|| self.interrupted())
+    }
+
+    /// Whether a create has failed for lack of space, though this ordinary stream or partition exists
+    /// with these options. A worker that creates its stream must be able to drain a full keyspace.
+    async fn exists_despite(&self, failure: &Failure, options: StreamOptions) -> bool {
+        failure.code == Code::DiskFull
+            && self.own_counts().await.is_ok_and(|it| it.info.options == options)
     }
 
     fn interrupted(&self) -> Failure {
@@ -144,13 +156,7 @@ impl Stream {
                 Ok(_) => return self.yield_to_partitioned(deadline).await,
                 Err(failure) => failure,
             };
-            // A worker that creates its stream at its start must be able to drain a full keyspace.
-            if failure.code == Code::DiskFull
-                && self
-                    .counts()
-                    .await
-                    .is_ok_and(|(it, parts)| parts.is_empty() && it.info.options == options)
-            {
+            if self.exists_despite(&failure, options).await {
                 return Ok(());
             }
             if !matches!(Refusal::of(&failure), Some(Refusal::StreamHasPartitions { .. })) {

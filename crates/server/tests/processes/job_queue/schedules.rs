@@ -146,12 +146,14 @@ async fn full_stream_and_full_quota_hold_a_schedule_up_until_there_is_room() {
     limit(1).await;
     let status = stream.set_schedule("tick", each_second().grace(LONG)).await.unwrap();
     assert!(status.problem.unwrap().contains("stream jobs is full"));
+    keyspace.stream("parts").create_with_partitions(WORK, 2).await.unwrap();
     keyspace.put("large", vec![0; 100_000]).await.unwrap();
     expect(&cluster, "keyspace quota team --bytes 50KiB", 0, "").await;
     await_status(&stream, |it| it.problem.as_ref().is_some_and(|it| it.contains("byte quota")))
         .await;
     limit(0).await;
     stream.create(stream.info().await.unwrap().options).await.expect("it exists");
+    keyspace.stream("parts").create_with_partitions(WORK, 2).await.expect("it exists");
     assert!(keyspace.stream("other").create(WORK).await.is_err());
     metric("atoll_stream_schedules_blocked{keyspace=\"team\",stream=\"jobs\"} 1").await;
     stream.limit("c", ConsumerLimits::default().in_progress(1)).await.unwrap();
