@@ -78,10 +78,10 @@ refusals! {
     /// An increment would pass its `min` or `max`. The text has no number of the key, because whoever
     /// knows a command's id can get its stored refusal.
     OutOfBounds { key: &'a str, amount: i64, bound: i64 } = PreconditionFailed,
-        "increment refused: adding {amount} to key {key} would pass the bound {bound}";
+        "increment of key {key} refused: adding {amount} would pass the bound {bound}";
     /// The result of an increment does not fit its type.
     Overflow { key: &'a str, amount: i64 } = PreconditionFailed,
-        "increment refused: adding {amount} to key {key} would overflow a signed 64-bit number";
+        "increment of key {key} refused: adding {amount} would overflow a signed 64-bit number";
     /// An increment has found a value that it can't read.
     NotANumber { key: &'a str } = PreconditionFailed,
         "increment refused: the value of key {key} is not a whole decimal number of 64 bits";

@@ -13,12 +13,12 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
         (
             OutOfBounds { key: "a b", amount: 4, bound: 2 },
             PreconditionFailed,
-            "increment refused: adding 4 to key a b would pass the bound 2",
+            "increment of key a b refused: adding 4 would pass the bound 2",
         ),
         (
             Overflow { key: "a", amount: 4 },
             PreconditionFailed,
-            "increment refused: adding 4 to key a would overflow a signed 64-bit number",
+            "increment of key a refused: adding 4 would overflow a signed 64-bit number",
         ),
         (
             NotANumber { key: "a" },

@@ -68,8 +68,13 @@ async fn command_line_and_json_add_and_name_their_refusals() {
     let cluster = Cluster::start(1, &[]).await;
     assert_eq!(expect(&cluster, "increment n", 0, "").await, "1\n");
     expect(&cluster, "increment n -3 --min -2 -o json", 0, r#"{"value":-2}"#).await;
-    expect(&cluster, "increment n -1 --min -2", 3, "adding -1 to key n would pass the bound -2")
-        .await;
+    expect(
+        &cluster,
+        "increment n -1 --min -2",
+        3,
+        "key n refused: adding -1 would pass the bound -2",
+    )
+    .await;
     expect(&cluster, "txn then\nincrement~n~7~max~5~ttl~1h\nput~text~a", 0, "n = 5").await;
     expect(&cluster, r#"txn {"then":[{"increment":{"key":"n","amount":-1,"min":0}}]}"#, 0, "n = 4")
         .await;
