@@ -10,19 +10,6 @@ use atoll_base::{Code, Failure, Revision, ShardId};
 /// describe a watch over several shards.
 ///
 /// As text: `SHARD:REVISION`, separated by commas and ascending, for example `2:17,5:4`.
-///
-/// # Examples
-/// ```no_run
-/// # use atoll_client_lite::{Client, Failure, Keys, WatchPosition};
-/// # async fn example(client: Client, kept: &str) -> Result<(), Failure> {
-/// let orders = client.keyspace("orders");
-/// let mut watch = orders.watch(Keys::all()).resume(kept.parse()?).start().await?;
-/// while let Some(changes) = watch.next().await {
-///     println!("{:?}, next: {}", changes?.events, watch.position());
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct WatchPosition(BTreeMap<ShardId, Revision>);
 

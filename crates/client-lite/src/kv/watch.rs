@@ -156,6 +156,19 @@ impl WatchBuilder {
 
     /// Resumes at the [`Watch::position`] of an earlier watch on the same range. The start fails if
     /// the position does not cover the whole range.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client_lite::{Client, Failure, Keys};
+    /// # async fn example(client: Client, kept: &str) -> Result<(), Failure> {
+    /// let orders = client.keyspace("orders");
+    /// let mut watch = orders.watch(Keys::all()).resume(kept.parse()?).start().await?;
+    /// while let Some(changes) = watch.next().await {
+    ///     println!("{:?}, next: {}", changes?.events, watch.position());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn resume(mut self, position: WatchPosition) -> Self {
         self.from = From::Position(position);
