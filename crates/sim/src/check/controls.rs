@@ -10,8 +10,8 @@ use atoll_base::Time;
 
 use super::{Violation, require};
 
-/// The limit of messages in progress.
-pub const IN_PROGRESS_MAX: u64 = 3;
+/// The limit of messages in progress. It is below the number of workers, or they could not exceed it.
+pub const IN_PROGRESS_MAX: u64 = 2;
 /// The deliveries in any [`PERIOD`].
 pub const DELIVERIES_MAX: u64 = 5;
 /// The period of the rate.
