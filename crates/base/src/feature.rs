@@ -284,6 +284,9 @@ features! {
         /// A consumer keeps a digest in place of a long ordering key.
         OrderKeyDigests = "digests of ordering keys",
     }
+
+    V6 {
+    }
 }
 
 impl Feature {
