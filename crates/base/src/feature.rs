@@ -286,6 +286,17 @@ features! {
     }
 
     V6 {
+        /// A shard records all dates that wrong clocks have made unreliable.
+        UnreliableDates = "records of unreliable dates",
+
+        /// A replica records a damaged value, and gets it from another replica.
+        DamagedValues = "repairs of single values",
+
+        /// The delete of a counter names the additions that it removes.
+        ExactCounterDeletes = "exact deletes of counters",
+
+        /// The command that switches a shard to the rules of this format.
+        Format6Rules = "upgrades by a leader",
     }
 }
 

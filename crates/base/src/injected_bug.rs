@@ -229,6 +229,37 @@ bugs! {
     SlowedWriteAdmitted,
     /// A node dates changes by its own clock, whatever the other clocks say.
     OwnClockTrusted,
+
+    /// A TTL or a delay begins at a time that the node's wall clock disputes.
+    DisputedTimeUsed,
+    /// After a correction of time, the past is read at dates that the correction has overwritten.
+    OverwrittenDatesRead,
+    /// A schedule publishes nothing after a clock was wrong.
+    ScheduleStopsAfterWrongClock,
+
+    /// A merge gives keys the members of a neighbour that has fewer copies.
+    MergeLowersCopies,
+    /// The removal of a learner removes the voter that a move has made of it.
+    RemovalOutlastsMove,
+    /// A restore that replaces a keyspace gives data to its witnesses.
+    WitnessRestoredAsVoter,
+    /// A cancelled operation leaves its node in a shard.
+    CancelledMemberKept,
+
+    /// A slow disk takes the last backup out of the in-sync set.
+    LastBackupRemoved,
+    /// A disk counts as hanging although the disks of the peers are as slow.
+    EqualDisksJudged,
+    /// Elections need syncs that are quicker than an election timeout.
+    ElectionsNeedQuickSyncs,
+
+    /// A write to a key with a damaged value stops its replica.
+    DamagedValueStopsReplica,
+    /// A read of a damaged value fails although another replica has the value.
+    DamagedValueNotFetched,
+
+    /// Concurrent deletes of a counter each subtract the same additions.
+    CounterDeletedTwice,
 }
 
 /// True when this bug is injected on this thread; constant `false` in shipped builds.
