@@ -104,6 +104,20 @@ mod fourth_release {
     use atoll_raft::OMITTED_MESSAGE_DELAY;
 }
 
+/// The names that `d4be55d` added. None of its new types is exhaustive.
+#[allow(unused_imports, reason = "the names must exist")]
+mod fifth_release {
+    use atoll_client::backup::Missing;
+    use atoll_client::json::{
+        consumer_control_json, describe_rate, describe_timing, schedule_json,
+    };
+    use atoll_client::{
+        ConsumerControl, ConsumerLimits, DUE_HEADER, DeliveryRate, Increment, Missed, Occurrence,
+        Overlap, Publication, SCHEDULE_HEADER, Schedule, ScheduleStatus, StreamControls, Timing,
+        TransactionScan, WaitReason, wait_for_rate_quotas,
+    };
+}
+
 structs! {
     atoll_base::Entry { term, index, kind, payload }
     atoll_base::ReplicaId { node, incarnation }

@@ -3,6 +3,7 @@
 mod contents;
 mod format_3;
 mod format_4;
+mod format_5;
 mod stopped_shard;
 
 use std::path::{Path, PathBuf};

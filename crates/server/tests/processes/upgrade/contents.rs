@@ -1,4 +1,4 @@
-//! What the data and the backups of formats 3 and 4 have in common.
+//! What the data and the backups of formats 3 to 5 have in common.
 
 use atoll_client::ClusterFormat;
 use serde_json::{Value, json};
@@ -32,18 +32,18 @@ pub(super) struct Contents {
 }
 
 pub(super) async fn check_contents(nodes: &Nodes, contents: &Contents) {
-    let (cluster, digest) = (&nodes.cluster, |text: String| format!("{:x}", Sha256::digest(text)));
+    let cluster = &nodes.cluster;
     for (keyspace, expected) in contents.scans {
         let scan = stdout(cluster, &format!("scan -k {keyspace} -o json"));
         let rows = scan.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
         let fields = rows.map(|row| ["key", "value", "expires_at"].map(|name| field(&row[name])));
         let mut lines: Vec<_> = fields.map(|row| row.join("\t") + "\n").collect();
         lines.sort();
-        assert_eq!(digest(lines.concat()), expected, "keyspace {keyspace}");
+        assert_eq!(digest(&lines.concat()), expected, "keyspace {keyspace}");
     }
     assert_eq!(stdout(cluster, "counter get -k weak visits --copies quorum"), "41\n");
     assert_eq!(stdout(cluster, "set elements -k weak tags --copies quorum"), "blue\nred\n");
-    assert_eq!(digest(stdout(cluster, "stream read events --from 1")), contents.events);
+    assert_eq!(digest(&stdout(cluster, "stream read events --from 1")), contents.events);
     let user = object(cluster, "user list");
     assert_eq!((&user["user"], &user["roles"]), (&json!("app"), &json!(["reader"])));
 
@@ -111,6 +111,11 @@ pub(super) async fn check_waiter_and_lease(cluster: &Cluster) {
     expect(cluster, "put guarded late --guard report=2", 3, "guard refused").await;
     stdout(cluster, &format!("lease revoke {}", field(&object(cluster, "get leased")["lease"])));
     assert_eq!(stdout(cluster, "scan --prefix leased"), "");
+}
+
+/// The SHA-256 of a text.
+pub(super) fn digest(text: &str) -> String {
+    format!("{:x}", Sha256::digest(text))
 }
 
 /// The JSON object that a command prints.

@@ -31,7 +31,7 @@ async fn data_opens_and_upgrades() {
     let cluster = Cluster::prepare(3, &["--lanes=1"]);
     unpack("format-4-killed", cluster.folder());
     let mut nodes = Nodes::start_prepared(cluster).await;
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     stdout(&nodes.cluster, "stream create new-jobs --work");
     let of_format_5 = [
         "increment new-count",
@@ -46,7 +46,7 @@ async fn data_opens_and_upgrades() {
     upgrade_and_restart(&mut nodes.cluster, ClusterFormat::V4).await;
     of_format_5.into_iter().for_each(|line| _ = stdout(&nodes.cluster, line));
     stdout(&nodes.cluster, "delete new-count");
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     let schedule = object(&nodes.cluster, "backup schedule list");
     assert_eq!(schedule["name"], "yearly");
@@ -62,7 +62,7 @@ async fn encrypted_chain_of_backups_is_restored() {
     let mut nodes = Nodes::start(3).await;
     unpack("format-4-backup", &nodes.cluster.folder().join("backups"));
     stdout(&nodes.cluster, "backup restore backups/next --identity backups/test.key");
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
     nodes.cluster.check_sound();
 }
@@ -73,7 +73,7 @@ async fn backup_is_made_from_the_data() {
     unpack("format-4-killed", &nodes.cluster.folder().join("old"));
     stdout(&nodes.cluster, "backup create made --from-data old/node-1 old/node-2 old/node-3");
     stdout(&nodes.cluster, "backup restore made");
-    check_keyspaces(&nodes).await;
+    check_keyspaces(&nodes, &CONTENTS).await;
     check_consumers(&nodes).await;
 }
 
@@ -90,8 +90,8 @@ async fn regions_locks_and_leases_are_kept() {
 }
 
 /// Checks the contents, and the settings that are new in format 4.
-async fn check_keyspaces(nodes: &Nodes) {
-    check_contents(nodes, &CONTENTS).await;
+pub(super) async fn check_keyspaces(nodes: &Nodes, contents: &Contents) {
+    check_contents(nodes, contents).await;
     let cluster = &nodes.cluster;
     assert_eq!(stdout(cluster, "get -k orders only-in-the-incremental-backup"), "yes");
     let quota = &object(cluster, "keyspace quota orders")["quota"];
