@@ -55,6 +55,16 @@ impl Listeners {
             },
         })
     }
+
+    pub(crate) fn addresses(&self) -> Addresses {
+        let address = |l: &TcpListener| l.local_addr().expect("a bound listener has an address");
+        Addresses {
+            client: address(&self.client),
+            peer: address(&self.peer),
+            http: address(&self.http),
+            nats: self.nats.as_ref().map(address),
+        }
+    }
 }
 
 /// The listen addresses of a running node.
@@ -82,13 +92,7 @@ impl Instance {
         config: &NodeConfig,
         listeners: Listeners,
     ) -> Result<Self, InstanceError> {
-        let address = |l: &TcpListener| l.local_addr().expect("a bound listener has an address");
-        let addresses = Addresses {
-            client: address(&listeners.client),
-            peer: address(&listeners.peer),
-            http: address(&listeners.http),
-            nats: listeners.nats.as_ref().map(address),
-        };
+        let addresses = listeners.addresses();
         let peer_port = PeerPort::default();
         let (node, mut registry) =
             Node::start(config, (listeners.peer, peer_port.routes())).await?;

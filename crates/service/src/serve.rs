@@ -86,7 +86,7 @@ pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     })?
 }
 
-async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
+async fn start(mut config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
     for warning in &config.deprecated {
         tracing::warn!("{warning}");
     }
@@ -99,6 +99,8 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
         tracing::warn!("tls_allow_anonymous: without users, any client has all rights");
     }
     let listeners = Listeners::bind(&config).await?;
+    let bound = listeners.addresses();
+    config.bootstrap.use_bound_ports([bound.client, bound.peer, bound.http].map(|it| it.port()));
     let (id, data) = (config.node_id, config.data.clone());
     let members = config.bootstrap.to_string();
     let node = Instance::start(&config, listeners)

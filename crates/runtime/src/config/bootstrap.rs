@@ -50,6 +50,18 @@ impl Bootstrap {
         crate::fnv::fnv1a(format!("{name}\n{self}").as_bytes()).max(1)
     }
 
+    /// Replaces each port 0 of the only member by the port that the node has got: for clients, peers
+    /// and HTTP. A list of several members must be the same on all nodes, and stays as it is.
+    pub fn use_bound_ports(&mut self, ports: [u16; 3]) {
+        let [member] = &mut self.members[..] else { return };
+        let addresses = [&mut member.client, &mut member.peer, &mut member.http];
+        for (address, port) in addresses.into_iter().zip(ports) {
+            if let Some(host) = address.strip_suffix(":0") {
+                *address = format!("{host}:{port}");
+            }
+        }
+    }
+
     /// The entry of `node`.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.node == node)

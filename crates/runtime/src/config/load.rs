@@ -243,6 +243,14 @@ fn check_combination(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> 
             config.node_id, config.bootstrap
         )));
     }
+    let members = &config.bootstrap.members;
+    if let Some(member) = members.iter().find(|it| members.len() > 1 && it.peer.ends_with(":0")) {
+        return Err(ConfigError::Conflict(format!(
+            "bootstrap gives node {} the peer port 0, at which the others can't reach it; use port 0 \
+             only for a single node, or for one that joins",
+            member.node
+        )));
+    }
     config.tls = certificates(&config).map_err(ConfigError::Conflict)?;
     let listens = [
         ("listen", &config.listen),

@@ -68,6 +68,11 @@ const INVALID_CONFIGS: &[InvalidConfig] = &[
         words: &["node_id 1", "not in bootstrap"],
         ..NONE
     },
+    InvalidConfig {
+        args: &["--bootstrap=1=127.0.0.1:0/0,2=127.0.0.1:0/0"],
+        words: &["bootstrap", "node 1", "peer port 0"],
+        ..NONE
+    },
     InvalidConfig { args: &["--bootstrap=1=h"], words: &["bootstrap", "1=h", "port"], ..NONE },
     InvalidConfig {
         args: &["--bootstrap=1=a:1/2,1=b:1/2"],
@@ -256,4 +261,36 @@ async fn node_of_another_cluster_is_refused() {
     let (keyspace, _) = cluster.keyspace(&client, "data", &[]).await;
     keyspace.put("key", "value").await.expect("the two go on");
     cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_port_zero_serves_and_advertises_the_ports_that_it_got() {
+    let cluster = Cluster::prepare(1, &[]);
+    let line = "serve --node-id=1 --data=own --listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 \
+                --http-listen=127.0.0.1:0 --wal-segment-bytes=32MiB --disk-reserve-bytes=0";
+    let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+    // After the restart the catalog has the old ports.
+    for (run, puts) in [("first", 1), ("second", 2)] {
+        let mut node = Process::start(cluster.folder(), run, &args);
+        let address = eventually("the node names its port", LONG, async || {
+            let said = node.said();
+            let up = said.lines().find(|line| line.contains("node is up"));
+            let address = up.and_then(|line| line.split_once(" client=")?.1.split(' ').next());
+            address.map(str::to_owned).ok_or(said)
+        })
+        .await;
+        let options = atoll_client::Options { timeout: LONG, ..Default::default() };
+        let builder = atoll_client::Client::builder().addresses([&*address]).options(options);
+        let client = builder.connect().await.unwrap();
+        let keyspace = client.keyspace("default");
+        keyspace.put("key", run).await.unwrap();
+        assert_eq!(keyspace.get("key").await.unwrap().unwrap().version, puts);
+        eventually("the catalog has the port", LONG, async || {
+            let catalog = client.newest_catalog().await.map_err(|it| it.to_string())?;
+            let advertised = catalog.nodes().next().unwrap().client_address.clone();
+            if advertised == address { Ok(()) } else { Err(advertised) }
+        })
+        .await;
+        node.kill();
+    }
 }
