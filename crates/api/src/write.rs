@@ -127,11 +127,13 @@ pub struct LoggedWrite {
     pub expires_at: Option<Timestamp>,
     /// Set for a delete that also deletes the counters and sets of its range.
     pub collections: Option<DeletedCollections>,
+    /// Whether an addition stores its origin's sum even if that is zero. Since format 6.
+    pub keeps_zero: bool,
 }
 
 impl From<Write> for LoggedWrite {
     fn from(write: Write) -> Self {
-        Self { write, expires_at: None, collections: None }
+        Self { write, expires_at: None, collections: None, keeps_zero: false }
     }
 }
 
@@ -167,6 +169,8 @@ const REMOVE: u8 = 5;
 const EXPIRING_PUT: u8 = 6;
 /// Since format 5.
 const DELETE_WITH_COLLECTIONS: u8 = 7;
+/// Since format 6.
+const ADD_KEEPING_ZERO: u8 = 8;
 /// Set where a list of versions follows.
 const WITH_VERSIONS: u8 = 0x80;
 
@@ -209,7 +213,7 @@ impl WritesWriter {
         self.count += 1;
     }
 
-    /// Adds a write with the expiry time of a put, or the counters of a delete.
+    /// Adds a write with all that an update stores about it.
     pub fn push_logged(&mut self, logged: &LoggedWrite) {
         let w = &mut self.w;
         match (&logged.write, logged.expires_at, &logged.collections) {
@@ -222,6 +226,9 @@ impl WritesWriter {
                 encode_end(end, w.bytes(key));
                 collections.observed.write(w);
                 w.list(&collections.counters, |(key, sums), w| write_sums(w.bytes(key), sums));
+            }
+            (Write::Add { key, amount }, ..) if logged.keeps_zero => {
+                write_amount(w.u8(ADD_KEEPING_ZERO).bytes(key), *amount);
             }
             (write, ..) => return self.push(write),
         }
@@ -275,7 +282,7 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<LoggedWrite>), DecodeError> 
             DELETE | DELETE_WITH_COLLECTIONS => {
                 Write::Delete { key, end: decode_end(&mut r, "end of a delete")?, replaces }
             }
-            ADD => Write::Add { key, amount: read_amount(&mut r)? },
+            ADD | ADD_KEEPING_ZERO => Write::Add { key, amount: read_amount(&mut r)? },
             INSERT => Write::Insert { key, element: r.bytes("element")? },
             REMOVE => Write::Remove { key, element: r.bytes("element")? },
             _ => return Err(unknown("kind of a write", kind)),
@@ -284,6 +291,7 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<LoggedWrite>), DecodeError> 
         match opcode {
             EXPIRING_PUT => logged.expires_at = Some(Timestamp(r.varint("expiry of a put")?)),
             DELETE_WITH_COLLECTIONS => logged.collections = Some(read_collections(&mut r)?),
+            ADD_KEEPING_ZERO => logged.keeps_zero = true,
             _ => {}
         }
         writes.push(logged);
@@ -361,6 +369,8 @@ mod tests {
         let counters = vec![(bytes("c"), vec![(origin, -2)])];
         let collections = Some(DeletedCollections { observed, counters });
         writes.push(LoggedWrite { collections, ..Write::delete("c").into() });
+        let add = Write::Add { key: bytes("c"), amount: 2 };
+        writes.push(LoggedWrite { keeps_zero: true, ..add.into() });
         writes.iter().for_each(|write| w.push_logged(write));
         let body = w.finish();
         #[rustfmt::skip]
@@ -376,6 +386,7 @@ mod tests {
             5, 1, b's', 1, b'e',
             6, 1, b'k', 1, b'v', 100,
             7, 1, b'c', 0, 1, 3, 9, 4, 1, 1, b'c', 1, 3, 9, 3, 0,
+            8, 1, b'c', 4, 0,
         ];
         assert_eq!(body[..], expected);
         assert_eq!(read_writes(body.clone()), Ok((300, writes)));

@@ -292,7 +292,7 @@ features! {
         /// A replica records a damaged value, and gets it from another replica.
         DamagedValues = "repairs of single values",
 
-        /// The delete of a counter names the additions that it removes.
+        /// A counter keeps a sum of zero, so that a delete finds all of its additions.
         ExactCounterDeletes = "exact deletes of counters",
 
         /// The command that switches a shard to the rules of this format.

@@ -258,7 +258,7 @@ bugs! {
     /// A read of a damaged value fails although another replica has the value.
     DamagedValueNotFetched,
 
-    /// Concurrent deletes of a counter each subtract the same additions.
+    /// A counter forgets a sum of zero, so a delete misses additions that another one has seen in part.
     CounterDeletedTwice,
 }
 

@@ -380,6 +380,8 @@ impl Running {
     /// Makes updates of the queued writes, of about `entry_bytes_max` each.
     fn append(&mut self, queued: Vec<(Caller, Vec<LoggedWrite>)>, turn: &mut TurnContext) {
         let (mut queued, id) = (queued.into_iter(), self.group.id());
+        let keeps_zero =
+            turn.format.has(Feature::ExactCounterDeletes) && !injected_bug!(CounterDeletedTwice);
         while queued.len() > 0 {
             let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
             let mut callers = Vec::with_capacity(queued.len());
@@ -387,7 +389,7 @@ impl Running {
                 let expires_at = caller.expiry.map(|expiry| expiry.time(turn.wall));
                 callers.push((caller, writes.len()));
                 for write in writes {
-                    writer.push_logged(&LoggedWrite { expires_at, ..write });
+                    writer.push_logged(&LoggedWrite { expires_at, keeps_zero, ..write });
                 }
                 if writer.len() >= turn.config.limits.entry_bytes_max {
                     break;

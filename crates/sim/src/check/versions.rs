@@ -89,7 +89,7 @@ impl Versions {
         clock: RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
         let mut seen = response.seen.clone();
-        // A local quorum promises nothing to other regions.
+        // Allowed by docs/regions.md: "is certain to see only the `local` writes of its own region"
         let is_quorum =
             request.copies != Copies::One && !matches!(request.op, LeaderlessOp::Among(..));
         if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) =
@@ -130,6 +130,10 @@ impl Versions {
 
     /// A disk is lost; the other members have `remaining`. Writes with one copy may be lost.
     pub fn disk_lost(&mut self, remaining: &VersionVector) {
+        if !remaining.covers(&self.acknowledged) {
+            // Allowed by docs/design/leaderless.md: "it is lost if that fails before the write is passed on"
+            atoll_base::cov_mark!("exempt: a write with one copy was lost with its disk");
+        }
         self.acknowledged.intersect(remaining);
         self.acknowledged.merge(&self.on_quorum);
     }
@@ -164,7 +168,8 @@ impl Versions {
         Ok(())
     }
 
-    /// A delete lists each counter of its range that is not zero after the updates it has observed.
+    /// A delete without a context lists each counter of its range with an addition that it has observed,
+    /// unless an earlier delete has observed that addition too.
     fn check_deletes(&self, update: &Recorded) -> Result<(), Violation> {
         for (write, collections) in update.writes.iter().zip(&update.collections) {
             let Some(DeletedCollections { observed, counters: listed }) = collections else {
@@ -173,7 +178,7 @@ impl Versions {
             let is_missed = |key: &Bytes| {
                 write.end().contains(write.key(), key) && listed.iter().all(|it| it.0 != *key)
             };
-            let misses_one = counters(self.writes_in(observed)).iter().any(|it| is_missed(&it.0));
+            let misses_one = additions(self.writes_in(observed)).iter().any(|it| is_missed(&it.0));
             require(update.before.covers(observed) && !misses_one, "replay", || {
                 format!("LEADERLESS-5: {write:?} after {:?} has {collections:?}", update.before)
             })?;
@@ -246,7 +251,13 @@ fn versions_of<'a>(key: &[u8], all: impl Iterator<Item = Written<'a>>) -> Vec<Ve
     versions
 }
 
+/// The counters that are not zero.
 fn counters<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, i128)> {
+    additions(all).into_iter().filter(|(_, sum)| *sum != 0).collect()
+}
+
+/// For each counter with additions that no delete has observed, their sum.
+fn additions<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, i128)> {
     let all: Vec<_> = all.collect();
     let mut deletes: BTreeMap<&Bytes, Vec<(VersionId, &VersionVector)>> = BTreeMap::new();
     for written in &all {
@@ -267,7 +278,7 @@ fn counters<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, i128)> {
             *sums.entry(key.clone()).or_default() += amount;
         }
     }
-    sums.into_iter().filter(|(_, sum)| *sum != 0).collect()
+    sums.into_iter().collect()
 }
 
 fn elements<'a>(all: impl Iterator<Item = Written<'a>>) -> Vec<(Bytes, Bytes)> {

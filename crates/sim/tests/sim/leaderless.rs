@@ -31,8 +31,9 @@ fn leaderless_checker_catches_injected_bugs() {
     use atoll_base::injected_bug::InjectedBug as Bug;
 
     let rows: &[&str] = &["replay", "convergence"];
-    let bugs: [(Bug, &[&str]); 11] = [
+    let bugs: [(Bug, &[&str]); 12] = [
         (Bug::CausalOrderIgnored, rows),
+        (Bug::CounterDeletedTwice, &["replay"]),
         (Bug::SnapshotReplacesRows, rows),
         (Bug::SnapshotRevivesRows, rows),
         (Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"]),

@@ -94,7 +94,7 @@ impl VersionBatch<'_> {
 
     fn write(
         &mut self,
-        LoggedWrite { write, expires_at, collections }: LoggedWrite,
+        LoggedWrite { write, expires_at, collections, keeps_zero }: LoggedWrite,
         version: Version,
         before: &VersionVector,
     ) -> Result<u64, MachineError> {
@@ -134,7 +134,8 @@ impl VersionBatch<'_> {
             }
             Write::Add { key, amount } => {
                 let row = self.row(self.store.row_key(Kind::Counter, &key))?;
-                counter::add(row, version, amount).map_err(|e| self.store.damaged(e))?;
+                let add = if keeps_zero { counter::add } else { counter::add_dropping_zero };
+                add(row, version, amount).map_err(|e| self.store.damaged(e))?;
             }
             Write::Insert { key, element } => {
                 let row = self.element(&key, &element)?;

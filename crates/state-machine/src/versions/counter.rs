@@ -6,7 +6,8 @@
 //! the most of its additions is subtracted.
 //!
 //! A reset replaces the resets that it has observed. The last one stays, since a concurrent delete
-//! or addition may still arrive.
+//! or addition may still arrive. A sum of zero stays too: a concurrent delete may have observed a
+//! part of its additions, so a later delete must find the counter and observe them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use bytes::Bytes;
 
 use super::row::Row;
 
-/// The value of a reset begins with an amount of zero, which is never stored as a sum.
+/// The value of a reset begins with an amount of zero. Unlike a sum of zero, it goes on after that.
 const RESET: [u8; 2] = [0, 0];
 
 /// The decoded row of a counter. Its arithmetic wraps, so that order never matters.
@@ -40,12 +41,12 @@ impl Counter {
         let mut counter = Self { sums: BTreeMap::new(), resets: Vec::new() };
         for Version { id, value, .. } in row.versions() {
             let mut r = Reader::new(value.clone());
-            match read_amount(&mut r)? {
-                0 => {
-                    let observed = VersionVector::read(&mut r)?;
-                    counter.resets.push(Reset { id: *id, observed, sums: read_sums(&mut r)? });
-                }
-                sum => _ = counter.sums.insert(id.origin, (sum, *id)),
+            let sum = read_amount(&mut r)?;
+            if is_reset(value) {
+                let observed = VersionVector::read(&mut r)?;
+                counter.resets.push(Reset { id: *id, observed, sums: read_sums(&mut r)? });
+            } else {
+                counter.sums.insert(id.origin, (sum, *id));
             }
         }
         Ok(counter)
@@ -67,7 +68,8 @@ impl Counter {
     }
 
     pub(super) fn sums(&self) -> Sums {
-        self.sums.iter().map(|(origin, (sum, _))| (*origin, *sum)).collect()
+        let sums = self.sums.iter().map(|(origin, (sum, _))| (*origin, *sum));
+        sums.filter(|(_, sum)| *sum != 0).collect()
     }
 
     /// For each origin, the sum of its additions that no delete has observed.
@@ -98,10 +100,22 @@ pub(super) fn add(row: &mut Row, version: Version, amount: i128) -> Result<(), D
     let (old, sum) = sum_of(row, version.id.origin)?.unzip();
     let sum = sum.unwrap_or(0).wrapping_add(amount);
     row.remove(|id| Some(*id) == old);
-    if sum != 0 {
-        let mut w = Writer::with_capacity(8);
-        write_amount(&mut w, sum);
-        row.add(Version { value: Bytes::from(w.finish()), ..version });
+    let mut w = Writer::with_capacity(8);
+    write_amount(&mut w, sum);
+    row.add(Version { value: Bytes::from(w.finish()), ..version });
+    Ok(())
+}
+
+/// As [`add`], for an addition that was accepted without [`atoll_base::Feature::ExactCounterDeletes`].
+pub(super) fn add_dropping_zero(
+    row: &mut Row,
+    version: Version,
+    amount: i128,
+) -> Result<(), DecodeError> {
+    let id = version.id;
+    add(row, version, amount)?;
+    if sum_of(row, id.origin)? == Some((id, 0)) {
+        row.remove(|it| *it == id);
     }
     Ok(())
 }
@@ -119,9 +133,9 @@ pub(super) fn reset(
     // The origin may have added more after it read the sums. Every replica has applied exactly
     // those additions by now.
     sums.retain(|(origin, _)| *origin != own);
-    sums.extend(before.sums.get(&own).map(|(sum, _)| (own, *sum)));
-    let is_reset = |id: &VersionId| before.resets.iter().any(|reset| reset.id == *id);
-    row.remove(|id| is_reset(id) && (id.origin == own || id.is_in(observed)));
+    sums.extend(before.sums().into_iter().filter(|(origin, _)| *origin == own));
+    let names_reset = |id: &VersionId| before.resets.iter().any(|reset| reset.id == *id);
+    row.remove(|id| names_reset(id) && (id.origin == own || id.is_in(observed)));
     let mut w = Writer::with_capacity(96);
     observed.write(w.raw(&RESET));
     write_sums(&mut w, &sums);
@@ -131,9 +145,13 @@ pub(super) fn reset(
 
 /// The version with the sum of an origin, and that sum.
 fn sum_of(row: &Row, origin: ReplicaId) -> Result<Option<(VersionId, i128)>, DecodeError> {
-    let is_sum = |it: &&Version| it.id.origin == origin && !it.value.starts_with(&RESET);
+    let is_sum = |it: &&Version| it.id.origin == origin && !is_reset(&it.value);
     let Some(version) = row.versions().iter().find(is_sum) else { return Ok(None) };
     Ok(Some((version.id, read_amount(&mut Reader::new(version.value.clone()))?)))
+}
+
+fn is_reset(value: &[u8]) -> bool {
+    value.starts_with(&RESET) && value.len() > RESET.len()
 }
 
 #[cfg(test)]
@@ -159,7 +177,10 @@ mod tests {
         assert_eq!(value(&row), i128::MIN);
         add(&mut row, version(1, 2), -i128::MAX).unwrap();
         add(&mut row, version(2, 2), -4).unwrap();
-        assert_eq!((value(&row), row.versions().len()), (-3, 1));
+        assert_eq!((value(&row), row.versions().len()), (-3, 2));
+        assert!(row.versions().iter().any(|it| it.value[..] == [0, 0]));
+        add_dropping_zero(&mut row, version(2, 3), 3).unwrap();
+        assert_eq!((value(&row), row.versions().len()), (0, 1));
     }
 
     #[test]
@@ -200,10 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn delete_observes_additions_that_cancel_unless_their_origin_has_a_sum_of_zero() {
-        assert_eq!(value_after_concurrent_deletes(3), 0);
-        // The exception in `docs/design/leaderless.md`: a sum of zero has no version.
-        assert_eq!(value_after_concurrent_deletes(0), -5);
+    fn delete_observes_additions_that_cancel() {
+        assert_eq!([3, 0].map(value_after_concurrent_deletes), [0, 0]);
     }
 
     /// An addition, or else a delete that has observed all of `before`.
