@@ -84,6 +84,8 @@ pub struct RaftCore {
     pub(crate) election_deadline: Option<Time>,
     /// The current randomized election timeout.
     pub(crate) timeout: Duration,
+    /// Without a leader: the term of the last election, and the time of its last known step.
+    pub(crate) election_step: Option<(Term, Time)>,
     /// Follower: the last index known to match the leader's log, and the last one acknowledged.
     pub(crate) verified: LogIndex,
     pub(crate) acknowledged: LogIndex,
@@ -108,6 +110,8 @@ pub struct RaftCore {
     pub(crate) avoided: BTreeSet<NodeId>,
     /// Nodes whose disks hang, or are far slower than the others'.
     pub(crate) slow_disks: BTreeSet<NodeId>,
+    /// How long a sync takes on the nodes whose syncs are not quick.
+    pub(crate) sync_times: BTreeMap<NodeId, Duration>,
     /// Leader: nodes that get the log of a witness before they are members.
     pub(crate) future_witnesses: BTreeSet<NodeId>,
     /// Consecutive idle heartbeat intervals.
@@ -180,6 +184,7 @@ impl RaftCore {
             protected_until,
             election_deadline: None,
             timeout: config.election_timeout_min,
+            election_step: None,
             verified: LogIndex::ZERO,
             acknowledged: LogIndex::ZERO,
             forwarded,
@@ -195,6 +200,7 @@ impl RaftCore {
             handover: Handover::default(),
             avoided: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
+            sync_times: BTreeMap::new(),
             future_witnesses: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,

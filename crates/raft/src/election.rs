@@ -60,6 +60,7 @@ impl RaftCore {
             self.verified = LogIndex::ZERO;
             self.acknowledged = LogIndex::ZERO;
             self.recovery = RecoveryProgress::default();
+            self.note_election_step(term, t.now);
         }
         if self.role == CoreRole::Leader {
             self.stop_leading(t, leader);
@@ -75,6 +76,9 @@ impl RaftCore {
 
     /// Sets the known leader. A change fails the reads that were forwarded to the previous one.
     pub(crate) fn follow(&mut self, t: &mut StepContext<'_>, leader: Option<NodeId>) {
+        if leader.is_some() {
+            self.election_step = None;
+        }
         if self.leader != leader {
             self.leader = leader;
             self.fail_forwarded_reads(t);
@@ -122,6 +126,10 @@ impl RaftCore {
         if self.vote_write.is_some() {
             // Its last campaign still waits for the disk. Each further one would raise its term, and
             // so depose the leader that the others elect meanwhile.
+            return self.restart_election_timer(t.now);
+        }
+        if self.is_election_waiting_for_disks(t.now) {
+            atoll_base::cov_mark!("an election got more time for slow disks");
             return self.restart_election_timer(t.now);
         }
         self.counters.pre_campaigns += 1;
@@ -189,6 +197,7 @@ impl RaftCore {
     pub(crate) fn own_vote_written(&mut self, t: &mut StepContext<'_>, write: u64) {
         if self.vote_write.is_some_and(|w| w <= write) {
             self.vote_write = None;
+            self.note_election_step(self.term, t.now);
             self.votes.insert(self.config.id, VoteDecision::Granted);
             self.count_votes(t);
         }
@@ -224,6 +233,10 @@ impl RaftCore {
             // A replica whose disk hangs could not vote. Its pre-vote would let a candidate that
             // can't win raise the term again and again, and so keep the others from campaigning.
             self.send_message_after(t, message);
+            // Only the first request counts, because its sender may never receive a response.
+            if self.election_step.is_none_or(|(of, _)| of < term) {
+                self.note_election_step(term, t.now);
+            }
         } else {
             t.out.messages.push(message);
         }
@@ -277,6 +290,7 @@ impl RaftCore {
             atoll_base::cov_mark!("a replica without state voted");
         }
         self.vote = Some(from);
+        self.note_election_step(self.term, t.now);
         self.restart_election_timer(t.now);
         if injected_bug!(self.config, VoteBeforeDurable) {
             return self.send(t, from, Body::VoteReply { ballot });

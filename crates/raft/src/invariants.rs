@@ -231,8 +231,9 @@ pub(crate) mod tests {
                     c.progress.push((NodeId(2), crate::Progress::new(LogIndex(0), Time::ZERO)));
                 }),
                 ("only leaders transfer", |c| {
-                    let (target, deadline) = (NodeId(2), Time::ZERO);
-                    c.transfer = Some(Transfer { target, deadline, sent_timeout_now: false });
+                    let (target, began, deadline) = (NodeId(2), Time::ZERO, Time::ZERO);
+                    c.transfer =
+                        Some(Transfer { target, began, deadline, sent_timeout_now: false });
                 }),
                 ("the election timer", |c| c.election_deadline = None),
             ],

@@ -86,6 +86,7 @@ pub mod reader;
 mod reads;
 mod rebuild_check;
 mod replication;
+mod slow_disks;
 mod snapshot;
 mod state;
 mod transfer;

@@ -46,6 +46,7 @@ pub(crate) struct Handover {
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) target: NodeId,
+    pub(crate) began: Time,
     pub(crate) deadline: Time,
     /// Whether `TimeoutNow` was sent.
     pub(crate) sent_timeout_now: bool,

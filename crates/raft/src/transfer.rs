@@ -1,5 +1,5 @@
 //! Leadership transfer (thesis 3.10): refuse proposals, bring the target up to date, then make it
-//! campaign. Aborted after one election timeout.
+//! campaign. Aborted after one election timeout, or later if the disks are slow.
 //!
 //! Priorities use the same mechanism: the leader transfers to a caught-up voter with a higher
 //! priority, so that voter never has to disrupt it. A voter that is a round trip behind counts as
@@ -38,23 +38,6 @@ impl RaftCore {
         &self.avoided
     }
 
-    /// Names the nodes whose disks hang or are far slower than the others', until the next call. They
-    /// rank below those of [`Self::avoid_as_leaders`], campaign late, and leave an in-sync set that
-    /// can do without them. The same rules apply as for that method.
-    pub fn set_slow_disks(&mut self, nodes: BTreeSet<NodeId>) {
-        self.slow_disks = nodes;
-    }
-
-    /// The nodes given to [`Self::set_slow_disks`].
-    #[must_use]
-    pub fn slow_disks(&self) -> &BTreeSet<NodeId> {
-        &self.slow_disks
-    }
-
-    pub(crate) fn has_slow_disk(&self, node: NodeId) -> bool {
-        self.slow_disks.contains(&node)
-    }
-
     /// Leadership moves to the voter for which this is highest.
     pub(crate) fn rank(&self, node: NodeId) -> impl Ord + use<> {
         let priority = self.membership().priority(node);
@@ -77,7 +60,7 @@ impl RaftCore {
         let Some(at) = self.follower(target) else { return };
         self.wake(t);
         let deadline = t.now.after(self.config.election_timeout_min);
-        self.transfer = Some(Transfer { target, deadline, sent_timeout_now: false });
+        self.transfer = Some(Transfer { target, began: t.now, deadline, sent_timeout_now: false });
         self.counters.transfers += 1;
         self.send_appends(t, at);
         self.transfer_if_ready(t);
@@ -97,6 +80,13 @@ impl RaftCore {
     }
 
     pub(crate) fn on_transfer_deadline(&mut self, t: &mut StepContext<'_>) {
+        let allowed = self.config.election_timeout_min.saturating_add(self.disk_wait());
+        if let Some(transfer) = &mut self.transfer
+            && transfer.deadline <= t.now
+            && t.now.since(transfer.began) < allowed
+        {
+            transfer.deadline = t.now.after(self.config.heartbeat_interval);
+        }
         if let Some(Transfer { target, .. }) = self.transfer.take_if(|it| it.deadline <= t.now) {
             atoll_base::cov_mark!("a transfer of leadership took too long");
             self.counters.transfers_timed_out += 1;

@@ -43,12 +43,22 @@ impl RaftCore {
     fn is_awaited(&self, node: NodeId) -> bool {
         self.is_out_of_sync(node)
             && self.membership().is_voter(node)
-            && !self.is_slower_than_primary(node)
+            && !self.is_too_slow(node, self.working_backups(&self.primary_backup.record.nodes))
     }
 
-    /// Whether commits would be quicker without `node`.
-    pub(super) fn is_slower_than_primary(&self, node: NodeId) -> bool {
-        self.has_slow_disk(node) && !self.has_slow_disk(self.config.id)
+    /// Whether commits would be quicker without `node`, and it is not needed for a takeover. A slow
+    /// replica is needed unless the set has other backups; one whose disk hangs could not take over.
+    pub(super) fn is_too_slow(&self, node: NodeId, other_backups: usize) -> bool {
+        let is_needed = other_backups == 0 && !self.has_hanging_disk(node);
+        self.has_slow_disk(node)
+            && !self.has_slow_disk(self.config.id)
+            && (!is_needed || injected_bug!(LastBackupRemoved))
+    }
+
+    /// How many of these replicas are backups that have not failed.
+    fn working_backups(&self, nodes: &BTreeSet<NodeId>) -> usize {
+        let backups = nodes.iter().filter(|node| **node != self.config.id);
+        backups.filter(|node| self.health(**node) != Health::Failed).count()
     }
 
     /// The replicas that must acknowledge every entry and every read round; some occur twice.
@@ -76,7 +86,7 @@ impl RaftCore {
     /// been replaced, and steps down so that its clients look for the successor.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
         let pending = self.primary_backup.pending.as_ref();
-        pending.is_some_and(|it| now >= it.since.after(self.failure_timeout()))
+        pending.is_some_and(|it| now >= it.since.after(self.failure_timeout() + self.disk_wait()))
             && self.required().any(|node| self.health(node) == Health::Failed)
     }
 
@@ -136,6 +146,7 @@ impl RaftCore {
 
     fn check_backups(&mut self, now: Time) {
         let (timeout, durable) = (self.failure_timeout(), self.durable());
+        let disk_wait = self.disk_wait();
         let backups = &mut self.primary_backup.backups;
         backups.retain(|node, _| self.history.current().contains(*node));
         for (node, progress) in &self.progress {
@@ -147,12 +158,12 @@ impl RaftCore {
             }
             let silence_max = if progress.alive { timeout } else { self.config.heartbeat_interval };
             let has_failed = now >= progress.last_contact.after(silence_max)
-                || !has_reached && now >= since.after(timeout)
+                || !has_reached && now >= since.after(timeout + disk_wait)
                 || progress.recovery_target.is_some()
                 || progress.is_stateless;
             let keeps_up = has_reached
                 && progress.state == SendState::Replicate
-                && now <= since.after(self.config.election_timeout_min);
+                && now <= since.after(self.config.election_timeout_min + disk_wait);
             backup.health = match (has_failed, keeps_up) {
                 (true, _) => Health::Failed,
                 (false, true) => Health::KeepsUp,
@@ -168,11 +179,13 @@ impl RaftCore {
     fn start_joins(&mut self, now: Time) {
         // A shard that cannot serve takes any replica, also a learner, and at once.
         let is_short = self.in_sync_shortage().is_some();
-        let is_slow = self.has_slow_disk(self.config.id);
+        let in_sync_backups = self.working_backups(&self.primary_backup.record.nodes);
+        let mut too_slow = self.slow_disks.clone();
+        too_slow.retain(|node| self.is_too_slow(*node, in_sync_backups));
         let state = &mut self.primary_backup;
         for (node, backup) in &mut state.backups {
             let is_voter = self.history.current().role(*node) == Some(Role::Voter);
-            let is_due = now >= backup.join_after && (is_slow || !self.slow_disks.contains(node));
+            let is_due = now >= backup.join_after && !too_slow.contains(node);
             let is_wanted = is_short || is_voter && is_due;
             let is_out = !backup.is_joining && !state.record.nodes.contains(node);
             if is_wanted && is_out && backup.health == Health::KeepsUp {
@@ -197,21 +210,24 @@ impl RaftCore {
                 nodes.insert(*node);
             }
         }
-        let failed = nodes.iter().copied().filter(|node| self.health(*node) == Health::Failed);
-        let is_slow = |node: &NodeId| {
-            self.is_slower_than_primary(*node) && self.health(*node) != Health::Failed
-        };
-        let failed = failed.chain(nodes.iter().copied().filter(is_slow));
-        let failed: Vec<NodeId> = failed.take(nodes.len().saturating_sub(min)).collect();
-        let timeout = self.failure_timeout();
-        for node in failed {
+        while nodes.len() > min
+            && let Some(node) = self.next_to_leave(&nodes)
+        {
             cov_mark!("a failed backup left the in-sync set");
             nodes.remove(&node);
+            let timeout = self.failure_timeout();
             if let Some(backup) = self.primary_backup.backups.get_mut(&node) {
                 backup.back_off(now, timeout);
             }
         }
         nodes
+    }
+
+    /// A backup among `nodes` that has failed, or else one that is too slow.
+    fn next_to_leave(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let failed = nodes.iter().find(|node| self.health(**node) == Health::Failed);
+        let other_backups = self.working_backups(nodes).saturating_sub(1);
+        failed.or_else(|| nodes.iter().find(|it| self.is_too_slow(**it, other_backups))).copied()
     }
 
     fn health(&self, node: NodeId) -> Health {
@@ -224,7 +240,7 @@ impl RaftCore {
         }
     }
 
-    fn failure_timeout(&self) -> Duration {
+    pub(crate) fn failure_timeout(&self) -> Duration {
         self.config.election_timeout_min * FAILURE_TIMEOUTS
     }
 }

@@ -111,9 +111,10 @@ impl RaftCore {
         }
         self.counters.campaigns += 1;
         let mut nodes = state.record.nodes.clone();
+        let other_backups = nodes.len().saturating_sub(2);
         if let Some(old) = state.record.primary.filter(|it| *it != self.config.id)
             && nodes.len() > state.record.min_in_sync as usize
-            && (!self.is_transfer_target(t.now) || self.is_slower_than_primary(old))
+            && (!self.is_transfer_target(t.now) || self.is_too_slow(old, other_backups))
         {
             cov_mark!("a backup requested to replace its primary");
             nodes.remove(&old);

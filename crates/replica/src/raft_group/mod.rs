@@ -18,7 +18,8 @@
 
 mod log;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use atoll_base::{Entry, Epoch, LogIndex, NodeId, ShardId, Term, Time};
 use atoll_raft::{
@@ -190,6 +191,11 @@ impl RaftGroup {
     /// As [`RaftCore::set_slow_disks`].
     pub fn set_slow_disks(&mut self, nodes: BTreeSet<NodeId>) {
         self.core.set_slow_disks(nodes);
+    }
+
+    /// As [`RaftCore::set_sync_times`].
+    pub fn set_sync_times(&mut self, times: BTreeMap<NodeId, Duration>) {
+        self.core.set_sync_times(times);
     }
 
     /// As [`RaftCore::prepare_witnesses`].
