@@ -491,6 +491,8 @@ pub struct NodeHealth {
     pub not_ready: Option<String>,
     /// Describes its disk, if that is slow.
     pub slow_disk: Option<String>,
+    /// Describes its disk, if that hangs. The node stays ready unless others have quicker disks.
+    pub hanging_disk: Option<String>,
     /// The nodes that have told it that they accept no more clients.
     pub out_of_connections: Vec<NodeId>,
     /// How far its engine has lately lagged behind its writes.

@@ -63,6 +63,10 @@ impl Links {
         for (node, report) in &self.0 {
             if let Some(why) = &report.not_ready {
                 findings.push(Finding::bad("ready", format!("node {node} is not ready: {why}")));
+            } else if let Some(disk) = &report.hanging_disk {
+                let text =
+                    format!("node {node} stays ready, as no node has a quicker disk: {disk}");
+                findings.push(Finding::bad("syncs", text));
             }
             if let Some(disk) = &report.slow_disk {
                 findings.push(Finding::warn("syncs", format!("node {node} gives way: {disk}")));

@@ -10,20 +10,24 @@ use super::steady::Steady;
 
 /// A disk is far slower than those of the peers if it takes this many times as long.
 const PEER_FACTOR: u32 = 4;
+/// A verdict is withdrawn when the peers' disks turn out to be quicker by less than this factor.
+const EQUAL_FACTOR: u32 = 2;
 /// Syncs that usually take less are never slow.
-const SLOW_MIN: Duration = Duration::from_millis(100);
+pub(super) const SLOW_MIN: Duration = Duration::from_millis(100);
 /// A write hangs after this many election timeouts, if the peers are far quicker.
 const HANG_TIMEOUTS: u32 = 2;
 const HANG_MIN: Duration = Duration::from_secs(1);
-/// After this multiple of that time it hangs in any case.
-const HANG_FACTOR_MAX: u32 = 5;
+/// A peer's current sync may have taken this much longer than its last report says.
+const REPORT_DELAY: Duration = Duration::from_millis(200);
+/// After this multiple of that time a write is overdue, whatever the peers' disks do.
+const OVERDUE_FACTOR: u32 = 5;
 /// The usual time of a sync is the median of this many.
 const SAMPLES: usize = 5;
 /// A disk counts as slow until it has been quick for this long. That doubles with each relapse.
 const RECOVERY_MIN: Duration = Duration::from_secs(10);
 const RECOVERY_MAX: Duration = Duration::from_secs(320);
-/// How often a slow disk is tried while the log is idle.
-const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the log is idle before the disk is tried, at least.
+const TRIAL_PAUSE_MIN: Duration = Duration::from_millis(250);
 
 /// The state of the writer of a node's log.
 #[derive(Clone, Copy, Default, Debug)]
@@ -49,7 +53,11 @@ pub(super) struct Disk {
     stalled: Duration,
     syncs: VecDeque<Duration>,
     is_slow: Steady<bool>,
+    is_like_peers: Steady<bool>,
     state: DiskState,
+    is_overdue: bool,
+    /// The longest time that has counted against the disk since it was healthy.
+    worst: Duration,
     /// When the disk was last found slow or hanging.
     failed_at: Option<Time>,
     recovery: Duration,
@@ -65,7 +73,10 @@ impl Disk {
             stalled: Duration::ZERO,
             syncs: VecDeque::new(),
             is_slow: Steady::new(false),
+            is_like_peers: Steady::new(false),
             state: DiskState::Healthy,
+            is_overdue: false,
+            worst: Duration::ZERO,
             failed_at: None,
             recovery: RECOVERY_MIN,
         }
@@ -75,30 +86,47 @@ impl Disk {
     pub(super) fn observe(&mut self, now: Time, log: LogProgress, mut peers: Vec<Duration>) {
         self.measure(now, log);
         peers.sort_unstable();
-        let typical = peers.get(peers.len().saturating_sub(1) / 2);
-        let is_far_slower = |own| typical.is_some_and(|it| own >= it.saturating_mul(PEER_FACTOR));
-        let (limit, usual) =
-            (HANG_MIN.max(self.election_timeout * HANG_TIMEOUTS), self.usual_sync());
-        let is_overdue =
-            |time| time >= limit && is_far_slower(time) || time >= limit * HANG_FACTOR_MAX;
-        // A disk that hangs does so until a write ends in time.
-        let is_recovering = self.stalled.is_zero() && !is_overdue(log.last_sync);
-        let hangs = is_overdue(self.stalled) || self.state == DiskState::Hanging && !is_recovering;
-        let is_slow = self.is_slow.follow(now, usual >= SLOW_MIN && is_far_slower(usual));
-        if hangs || is_slow {
-            if self.state == DiskState::Healthy {
-                let is_relapse = self.failed_at.is_some_and(|at| now.since(at) < 2 * RECOVERY_MAX);
-                self.recovery =
-                    if is_relapse { RECOVERY_MAX.min(2 * self.recovery) } else { RECOVERY_MIN };
-            }
-            self.failed_at = Some(now);
+        let typical = peers.get(peers.len().saturating_sub(1) / 2).copied();
+        let is_far_slower =
+            |own, delay| typical.is_some_and(|it| own / PEER_FACTOR >= it.saturating_add(delay));
+        let limit = HANG_MIN.max(self.election_timeout * HANG_TIMEOUTS);
+        let is_overdue = |time| time >= limit * OVERDUE_FACTOR;
+        let is_hang = |time| time >= limit && is_far_slower(time, REPORT_DELAY);
+        // Both states last until a write ends in time.
+        let is_waiting = !self.stalled.is_zero();
+        self.is_overdue = is_overdue(self.stalled)
+            || self.is_overdue && (is_waiting || is_overdue(log.last_sync));
+        let mut hangs = is_hang(self.stalled)
+            || self.state == DiskState::Hanging && (is_waiting || is_hang(log.last_sync));
+        let usual = self.usual_sync();
+        let is_slow = usual >= SLOW_MIN && is_far_slower(usual, Duration::ZERO);
+        if self.is_slow.follow(now, is_slow) || hangs {
+            self.note_failure(now);
         }
+        let is_like_peers = self.state != DiskState::Healthy
+            && typical.is_some_and(|it| self.worst / EQUAL_FACTOR < it);
+        if self.is_like_peers.follow(now, is_like_peers) && is_like_peers {
+            hangs = false;
+            self.failed_at = None;
+        }
+        hangs |= self.is_overdue && injected_bug!(EqualDisksJudged);
         self.state = match self.failed_at {
             _ if injected_bug!(HangingLeaderStays) => DiskState::Healthy,
             _ if hangs => DiskState::Hanging,
             Some(at) if now.since(at) < self.recovery => DiskState::Slow,
             _ => DiskState::Healthy,
         };
+    }
+
+    fn note_failure(&mut self, now: Time) {
+        if self.state == DiskState::Healthy {
+            let is_relapse = self.failed_at.is_some_and(|at| now.since(at) < 2 * RECOVERY_MAX);
+            self.recovery =
+                if is_relapse { RECOVERY_MAX.min(2 * self.recovery) } else { RECOVERY_MIN };
+            self.worst = Duration::ZERO;
+        }
+        self.worst = self.worst.max(self.stalled).max(self.usual_sync());
+        self.failed_at = Some(now);
     }
 
     fn measure(&mut self, now: Time, log: LogProgress) {
@@ -134,7 +162,14 @@ impl Disk {
         self.state
     }
 
-    pub(super) fn is_idle(&self, now: Time) -> bool {
-        now.since(self.busy_at) >= TRIAL_INTERVAL
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_overdue
+    }
+
+    /// Whether the log has been idle for long enough to try the disk. A trial delays the writes that
+    /// arrive meanwhile, so a slow disk is tried less often.
+    pub(super) fn is_trial_due(&self, now: Time) -> bool {
+        let pause = 2 * self.usual_sync().min(self.last.last_sync);
+        now.since(self.busy_at) >= pause.max(TRIAL_PAUSE_MIN)
     }
 }

@@ -10,8 +10,11 @@
 //! Each node judges only itself, by comparison with its peers, and tells them the result.
 //!
 //! * **HEALTH-1** A node with a fault leads a shard only while no healthy replica can.
-//! * **HEALTH-2** A disk is slow only in comparison, so leadership stays when all disks are slow.
+//! * **HEALTH-2** A disk is slow or hangs only in comparison, so nodes whose disks are equally slow
+//!   keep their leaderships and stay ready.
 //! * **HEALTH-3** A node follows a jump of its wall clock only if a majority of clocks agrees.
+//! * **HEALTH-5** A verdict on a disk never removes the last ready node, the last replica that serves
+//!   a leaderless shard, or the last backup that keeps up.
 //!
 //! None of this affects the safety of replication. docs/design/half-failures.md has the limits.
 
@@ -29,13 +32,17 @@ use atoll_replica::{DiskState, NodeFaults, Vitals};
 
 pub use clocks::{CLOCK_TOLERANCE, TimeTrust, TrustedTime};
 use clocks::{Clocks, PeerClock};
-use disk::Disk;
 pub use disk::LogProgress;
+use disk::{Disk, SLOW_MIN};
 use steady::Steady;
 
 /// A peer keeps its faults for this long after its link has broken. A slow disk breaks links briefly,
 /// and the peer must not get leaderships back each time it returns.
 const FAULTS_KEPT_FOR: Duration = Duration::from_secs(5);
+/// An older report says little about a disk that has just become slow.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(500);
+/// Lanes learn sync times of up to a quarter of the election timeout, doubled this often.
+const SYNC_TIME_DOUBLINGS_MAX: u32 = 8;
 
 /// What lanes know of the health of nodes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -47,6 +54,12 @@ pub struct Health {
     /// The backlogs of the engines of peers, in percent. A peer that is down, or whose disk has a
     /// fault, is left out: writers don't wait for it.
     pub backlogs: BTreeMap<NodeId, u8>,
+    /// How long a sync takes, on the nodes where that is a quarter of the election timeout or more.
+    /// The times are rounded up, so that they seldom change.
+    pub sync_times: BTreeMap<NodeId, Duration>,
+    /// Whether a write of this node's log is long overdue. That only raises an alarm: if no peer has a
+    /// quicker disk, the node has no fault and serves what it can.
+    pub is_write_overdue: bool,
 }
 
 impl Health {
@@ -118,7 +131,8 @@ impl Monitor {
     /// Takes the vitals of a peer. Returns whether to call [`Self::observe`] at once.
     pub fn on_vitals(&mut self, now: Time, from: NodeId, vitals: Vitals) -> bool {
         let before = self.peers.entry(from).or_default().last.replace((now, vitals));
-        before.is_none_or(|(_, it)| it.faults != vitals.faults)
+        let has_become_slow = |it: Vitals| it.sync_time < SLOW_MIN && vitals.sync_time >= SLOW_MIN;
+        before.is_none_or(|(_, it)| it.faults != vitals.faults || has_become_slow(it))
     }
 
     /// Takes a change of the link to a peer. Call [`Self::observe`] next.
@@ -132,7 +146,7 @@ impl Monitor {
         let reports = || reachable().filter_map(|(node, peer)| Some((*node, peer.last?.1)));
         let clocks = reachable().map(|(_, peer)| peer.last.map(|(at, it)| PeerClock::of(at, it)));
         self.clocks.compare(now, seen, &clocks.collect::<Vec<_>>());
-        self.disk.observe(now, seen.log, reports().map(|(_, it)| it.sync_time).collect());
+        self.disk.observe(now, seen.log, self.sync_times_of_peers(now));
         let own = NodeFaults {
             disk: self.disk.state(),
             has_wrong_clock: self.clocks.is_wrong(),
@@ -142,16 +156,39 @@ impl Monitor {
         };
         let known = self.peers.iter().filter_map(|(node, peer)| {
             let (at, vitals) = peer.last?;
-            (peer.is_up || now.since(at) < FAULTS_KEPT_FOR).then_some((*node, vitals.faults))
+            (peer.is_up || now.since(at) < FAULTS_KEPT_FOR).then_some((*node, vitals))
         });
-        let all = known.chain([(self.node, own)]);
+        let sync_times = known.clone().map(|(node, it)| (node, it.sync_time));
+        let sync_times = sync_times.chain([(self.node, self.disk.sync_time())]);
+        let sync_times =
+            sync_times.filter_map(|(node, it)| Some((node, self.round_up(it)?))).collect();
+        let all = known.map(|(node, it)| (node, it.faults)).chain([(self.node, own)]);
         let faults = all.filter(|(_, it)| *it != NodeFaults::default()).collect();
         self.backlog = ((3 * u16::from(self.backlog) + u16::from(seen.backlog)) / 4) as u8;
         let lagging =
             reports().filter(|(_, it)| it.backlog > 0 && it.faults.disk == DiskState::Healthy);
         let backlogs = lagging.map(|(node, it)| (node, it.backlog)).collect();
-        let health = Health { faults, time: self.clocks.trust(), backlogs };
+        let is_write_overdue = self.disk.is_overdue();
+        let health =
+            Health { faults, time: self.clocks.trust(), backlogs, sync_times, is_write_overdue };
         std::mem::replace(&mut self.health, health) != self.health
+    }
+
+    /// The sync times of the reachable peers. Peers that share no shard with this node report seldom,
+    /// and count only if no report is recent.
+    fn sync_times_of_peers(&self, now: Time) -> Vec<Duration> {
+        let reports = self.peers.values().filter(|peer| peer.is_up).filter_map(|peer| peer.last);
+        let is_recent = |(at, _): &(Time, Vitals)| now.since(*at) <= REPORT_AGE_MAX;
+        let has_recent = reports.clone().any(|it| is_recent(&it));
+        reports.filter(|it| !has_recent || is_recent(it)).map(|(_, it)| it.sync_time).collect()
+    }
+
+    /// A sync time as [`Health::sync_times`] has it.
+    fn round_up(&self, time: Duration) -> Option<Duration> {
+        let least = self.election_timeout / 4;
+        let mut steps = (1..SYNC_TIME_DOUBLINGS_MAX).map(|doublings| least * (1 << doublings));
+        let most = least * (1 << SYNC_TIME_DOUBLINGS_MAX);
+        (time >= least).then(|| steps.find(|step| *step > time).unwrap_or(most))
     }
 
     /// The result of the last observation.
@@ -182,7 +219,9 @@ impl Monitor {
     /// disk has recovered, or that it is as slow as a peer's.
     #[must_use]
     pub fn wants_sync(&self, now: Time) -> bool {
-        self.health.faults.values().any(|it| it.disk != DiskState::Healthy)
-            && self.disk.is_idle(now)
+        let is_any_slow = self.disk.sync_time() >= SLOW_MIN
+            || self.sync_times_of_peers(now).iter().any(|time| *time >= SLOW_MIN);
+        let has_any_fault = self.health.faults.values().any(|it| it.disk != DiskState::Healthy);
+        (is_any_slow || has_any_fault) && self.disk.is_trial_due(now)
     }
 }

@@ -150,13 +150,28 @@ fn lane_that_waits_for_the_engine_counts_as_a_hanging_disk() {
 }
 
 #[test]
-fn only_disk_hangs_after_ten_timeouts() {
-    let mut cluster = Cluster::new(&[0]);
-    cluster.nodes[0].sync = HANG;
-    cluster.run(4 * SECOND);
-    assert_eq!(cluster.disks(), [DiskState::Healthy]);
-    cluster.run(2 * SECOND);
-    assert_eq!(cluster.disks(), [DiskState::Hanging]);
+fn overdue_write_is_only_an_alarm_without_a_quicker_disk() {
+    for nodes in [1, 3] {
+        let mut cluster = Cluster::new(&vec![0; nodes]);
+        cluster.nodes.iter_mut().for_each(|node| node.sync = HANG);
+        for (time, is_overdue) in [(4 * SECOND, false), (2 * SECOND, true)] {
+            cluster.run(time);
+            assert_eq!(cluster.disks(), vec![DiskState::Healthy; nodes]);
+            assert_eq!(cluster.nodes[0].monitor.health().is_write_overdue, is_overdue);
+        }
+    }
+}
+
+#[test]
+fn verdict_ends_when_the_peers_become_as_slow() {
+    let mut cluster = Cluster::new(&[0; 3]);
+    cluster.nodes[0].sync = 2 * SECOND;
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.disks()[0], DiskState::Hanging);
+    cluster.nodes.iter_mut().for_each(|node| node.sync = 2 * SECOND);
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.disks(), [DiskState::Healthy; 3]);
+    assert_eq!(cluster.nodes[2].monitor.health().sync_times[&NodeId(0)], 4 * SECOND);
 }
 
 #[test]

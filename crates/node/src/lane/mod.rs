@@ -411,12 +411,10 @@ impl Lane {
     }
 
     fn on_health(&mut self, health: Health) {
-        let before = std::mem::replace(&mut self.turn.health, health);
-        let now = &self.turn.health;
+        let mut before = std::mem::replace(&mut self.turn.health, health);
         // Backlogs change all the time under load, and concern no replica.
-        if before.backlogs != now.backlogs
-            && (&before.faults, before.time) == (&now.faults, now.time)
-        {
+        before.backlogs.clone_from(&self.turn.health.backlogs);
+        if before == self.turn.health {
             return;
         }
         self.leaderless.wake_all();

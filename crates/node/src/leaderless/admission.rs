@@ -3,6 +3,7 @@
 use atoll_base::{Code, Failure, Feature, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
+use atoll_replica::DiskState;
 use atoll_state_machine::{KeyEnd, Write};
 use bytes::Bytes;
 
@@ -28,7 +29,9 @@ pub(super) fn admit(
         }
     };
     // A replica applies only durable updates, so its reads would fall behind too.
-    if let Some(next) = next_replica(descriptor, turn) {
+    if turn.is_disk_hanging()
+        && let Some(next) = other_replicas(descriptor, turn).find(|node| can_write(*node, turn))
+    {
         turn.check_disk().map_err(|failure| failure.with_leader(Some(next)))?;
     }
     if let LeaderlessOp::ExpiringWrite(writes, _) = request.op.plain() {
@@ -101,14 +104,19 @@ fn check_write(descriptor: &Descriptor, write: &Write, turn: &TurnContext) -> Re
     as_key("key", write.key())?;
     check_key(descriptor, write.key(), turn)?;
     let Some(full) = &turn.disk_full else { return Ok(()) };
-    Err(full.clone().with_leader(next_replica(descriptor, turn)))
+    Err(full.clone().with_leader(other_replicas(descriptor, turn).next()))
 }
 
 /// Any replica takes requests, so a client that this one refuses tries the next.
-fn next_replica(descriptor: &Descriptor, turn: &TurnContext) -> Option<NodeId> {
+fn other_replicas(descriptor: &Descriptor, turn: &TurnContext) -> impl Iterator<Item = NodeId> {
+    let own = turn.config.node;
     let nodes = || descriptor.members.iter().map(|member| member.node);
-    let mut next = nodes().skip_while(|node| *node != turn.config.node).chain(nodes());
-    next.find(|node| *node != turn.config.node)
+    nodes().skip_while(move |node| *node != own).chain(nodes()).filter(move |node| *node != own)
+}
+
+/// Whether another node is up, and its disk does not hang.
+fn can_write(node: NodeId, turn: &TurnContext) -> bool {
+    turn.peers.get(&node) != Some(&false) && turn.health.of(node).disk != DiskState::Hanging
 }
 
 fn check_key(descriptor: &Descriptor, key: &Bytes, turn: &TurnContext) -> Result<(), Failure> {

@@ -39,6 +39,7 @@ impl Replica {
             false => core.leader().is_some_and(|leader| slow.contains(&leader)),
         };
         self.group.set_slow_disks(slow);
+        self.group.set_sync_times(turn.health.sync_times.clone());
         self.group.avoid_as_leaders(avoided);
         if must_wake {
             self.step(Input::Wake, turn);

@@ -69,7 +69,8 @@ impl Evidence<'_> {
         let voters = target.members.keys().copied().filter(|node| target.is_voter(*node));
         let voters: Vec<NodeId> = voters.collect();
         let missing = || voters.iter().copied().filter(|node| !self.has_written(*node, probe));
-        let is_overdue = self.now.since(probe.at) > self.timeout * OVERDUE_TIMEOUTS;
+        let patience = self.timeout * OVERDUE_TIMEOUTS + self.core.disk_wait();
+        let is_overdue = self.now.since(probe.at) > patience;
         let silent: Vec<NodeId> =
             missing().filter(|node| is_overdue || self.is_silent(*node)).collect();
         let is_new = |node: &NodeId| !current.is_voter(*node);
@@ -101,7 +102,7 @@ impl Evidence<'_> {
         self.progress(node).is_some_and(|progress| {
             !progress.alive
                 || self.now.since(progress.last_contact) > silent_after(self.timeout)
-                || self.core.slow_disks().contains(&node)
+                || self.core.has_hanging_disk(node)
         })
     }
 

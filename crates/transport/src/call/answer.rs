@@ -95,6 +95,7 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
             reached: health.reached.iter().map(|node| node.0).collect(),
             not_ready: health.not_ready.unwrap_or_default(),
             slow_disk: health.slow_disk.unwrap_or_default(),
+            hanging_disk: health.hanging_disk.unwrap_or_default(),
             backlog_percent: health.backlog_percent,
             out_of_connections: health.out_of_connections.iter().map(|node| node.0).collect(),
         }),
@@ -181,6 +182,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             reached: health.reached.into_iter().map(atoll_base::NodeId).collect(),
             not_ready: Some(health.not_ready).filter(|why| !why.is_empty()),
             slow_disk: Some(health.slow_disk).filter(|text| !text.is_empty()),
+            hanging_disk: Some(health.hanging_disk).filter(|text| !text.is_empty()),
             backlog_percent: health.backlog_percent,
             out_of_connections: health
                 .out_of_connections

@@ -72,9 +72,9 @@ impl NodeContext {
 
     /// The fault because of which clients should go to other nodes, if there is one.
     pub fn disabling_fault(&self) -> Option<String> {
-        [Fault::HangingDisk, Fault::OutOfConnections]
-            .into_iter()
-            .find_map(|it| self.health.describe(it))
+        let disk = self.health.describe(Fault::HangingDisk);
+        disk.filter(|_| self.health.is_disk_given_up())
+            .or_else(|| self.health.describe(Fault::OutOfConnections))
     }
 
     /// Why clients should not be sent to this node; `None` when it is ready.
@@ -118,6 +118,7 @@ impl NodeContext {
             reached: self.reached_peers(),
             not_ready: self.why_not_ready(),
             slow_disk: self.health.describe(Fault::SlowDisk),
+            hanging_disk: self.health.describe(Fault::HangingDisk),
             backlog_percent: self.engine_backlog().into(),
             out_of_connections: full.map(|(node, _)| node).collect(),
         }

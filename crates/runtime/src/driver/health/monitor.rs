@@ -106,12 +106,17 @@ impl HealthState {
         let health = self.current.borrow();
         let NodeFaults { disk, has_wrong_clock, is_out_of_connections } = health.of(self.node);
         match fault {
-            Fault::HangingDisk => disk == DiskState::Hanging,
+            Fault::HangingDisk => disk == DiskState::Hanging || health.is_write_overdue,
             Fault::SlowDisk => disk == DiskState::Slow,
             Fault::WrongClock => has_wrong_clock,
             Fault::TimeInDoubt => health.time == TimeTrust::InDoubt,
             Fault::OutOfConnections => is_out_of_connections,
         }
+    }
+
+    /// Whether other nodes have quicker disks, and take over from this one because its disk hangs.
+    pub(crate) fn is_disk_given_up(&self) -> bool {
+        self.current.borrow().of(self.node).disk == DiskState::Hanging
     }
 
     /// Describes the fault, if this node has it.

@@ -120,7 +120,9 @@ impl Worker {
             }
             let began = Instant::now();
             let result = self.writer.write(&group.batches);
-            self.note_progress(result.as_ref().ok().map(|written| written.sync_time));
+            // A group without records needs no sync, and so says nothing about the disk.
+            let synced = result.as_ref().ok().filter(|written| written.bytes > 0);
+            self.note_progress(synced.map(|written| written.sync_time));
             match result {
                 Ok(written) => return self.done(group, written, began.elapsed()),
                 Err(error @ LogError::DiskFull { .. }) => self.full(Some(&error)),
