@@ -36,9 +36,6 @@ const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
 /// The advice for a refusal that holds only until a node is back or has caught up.
 pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
 
-/// Timeout for one replica of a leaderless shard, after which another is tried.
-const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// State shared by all handles of a client.
 pub(crate) struct Inner {
     pub(crate) options: Options,
@@ -136,8 +133,8 @@ impl Inner {
             {
                 return Ok((route.shard, response));
             }
-            let until =
-                call.attempt_timeout().map_or(deadline, |it| deadline.min(Instant::now() + it));
+            let timeout = call.attempt_timeout(route.protocol);
+            let until = timeout.map_or(deadline, |it| deadline.min(Instant::now() + it));
             let failure = match self.attempt(&route, body, until).await {
                 Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
                 Ok(response) => return Ok((route.shard, response)),
@@ -231,21 +228,15 @@ impl Inner {
             // A node of an older build would only report an unknown call.
             description.check_format(map.catalog.format())?;
         }
-        let mut deadline = deadline;
-        if route.protocol == Protocol::Leaderless {
-            let is_repeatable = match &body {
-                RequestBody::Leaderless(request) => request.op.is_repeatable(),
-                RequestBody::Members(_) | RequestBody::Status => true,
-                body => LeaderlessOp::of(body)
-                    .map_err(|what| unsupported(map.holder(route.shard), what))?
-                    .is_repeatable(),
-            };
-            if is_repeatable {
-                // Time out early, since any other replica can serve the request.
-                deadline = deadline.min(Instant::now() + REPLICA_TIMEOUT);
+        match (&body, route.protocol) {
+            (RequestBody::Leaderless(_), Protocol::Raft | Protocol::PrimaryBackup) => {
+                return Err(only_leaderless(map.holder(route.shard)));
             }
-        } else if let RequestBody::Leaderless(_) = body {
-            return Err(only_leaderless(map.holder(route.shard)));
+            (RequestBody::Leaderless(_) | RequestBody::Members(_) | RequestBody::Status, _)
+            | (_, Protocol::Raft | Protocol::PrimaryBackup) => {}
+            (body, Protocol::Leaderless) => {
+                LeaderlessOp::of(body).map_err(|it| unsupported(map.holder(route.shard), it))?;
+            }
         }
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);

@@ -31,6 +31,10 @@ use crate::retry::{Attempts, Decision, Repeatable, RetryBudget, RetryPolicy, Tar
 /// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
 /// unnoticed.
 const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// After this time another replica of a leaderless shard is tried. It doubles whenever it runs out, so
+/// that a call also succeeds if all replicas are slow.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLICA_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
 /// One call. The caller keeps its request and its deadline.
 #[derive(Clone, Debug)]
@@ -40,6 +44,8 @@ pub struct Call {
     has_renewed_id: bool,
     keyspace: Option<KeyspaceId>,
     attempts: Attempts,
+    /// How many attempts have timed out.
+    timeouts: u32,
     ends_on: Option<Code>,
     ends_if_moved: bool,
     ends_at_quota: bool,
@@ -157,6 +163,7 @@ impl Call {
             has_renewed_id: false,
             keyspace: None,
             attempts,
+            timeouts: 0,
             ends_on: None,
             ends_if_moved: false,
             ends_at_quota: false,
@@ -181,10 +188,16 @@ impl Call {
         Self { ends_if_moved: true, ..self }
     }
 
-    /// How long one attempt may take; `None`: until the deadline.
+    /// How long one attempt at a shard with this protocol may take; `None`: until the deadline.
     #[must_use]
-    pub fn attempt_timeout(&self) -> Option<Duration> {
-        (self.kind == Kind::Lock).then_some(LOCK_ATTEMPT_TIMEOUT)
+    pub fn attempt_timeout(&self, protocol: Protocol) -> Option<Duration> {
+        match (self.kind, protocol) {
+            (Kind::Lock, _) => Some(LOCK_ATTEMPT_TIMEOUT),
+            (Kind::Once, _) | (_, Protocol::Raft | Protocol::PrimaryBackup) => None,
+            (_, Protocol::Leaderless) => {
+                Some(REPLICA_TIMEOUT * (1 << self.timeouts.min(REPLICA_TIMEOUT_DOUBLINGS_MAX)))
+            }
+        }
     }
 
     /// The name of the keyspace was resolved.
@@ -269,6 +282,7 @@ impl Call {
         retries: &mut Retries,
     ) -> Next {
         self.attempts.uncertain &= !injected_bug!(EarlierAttemptForgotten);
+        self.timeouts += u32::from(failure.code == Code::DeadlineExceeded);
         let expired_id = self.id.take_if(|_| failure.code == Code::SessionExpired);
         let (is_certain, is_refusal) = (!self.attempts.uncertain, failure.happened == Happened::No);
         let next = match (self.kind, failure.code) {

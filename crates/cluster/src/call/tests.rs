@@ -138,3 +138,17 @@ fn transaction_sends_its_own_id() {
         assert_eq!(case.send(SHARD), Ok(Some(id)));
     }
 }
+
+#[test]
+fn next_replica_of_a_leaderless_shard_gets_twice_the_time() {
+    let mut case = Case::new(Kind::Repeatable);
+    for (code, seconds) in
+        [(Code::NotLeader, 2), (Code::DeadlineExceeded, 4), (Code::DeadlineExceeded, 8)]
+    {
+        assert_eq!(case.fail(code), None);
+        let timeout = case.call.attempt_timeout(Protocol::Leaderless);
+        assert_eq!(timeout, Some(Duration::from_secs(seconds)));
+    }
+    assert_eq!(case.call.attempt_timeout(Protocol::Raft), None);
+    assert_eq!(Case::new(Kind::Once).call.attempt_timeout(Protocol::Leaderless), None);
+}
