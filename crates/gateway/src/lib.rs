@@ -36,3 +36,5 @@ pub mod site;
 pub mod stream;
 pub mod streaming;
 pub(crate) mod waiting_calls;
+
+pub use json::json_routes;

@@ -1,6 +1,7 @@
 //! The requests that a node describes, for the test that tries each of them.
 
 use atoll_gateway::http_route::HttpRoute;
+pub use atoll_gateway::json_routes;
 use atoll_gateway::method::describe;
 use atoll_gateway_nats::jetstream::CALLS;
 

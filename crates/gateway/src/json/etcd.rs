@@ -18,6 +18,12 @@ pub(super) fn grpc_path(json_path: &str) -> Option<&'static str> {
     METHODS.iter().find(|(_, routes)| routes.contains(&route)).map(|(path, _)| *path)
 }
 
+/// Returns the routes of a gRPC method.
+pub(super) fn routes_of(grpc_path: &str) -> impl Iterator<Item = String> {
+    let methods = METHODS.iter().filter(move |(path, _)| *path == grpc_path);
+    methods.flat_map(|(_, routes)| *routes).map(|route| format!("/v3/{route}"))
+}
+
 /// Reads the first JSON value of `text`. No value is an empty message.
 pub(super) fn read(schema: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
     let invalid = |error| Status::invalid_argument(format!("invalid JSON request: {error}"));

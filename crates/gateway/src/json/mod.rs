@@ -111,6 +111,12 @@ pub(crate) fn grpc_path(json_path: &str) -> Option<&'static str> {
     }
 }
 
+/// Returns the paths of the JSON requests that stand for a gRPC method.
+#[must_use]
+pub fn json_routes(grpc_path: &str) -> Vec<String> {
+    etcd::routes_of(grpc_path).chain(atoll::route_of(grpc_path).map(str::to_owned)).collect()
+}
+
 fn method_of(json_path: &str) -> Option<(&'static str, MethodDescriptor)> {
     let path = grpc_path(json_path)?;
     Some((path, descriptor(path)?))

@@ -25,7 +25,7 @@ const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKey
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) channel: Channel,
-    pub(super) token: String,
+    pub(crate) token: String,
 }
 
 impl Caller {

@@ -1,49 +1,42 @@
-//! No way into a node skips a rule. Each gRPC method of the schema, each call of JetStream and each
-//! route of the HTTP port is described, is refused to a user without rights, has a record, and
-//! counts against a rate quota. `exemptions.txt` lists the exceptions, with their reasons.
+//! No way into a node skips a rule. Each gRPC method of the schema with its JSON routes, each call of
+//! JetStream and each route of the HTTP port is described, is refused to a user without rights, has a
+//! record, and counts against a rate quota. `exemptions.txt` lists the exceptions, each with the
+//! sentence of the manual that allows it, and every one of them must be needed.
 
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use atoll_client::Client;
-use atoll_service::described;
+use atoll_client::{Client, Code};
+use atoll_transport::stub::etcdserverpb::lease_client::LeaseClient;
+use atoll_transport::stub::v1::coordination_client::CoordinationClient;
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_transport::stub::v1::session_client::SessionClient;
+use atoll_transport::stub::v1::snapshots_client::SnapshotsClient;
 use atoll_transport::stub::v1::streams_client::StreamsClient;
+use atoll_wire::etcd::etcdserverpb as etcd;
 use atoll_wire::v1 as pb;
-use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
+use futures_util::stream::{self, StreamExt as _};
+use prost::Message;
+use prost_reflect::DynamicMessage;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::LONG;
+use super::request_samples::{LEADERLESS, Request, Sample, all_requests, json_of};
 use crate::auth::grpc::Caller;
 use crate::auth::{PASSWORD, enable};
-use crate::harness::{eventually, http_get, http_json};
+use crate::harness::{done, eventually, http_get, http_json};
 use crate::jetstream::{Nats, Nodes};
 
 /// How long a call may stay open. Some wait for a lock or a message, by design.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The first delete gets a spare token, and on a slow machine the quota's debt may run out.
 const TRIES: usize = 3;
-
-/// A valid request on the key `k`, the stream `s` or its consumer `c`.
-enum Sample {
-    Grpc { path: String, message: DynamicMessage },
-    JetStream { subject: String, body: &'static str },
-    Http { request_line: String },
-}
-
-struct Request {
-    /// Its name in `exemptions.txt`.
-    name: String,
-    is_described: bool,
-    /// The label `call` of its records.
-    record: String,
-    keyspace: &'static str,
-    sample: Sample,
-}
+const EXEMPTIONS: &str = include_str!("exemptions.txt");
 
 /// A cluster of one node with users, and their tokens.
 struct Node {
@@ -53,105 +46,19 @@ struct Node {
     guest: Caller,
 }
 
-fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
-    let mut message = DynamicMessage::new(kind.clone());
-    for field in kind.fields() {
-        let value = match (field.name(), field.kind()) {
-            ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
-            ("stream", Kind::Bytes) => Value::Bytes("s".into()),
-            ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
-            ("TTL" | "lease", Kind::Int64) if kind.name() != "PutRequest" => Value::I64(60),
-            ("session" | "token" | "client" | "sequence", Kind::Uint64) => Value::U64(60),
-            ("ttl_ms" | "every_ms", Kind::Uint64) => Value::U64(60_000),
-            ("id", Kind::Message(id)) if kind.name() == "TransactRequest" => {
-                Value::Message(sample_message(&id))
-            }
-            ("limit", Kind::Uint32) => Value::U32(1),
-            (
-                "range" | "join" | "parts" | "messages" | "then" | "success" | "request_range"
-                | "leader" | "schedule",
-                Kind::Message(inner),
-            ) => Value::Message(sample_message(&inner)),
-            _ => continue,
-        };
-        message.set_field(&field, if field.is_list() { Value::List(vec![value]) } else { value });
-    }
-    message
-}
-
-fn grpc_methods() -> Vec<Request> {
-    let schema = DescriptorPool::decode(atoll_wire::DESCRIPTORS).expect("a schema");
-    let mut requests = Vec::new();
-    // The peer port admits nodes only.
-    for service in schema.services().filter(|it| it.package_name() != "atoll.peer.v1") {
-        for method in service.methods() {
-            let path = format!("/{}/{}", service.full_name(), method.name());
-            let name = format!("{}.{}", service.name(), method.name());
-            requests.push(Request {
-                record: name.clone(),
-                name,
-                is_described: described::has_method(&path),
-                keyspace: if path.starts_with("/atoll.") { "default" } else { "etcd" },
-                sample: Sample::Grpc { path, message: sample_message(&method.input()) },
-            });
-        }
-    }
-    requests
-}
-
-/// JetStream refuses all calls that are not in its table.
-fn jetstream_calls() -> impl Iterator<Item = Request> {
-    described::jetstream_calls().map(|(pattern, record)| {
-        let subject = pattern.replace("ACK.>", "ACK.s.c.1.1.1.1.0").replace(".>", "");
-        let subject = subject.replacen('*', "s", 1).replace('*', "c");
-        let body = match record {
-            "CONSUMER.MSG.NEXT" => r#"{"no_wait":true}"#,
-            "DIRECT.GET" | "STREAM.MSG.GET" | "STREAM.MSG.DELETE" => r#"{"seq":1}"#,
-            "STREAM.CREATE" | "STREAM.UPDATE" => r#"{"name":"s","subjects":["s.>"]}"#,
-            _ if subject.contains("CREATE") => {
-                r#"{"stream_name":"s","config":{"durable_name":"c","ack_policy":"explicit"}}"#
-            }
-            _ => "",
-        };
-        Request {
-            name: pattern.trim_end_matches(['.', '*', '>']).to_owned(),
-            is_described: true,
-            record: record.to_owned(),
-            keyspace: "default",
-            sample: Sample::JetStream { subject, body },
-        }
-    })
-}
-
-/// A router can't list its routes, so they are taken from its source.
-fn http_routes(source: &Path) -> Vec<Request> {
-    if let Ok(entries) = source.read_dir() {
-        return entries.flat_map(|entry| http_routes(&entry.expect("a file").path())).collect();
-    }
-    let text = std::fs::read_to_string(source).expect("source code");
-    let route = |call: &str| {
-        let (path, rest) = call.trim_start().strip_prefix('"')?.split_once('"')?;
-        let handler = rest.trim_start_matches([',', ' ', '\n']);
-        let method = if handler.starts_with("post") { "POST" } else { "GET" };
-        Some(Request {
-            name: path.to_owned(),
-            is_described: described::has_route(path),
-            record: "Request".to_owned(),
-            keyspace: "default",
-            sample: Sample::Http { request_line: format!("{method} {path}") },
-        })
-    };
-    text.split(".route(").skip(1).filter_map(route).collect()
-}
-
 impl Node {
     async fn start() -> Self {
         let nodes = Nodes::start(1).await;
+        let create = ["keyspace", "create", LEADERLESS, "--protocol=leaderless", "--shards=1"];
+        done(&nodes.cluster, &create).await;
         let admin = enable(&nodes.cluster).await;
         let address = nodes.cluster.client_address(1);
         let root = Caller::log_in(&address, "root").await;
         let guest = Caller::log_in(&address, "guest").await;
-        Self { nodes, admin, root, guest }
+        let this = Self { nodes, admin, root, guest };
+        // The first call of etcd's API creates its keyspace.
+        this.etcd_lease().await;
+        this
     }
 
     /// The headers of a user's requests to the console.
@@ -165,9 +72,18 @@ impl Node {
 
     /// Sends a request, and returns whether it is refused for a lack of rights.
     async fn is_denied(&self, sample: &Sample, user: &str) -> bool {
+        let caller = if user == "root" { &self.root } else { &self.guest };
         match sample {
+            Sample::Json { route, message } => {
+                let address = self.nodes.cluster.client_address(1);
+                let (line, body) = (format!("POST {route}"), json_of(route, message));
+                let headers = format!("authorization: Bearer {}\r\n", caller.token);
+                let send = move || http_json(&address, &line, &headers, &body);
+                let response = tokio::task::spawn_blocking(send).await.expect("no panic");
+                response.expect("a response").0 == 403
+            }
+            Sample::Session => is_denied_in_session(caller).await,
             Sample::Grpc { path, message } => {
-                let caller = if user == "root" { &self.root } else { &self.guest };
                 let request = caller.request(message.clone());
                 let mut grpc = tonic::client::Grpc::new(caller.channel.clone());
                 grpc.ready().await.expect("a connection");
@@ -222,10 +138,23 @@ impl Node {
             stream: "other".into(),
             messages: vec![Default::default(); 20],
         };
+        let change = Some(pb::leaderless_write::Change::Put("v".into()));
+        let put = pb::LeaderlessWrite { key: "other".into(), change, ..Default::default() };
+        let puts = pb::LeaderlessRequest {
+            keyspace: keyspace.into(),
+            writes: vec![put; 20],
+            ..Default::default()
+        };
         let before = self.refusals();
         eventually("the quota refuses a request", LONG, async || {
-            let mut streams = StreamsClient::new(self.root.channel.clone());
-            let result = streams.publish(self.root.request(publish.clone())).await;
+            let channel = self.root.channel.clone();
+            let result = if keyspace == LEADERLESS {
+                let request = self.root.request(puts.clone());
+                KvClient::new(channel).leaderless(request).await.map(drop)
+            } else {
+                let request = self.root.request(publish.clone());
+                StreamsClient::new(channel).publish(request).await.map(drop)
+            };
             if self.refusals() > before { Ok(()) } else { Err(format!("{result:?}")) }
         })
         .await;
@@ -233,13 +162,20 @@ impl Node {
 
     /// Returns whether a rate quota refuses a step of the request.
     async fn is_limited(&self, request: &Request) -> bool {
+        if request.name.starts_with(['$', '/']) || request.name.starts_with("Streams.") {
+            self.add_stream().await;
+        }
+        let mut samples = Vec::new();
+        for _ in 0..TRIES {
+            samples.push(self.prepare(request).await);
+        }
         self.exhaust_rate(request.keyspace).await;
         let before = self.refusals();
         let is_over = AtomicBool::new(false);
         let calls = async {
-            for _ in 0..TRIES {
+            for sample in &samples {
                 if self.refusals() == before {
-                    let _ = timeout(PATIENCE, self.is_denied(&request.sample, "root")).await;
+                    let _ = timeout(PATIENCE, self.is_denied(sample, "root")).await;
                 }
             }
             is_over.store(true, Relaxed);
@@ -258,6 +194,44 @@ impl Node {
         self.refusals() > before
     }
 
+    /// The request's sample, with a new lease or snapshot if it gets to a shard only with one.
+    async fn prepare(&self, request: &Request) -> Sample {
+        let channel = self.root.channel.clone();
+        let fields = match request.name.as_str() {
+            "Coordination.RevokeLease" => {
+                let grant = pb::LeaseGrantRequest { ttl_ms: 600_000, ..Default::default() };
+                let mut leases = CoordinationClient::new(channel);
+                let granted = leases.grant_lease(self.root.request(grant)).await.expect("a lease");
+                let lease = granted.into_inner().lease;
+                pb::LeaseRevokeRequest { lease, ..Default::default() }.encode_to_vec()
+            }
+            "Lease.LeaseRevoke" => {
+                etcd::LeaseRevokeRequest { id: self.etcd_lease().await }.encode_to_vec()
+            }
+            "Snapshots.Scan" => {
+                let take = self.root.request(pb::SnapshotTakeRequest::default());
+                let taken = SnapshotsClient::new(channel).take(take).await.expect("a snapshot");
+                let scan = pb::SnapshotScanRequest { parts: taken.into_inner().parts, range: None };
+                scan.encode_to_vec()
+            }
+            _ => Vec::new(),
+        };
+        let mut sample = request.sample.clone();
+        if let Sample::Grpc { message, .. } | Sample::Json { message, .. } = &mut sample {
+            if request.name == "Snapshots.Scan" {
+                message.clear_field_by_name("parts");
+            }
+            message.merge(&fields[..]).expect("fields of the same message");
+        }
+        sample
+    }
+
+    async fn etcd_lease(&self) -> i64 {
+        let grant = self.root.request(etcd::LeaseGrantRequest { ttl: 600, id: 0 });
+        let mut leases = LeaseClient::new(self.root.channel.clone());
+        leases.lease_grant(grant).await.expect("a lease").into_inner().id
+    }
+
     /// Creates the stream `s` and its consumer `c`, which a request may have deleted.
     async fn add_stream(&self) {
         let mut nats = Nats::connect(&self.nodes.addresses[0], "root").await;
@@ -267,36 +241,41 @@ impl Node {
     }
 }
 
-/// Whether a line `RULES: NAMES` of the file exempts a request. A name may end in `*`.
-fn is_exempt(exemptions: &str, rule: &str, request: &Request) -> bool {
-    let matches = |name: &str| match name.strip_suffix('*') {
-        Some(prefix) => request.name.starts_with(prefix),
-        None => request.name == name,
-    };
-    let lines = exemptions.lines().filter(|line| !line.starts_with('#'));
-    let mut lines = lines.filter_map(|line| line.split_once(": "));
-    lines.any(|(rules, names)| rules.contains(rule) && names.split(' ').any(matches))
+async fn is_denied_in_session(caller: &Caller) -> bool {
+    let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+    let body = Some(pb::call::Body::Put(put));
+    let call = pb::Call { id: 1, shard: 2, timeout_ms: 60_000, body, ..Default::default() };
+    let frames = stream::iter([pb::ClientFrame { calls: vec![call.encode_to_vec().into()] }])
+        .chain(stream::pending());
+    let opened = SessionClient::new(caller.channel.clone()).open(caller.request(frames)).await;
+    let frame = opened.expect("a session").into_inner().message().await.expect("a frame");
+    let response = frame.and_then(|it| it.answers.into_iter().next()?.body);
+    matches!(response, Some(pb::response::Body::Failure(it)) if it.code == Code::PermissionDenied as u32)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_request_is_refused_recorded_and_limited() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let exemptions = folder.join("tests/processes/serving/exemptions.txt");
-    let exemptions = std::fs::read_to_string(exemptions).unwrap();
-    let mut requests = grpc_methods();
-    requests.extend(jetstream_calls());
-    for source in ["service/src/gateway", "gateway/src", "gateway-atoll/src", "gateway-etcd/src"] {
-        requests.extend(http_routes(&folder.join("..").join(source)));
-    }
-    assert!(requests.iter().any(|request| request.name == "/metrics"));
+/// The exemptions of `exemptions.txt`, each as a rule and a name that may end in `*`.
+fn exemptions() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = EXEMPTIONS.lines().filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_once(": ")).flat_map(|(rules, names)| {
+        rules.split(' ').flat_map(|rule| names.split(' ').map(move |name| (rule, name)))
+    })
+}
 
+/// The name by which a request is exempt from a rule, if it is.
+fn exemption(rule: &str, request: &Request) -> Option<&'static str> {
+    let matches = |name: &&str| match name.strip_suffix('*') {
+        Some(prefix) => request.name.starts_with(prefix),
+        None => request.name == *name,
+    };
+    exemptions().filter(|(of, _)| *of == rule).map(|(_, name)| name).find(matches)
+}
+
+async fn check_rules(is_chosen: impl Fn(&Request) -> bool) {
     let node = Node::start().await;
-    // The first call of etcd's API creates its keyspace.
-    node.is_denied(&requests.iter().find(|it| it.name == "KV.Put").unwrap().sample, "root").await;
     let mut faults = Vec::new();
-    for request in &requests {
-        let applies = |rule| !is_exempt(&exemptions, rule, request);
-        let mut fault = |text| faults.push(format!("{} {text}", request.name));
+    for request in all_requests().iter().filter(|it| is_chosen(it)) {
+        let applies = |rule| exemption(rule, request).is_none();
+        let mut fault = |text| faults.push(format!("{} {text}", request.label()));
         if !request.is_described {
             fault("has no description");
             continue;
@@ -309,9 +288,6 @@ async fn every_request_is_refused_recorded_and_limited() {
             }
         }
         if applies("quota") {
-            if request.name.starts_with(['$', '/']) || request.name.starts_with("Streams.") {
-                node.add_stream().await;
-            }
             if !node.is_limited(request).await {
                 fault("does not count against the rate quota");
             }
@@ -321,13 +297,60 @@ async fn every_request_is_refused_recorded_and_limited() {
         }
         if applies("record") {
             // A record may be counted after the response has left.
-            eventually(&format!("{} has a record", request.name), LONG, async || {
+            eventually(&format!("{} has a record", request.label()), LONG, async || {
                 if node.records(request) > records { Ok(()) } else { Err("it has none".into()) }
             })
             .await;
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+fn is_json(request: &Request) -> bool {
+    matches!(request.sample, Sample::Json { .. })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_is_refused_recorded_and_limited() {
+    check_rules(|request| !is_json(request)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_json_request_is_refused_recorded_and_limited() {
+    check_rules(is_json).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_exemption_is_needed() {
+    let node = Node::start().await;
+    let mut requests = all_requests();
+    requests.retain(|request| !is_json(request));
+    requests.sort_by_key(|request| request.name == "Auth.AuthDisable");
+    let mut unused: BTreeSet<_> = exemptions().collect();
+    let mut faults = Vec::new();
+    // Records come first, while no other request of the same label can have left one.
+    for rule in ["record", "refusal", "quota"] {
+        for request in &requests {
+            let Some(name) = exemption(rule, request) else { continue };
+            unused.remove(&(rule, name));
+            let is_followed = match rule {
+                "record" => {
+                    let before = node.records(request);
+                    let _ = timeout(PATIENCE, node.is_denied(&request.sample, "root")).await;
+                    node.records(request) > before
+                }
+                "refusal" => {
+                    timeout(PATIENCE, node.is_denied(&request.sample, "guest")).await == Ok(true)
+                }
+                _ => node.is_limited(request).await,
+            };
+            if is_followed {
+                faults.push(format!("{} follows the rule {rule}", request.name));
+            }
+        }
+    }
+    faults.extend(unused.iter().map(|(rule, name)| format!("{rule}: {name} exempts no request")));
+    assert!(faults.is_empty(), "needless exemptions:\n{}", faults.join("\n"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

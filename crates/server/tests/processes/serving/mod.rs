@@ -11,6 +11,7 @@ mod handles;
 mod health;
 mod reachability;
 mod replica_goals;
+mod request_samples;
 
 use std::time::Duration;
 
