@@ -277,19 +277,27 @@ async fn flood_is_refused_by_name_and_starves_neither_leases_nor_backups() {
 async fn history_is_compacted_to_the_byte_quota() {
     let cluster = Cluster::start(1, &[]).await;
     let default = cluster.client(LONG).await.keyspace("default");
-    for line in ["history default --unlimited", "quota default --bytes 200KiB"] {
-        run(&cluster, &format!("keyspace {line}")).await;
-    }
-    // A new quota spares the history that it finds, so the writes go on until it has seen more.
-    eventually("the history is compacted", LONG, async || {
-        fill(&default, "k/", 5).await;
-        let (_, history) = default.history().await.unwrap()[0];
-        (history.oldest.0 > 1).then_some(()).ok_or(format!("{history:?}"))
+    run(&cluster, "keyspace history default --unlimited").await;
+    // A new quota spares the history that it finds. The refusal shows that it has found none.
+    fill(&default, "full/", 21).await;
+    run(&cluster, "keyspace quota default --bytes 200KiB").await;
+    refused_put(&default).await;
+    default.delete_range(Keys::prefix("full/"), Previous::Drop).await.unwrap();
+    eventually("puts are admitted again", LONG, async || {
+        default.put("probe", "").await.map_err(|it| it.to_string())
     })
     .await;
-    let (_, history) = default.history().await.unwrap()[0];
+    for _ in 0..20 {
+        fill(&default, "k/", 5).await;
+    }
     let newest = default.highest_revision().await.unwrap();
-    assert!(newest.0 - history.oldest.0 >= 30, "about 350 kB stay: {history:?}");
+    let kept = eventually("the history is compacted", LONG, async || {
+        let (_, history) = default.history().await.unwrap()[0];
+        let kept = newest.0 - history.oldest.0;
+        if kept <= 60 { Ok(kept) } else { Err(format!("over three quotas stay: {history:?}")) }
+    })
+    .await;
+    assert!(kept >= 25, "about 350 kB stay, not {kept} values of 10 kB");
 }
 
 /// A time after all earlier writes, and before all later ones.
