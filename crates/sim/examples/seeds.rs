@@ -1,6 +1,6 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
 //! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]
-//! [only=leaderless]`.
+//! [only=leaderless] [mark=exempt]`. With `mark`, each run lists its marks that begin with that word.
 
 use atoll_sim::{FaultKind, Options, Outcome, Script, ShellBug, run};
 
@@ -12,6 +12,7 @@ fn main() {
     let mut seeds = 0..20;
     let mut options = Options::new(0);
     let mut stop = true;
+    let mut mark_prefix = None;
     let mut run: fn(&Options) -> Outcome = run;
     for arg in std::env::args().skip(1) {
         let default = if arg == "go" { ("go", "") } else { ("seeds", arg.as_str()) };
@@ -31,6 +32,7 @@ fn main() {
                 options.script = Some(Script::read(&text).expect("a script").into());
             }
             "only" if value == "leaderless" => run = atoll_sim::leaderless::run,
+            "mark" => mark_prefix = Some(value.to_owned()),
             "go" => stop = false,
             "faults" => {
                 let kinds = value.split(',').filter(|name| !name.is_empty());
@@ -49,6 +51,9 @@ fn main() {
         events += outcome.events;
         for (mark, n) in &outcome.marks {
             *marks.entry(*mark).or_insert(0) += n;
+            if mark_prefix.as_ref().is_some_and(|prefix| mark.starts_with(prefix)) {
+                println!("seed {seed} reached: {mark}");
+            }
         }
         for line in &outcome.lines {
             println!("{line}");

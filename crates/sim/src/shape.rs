@@ -30,6 +30,8 @@ pub struct Shape {
     pub reshapes: bool,
     /// Whether the run ends by deleting all data, and checks the size of the nodes.
     pub empties: bool,
+    /// Whether it otherwise ends with disks that are slow in a harmless way.
+    pub has_false_alarm: bool,
     /// Whether those clients also write keys with a TTL.
     pub has_expiry: bool,
     /// Whether logs are damaged. Such runs have no witnesses: an entry committed by a damaged
@@ -150,6 +152,7 @@ impl Shape {
             damages_logs: false,
             reshapes: false,
             empties: false,
+            has_false_alarm: false,
             has_expiry: false,
             imported: 0,
             has_list: false,

@@ -32,7 +32,12 @@ impl Cuts {
     /// # Errors
     /// When its log was cut above what its engine keeps.
     pub fn check(&self, node: NodeId, shard: ShardId, trouble: &str) -> Result<(), Violation> {
-        if self.leaving.contains(&(node, shard)) || !trouble.contains("its log begins after") {
+        if !trouble.contains("its log begins after") {
+            return Ok(());
+        }
+        if self.leaving.contains(&(node, shard)) {
+            // Allowed by docs/design/membership.md: "may restart without its data, and is deleted again"
+            atoll_base::cov_mark!("exempt: a replica that was being deleted has a gap");
             return Ok(());
         }
         Err(Violation::new("log cut", format!("shard {shard} node {node}: {trouble}")))

@@ -51,7 +51,8 @@ pub fn check(expected: &[Imported], found: &[Found]) -> Result<(), Violation> {
             return Err(Violation::new("imports", format!("{it:?} became {found:?}")));
         }
         if found.version > least {
-            atoll_base::cov_mark!("a record was stored again by an import");
+            // Allowed by docs/design/import.md: "A resumed import can apply a record twice in two cases"
+            atoll_base::cov_mark!("exempt: a record was stored again by an import");
         }
     }
     Ok(())

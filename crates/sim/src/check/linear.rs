@@ -37,6 +37,7 @@ pub fn check(operations: &[Operation], steps_max: u64) -> LinearReport {
     for ((shard, key), ops) in keys {
         match Search::new(&ops).run(steps_max) {
             Verdict::Linearizable => {}
+            // Allowed by docs/simulator.md: "counts as undecided, and does not fail the run"
             Verdict::Undecided => report.undecided += 1,
             Verdict::Stuck { placed, at } => {
                 let what = format!(

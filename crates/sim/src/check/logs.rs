@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Role, ShardId, Term};
 use atoll_raft::{Membership, quorum};
 
 use super::Violation;
@@ -100,7 +100,7 @@ pub struct Logs {
     leading: BTreeMap<(ShardId, NodeId), Term>,
     /// Shards whose commits are checked against their in-sync set instead of a quorum.
     primary_backup: BTreeSet<ShardId>,
-    /// Shards of keyspaces that were dropped.
+    /// Shards that the catalog has dropped. A leader with a stale catalog counts deleted copies.
     dropped: BTreeSet<ShardId>,
     /// Replicas whose removal was handed to the log, and that may be gone after a crash.
     leaving: BTreeSet<(ShardId, NodeId)>,
@@ -117,6 +117,17 @@ impl Logs {
     /// before the group's log holds a configuration.
     pub fn voters(&mut self, shard: ShardId, voters: impl IntoIterator<Item = NodeId>) {
         self.initial.insert(shard, Membership::of_voters(voters));
+    }
+
+    /// The catalog has created `shard` with these members.
+    pub fn created(&mut self, shard: ShardId, members: impl Iterator<Item = (NodeId, Role)>) {
+        let membership = || Membership { members: members.collect(), ..Membership::default() };
+        self.initial.entry(shard).or_insert_with(membership);
+    }
+
+    /// The catalog has dropped `shard`, or merged it into another.
+    pub fn mark_dropped(&mut self, shard: ShardId) {
+        self.dropped.insert(shard);
     }
 
     /// `node` appends `entry` to its log of `shard`, truncating from its index on.
@@ -204,10 +215,6 @@ impl Logs {
     /// `node` no longer has a replica of `shard`.
     pub fn remove(&mut self, stage: Stage, node: NodeId, shard: ShardId) {
         self.copies.remove(&(stage, shard, node));
-        if !self.initial.contains_key(&shard) {
-            // Its keyspace was dropped: a leader with a stale catalog counts deleted copies.
-            self.dropped.insert(shard);
-        }
         match stage {
             Stage::Issued => self.leaving.insert((shard, node)),
             Stage::Durable => {

@@ -32,6 +32,8 @@ impl Progress {
 
     /// The call's shard is being merged, which may make the call wait longer.
     pub fn meet_merge(&mut self, key: &Bytes) {
+        // Allowed by docs/design/sharding.md: "If step 3 is not possible within 5 s, the merge is cancelled"
+        atoll_base::cov_mark!("exempt: a call waits for a merge");
         self.calls.entry(key.clone()).and_modify(|call| call.2 = MERGE_WAIT_MAX);
     }
 

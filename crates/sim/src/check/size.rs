@@ -51,8 +51,12 @@ pub(crate) fn excess(
     tags.into_iter().find_map(|(shard, mut tags)| {
         let keyspace = catalog.live_shard(shard).map(|it| it.keyspace);
         let is_held = replicas.contains_key(&shard);
-        tags.retain(|tag| !is_held || !BOUNDED_TAGS.contains(tag));
         let max = if is_held { RECORDS_PER_REPLICA } else { 0 };
+        if is_held && tags.len() > max {
+            // Allowed by docs/design/bounds.md: "after an hour without use; at the bound the oldest goes"
+            atoll_base::cov_mark!("exempt: sessions and fencing marks outlast a run");
+            tags.retain(|tag| !BOUNDED_TAGS.contains(tag));
+        }
         (keyspace.is_none_or(is_emptied) && tags.len() > max)
             .then(|| format!("more than {max} records of shard {shard}, with the tags {tags:?}"))
     })

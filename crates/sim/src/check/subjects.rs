@@ -66,6 +66,8 @@ struct Subscription<'a> {
     complete_since: Option<usize>,
     counted: usize,
     has_ended: bool,
+    /// Whether it was ever told of a loss of unknown size.
+    was_cut_off: bool,
 }
 
 /// Checks a history that ends with all frames delivered and all backlogs read.
@@ -121,7 +123,12 @@ pub fn check(history: &[Event]) -> Result<(), Violation> {
         }
     }
     for (number, subscription) in &subscriptions {
-        if let Err(why) = subscription.check_complete(&messages) {
+        let is_in_group = |other: &&Subscription<'_>| {
+            std::ptr::eq(*other, subscription)
+                || other.queue.is_some() && other.queue == subscription.queue
+        };
+        let group: Vec<_> = subscriptions.values().filter(is_in_group).collect();
+        if let Err(why) = subscription.check_complete(&group, &messages) {
             return fail(format!("subscription {number}: {why}"));
         }
     }
@@ -138,6 +145,7 @@ impl<'a> Subscription<'a> {
             complete_since: None,
             counted: 0,
             has_ended: false,
+            was_cut_off: false,
         }
     }
 
@@ -160,26 +168,38 @@ impl<'a> Subscription<'a> {
     fn lose(&mut self, count: Option<u64>) {
         match count {
             Some(count) => self.counted += count as usize,
-            None => (self.complete_since, self.counted) = (None, 0),
+            None => {
+                // Allowed by docs/subjects.md: "When a node or a link fails, messages in transit are lost"
+                atoll_base::cov_mark!("exempt: a subscriber was told of a loss of unknown size");
+                self.complete_since = None;
+                self.counted = 0;
+                self.was_cut_off = true;
+            }
         }
     }
 
-    /// SUBJECT-4, SUBJECT-5: each message since the flush was delivered or reported as lost.
-    fn check_complete(&self, messages: &BTreeMap<usize, Message<'_>>) -> Result<(), String> {
+    /// SUBJECT-4, SUBJECT-5: each message since the flush was delivered or reported as lost. `group` is
+    /// this subscription and the other members of its queue, any of which may have got a message.
+    fn check_complete(
+        &self,
+        group: &[&Self],
+        messages: &BTreeMap<usize, Message<'_>>,
+    ) -> Result<(), String> {
         let Some(since) = self.complete_since else { return Ok(()) };
-        if self.queue.is_some() || self.has_ended {
+        // Nobody can tell which messages were on their way to such a member.
+        if group.iter().any(|it| it.has_ended || it.was_cut_off && group.len() > 1) {
             return Ok(());
         }
         let is_missing = |(number, message): &(&usize, &Message<'_>)| {
             message.at > since
                 && self.pattern.matches(message.subject)
-                && !self.received.contains(number)
+                && !group.iter().any(|it| it.received.contains(number))
         };
         let missing: Vec<_> = messages.iter().filter(is_missing).map(|(n, _)| *n).collect();
-        if missing.len() <= self.counted {
+        let counted: usize = group.iter().map(|it| it.counted).sum();
+        if missing.len() <= counted {
             return Ok(());
         }
-        let counted = self.counted;
         Err(format!(
             "messages {missing:?} published since a flush are missing, {counted} were reported \
              as lost (SUBJECT-4, SUBJECT-5)"

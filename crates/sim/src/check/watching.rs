@@ -118,6 +118,15 @@ impl Watcher {
         Ok(())
     }
 
+    /// The part of this watch from `first` on.
+    #[must_use]
+    pub fn since(&self, first: Revision) -> Self {
+        let mut part = self.clone();
+        part.from = first.max(self.from);
+        part.events.retain(|event| event.revision >= first);
+        part
+    }
+
     fn wrong(&self, what: String) -> Violation {
         let (number, shard) = (self.number, self.shard);
         Violation::new("watch", format!("watcher {number} of shard {shard}: {what}"))

@@ -5,6 +5,7 @@
 //! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`reserver`],
 //! [`worker`] (streams), [`puller`] (pull consumers), [`control_user`] (limits and schedules) and
 //! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
+//! The [`prober`] finds out whether a shard serves.
 
 pub(crate) mod account_group;
 mod account_lists;
@@ -23,6 +24,7 @@ pub(crate) mod leaderless_user;
 pub(crate) mod load;
 pub(crate) mod operator;
 mod past_reader;
+pub(crate) mod prober;
 pub(crate) mod puller;
 pub(crate) mod range_user;
 pub(crate) mod range_watcher;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use atoll_base::{NodeId, Revision, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_state_machine::KeyValue;
 
@@ -91,6 +91,15 @@ impl Record {
     pub(crate) fn note(&mut self, result: Result<(), Violation>) {
         if let Err(violation) = result {
             self.violation.get_or_insert(violation);
+        }
+    }
+
+    /// Reports a failure that no fault and no change of the cluster explains.
+    pub(crate) fn check_failure(&mut self, failure: &Failure) {
+        use Code::{Internal, PermissionDenied, TooLarge, Unauthenticated, Unsupported};
+        if let Internal | TooLarge | Unsupported | Unauthenticated | PermissionDenied = failure.code
+        {
+            self.report("answers", format!("a valid request has failed: {failure:?}"));
         }
     }
 

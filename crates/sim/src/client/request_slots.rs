@@ -218,7 +218,10 @@ impl<J> RequestSlots<J> {
                 }
                 return match answer.body {
                     Ok(body) => self.end(slot, Ok(body)),
-                    Err(failure) => self.on_failure(slot, Some(failure), ctx),
+                    Err(failure) => {
+                        ctx.record.check_failure(&failure);
+                        self.on_failure(slot, Some(failure), ctx)
+                    }
                 };
             }
         }

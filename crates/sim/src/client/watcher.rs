@@ -115,7 +115,13 @@ impl Agent for SimWatcher {
                 self.stream.give_credit(ctx);
             }
             Ok(ResponseBody::WatchCompacted { compacted }) => {
-                atoll_base::cov_mark!("a watcher fell behind the history");
+                // Allowed by docs/design/client.md: "compacted meanwhile, the watch ends with"
+                atoll_base::cov_mark!("exempt: a watcher fell behind the history");
+                let next = self.following.as_ref().map(Watcher::resume_from).or(self.start);
+                if next.is_some_and(|next| compacted < next) {
+                    let what = format!("{next:?} is called compacted, but only {compacted} is");
+                    ctx.record.report("watch", what);
+                }
                 self.past.extend(self.following.take());
                 self.start = Some(compacted);
                 self.stream.on_end(answer.origin);
@@ -125,7 +131,8 @@ impl Agent for SimWatcher {
                 let what = format!("watcher {} was answered {other:?}", self.stream.number);
                 ctx.record.report("answers", what);
             }
-            Err(_) => {
+            Err(failure) => {
+                ctx.record.check_failure(&failure);
                 self.stream.on_end(answer.origin);
                 self.stream.set_timer((5, 100), ctx);
             }

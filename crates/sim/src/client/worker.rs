@@ -371,6 +371,7 @@ impl StreamUsers {
                 (self.done, self.is_settled, self.is_read) = (at + 1, false, false);
                 if self.done == self.shards.len() {
                     ctx.record.note(check_partitions(&self.seen, &self.attempts));
+                    // Allowed by docs/versions.md: "messages that wait in its buffer also count as failed"
                     if self.all_report {
                         ctx.record.note(self.seen.iter().try_for_each(Seen::check_failures));
                     }

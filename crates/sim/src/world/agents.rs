@@ -14,6 +14,7 @@ use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
 use crate::client::load::Load;
 use crate::client::operator::Operator;
+use crate::client::prober::Prober;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
@@ -37,6 +38,7 @@ pub(super) struct Agents {
     pub(super) leaderless_user: Option<LeaderlessUser>,
     pub(super) load: Option<Load>,
     others: Vec<Box<dyn Agent>>,
+    pub(super) prober: Option<Prober>,
 }
 
 impl Agents {
@@ -112,7 +114,8 @@ impl Agents {
                 rng,
             )));
         }
-        Self { clients, closers, watchers, trader, leaderless_user, load: None, others }
+        let prober = Some(Prober::new(number()));
+        Self { clients, closers, watchers, trader, leaderless_user, load: None, others, prober }
     }
 
     /// A load and the controller.
@@ -153,7 +156,8 @@ impl Agents {
         let all = all.chain(self.trader.iter_mut().map(listed));
         let all = all.chain(self.leaderless_user.iter_mut().map(listed));
         let all = all.chain(self.load.iter_mut().map(listed));
-        all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent))
+        let all = all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent));
+        all.chain(self.prober.iter_mut().map(listed))
     }
 
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {

@@ -26,8 +26,8 @@ impl World {
         effects::check(shard, operations, &after)?;
         reads::check(shard, &self.record.rows, &after)?;
         for watcher in self.agents.watchers.iter().filter(|w| w.shard == shard) {
-            for followed in watcher.all().filter(|w| w.from >= after.complete_from) {
-                followed.check(&after.effects)?;
+            for followed in watcher.all() {
+                followed.since(after.complete_from).check(&after.effects)?;
             }
         }
         let (_, pairs) = &self.record.closed[&shard];

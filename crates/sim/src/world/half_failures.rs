@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId, Time};
-use atoll_cluster::{Protocol, RequestBody};
-use atoll_state_machine::{Command, Op, TIME_AHEAD_MAX_MS, TxnOp};
+use atoll_base::{NodeId, Role, ShardId, cov_mark};
+use atoll_cluster::{Descriptor, Merge, Protocol, ReplicaStatus};
+use atoll_node::Lane;
+use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::{SimNode, World, index};
-use crate::check::availability::{Availability, Group, is_blocked};
+use crate::check::availability::{Group, Service, is_blocked};
 use crate::check::{Violation, require};
+use crate::client::prober::Prober;
 use crate::clock::NodeClock;
 use crate::faults::{Fault, Target};
 
@@ -57,54 +59,78 @@ impl World {
         }
     }
 
-    /// When the shards must have served beside the lasting fault, if all other faults end now.
-    pub(super) fn serve_deadline(&self) -> Time {
+    /// From now on the shards must serve. An outage may last `extra` longer than usual.
+    pub(super) fn expect_service(&mut self, extra: Duration) {
         let timeout = self.shell.settings.0.election_timeout_min;
-        self.fabric.now().after(timeout * SERVE_TIMEOUTS + SERVE_MARGIN)
+        let (now, bound) = (self.fabric.now(), timeout * SERVE_TIMEOUTS + SERVE_MARGIN + extra);
+        self.service = Service::new(now, bound);
+        self.phase_ends = now.after(bound);
+        self.agents.prober.iter_mut().for_each(Prober::stop);
     }
 
-    /// Describes a shard that has yet to serve beside the lasting fault, and probes all such shards.
-    pub(super) fn unavailable_shard(&mut self) -> Option<String> {
+    /// Probes the shards that must serve. Returns whether they have done so for long enough.
+    pub(super) fn has_served_throughout(&mut self) -> Result<bool, Violation> {
+        let now = self.fabric.now();
+        let (due, blocked) = self.shards_that_must_serve();
+        // A client reads the catalog from a node that it reaches.
+        let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
+        let catalog = views.max_by_key(|it| it.revision()).cloned().unwrap_or_default();
+        let (agents, mut ctx) = self.ctx();
+        let prober = agents.prober.as_mut().expect("a world with phases has a prober");
+        prober.probe(&due, catalog, &mut ctx);
+        let served = prober.take_served();
+        let due = due.iter().map(|it| it.shard).collect();
+        let has_served = self.service.check(now, &due, &served)?;
+        if let Some(blocked) = blocked.filter(|_| has_served) {
+            return require(now < self.phase_ends, "availability", || blocked).map(|()| false);
+        }
+        Ok(has_served)
+    }
+
+    /// The node that the lasting fault keeps from serving.
+    fn failed_node(&self) -> Option<NodeId> {
         let has_failed = |it: &&Lasting| !matches!(it.fault, Fault::WrongClock { .. });
-        let failed = self.lasting.as_ref().filter(has_failed).map(|it| it.node);
+        self.lasting.as_ref().filter(has_failed).map(|it| it.node)
+    }
+
+    fn working_nodes(&self) -> impl Iterator<Item = &SimNode> {
+        let failed = self.failed_node();
+        self.nodes.iter().filter(move |it| Some(it.id) != failed)
+    }
+
+    /// Also describes one of these shards whose leader waits for the failed node without a reason.
+    fn shards_that_must_serve(&self) -> (Vec<Descriptor>, Option<String>) {
+        let failed = self.failed_node();
         let (catalog, checker) = (&self.observer.catalog, &self.observer.availability);
-        let healthy = || self.nodes.iter().filter(|it| Some(it.id) != failed);
+        let lanes = || self.working_nodes().flat_map(SimNode::lanes);
         let group = |shard: ShardId, has_catalog: bool| {
-            let cores = healthy().flat_map(SimNode::lanes).filter_map(|lane| lane.core(shard));
+            let cores = lanes().filter_map(|lane| lane.core(shard));
+            // Allowed by docs/design/membership.md: "A new member counts only once it has created its replica, which needs the catalog"
             let descriptor = catalog.live_shard(shard).filter(|_| has_catalog);
             let members = descriptor.into_iter().flat_map(|it| &it.members);
             let described = members.map(|it| it.node).filter(|it| Some(*it) != failed).collect();
             Group { shard, cores: cores.collect(), described, in_sync: catalog.in_sync(shard) }
         };
-        // The simulator's clients, and so its controller, have no seeds: they look for the catalog only
-        // on the nodes that its descriptor names. Shard 1 itself must serve in any case.
-        let is_found = self.shell.members(ShardId::SYSTEM).iter().any(|it| Some(*it) != failed);
-        let has_catalog = is_found && checker.must_serve(&group(ShardId::SYSTEM, true));
-        let strict = catalog.descriptors().filter(|d| !d.dropped);
-        let strict = strict.filter(|d| d.protocol != Protocol::Leaderless);
-        // Only the catalog replaces a primary, or opens a shard that a merge has closed.
-        let due =
-            strict.filter(|d| has_catalog || d.protocol == Protocol::Raft && d.merge.is_none());
-        let due: Vec<_> = due
-            .map(|d| d.shard)
-            .filter(|it| checker.must_serve(&group(*it, has_catalog)))
-            .collect();
-        let statuses = healthy().flat_map(SimNode::lanes).flat_map(|lane| lane.statuses());
-        let blocked = statuses
-            .filter(|it| has_catalog && due.contains(&it.shard))
-            .find(|it| is_blocked(it, catalog));
-        let silent: Vec<_> = due.into_iter().filter(|it| !checker.has_served(*it)).collect();
-        for node in self.nodes.iter_mut().filter(|it| Some(it.id) != failed) {
-            for &shard in &silent {
-                if node.lanes().any(|lane| lane.leads(shard)) {
-                    let write = Command::anonymous(Op::Txn(TxnOp::default()));
-                    let probe = (Availability::CALLER, shard.0, RequestBody::Command(write));
-                    node.request_as(probe, shard, &mut self.fabric);
-                }
+        let has_catalog = checker.must_serve(&group(ShardId::SYSTEM, true));
+        let statuses: Vec<ReplicaStatus> = lanes().flat_map(Lane::statuses).collect();
+        let must_serve = |shard: &&Descriptor| match shard.protocol {
+            Protocol::Leaderless => statuses.iter().any(|it| can_serve_alone(it, shard)),
+            _ if has_catalog => checker.must_serve(&group(shard.shard, true)),
+            _ if matches!(shard.merge, Some(Merge::Closing { .. } | Merge::Absorbing { .. })) => {
+                // Allowed by docs/design/sharding.md: "the keys of a closed shard stay unavailable"
+                cov_mark!("exempt: a merge waits for the catalog");
+                false
             }
-        }
-        let silent = silent.first().map(|shard| format!("shard {shard} takes no write"));
-        silent.or(blocked.map(|it| format!("shard {} waits for {}", it.shard, it.waits_for)))
+            Protocol::Raft => checker.must_serve(&group(shard.shard, false)),
+            Protocol::PrimaryBackup => group(shard.shard, false).must_serve_without_catalog(),
+        };
+        let shards = catalog.descriptors().filter(|it| !it.dropped);
+        let due: Vec<Descriptor> = shards.filter(must_serve).cloned().collect();
+        let is_due = |it: &&ReplicaStatus| due.iter().any(|due| due.shard == it.shard);
+        let blocked =
+            statuses.iter().filter(is_due).find(|it| has_catalog && is_blocked(it, catalog));
+        let blocked = blocked.map(|it| format!("shard {} waits for {}", it.shard, it.waits_for));
+        (due, blocked)
     }
 
     /// HEALTH-3: one wrong clock moves the time of no shard ahead, unless its node could not know.
@@ -133,4 +159,11 @@ impl World {
             })
         })
     }
+}
+
+/// Whether this is a replica of the leaderless shard that has its data, and is a voter.
+fn can_serve_alone(status: &ReplicaStatus, shard: &Descriptor) -> bool {
+    status.shard == shard.shard
+        && shard.role_of(status.node) == Some(Role::Voter)
+        && !matches!(status.state, "quarantined" | "joining" | "rebuilding" | "installing")
 }

@@ -21,10 +21,10 @@ impl SimNode {
         let Some(running) = self.running.as_mut().filter(|_| now >= self.paused_until) else {
             return;
         };
-        if running.monitor.wants_sync(self.clock.monotonic(now)) && !self.is_disk_hanging {
-            running.log.count_write(shell.shape.sync.0 + self.disk_stall);
-        }
         let (lost, due) = running.links.beat(now);
+        if running.monitor.wants_sync(self.clock.monotonic(now)) && running.log.start_trial() {
+            self.start_sync(fabric, shell);
+        }
         lost.into_iter().for_each(|node| self.on_liveness(node, &[false], fabric));
         self.observe_health(fabric, shell);
         self.send_keepalives(due, fabric);

@@ -109,6 +109,7 @@ impl World {
         let has_copies = shard.members.iter().filter(|m| m.role == Role::Voter).count() > 1;
         self.may_inject(FaultKind::LostStretch)
             && (has_copies && shard.role_of(node).is_some())
+            // Allowed by docs/design/leaderless.md: "or loses its disks before the change of members is complete"
             && (self.shell.mix.focus == Focus::Any || !self.record.is_operating())
             && self.may_damage(node)
     }

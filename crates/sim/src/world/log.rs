@@ -38,9 +38,12 @@ pub(crate) struct SimLog {
     queued: VecDeque<(LaneId, LogWrite)>,
     writing: Vec<(LaneId, LogWrite)>,
     /// An entry from before the last write, so damage to it is not taken for a torn tail.
+    // Allowed by docs/formats/log.md: "looks like a torn one and is truncated, with a warning"
     older: Option<Location>,
     newest: Option<Location>,
     progress: LogProgress,
+    /// Whether the thread syncs a file that is not part of the log, to measure the disk.
+    is_trying_disk: bool,
 }
 
 impl SimLog {
@@ -52,7 +55,8 @@ impl SimLog {
         let (writer, recovered) = LogWriter::open(disk, &log_dir(), options.clone())?;
         let reader = writer.reader();
         let (queued, writing, progress) = Default::default();
-        let this = Self { writer, queued, writing, older: None, newest: None, progress };
+        let (older, newest) = (None, None);
+        let this = Self { writer, queued, writing, older, newest, progress, is_trying_disk: false };
         Ok((this, recovered, reader))
     }
 
@@ -71,7 +75,7 @@ impl SimLog {
     }
 
     pub(crate) fn progress(&self) -> LogProgress {
-        LogProgress { is_busy: self.backlog() > 0, ..self.progress }
+        LogProgress { is_busy: self.backlog() > 0 || self.is_trying_disk, ..self.progress }
     }
 
     /// Counts a write that the disk has completed or refused after this time.
@@ -82,11 +86,23 @@ impl SimLog {
 
     /// Starts the next write if none is in progress; true when it did.
     pub(crate) fn start(&mut self) -> bool {
-        if !self.writing.is_empty() || self.queued.is_empty() {
+        if self.is_trying_disk || !self.writing.is_empty() || self.queued.is_empty() {
             return false;
         }
         self.writing.extend(self.queued.drain(..));
         true
+    }
+
+    /// Starts a trial of the disk if the thread is idle; true when it did.
+    pub(crate) fn start_trial(&mut self) -> bool {
+        let is_idle = !self.progress().is_busy;
+        self.is_trying_disk |= is_idle;
+        is_idle
+    }
+
+    /// Ends the trial; false if a write is in progress instead.
+    pub(crate) fn finish_trial(&mut self) -> bool {
+        std::mem::take(&mut self.is_trying_disk)
     }
 
     /// Performs the write, after its simulated latency.

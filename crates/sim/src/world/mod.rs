@@ -10,11 +10,13 @@
 //! A run has up to four phases. *Safety*: clients work under faults. *Degraded*: one fault stays, and
 //! every shard that can must serve beside it. *Liveness*: all faults end, and every shard must serve
 //! within a bound. *Closing*: clients finish, every shard is scanned, replicas and watchers catch
-//! up, and the histories are checked.
+//! up, and the histories are checked. Some runs then delete all data ([`emptying`]), or make disks slow
+//! ([`false_alarms`]).
 
 mod agents;
 mod catalog;
 mod emptying;
+mod false_alarms;
 mod final_check;
 mod half_failures;
 mod in_sync;
@@ -36,6 +38,7 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
+use crate::check::availability::Service;
 use crate::check::liveness::Liveness;
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
@@ -56,6 +59,7 @@ use crate::shape::{Shape, lane_settings};
 use crate::shell::Shell;
 use crate::trace::Trace;
 use agents::Agents;
+use false_alarms::FalseAlarm;
 use half_failures::Lasting;
 use inject::Wait;
 use node::SimNode;
@@ -96,6 +100,8 @@ enum Phase {
     Closing,
     /// The clients have stopped, and all data is deleted.
     Emptying,
+    /// The clients have ended, and disks are slow in a harmless way.
+    FalseAlarm(FalseAlarm),
     /// The final checks are done.
     Over,
 }
@@ -115,7 +121,10 @@ pub(crate) struct World {
     actor: Option<NodeId>,
     /// The node that this fault has chosen.
     fault_target: Option<NodeId>,
+    /// The node whose code has run last.
+    last_active: Option<NodeId>,
     lasting: Option<Lasting>,
+    service: Service,
     /// Whether a node has had no way to know that its clock was ahead.
     is_time_unknown: bool,
     /// The last liveness probe of each shard.
@@ -142,6 +151,8 @@ impl World {
         let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
         shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
+        shape.has_false_alarm =
+            mix.has_half_failures && options.faults.contains(&FaultKind::DiskStall);
         let scale =
             Scale { nodes: shape.all_nodes(), shards: shape.shards + 1, duration: shape.duration };
         let schedule = match script {
@@ -187,7 +198,9 @@ impl World {
             waits: BTreeMap::new(),
             actor: None,
             fault_target: None,
+            last_active: None,
             lasting: None,
+            service: Service::default(),
             is_time_unknown: false,
             probes: BTreeMap::new(),
             phase: Phase::Safety,
@@ -272,9 +285,11 @@ impl World {
     /// Fails the run on an error log, unless an injected fault explains it.
     fn on_error_line(&mut self, line: &str) {
         self.fabric.trace_line(format_args!("error: {line}"));
-        // The next inspection reports a quarantined replica with its reason.
-        let is_explained = line.contains("replica is quarantined")
-            || line.contains("replica is damaged") && self.nodes.iter().any(|node| node.is_damaged);
+        if line.contains("replica is quarantined") {
+            return self.record.report("assertions", line.to_owned());
+        }
+        let is_explained = line.contains("replica is damaged")
+            && self.last_active.is_some_and(|node| self.nodes[index(node)].is_damaged);
         if !is_explained {
             self.record.report("error lines", line.to_owned());
         }
@@ -282,6 +297,7 @@ impl World {
 
     fn turn(&mut self, alarm: usize) {
         let (node, lane) = lane_of_alarm(alarm);
+        self.last_active = Some(node);
         let it = &mut self.nodes[index(node)];
         self.record.note(it.turn(lane, &mut self.fabric, &mut self.observer, &mut self.shell));
         let unsettled = std::mem::take(&mut self.shell.unsettled);
@@ -370,6 +386,7 @@ impl World {
         if self.is_dead(self.nodes[i].id) {
             return;
         }
+        self.last_active = Some(self.nodes[i].id);
         let booted = self.nodes[i].boot(&mut self.fabric, &mut self.observer, &self.shell);
         self.record.note(booted);
         self.observer.triggers.came(Moment::Boot, self.nodes[i].id);

@@ -212,13 +212,17 @@ impl SimNode {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            // The log of a split's child begins after an entry that never existed. The child has no
-            // state if power was lost, and its parent has then skipped the split by a snapshot.
+            // The log of a split's child begins after an entry that never existed.
             let is_child = observer.catalog.live_shard(shard).is_some_and(|it| it.parent.is_some());
             let first = lane.core(shard).map(|core| core.first_index());
-            if !is_child || first != Some(CHILD_START.next()) {
-                observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            let checked =
+                observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default());
+            if checked.is_err() && is_child && first == Some(CHILD_START.next()) {
+                // Allowed by docs/design/sharding.md: "A member that skips the split by a snapshot of the parent starts the child without state"
+                atoll_base::cov_mark!("exempt: the child of a split restarted without state");
+                continue;
             }
+            checked?;
         }
         Ok(())
     }
@@ -261,16 +265,7 @@ impl SimNode {
 
     /// Gives a lane a request whose response is ignored.
     pub(super) fn request(&mut self, shard: ShardId, body: RequestBody, fabric: &mut Fabric) {
-        self.request_as((CallerId(u64::MAX), fabric.now().0, body), shard, fabric);
-    }
-
-    /// Gives a lane a request whose response only the observer sees.
-    pub(super) fn request_as(
-        &mut self,
-        (origin, id, body): (CallerId, u64, RequestBody),
-        shard: ShardId,
-        fabric: &mut Fabric,
-    ) {
+        let (origin, id) = (CallerId(u64::MAX), fabric.now().0);
         let request =
             ShardRequest { origin, id, shard, epoch: Epoch::ZERO, deadline: Time::MAX, body };
         self.give(self.lane_of(shard), Input::Requests(vec![request]), fabric);
@@ -417,10 +412,14 @@ impl SimNode {
     }
 
     fn start_write(&mut self, fabric: &mut Fabric, shell: &Shell) {
-        let Some(running) = &mut self.running else { return };
-        if !running.log.start() {
-            return;
+        if self.running.as_mut().is_some_and(|running| running.log.start()) {
+            self.start_sync(fabric, shell);
         }
+    }
+
+    /// Lets the sync that the log thread has begun take its time.
+    pub(super) fn start_sync(&mut self, fabric: &mut Fabric, shell: &Shell) {
+        let Some(running) = &mut self.running else { return };
         running.write_began = fabric.now();
         fabric.traffic.syncs += 1;
         let (least, spread) = shell.shape.sync;
@@ -446,6 +445,10 @@ impl SimNode {
         }
         let Some(running) = &mut self.running else { return Ok(None) };
         running.log.count_write(now.since(std::mem::replace(&mut running.write_began, now)));
+        if running.log.finish_trial() {
+            self.start_write(fabric, shell);
+            return Ok(None);
+        }
         match running.log.finish() {
             WriteEnd::Done(done) => {
                 let was_full = std::mem::take(&mut running.disk_full);

@@ -1,6 +1,6 @@
 //! Passes the nodes' messages, writes and states to the online checkers.
 
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_node::{LogWrite, Output};
@@ -56,7 +56,6 @@ impl Observer {
         changes.filter(|it| it[0].revision > known).try_for_each(|it| self.follow_catalog(it))?;
         output.write.iter().try_for_each(|write| self.records(Stage::Issued, node, write))?;
         output.messages.values().flatten().try_for_each(|message| self.message(node, message))?;
-        output.answers.iter().for_each(|answer| self.availability.on_answer(answer));
         self.leaderless.on_turn(node, wall, &output.answers)
     }
 
@@ -96,7 +95,12 @@ impl Observer {
                 })?;
             }
             match it.damaged {
-                Some(_) => self.damaged(node, *shard, first, &entries),
+                Some(_) if is_damaged => self.damaged(node, *shard, first, &entries),
+                Some(_) => {
+                    let what =
+                        format!("node {node} shard {shard}: a log on a sound disk is damaged");
+                    return Err(Violation::new("log durability", what));
+                }
                 None => self.logs.recovered(node, *shard, first, &entries)?,
             }
         }
@@ -107,13 +111,16 @@ impl Observer {
     fn damaged(&mut self, node: NodeId, shard: ShardId, first: LogIndex, entries: &[Entry]) {
         self.logs.damaged(node, shard, first, entries);
         self.in_sync.damaged(shard, node);
+        // Allowed by docs/design/membership.md: "A replica whose log is damaged may have lost a vote"
+        cov_mark!("exempt: a damaged replica forgets its votes");
         self.elections.forgot(shard, node);
     }
 
     /// Applies the events of one transaction.
     fn follow_catalog(&mut self, events: &[Event]) -> Result<(), Violation> {
         let before = self.catalog.clone();
-        let changed: Vec<_> = events.iter().flat_map(|event| self.catalog.apply(event)).collect();
+        let changed: Result<Vec<_>, _> = events.iter().map(|it| self.catalog.apply(it)).collect();
+        let changed = changed.map_err(|error| Violation::new("catalog", error.to_string()))?;
         for shard in changed.iter().flatten().filter(|it| it.protocol == Protocol::Leaderless) {
             if self.leaderless.shard.replace(shard.shard).is_some() {
                 self.leaderless.count("changes of members");
@@ -123,6 +130,11 @@ impl Observer {
             self.leaderless_removal = nodes.find(|node| shard.role_of(*node).is_none());
         }
         for new in changed.iter().flatten() {
+            if new.dropped {
+                self.logs.mark_dropped(new.shard);
+            } else if before.shard(new.shard).is_none() {
+                self.logs.created(new.shard, new.members.iter().map(|it| (it.node, it.role)));
+            }
             if let Some(node) = before.live_shard(new.shard).and_then(|old| needed_voter(old, new))
             {
                 self.triggers.came(Moment::Describe, node);

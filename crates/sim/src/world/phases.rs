@@ -1,5 +1,7 @@
 //! The end of a run: faults stop, every shard must serve, clients finish and replicas catch up.
 
+use std::time::Duration;
+
 use atoll_base::{Feature, NodeId, ShardId, Time};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Role;
@@ -11,6 +13,7 @@ use super::{
 use crate::check::liveness::Liveness;
 use crate::check::{Violation, placement, require};
 use crate::client::jobs::{Job, Then};
+use crate::client::prober::Prober;
 use crate::client::range_user::SCRATCH;
 use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
@@ -39,9 +42,11 @@ impl World {
         }
         self.record.is_degraded = self.lasting.is_some();
         if self.lasting.is_some() {
-            (self.phase, self.phase_ends) = (Phase::Degraded, self.serve_deadline());
+            self.phase = Phase::Degraded;
+            self.expect_service(Duration::ZERO);
             return self.keep_lasting_fault();
         }
+        self.agents.prober.iter_mut().for_each(Prober::stop);
         let shards = self.shell.user_shards();
         self.phase = Phase::Liveness(Liveness::new(now, LIVENESS_BOUND, shards.iter().copied()));
         for shard in shards {
@@ -100,15 +105,13 @@ impl World {
         self.check_times()?;
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
-            Phase::Degraded => match self.unavailable_shard() {
-                None => {
-                    atoll_base::cov_mark!("all shards served beside a lasting fault");
-                    self.lasting = None;
-                    self.heal();
-                }
-                Some(what) => require(now < self.phase_ends, "availability", || what)?,
-            },
-            Phase::Over => {}
+            Phase::Degraded if self.has_served_throughout()? => {
+                atoll_base::cov_mark!("all shards served beside a lasting fault");
+                self.lasting = None;
+                self.heal();
+            }
+            Phase::FalseAlarm(alarm) if self.check_false_alarm(&alarm)? => self.phase = Phase::Over,
+            Phase::Degraded | Phase::FalseAlarm(_) | Phase::Over => {}
             Phase::Liveness(mut liveness) => {
                 for shard in self.shell.user_shards() {
                     if self.has_served(shard) {
@@ -138,9 +141,7 @@ impl World {
                 None => {
                     self.inspect_nodes(CheckLevel::Check)?;
                     self.final_check()?;
-                    let has_limits = self.observer.catalog.format().has(Feature::HistoryLimits);
-                    let empties = self.shell.shape.empties && has_limits;
-                    self.enter(if empties { Phase::Emptying } else { Phase::Over });
+                    self.enter_last_phase();
                 }
                 Some(who) => self.expect_end(&who, now)?,
             },
@@ -171,6 +172,17 @@ impl World {
         let replicas: Vec<_> = lanes.flat_map(|lane| lane.statuses()).collect();
         let checked = observer.expectations.check((regions, now), &observer.catalog, &replicas);
         checked.map_err(|what| Violation::new("regions", what))
+    }
+
+    fn enter_last_phase(&mut self) {
+        let has_limits = self.observer.catalog.format().has(Feature::HistoryLimits);
+        if self.shell.shape.empties && has_limits {
+            self.enter(Phase::Emptying);
+        } else if self.shell.shape.has_false_alarm {
+            self.phase = Phase::FalseAlarm(self.begin_false_alarm());
+        } else {
+            self.phase = Phase::Over;
+        }
     }
 
     fn enter(&mut self, phase: Phase) {

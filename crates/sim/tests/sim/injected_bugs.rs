@@ -4,6 +4,8 @@
 //! caught.
 #![cfg(feature = "injected-bugs")]
 
+mod disks;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,121 @@
+//! The last phase of some runs: disks are slow in a way that does no harm, and the safeguards against
+//! slow disks must do none either.
+//!
+//! The workloads have ended, so some nodes are idle and have no recent sync to compare with. After
+//! every shard has served for a while, a node dies, and the shards must serve beside that too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use atoll_base::{NodeId, Rng, ShardId, cov_mark};
+use atoll_replica::DiskState;
+
+use super::{SimNode, World};
+use crate::check::availability::Availability;
+use crate::check::{Violation, require};
+use crate::faults::{Damage, Fault, Target};
+
+/// A shard serves within this many syncs, besides the time that it may take with quick disks.
+const SERVE_SYNCS: u32 = 40;
+/// How long a sync takes if all disks are slow.
+const EQUAL_SYNCS_MS: [u64; 6] = [150, 400, 700, 700, 1_500, 6_000];
+/// A sync of a single slow disk takes at least this long, so that the node reports it.
+const SLOW_MIN: Duration = Duration::from_millis(110);
+
+/// The harmless condition, and the service that the cluster gave before it.
+#[derive(Clone, Debug)]
+pub(super) struct FalseAlarm {
+    /// The only node with a slow disk. Without one, all disks are equally slow.
+    node: Option<NodeId>,
+    sync_time: Duration,
+    /// The nodes that reported no fault of their disk.
+    healthy: BTreeSet<NodeId>,
+    /// The primary-backup shards that had a backup in sync.
+    with_backup: BTreeSet<ShardId>,
+}
+
+impl World {
+    pub(super) fn begin_false_alarm(&mut self) -> FalseAlarm {
+        let timeout = self.shell.settings.0.election_timeout_min;
+        let nodes: Vec<NodeId> = self.nodes.iter().map(|it| it.id).collect();
+        let (node, sync_time) = slow_disks(&mut self.rng, &nodes, timeout);
+        self.fabric.trace_line(format_args!("false alarm: syncs of {sync_time:?} on {node:?}"));
+        let alarm = FalseAlarm {
+            node,
+            sync_time,
+            healthy: self.nodes_with_healthy_disks(),
+            with_backup: self.shards_with_backup(),
+        };
+        for it in self.nodes.iter_mut().filter(|it| node.is_none_or(|node| node == it.id)) {
+            it.disk_stall = sync_time;
+        }
+        self.observer.availability = Availability::default();
+        self.expect_service(sync_time * SERVE_SYNCS);
+        alarm
+    }
+
+    /// Checks the service. Returns whether the phase is over.
+    pub(super) fn check_false_alarm(&mut self, alarm: &FalseAlarm) -> Result<bool, Violation> {
+        if self.lasting.is_none() {
+            self.check_verdicts(alarm)?;
+        }
+        if !self.has_served_throughout()? {
+            return Ok(false);
+        }
+        if self.lasting.is_some() {
+            cov_mark!("all shards served beside slow disks and a dead node");
+            return Ok(true);
+        }
+        let target = self.rng.below(self.nodes.len() as u64) as usize;
+        let node = self.nodes[target].id;
+        let death = Fault::Crash { target: Target::Node(target), damage: Damage::None };
+        self.fabric.trace_line(format_args!("false alarm: node {node} dies"));
+        self.begin_lasting_fault(node, death);
+        self.expect_service(alarm.sync_time * SERVE_SYNCS);
+        Ok(false)
+    }
+
+    /// HEALTH-2 and HEALTH-5.
+    fn check_verdicts(&self, alarm: &FalseAlarm) -> Result<(), Violation> {
+        let healthy = self.nodes_with_healthy_disks();
+        let judged = alarm.healthy.difference(&healthy).find(|it| Some(**it) != alarm.node);
+        require(judged.is_none(), "false alarm", || {
+            format!("node {judged:?} reports a fault of its disk beside {alarm:?}")
+        })?;
+        let with_backup = self.shards_with_backup();
+        let mut weakened = alarm.with_backup.difference(&with_backup);
+        let weakened = weakened.find(|it| self.observer.catalog.live_shard(**it).is_some());
+        require(weakened.is_none(), "false alarm", || {
+            format!("shard {weakened:?} has lost its last backup beside {alarm:?}")
+        })
+    }
+
+    fn nodes_with_healthy_disks(&self) -> BTreeSet<NodeId> {
+        let is_healthy = |node: &&SimNode| {
+            let health = node.running.as_ref().map(|running| running.monitor.health());
+            health.is_some_and(|it| it.of(node.id).disk == DiskState::Healthy)
+        };
+        self.nodes.iter().filter(is_healthy).map(|node| node.id).collect()
+    }
+
+    fn shards_with_backup(&self) -> BTreeSet<ShardId> {
+        let catalog = &self.observer.catalog;
+        let has_backup = |it: &ShardId| catalog.in_sync(*it).is_some_and(|it| it.nodes.len() > 1);
+        catalog.descriptors().map(|it| it.shard).filter(has_backup).collect()
+    }
+}
+
+/// Draws the node whose disk is slow, or none for all, and the time of a sync. A single disk stays
+/// quick enough to acknowledge every entry within the timeout of a backup.
+fn slow_disks(
+    rng: &mut Rng,
+    nodes: &[NodeId],
+    election_timeout: Duration,
+) -> (Option<NodeId>, Duration) {
+    let slow_max = election_timeout / 2;
+    if slow_max > SLOW_MIN && rng.chance(1, 2) {
+        let millis = rng.range(SLOW_MIN.as_millis() as u64, slow_max.as_millis() as u64 + 1);
+        return (rng.pick(nodes).copied(), Duration::from_millis(millis));
+    }
+    (None, Duration::from_millis(*rng.pick(&EQUAL_SYNCS_MS).expect("not empty")))
+}

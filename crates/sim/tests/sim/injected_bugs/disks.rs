@@ -1,0 +1,21 @@
+//! Safeguards against slow disks that do harm when their alarm is false.
+
+use super::*;
+
+const SLOW_DISKS: [FaultKind; 2] = [FaultKind::DiskStall, FaultKind::DiskHang];
+
+#[test]
+fn removing_the_last_backup_for_its_slow_disk_is_caught() {
+    is_caught_among(&SLOW_DISKS, InjectedBug::LastBackupRemoved, &["false alarm: shard"]);
+}
+
+#[test]
+fn verdict_on_equally_slow_disks_is_caught() {
+    is_caught_among(&SLOW_DISKS, InjectedBug::EqualDisksJudged, &["false alarm: node"]);
+}
+
+#[test]
+fn elections_that_need_quick_syncs_are_caught() {
+    let checkers = ["availability", "false alarm: shard"];
+    is_caught_among(&SLOW_DISKS, InjectedBug::ElectionsNeedQuickSyncs, &checkers);
+}
