@@ -94,8 +94,8 @@ pub fn promote(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option
 /// Plans to remove `node` from the group.
 ///
 /// # Errors
-/// `NotFound` for an unknown shard, `PreconditionFailed` unless the remaining voters with data
-/// outnumber the witnesses.
+/// `NotFound` for an unknown shard. For a member that votes, `PreconditionFailed` unless the
+/// remaining voters with data outnumber the witnesses.
 pub fn remove(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<TxnOp>, Failure> {
     let at = shard_of(catalog, shard)?;
     let mut descriptor = at.record.descriptor.clone();
@@ -103,6 +103,11 @@ pub fn remove(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<
     descriptor.members.retain(|m| m.node != node);
     if descriptor.members.len() == before {
         return Ok(None);
+    }
+    // The voters stay as they are. If the node is in sync because its group has yet to follow an
+    // earlier removal, the group keeps it for as long as it needs it.
+    if at.record.descriptor.role_of(node) == Some(Role::Learner) {
+        return Ok(Some(change(at, descriptor)));
     }
     if !descriptor.members.iter().any(|m| m.role == Role::Voter) {
         let text = format!(

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, Feature, NodeId, Role, ShardId, injected_bug};
 
 use super::balance::{update_node, with_pin};
-use super::{join, members, merge, set};
-use crate::catalog::Catalog;
+use super::txn::unchanged_shard;
+use super::{join, members, merge, set, unchanged};
 use crate::catalog::balance::{MoveReason, NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Operation, Stage};
+use crate::catalog::{Catalog, RecordKey};
 use crate::descriptor::{Descriptor, Merge, Protocol};
 use crate::placement::Rules;
 
@@ -213,8 +214,8 @@ pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) 
         (_, Some(d)) if d.protocol.is_hashed() && d.role_of(node) == Some(Role::Voter) => None,
         // A promotion has this stage if it has replaced an addition. It is not taken back.
         (_, Some(d)) if goal == MemberGoal::Promote && d.role_of(node) == Some(Role::Voter) => None,
-        _ if !is_done && it.stage == Stage::Added => {
-            members::remove(catalog, it.shard, node).ok().flatten()
+        _ if !is_done && it.stage == Stage::Added && !injected_bug!(CancelledMemberKept) => {
+            Some(take_back(catalog, it.shard, node))
         }
         _ => None,
     }
@@ -234,6 +235,17 @@ pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) 
         join(&mut txn, release.ok().flatten().unwrap_or_default());
     }
     txn
+}
+
+/// Removes a node that was half added, unless the shard needs its vote. A plan that keeps the node
+/// holds only while its reason does.
+fn take_back(catalog: &Catalog, shard: ShardId, node: NodeId) -> TxnOp {
+    members::remove(catalog, shard, node).ok().flatten().unwrap_or_else(|| {
+        let mut txn = unchanged_shard(catalog, shard);
+        let in_sync = catalog.in_sync(shard).map(|it| it.revision);
+        txn.compares.push(unchanged(&RecordKey::InSync(shard), in_sync));
+        txn
+    })
 }
 
 /// Adds the new state of an operation to its step, if it has a record.

@@ -1,7 +1,7 @@
 //! The compare-and-set transactions that plans are made of.
 
 use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
-use atoll_base::{KeyspaceId, Revision};
+use atoll_base::{KeyspaceId, Revision, ShardId};
 use bytes::Bytes;
 
 use crate::catalog::balance::{Kind, Table};
@@ -39,6 +39,17 @@ pub fn join(txn: &mut TxnOp, other: TxnOp) {
 /// Holds while the record is as it was at `revision`; with `None`, while there is no such record.
 pub(super) fn unchanged(key: &RecordKey, revision: Option<Revision>) -> Compare {
     compare(key.to_bytes(), revision)
+}
+
+/// A transaction without steps that holds while the shard's descriptor stays as it is.
+pub fn unchanged_shard(catalog: &Catalog, shard: ShardId) -> TxnOp {
+    let revision = catalog.shard(shard).map(|at| at.revision);
+    TxnOp { compares: vec![unchanged(&RecordKey::Shard(shard), revision)], ..TxnOp::default() }
+}
+
+/// Whether the step writes this key.
+pub(super) fn puts(step: &TxnStep, key: &[u8]) -> bool {
+    matches!(step, TxnStep::Put(put) if put.key == key)
 }
 
 pub(super) fn put(record: &Record) -> TxnStep {

@@ -1,5 +1,6 @@
 //! Operations in the same model, while the balancer runs. Each step has a new planner.
 
+use atoll_api::TxnStep;
 use atoll_base::{Code, LogIndex};
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation::{self, *};
@@ -73,7 +74,7 @@ impl Model {
         })
     }
 
-    fn submit(&mut self, goal: &Goal) -> u64 {
+    pub(super) fn submit(&mut self, goal: &Goal) -> u64 {
         // A change of members must not depend on the patience of its caller.
         let wait = if let Goal::Members(..) = goal { Duration::ZERO } else { WAIT };
         match operation::submit(&self.catalog, goal, wait).unwrap() {
@@ -86,7 +87,7 @@ impl Model {
     }
 
     /// Takes at most `steps` steps of the operation, and returns its outcome.
-    fn operate(&mut self, id: u64, steps: usize) -> Option<Result<(), Failure>> {
+    pub(super) fn operate(&mut self, id: u64, steps: usize) -> Option<Result<(), Failure>> {
         for _ in 0..steps {
             let record = self.catalog.balance().operation(id).unwrap().clone();
             if self.step(&mut OperationPlanner::new(record), |it| it.rounds(1)).is_none() {
@@ -118,7 +119,7 @@ impl Model {
     }
 }
 
-fn members(node: u64, only: Option<ShardId>, goal: MemberGoal) -> Goal {
+pub(super) fn members(node: u64, only: Option<ShardId>, goal: MemberGoal) -> Goal {
     Goal::Members(NodeId(node), only, goal)
 }
 
@@ -307,6 +308,29 @@ fn cancelled_promotion_keeps_the_voter_of_the_addition_that_it_has_replaced() {
     }
     model.apply(|c| operation::cancel(c, id));
     assert_eq!(model.catalog.live_shard(DEFAULT).unwrap().role_of(NodeId(4)), Some(Role::Voter));
+}
+
+#[test]
+fn cancelled_addition_takes_back_a_node_that_is_still_in_sync_after_its_removal() {
+    let mut model = Model::new(3);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.create("a", Protocol::PrimaryBackup, 1);
+    let shard = model.shards().pop().unwrap();
+    let (id, node) = (shard.shard, shard.members[0].node);
+    model.apply(|c| members::remove(c, id, node));
+    // The other replica fails before the group has followed the removal.
+    let mut in_sync = model.catalog.in_sync(id).unwrap().clone();
+    in_sync.nodes = [node].into();
+    let TxnStep::Txn(shrink) = plan::in_sync::update([(id, in_sync)]).then.remove(0) else {
+        panic!("each update is a transaction");
+    };
+    model.apply(|_| Ok(Some(shrink)));
+    let addition = model.submit(&members(node.0, Some(id), MemberGoal::Add(Role::Voter)));
+    let record = model.catalog.balance().operation(addition).unwrap().clone();
+    model.step(&mut OperationPlanner::new(record), |_| ());
+    assert_eq!(model.catalog.live_shard(id).unwrap().role_of(node), Some(Role::Learner));
+    model.apply(|c| operation::cancel(c, addition));
+    assert_eq!(model.catalog.live_shard(id).unwrap().role_of(node), None);
 }
 
 #[test]
