@@ -12,7 +12,7 @@ use atoll_base::{
 };
 
 use super::region::{Region, list};
-use super::{Catalog, KeyspaceRecord};
+use super::{Catalog, KeyspaceRecord, copies};
 use crate::descriptor::Descriptor;
 use crate::plan::{can_split, dropped, validate_name};
 use crate::{auth, job};
@@ -92,9 +92,16 @@ pub fn check_change(
         }
         return Ok(());
     }
-    let rules = [check_meta, check_shards, check_keyspaces, check_regions];
+    let rules = [check_meta, check_shards, check_keyspaces, check_regions, copies::check];
     rules.iter().try_for_each(|rule| rule(before, &after)).map_err(refused)?;
     after.auth.check_follows(&before.auth).map_err(|why| refused(why.to_owned()))
+}
+
+/// Whether the leader would accept the copies that a plan leaves (CATALOG-5).
+#[must_use]
+pub fn keeps_copies(before: &Catalog, plan: &TxnOp) -> bool {
+    let mut after = before.clone();
+    apply(&mut after, plan, &|_| Ok(true)).is_ok() && copies::check(before, &after).is_ok()
 }
 
 fn refused(why: String) -> Failure {

@@ -19,9 +19,11 @@
 //!   shard.
 //! - CATALOG-3 A missing record deletes nothing: only the flag `dropped` removes a shard.
 //! - CATALOG-4 Keys of unknown kinds are ignored; records keep fields of later versions.
+//! - CATALOG-5 No write lowers the copies of a key, unless somebody has asked for that (`copies`).
 
 pub mod balance;
 pub mod check;
+mod copies;
 mod founding;
 mod in_sync;
 pub mod operation;

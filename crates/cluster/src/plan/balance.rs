@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId, cov_mark};
+use bytes::Bytes;
 
-use super::txn::compare;
-use super::{SHARDS_MAX, members, set, unchanged};
+use super::txn::{compare, puts, unchanged_shard};
+use super::{SHARDS_MAX, members, set};
+use crate::catalog::Catalog;
 use crate::catalog::balance::{
-    BalanceSettings, KeyspacePolicy, Kind, Move, MoveRecord, NodePolicy, Pin, ShardPolicy, Table,
+    BalanceSettings, KeyspacePolicy, Kind, Move, MoveReason, MoveRecord, NodePolicy, Pin,
+    ShardPolicy, Table,
 };
 use crate::catalog::rebalance::{Limits, Step};
-use crate::catalog::{Catalog, RecordKey};
 use crate::copysets::Copysets;
 use crate::descriptor::Descriptor;
 use crate::placement::Rules;
@@ -171,11 +173,7 @@ pub fn start_move_as(catalog: &Catalog, shard: &Descriptor, it: Move, role: Role
             members::replace(catalog, id, from, to)?
         }
         // A permanent learner has its copy.
-        (_, Some(to)) if role == Role::Voter && is_reader(to) => {
-            let compares =
-                vec![unchanged(&RecordKey::Shard(id), catalog.shard(id).map(|at| at.revision))];
-            Some(TxnOp { compares, ..TxnOp::default() })
-        }
+        (_, Some(to)) if role == Role::Voter && is_reader(to) => Some(unchanged_shard(catalog, id)),
         (_, Some(to)) => members::add(catalog, id, to, Role::Learner)?,
         (Some(from), None) => members::remove(catalog, id, from)?,
         (None, None) => None,
@@ -203,6 +201,55 @@ pub fn with_move(catalog: &Catalog, shard: ShardId, it: Move, mut txn: TxnOp) ->
     let record = MoveRecord { it, is_for_learner: false };
     set(&mut txn, &catalog.balance().moves, shard.0, Some(&record));
     txn
+}
+
+/// Marks a change as a step of the shard's open move, by writing the move's record again. The
+/// leader of the catalog then judges the change by that move (CATALOG-5).
+pub fn as_step_of_move(catalog: &Catalog, shard: ShardId, mut txn: TxnOp) -> TxnOp {
+    let moves = &catalog.balance().moves;
+    set(&mut txn, moves, shard.0, moves.get(shard.0));
+    txn
+}
+
+/// Plans to roll back the shard's move, if `target` is its target and has not replaced the source
+/// yet. A learner leaves at once. The rollback removes a voter when the shard can do without it.
+pub fn abandon_move(catalog: &Catalog, shard: &Descriptor, target: NodeId) -> Option<TxnOp> {
+    let id = shard.shard;
+    let open = catalog.balance().move_of(id).filter(|it| it.to == Some(target))?;
+    let has_source = open.from.is_some_and(|from| shard.role_of(from).is_some());
+    let txn = match shard.role_of(target)? {
+        Role::Learner => members::remove(catalog, id, target).ok()??,
+        Role::Voter if has_source => unchanged_shard(catalog, id),
+        Role::Voter | Role::Witness => return None,
+    };
+    cov_mark!("a move was rolled back for the removal of its target");
+    let undo = Move { from: Some(target), to: None, reason: MoveReason::Rollback };
+    Some(with_move(catalog, id, undo, txn))
+}
+
+/// How many moves are copying a replica to the node.
+pub fn copies_to(catalog: &Catalog, node: NodeId) -> usize {
+    let moves = catalog.balance().moves().filter(|(_, it)| it.to == Some(node));
+    let shards = moves.filter_map(|(id, _)| catalog.live_shard(id));
+    shards.filter(|shard| shard.role_of(node) == Some(Role::Learner)).count()
+}
+
+/// Makes the start of a move to `target` fail if another move starts first, and makes the later
+/// start of a move to `target` fail if it was planned before. So [`copies_to`] is right for
+/// planners that run side by side.
+pub fn exclude_other_moves(catalog: &Catalog, target: NodeId, txn: &mut TxnOp) {
+    const MOVES: &[u8] = b"balance/move/";
+    txn.compares.push(Compare {
+        key: Bytes::from_static(MOVES),
+        end: KeyEnd::of_prefix(MOVES),
+        target: CompareTarget::Mod(catalog.revision().next()),
+        relation: Relation::Less,
+    });
+    // Each start compares the record of its target.
+    let nodes = &catalog.balance().nodes;
+    if !txn.then.iter().any(|step| puts(step, &nodes.key(target.0))) {
+        set(txn, nodes, target.0, Some(&catalog.balance().node(target)));
+    }
 }
 
 /// Makes a change of a shard replace the record of its last step.
@@ -234,9 +281,7 @@ pub fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<TxnOp> 
 
 /// Plans to delete the record of a move, unless the shard has changed.
 pub fn finish_move(catalog: &Catalog, shard: ShardId) -> TxnOp {
-    let revision = catalog.shard(shard).map(|at| at.revision);
-    let compares = vec![unchanged(&RecordKey::Shard(shard), revision)];
-    let mut txn = TxnOp { compares, ..TxnOp::default() };
+    let mut txn = unchanged_shard(catalog, shard);
     set(&mut txn, &catalog.balance().moves, shard.0, None);
     txn
 }

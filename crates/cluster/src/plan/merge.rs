@@ -11,7 +11,7 @@
 //! continue a merge. Before the commit it can be cancelled.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, LogIndex, NodeId, Role, ShardId};
+use atoll_base::{Code, Failure, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
 
 use super::shards::{check_reshapable, quorum_waits_for};
 use super::txn::{change, join};
@@ -72,35 +72,47 @@ pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<Txn
     Ok(Some(write(catalog, [waiting, with(right, Some(Merge::Closing { left: left.shard }))])))
 }
 
-/// The next change that brings `right` to the nodes of `left`, and the role that it concerns.
-/// Witnesses stay a minority after each one.
-pub fn next_move(catalog: &Catalog, left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
-    if let Some(step) =
+/// A change that brings the members of two neighbors closer together.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberStep<'a> {
+    /// The shard that changes.
+    pub shard: &'a Descriptor,
+    /// The change.
+    pub change: Move,
+    /// The role that it concerns.
+    pub role: Role,
+}
+
+/// The next change before two shards can merge. `right` moves to the nodes of `left`. If it then has
+/// further voters or witnesses, `left` gets them too, so that no key loses a copy (CATALOG-5).
+/// Witnesses stay a minority after each change.
+pub fn next_move<'a>(
+    catalog: &Catalog,
+    left: &'a Descriptor,
+    right: &'a Descriptor,
+) -> Option<MemberStep<'a>> {
+    if let Some((change, role)) =
         Rules::explicit(catalog, left.keyspace).and_then(|it| swap(&it, left, right))
     {
-        return Some(step);
+        return Some(MemberStep { shard: right, change, role });
     }
     // No move changes a role, so `begin` refuses these shards. A move could cost `right` a vote.
     if right.members.iter().any(|m| left.role_of(m.node).is_some_and(|role| role != m.role)) {
         return None;
     }
-    let find = |shard: &Descriptor, other: &Descriptor, role| {
-        shard
-            .members
-            .iter()
-            .find(|m| m.role == role && other.role_of(m.node).is_none())
-            .map(|m| m.node)
-    };
-    let step = |from, to, role| (Move { from, to, reason: MoveReason::Merge }, role);
-    let add = |role| {
-        let from = find(right, left, role).filter(|_| role != Role::Learner);
-        Some(step(from, Some(find(left, right, role)?), role))
-    };
-    let remove = |role| Some(step(Some(find(right, left, role)?), None, role));
-    let mut additions = [Role::Voter, Role::Witness, Role::Learner].into_iter();
-    additions
-        .find_map(add)
-        .or([Role::Learner, Role::Witness, Role::Voter].into_iter().find_map(remove))
+    [Role::Voter, Role::Witness, Role::Learner].into_iter().find_map(|role| {
+        let find = |shard, other| only_in(shard, other).find(|m| m.role == role).map(|m| m.node);
+        let (shard, from, to) = match (find(right, left), find(left, right)) {
+            (None, None) => return None,
+            (_, Some(to)) if role == Role::Learner => (right, None, Some(to)),
+            (from, Some(to)) => (right, from, Some(to)),
+            (Some(from), None) if role == Role::Learner || injected_bug!(MergeLowersCopies) => {
+                (right, Some(from), None)
+            }
+            (Some(surplus), None) => (left, None, Some(surplus)),
+        };
+        Some(MemberStep { shard, change: Move { from, to, reason: MoveReason::Merge }, role })
+    })
 }
 
 /// The exchange of a voter, or else of a permanent learner, that suits the region policy best.

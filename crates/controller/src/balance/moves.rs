@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use atoll_base::{NodeId, Role, cov_mark, injected_bug};
 use atoll_cluster::catalog::balance::{Move, MoveReason, Pin};
+use atoll_cluster::catalog::check::keeps_copies;
 use atoll_cluster::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
-use atoll_cluster::plan::balance::{finish_move, with_move};
+use atoll_cluster::plan::balance::{abandon_move, as_step_of_move, finish_move, with_move};
 use atoll_cluster::plan::{in_sync, members};
 use atoll_cluster::report::WAITING_FOR_RESIZE;
 
@@ -31,6 +32,11 @@ impl Round<'_> {
         for (id, open) in catalog.balance().moves() {
             self.taken.insert(id);
             let Some(shard) = catalog.live_shard(id) else { continue };
+            let unwanted = open.to.filter(|to| catalog.is_provisional(id, *to));
+            if let Some(txn) = unwanted.and_then(|to| abandon_move(catalog, shard, to)) {
+                self.actions.push(Action::Commit(txn));
+                continue;
+            }
             match open.to.filter(|to| self.has_failed(shard, open, *to)) {
                 Some(to) => self.roll_back(shard, open, to),
                 None if self.view.is_settled(shard) => self.advance(shard, open),
@@ -80,9 +86,11 @@ impl Round<'_> {
             _ if open.from.is_some_and(|from| self.awaits_deletion(shard, from)) => return,
             _ => Ok(None),
         };
-        if let Ok(txn) = step {
-            self.change(shard, txn.unwrap_or_else(|| finish_move(catalog, id)));
-        }
+        let Ok(step) = step else { return };
+        // A move ends early if the shard has come to need the source that it was to drop.
+        let step = step.map(|txn| as_step_of_move(catalog, id, txn));
+        let step = step.filter(|txn| keeps_copies(catalog, txn));
+        self.change(shard, step.unwrap_or_else(|| finish_move(catalog, id)));
     }
 
     /// Whether the move still waits for the old replica to be deleted. A leaderless replica hands
@@ -258,6 +266,7 @@ impl Round<'_> {
 
     /// The vote to remove next. One that is not ready or not in sync goes first, so the majority
     /// stays. But a leaderless replica must be ready, since it may have writes that no other has.
+    /// A witness goes before a copy of the data.
     fn surplus_replica(&self, shard: &Descriptor) -> Option<NodeId> {
         let (view, catalog) = (&self.view, self.view.catalog);
         let voting = || shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
@@ -276,7 +285,9 @@ impl Round<'_> {
             let peers = view.zone_peers(shard, *node, Some(*node));
             // The best choice may still have defects: four votes can't survive each of three regions.
             let defects = view.rules(shard).map(|it| it.after(shard, Some(*node), None));
-            (std::cmp::Reverse(defects), !view.has_space(*node), peers, !leads, held, *node)
+            let is_witness = shard.role_of(*node) == Some(Role::Witness);
+            let is_full = !view.has_space(*node);
+            (std::cmp::Reverse(defects), is_witness, is_full, peers, !leads, held, *node)
         })
     }
 }

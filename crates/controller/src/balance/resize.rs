@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_base::{KeyspaceId, Role, ShardId};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::balance::Pin;
-use atoll_cluster::descriptor::Descriptor;
+use atoll_cluster::descriptor::{Descriptor, ReplicaMember, voters};
 use atoll_cluster::placement::Rules;
 use atoll_cluster::plan;
 use atoll_cluster::report::Reports;
@@ -182,13 +182,17 @@ impl Round<'_> {
         if !self.can_resize(left) || !self.can_resize(right) {
             return false;
         }
-        let pin = self.view.catalog.balance().shard(right.shard).pin;
-        let mut voters = right.members.iter().filter(|member| member.role == Role::Voter);
+        let pin_of = |shard: &Descriptor| self.view.catalog.balance().shard(shard.shard).pin;
+        let pin = pin_of(right);
+        let is_only_right = |it: &ReplicaMember| it.role.votes() && left.role_of(it.node).is_none();
         let it = match plan::merge::next_move(self.view.catalog, left, right) {
-            Some((it, Role::Voter)) => it,
+            Some(step) if step.role == Role::Voter => step.change,
             // The merge would go on to change members, whatever the pin.
             Some(_) if pin == Pin::Members => return false,
-            Some(_) if voters.any(|voter| left.role_of(voter.node).is_none()) => return false,
+            Some(_) if pin_of(left) == Pin::Members && right.members.iter().any(is_only_right) => {
+                return false;
+            }
+            Some(_) if voters(right).any(|node| left.role_of(node).is_none()) => return false,
             // The merge itself moves witnesses and learners.
             _ => {
                 self.actions.push(Action::Merge { left: left.shard, right: right.clone() });
@@ -201,6 +205,7 @@ impl Round<'_> {
                 && (self.view.can_hold(right, to) || self.view.is_reader(right, to))
                 && rules.is_none_or(|rules| rules.check(right, it.from, (to, Role::Voter)).is_ok())
         };
+        // Shards with different numbers of voters are merged only by a command.
         if it.from.is_some() && it.to.is_some_and(accepts) && pin == Pin::None {
             self.start_move(right, it);
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::TxnOp;
 use atoll_base::{Epoch, NodeId, Role, ShardId, Time};
 use atoll_cluster::catalog::balance::{BalanceSettings, Move};
+use atoll_cluster::catalog::check::keeps_copies;
 use atoll_cluster::catalog::rebalance::Step;
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan;
@@ -129,7 +130,7 @@ impl Round<'_> {
     pub(super) fn start_move_as(&mut self, shard: &Descriptor, it: Move, role: Role) -> bool {
         self.taken.insert(shard.shard);
         let is_possible = match it.to {
-            Some(to) => self.can_receive(to),
+            Some(to) => self.can_receive(to) && !self.view.is_provisional(shard, to),
             None => it.from.is_none_or(|from| self.view.keeps_quorum(shard, from)),
         };
         if !is_possible {
@@ -138,6 +139,9 @@ impl Round<'_> {
         let Ok(Some(txn)) = plan::balance::start_move_as(self.view.catalog, shard, it, role) else {
             return false;
         };
+        if it.to.is_none() && !keeps_copies(self.view.catalog, &txn) {
+            return false;
+        }
         self.view.count(shard, None, -1);
         self.view.count(shard, Some(it), 1);
         self.change(shard, txn);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{Feature, KeyspaceId, NodeId, Role, ShardId, injected_bug};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::balance::{Move, NodeMode, NodePolicy};
+use atoll_cluster::catalog::operation::Operation;
 use atoll_cluster::catalog::rebalance::{CopysetId, Metric};
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::catalog::replica_goal::{BUILT_IN_REPLICAS, ReplicaGoal};
@@ -78,6 +79,8 @@ pub(super) struct View<'a> {
     usage: &'a ClusterUsage,
     leaders: BTreeMap<ShardId, &'a ReplicaReport>,
     resizing: BTreeSet<ShardId>,
+    /// The operations that run.
+    operations: Vec<&'a Operation>,
 }
 
 /// The node that would take over the replica that `from` has of a shard.
@@ -117,6 +120,7 @@ impl<'a> View<'a> {
             usage,
             leaders: replicas.filter(|it| it.is_leader).map(|it| (it.shard, it)).collect(),
             resizing: BTreeSet::new(),
+            operations: catalog.balance().running().collect(),
         };
         for shard in view.shards() {
             view.count(shard, catalog.balance().move_of(shard.shard), 1);
@@ -344,6 +348,11 @@ impl<'a> View<'a> {
         self.nodes.get(&node).is_some_and(NodeView::is_automatic)
     }
 
+    /// As [`Catalog::is_provisional`]. Such a node is the target of no move.
+    pub(super) fn is_provisional(&self, shard: &Descriptor, node: NodeId) -> bool {
+        self.operations.iter().any(|it| it.may_remove(shard.shard, node))
+    }
+
     /// Whether the shard is in a split or a merge.
     pub(super) fn is_resizing(&self, shard: &Descriptor) -> bool {
         self.resizing.contains(&shard.shard)
@@ -507,7 +516,8 @@ impl<'a> View<'a> {
                 node.is_automatic() || is_witness && node.has_witness && !self.is_draining(*id);
             let is_promoted =
                 || role == Role::Voter && self.is_up(*id) && self.is_reader(shard, *id);
-            if !(fits && (self.can_hold(shard, *id) || is_promoted())) {
+            let is_able = fits && (self.can_hold(shard, *id) || is_promoted());
+            if !is_able || self.is_provisional(shard, *id) {
                 return None;
             }
             let region = match &rules {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, NodeId, Role, ShardId};
+use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
@@ -101,8 +101,7 @@ impl Pass<'_> {
             return Err(Failure::new(Code::PreconditionFailed, text).into());
         }
         if catalog.balance().move_of(id).is_some() {
-            let text = "waits for a replica to finish moving (atoll cluster moves)";
-            return Err(wait(id, text.to_owned()));
+            return self.await_move(shard, node, goal).map(Some);
         }
         if matches!(goal, MemberGoal::Add(Role::Learner | Role::Witness))
             && let Some(back) = self.undo_auto_fill(shard, node)?
@@ -111,7 +110,8 @@ impl Pass<'_> {
             if back.to.is_none() {
                 self.check_removal(shard, node)?;
             }
-            let txn = self.unless_busy(balance::start_move(catalog, shard, back))?;
+            let planned = self.start_move(shard, back, Role::Voter)?;
+            let txn = self.unless_busy(planned)?;
             self.operation.stage = Stage::Changed;
             return Ok(txn);
         }
@@ -158,6 +158,20 @@ impl Pass<'_> {
         }
         self.operation.stage = self.operation.stage.max(stage);
         Ok(Some(txn))
+    }
+
+    /// Waits for the end of the shard's move. The removal of its target rolls it back instead: the
+    /// move would give up another replica for that node.
+    fn await_move(&mut self, shard: &Descriptor, node: NodeId, goal: MemberGoal) -> Planned<TxnOp> {
+        if goal == MemberGoal::Remove
+            && !injected_bug!(RemovalOutlastsMove)
+            && let Some(txn) = balance::abandon_move(self.catalog, shard, node)
+        {
+            self.operation.stage = self.operation.stage.max(Stage::Changed);
+            return Ok(txn);
+        }
+        let text = "waits for a replica to finish moving (atoll cluster moves)";
+        Err(wait(shard.shard, text.to_owned()))
     }
 
     /// Waits until the group and the node have followed the descriptor.

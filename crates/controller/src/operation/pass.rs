@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, ShardId, Time};
+use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Role, ShardId, Time};
 use atoll_cluster::catalog::Catalog;
+use atoll_cluster::catalog::balance::Move;
 use atoll_cluster::catalog::operation::{Goal, Operation};
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan;
 use atoll_cluster::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
+
+use crate::balance::COPIES_PER_NODE_MAX;
 
 /// How long a member may be unreachable: the connection to a restarted node opens with a delay.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -164,6 +167,25 @@ impl Pass<'_> {
             Code::Overloaded => self.retry(shard, failure),
             _ => Stop::Fail(failure),
         })
+    }
+
+    /// Plans the first step of a move, or waits while its target receives as many replicas as it may
+    /// (BALANCE-3).
+    pub(super) fn start_move(
+        &self,
+        shard: &Descriptor,
+        it: Move,
+        role: Role,
+    ) -> Planned<Result<Option<TxnOp>, Failure>> {
+        let mut planned = plan::balance::start_move_as(self.catalog, shard, it, role);
+        if let (Some(to), Ok(Some(txn))) = (it.to, &mut planned) {
+            if plan::balance::copies_to(self.catalog, to) >= COPIES_PER_NODE_MAX {
+                let text = format!("waits for other moves to node {to} (atoll cluster moves)");
+                return Err(wait(shard.shard, text));
+            }
+            plan::balance::exclude_other_moves(self.catalog, to, txn);
+        }
+        Ok(planned)
     }
 
     /// Ends the operation together with its last change.

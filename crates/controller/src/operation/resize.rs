@@ -8,7 +8,7 @@ use atoll_cluster::catalog::balance::MoveReason;
 use atoll_cluster::catalog::operation::{Goal, Operation, Stage};
 use atoll_cluster::descriptor::{Descriptor, Merge};
 use atoll_cluster::placement::Rules;
-use atoll_cluster::plan::merge::{self, Step};
+use atoll_cluster::plan::merge::{self, MemberStep, Step};
 use atoll_cluster::plan::{self, balance, members, operation};
 use atoll_cluster::request::ResponseBody;
 use bytes::Bytes;
@@ -94,7 +94,7 @@ impl Pass<'_> {
         self.check_members(left, "merged")?;
         self.check_members(right, "merged")?;
         self.check_lease_ids(left, right)?;
-        let Some((it, role)) = merge::next_move(catalog, left, right) else {
+        let Some(step) = merge::next_move(catalog, left, right) else {
             let txn = merge::begin(catalog, keyspace, key)?;
             (self.operation.shard, self.operation.stage) = (left.shard, Stage::Changed);
             return Ok(txn.unwrap_or_default());
@@ -103,22 +103,32 @@ impl Pass<'_> {
             let text = format!("shard {} has other members after {MOVES_MAX} moves", right.shard);
             return Err(Failure::new(Code::Overloaded, text).into());
         }
-        it.to.map_or(Ok(()), |to| check_not_draining(catalog, to))?;
-        let rules = Rules::explicit(catalog, right.keyspace);
-        if let Some((rules, to)) = rules.zip(it.to) {
-            rules.check(right, it.from, (to, role))?;
-        }
-        let txn = match (it.from, it.to) {
-            // A move would give the node a vote and data.
-            (None, Some(to))
-                if role == Role::Witness || role == Role::Learner && rules.is_none() =>
-            {
-                members::add(catalog, right.shard, to, role)?
+        let txn = self.move_for_merge(step)?;
+        let other = if step.shard == right { left } else { right };
+        let text = format!("moving to the nodes of shard {}", other.shard);
+        self.operation.report(step.shard.shard, text);
+        Ok(txn)
+    }
+
+    fn move_for_merge(&mut self, step: MemberStep<'_>) -> Planned<TxnOp> {
+        let MemberStep { shard, change, role } = step;
+        let catalog = self.catalog;
+        let rules = Rules::explicit(catalog, shard.keyspace);
+        if let Some(to) = change.to {
+            check_not_draining(catalog, to)?;
+            rules.map_or(Ok(()), |rules| rules.check(shard, change.from, (to, role)))?;
+            if catalog.is_provisional(shard.shard, to) {
+                let text = format!("shard {} waits for an operation on node {to}", shard.shard);
+                let late = Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No);
+                return Err(self.retry(shard.shard, late));
             }
-            _ => balance::start_move_as(catalog, right, it, role)?,
-        };
-        self.operation.report(right.shard, format!("moving to the nodes of shard {}", left.shard));
-        Ok(txn.unwrap_or_default())
+            // A move would give the node a vote and data.
+            let is_direct = role == Role::Witness || role == Role::Learner && rules.is_none();
+            if change.from.is_none() && is_direct {
+                return Ok(members::add(catalog, shard.shard, to, role)?.unwrap_or_default());
+            }
+        }
+        Ok(self.start_move(shard, change, role)??.unwrap_or_default())
     }
 
     /// Commits, finishes or cancels the merge into `left`.
