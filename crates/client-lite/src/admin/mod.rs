@@ -140,13 +140,35 @@ impl Client {
         policy: &RegionPolicy,
     ) -> Result<KeyspaceInfo, Failure> {
         self.change_keyspaces(Change::Create(spec.clone(), min_in_sync, policy.clone())).await?;
+        self.await_created(&spec.name).await
+    }
+
+    /// As [`Client::create_keyspace_in`], and its keys keep the copies and the witnesses that they
+    /// have in the keyspace `replaced`, if there is one.
+    pub(crate) async fn create_with_copies_of(
+        &self,
+        replaced: &str,
+        spec: &KeyspaceSpec,
+        min_in_sync: Option<u32>,
+        policy: &RegionPolicy,
+    ) -> Result<KeyspaceInfo, Failure> {
+        let plan = |catalog: &Catalog| {
+            atoll_cluster::plan::create_with_copies_of(catalog, replaced, spec, min_in_sync, policy)
+        };
+        self.change_if_needed(plan, self.default_deadline()).await?;
+        match self.newest_catalog().await?.keyspace(&spec.name) {
+            Some(_) => self.await_created(&spec.name).await,
+            None => self.create_keyspace_in(spec, min_in_sync, policy).await,
+        }
+    }
+
+    async fn await_created(&self, name: &str) -> Result<KeyspaceInfo, Failure> {
         let map = self.inner().map.load_full();
-        let created = match map.catalog.keyspace(&spec.name) {
+        let created = match map.catalog.keyspace(name) {
             Some(at) => info(&map.catalog, &at.record),
-            None => self
-                .describe_keyspace(&spec.name)
-                .await
-                .map_err(|it| it.with_happened(Happened::Yes))?,
+            None => {
+                self.describe_keyspace(name).await.map_err(|it| it.with_happened(Happened::Yes))?
+            }
         };
         self.await_leaders(&created).await;
         Ok(created)
@@ -155,7 +177,8 @@ impl Client {
     /// Creates a keyspace that will [replace](Client::replace_keyspace) the keyspace `replaced`.
     /// Where that one has another protocol, number of replicas, minimum of in-sync replicas, region
     /// policy or shard option than the default, it overrides `spec`. If only one of the two is
-    /// leaderless, only the region policy does.
+    /// leaderless, only the region policy does. With the same protocol, keys keep their copies and
+    /// witnesses, unless `spec` asks for fewer replicas.
     ///
     /// # Errors
     /// `NotFound` if `replaced` does not exist; otherwise as [`Client::create_keyspace_in`].
@@ -167,12 +190,18 @@ impl Client {
         let (catalog, mut spec) = (self.newest_catalog().await?, spec.clone());
         let id = catalog.require_keyspace(replaced)?.record.id;
         let settings = Settings::passed_on(&catalog, replaced, spec.protocol.is_hashed());
+        let chosen = spec.replicas.filter(|_| settings.replicas.is_none());
+        let wants_fewer = chosen.is_some() && chosen < catalog.replicas_to_keep(id);
         let (min_in_sync, regions) = settings.apply_to(&mut spec);
         // Its regions may have no nodes for three replicas.
         let is_small = catalog.replicas_to_keep(id).is_some_and(|count| count < 3)
             && regions.as_ref().is_some_and(|it| !it.survives_region);
         spec.replicas = spec.replicas.or(is_small.then_some(1));
-        self.create_keyspace_in(&spec, min_in_sync, &regions.unwrap_or_default()).await
+        let policy = regions.unwrap_or_default();
+        match wants_fewer {
+            true => self.create_keyspace_in(&spec, min_in_sync, &policy).await,
+            false => self.create_with_copies_of(replaced, &spec, min_in_sync, &policy).await,
+        }
     }
 
     /// Waits until every shard has a leader, at most for `ELECTION_TIMEOUT`.

@@ -84,7 +84,7 @@ pub(super) async fn restore(
         if !exists {
             let min_in_sync = regions::min_in_sync(saved, &spec);
             let spec = with_saved_goal(transfer, saved, spec, &policy);
-            client.create_keyspace_in(&spec, min_in_sync, &policy).await?;
+            client.create_with_copies_of(&saved.name, &spec, min_in_sync, &policy).await?;
         }
         match fill(transfer, saved, &keyspace, revision).await? {
             0 => {}
@@ -307,13 +307,16 @@ fn with_saved_goal(
         Protocol::Raft => goal.saturating_sub(1) | 1,
         _ => goal,
     };
-    if goal == 1 && saved.name != "default" && transfer.client.catalog().nodes().count() >= 3 {
+    let catalog = transfer.client.catalog();
+    let replaced = catalog.keyspace(&saved.name).filter(|at| at.record.protocol == spec.protocol);
+    let keeps_more = replaced.and_then(|at| catalog.replicas_to_keep(at.record.id)) > Some(1);
+    if goal == 1 && !keeps_more && saved.name != "default" && catalog.nodes().count() >= 3 {
         let remedy = "atoll keyspace set-replicas adds more";
         transfer
             .note(format!("{}: restored with 1 replica, as it was saved; {remedy}", saved.name));
     }
     let Some(first) = spec.replicas.filter(|first| *first < goal) else { return spec };
-    let grows = policy.is_empty() && transfer.client.catalog().format().has(Feature::ReplicaGoals);
+    let grows = policy.is_empty() && catalog.format().has(Feature::ReplicaGoals);
     let then = if grows { "it grows when nodes join" } else { "add nodes and replicas" };
     transfer.note(format!("{}: restored with {first} of {goal} replicas; {then}", saved.name));
     KeyspaceSpec { replicas: Some(if grows { goal } else { first }), ..spec }

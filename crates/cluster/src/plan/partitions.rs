@@ -81,7 +81,10 @@ pub fn create_for(
     if let Some(set) = first.and_then(|shard| catalog.in_sync(shard.shard)) {
         in_sync::set_minimum(&mut plan, set.min_in_sync);
     }
-    let mut txn = plan.txn;
+    let mut txn = match first {
+        Some(model) => super::replacement::with_witnesses_of(catalog, model, plan),
+        None => plan.txn,
+    };
     txn.compares.push(unchanged(&RecordKey::Keyspace(keyspace.into()), Some(parent.revision)));
     txn.compares.push(compare(Partitions::key(record.parent, stream), None));
     txn.compares.extend(super::txn::unchanged_policy(catalog, record.parent));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_client::{Client, Role, ShardId};
+use atoll_client::{Client, KeyspaceSpec, NodeId, Role, ShardId};
 
 use crate::harness::{Cluster, done, eventually, leader};
 
@@ -81,6 +81,24 @@ async fn two_copies_and_a_witness_survive_the_loss_of_either_copy() {
     let gone = leader(&client, DEFAULT).await;
     cluster.kill_node(gone);
     data.put("with it again", "v").await.expect("a put");
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_keeps_the_witness() {
+    let (mut cluster, client) = two_and_a_witness().await;
+    for line in ["backup create saved", "backup restore saved --replace"] {
+        crate::auth::expect(&cluster, line, 0, "").await;
+    }
+    client.create_replacement(&KeyspaceSpec::new("next"), "default").await.unwrap();
+    for name in ["default", "next"] {
+        let shard = &client.describe_keyspace(name).await.unwrap().shards[0];
+        let roles = [1, 2, 3].map(|node| shard.role_of(NodeId(node)));
+        let (voter, witness) = (Some(Role::Voter), Some(Role::Witness));
+        assert_eq!(roles, [voter, voter, witness], "{name}");
+    }
+    cluster.kill_node(1);
+    assert_eq!(client.keyspace("default").get("before").await.unwrap().unwrap().value, "v");
     cluster.check_sound();
 }
 
