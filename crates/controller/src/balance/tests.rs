@@ -1,5 +1,6 @@
 //! The planner against a model of a cluster whose groups follow the catalog one round later.
 
+mod copies;
 mod operations;
 mod regions;
 mod scale;
@@ -12,6 +13,7 @@ use atoll_base::member::Member;
 use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, Role, ShardId, Time};
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, NodePolicy, Pin};
+use atoll_cluster::catalog::check::keeps_copies;
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
 use atoll_cluster::descriptor::{voters, votes};
 use atoll_cluster::plan::test_catalog::{carry_out, cluster};
@@ -200,6 +202,7 @@ impl Model {
     fn execute(&mut self, action: &Action) {
         match action {
             Action::Commit(txn) | Action::Change { txn, .. } => {
+                assert!(keeps_copies(&self.catalog, txn), "CATALOG-5: {action:?}");
                 carry_out(&mut self.catalog, txn, &mut self.present);
             }
             Action::Undo { shard, .. } => {
