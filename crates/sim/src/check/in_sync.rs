@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{NodeId, ShardId, Term};
+use atoll_base::{NodeId, ShardId, Term, cov_mark};
 use atoll_raft::InSyncRecord;
 
 use super::Violation;
@@ -20,7 +20,8 @@ pub struct InSyncSets {
     appointed: BTreeMap<(ShardId, Term), NodeId>,
     /// Terms in which the primary has sent messages, and has not crashed since.
     active: BTreeSet<(NodeId, ShardId, Term)>,
-    /// Replicas that lost entries to damage. Leader completeness checks their takeovers.
+    /// Replicas that lost entries to damage, until they leave the set. Leader completeness checks
+    /// their takeovers.
     damaged: BTreeSet<(ShardId, NodeId)>,
 }
 
@@ -36,19 +37,25 @@ impl InSyncSets {
         }
         let is_takeover = record.term > old.term;
         let stays = |node: &NodeId| old.nodes.contains(node) && record.nodes.contains(node);
-        // The balancer takes a lost node out of a set that has its minimum. The shard then has no
-        // primary, and refuses requests until a replacement is in sync.
-        let is_eviction = record.primary.is_none() && record.nodes.len() + 1 == old.nodes.len();
-        if is_takeover
-            && is_eviction
+        self.damaged.retain(|(of, node)| *of != shard || !old.nodes.contains(node) || stays(node));
+        let minimum = record.min_in_sync as usize;
+        let is_eviction = is_takeover
+            && record.primary.is_none()
+            && old.nodes.len() <= minimum
+            && record.nodes.len() + 1 == old.nodes.len()
             && record.nodes.iter().all(stays)
-            && old.primary.as_ref().is_some_and(stays)
-        {
+            && old.primary.as_ref().is_some_and(stays);
+        // Allowed by docs/design/balancing.md: "takes the node out of the in-sync set, in a new term.
+        // The change ends; requests are refused until a replacement is in sync"
+        if is_eviction {
+            cov_mark!("exempt: a leaving node was taken out of a minimal in-sync set");
             *old = record;
             return Ok(());
         }
-        let is_valid = (is_takeover || (record.term, record.primary) == (old.term, old.primary))
-            && record.nodes.len() >= old.nodes.len().min(record.min_in_sync as usize);
+        // Only an eviction leaves a set below its minimum, and such a set loses no further member.
+        let is_large_enough = record.nodes.len() >= minimum || old.nodes.iter().all(stays);
+        let is_valid = is_large_enough
+            && (is_takeover || (record.term, record.primary) == (old.term, old.primary));
         let Some(primary) = record.primary.filter(|node| is_valid && stays(node)) else {
             return Err(violation(format!("shard {shard}: {record:?} follows {old:?}")));
         };
@@ -89,11 +96,16 @@ impl InSyncSets {
     /// When a replica in the set lacks the last committed entry.
     pub fn check(&self, shard: ShardId, logs: &Logs) -> Result<(), Violation> {
         let Some(record) = self.newest.get(&shard) else { return Ok(()) };
-        for node in record.nodes.iter().filter(|node| !self.damaged.contains(&(shard, **node))) {
-            if let Some(index) = logs.missing_commit(*node, shard) {
-                let what = format!("shard {shard}: node {node} lacks entry {index}, {record:?}");
-                return Err(violation(what));
+        for node in &record.nodes {
+            let Some(index) = logs.missing_commit(*node, shard) else { continue };
+            // Allowed by docs/design/primary-backup.md: "A replica that lost log entries does not
+            // take over until it has them again."
+            if self.damaged.contains(&(shard, *node)) {
+                cov_mark!("exempt: a damaged replica stayed in the in-sync set");
+                continue;
             }
+            let what = format!("shard {shard}: node {node} lacks entry {index}, {record:?}");
+            return Err(violation(what));
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ pub mod bounds;
 pub mod cache;
 pub mod continuity;
 pub mod controls;
+pub(crate) mod copies;
 pub mod cut;
 pub mod effects;
 pub mod election;

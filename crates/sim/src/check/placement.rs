@@ -1,28 +1,28 @@
-//! The balancer keeps the votes of every shard (BALANCE-1), limits copies (BALANCE-3) and
+//! Keys keep their copies (`copies`). The balancer limits the moves to a node (BALANCE-3) and
 //! terminates (BALANCE-4). Operations end, and leave no pin, mode or replica that their goal does
 //! not ask for (OPERATION-2).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{InSyncRecord, NodeId, ShardId};
+use atoll_base::{InSyncRecord, NodeId, ShardId, cov_mark};
 use atoll_cluster::catalog::NodeRecord;
-use atoll_cluster::catalog::balance::{MoveReason, NodeMode};
+use atoll_cluster::catalog::balance::NodeMode;
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
 use atoll_cluster::plan::operation::unfinished as operations;
 use atoll_cluster::report::Reports;
-use atoll_cluster::{Catalog, Descriptor, Protocol};
+use atoll_cluster::{Catalog, Protocol};
 use atoll_controller::balance::{COPIES_PER_NODE_MAX, progress};
 use atoll_raft::Role;
 
 use super::Violation;
+use super::copies::Floors;
 use super::regions::Policies;
 
 /// Checks every transaction of the catalog.
 #[derive(Default, Debug)]
 pub(crate) struct Placement {
-    /// The votes that each shard must keep.
-    votes_min: BTreeMap<ShardId, usize>,
-    /// Nodes that an operation has made learners of all shards.
+    floors: Floors,
+    /// Nodes that an operation has made learners or witnesses of all shards.
     manual: BTreeSet<NodeId>,
     /// Operations that have added their node to the shard in progress.
     adding: BTreeMap<u64, ShardId>,
@@ -37,63 +37,15 @@ impl Placement {
         // OPERATION-1: a step changes the record of its operation.
         // A submission also ends the older operations that it replaces.
         let step = after.balance().operations().filter(is_changed).last();
-        self.check_moves([before, after], step)
+        let checked = self.floors.observe([before, after], step);
+        checked
+            .and_then(|()| check_new_moves(before, after))
             .map_err(|what| Violation::new("placement", what))?;
         if after.balance().regions().next().is_some() {
             self.policies.observe(before, after).map_err(|what| Violation::new("regions", what))?;
         }
         let checked = self.check_operations(before, after, step);
         checked.map_err(|what| Violation::new("operations", format!("{what} after {step:?}")))
-    }
-
-    fn check_moves(
-        &mut self,
-        [before, catalog]: [&Catalog; 2],
-        step: Option<&Operation>,
-    ) -> Result<(), String> {
-        for new in catalog.keyspaces().filter(|it| !before.keyspaces().any(|old| old == *it)) {
-            for d in before.shards_in(new.id, b"", None) {
-                let set = new.replicas as usize;
-                self.votes_min.entry(d.shard).and_modify(|min| *min = set.min(*min));
-            }
-        }
-        for d in catalog.changed_descriptors(before).filter(|d| !d.dropped) {
-            let is_removal = step.is_some_and(|it| match it.goal {
-                Goal::Members(_, only, MemberGoal::Remove) => only.is_none_or(|id| id == d.shard),
-                // A future witness or learner first loses the replicas that the balancer has given it.
-                // A cancelled addition takes its voter back, also after the removal of another.
-                Goal::Members(node, _, MemberGoal::Add(_)) => {
-                    let was_member = before.live_shard(d.shard).and_then(|it| it.role_of(node));
-                    was_member.is_some() && d.role_of(node).is_none()
-                }
-                _ => false,
-            });
-            let votes = votes_of(d);
-            // A merge gives a shard the members of its neighbour, however few.
-            let is_merged =
-                catalog.balance().move_of(d.shard).is_some_and(|it| it.reason == MoveReason::Merge);
-            let neighbour = catalog.shard_before(d.keyspace, &d.start).filter(|_| is_merged);
-            let is_removal = is_removal || neighbour.is_some_and(|it| votes_of(it) <= votes);
-            let inherited = d.parent.and_then(|parent| self.votes_min.get(&parent)).copied();
-            let min = self.votes_min.entry(d.shard).or_insert(inherited.unwrap_or(votes.min(3)));
-            if votes < *min && !is_removal {
-                return Err(format!("BALANCE-1: shard {} has {votes} of {min} votes", d.shard));
-            }
-            *min = votes.min(*min);
-        }
-        let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
-        // A command does not wait for other copies, to merge shards or to empty a future witness.
-        let is_commanded = |reason| matches!(reason, MoveReason::Merge | MoveReason::Rollback);
-        let moves = catalog.balance().moves().filter(|(_, it)| !is_commanded(it.reason));
-        for (shard, node) in moves.filter_map(|(shard, it)| Some((shard, it.to?))) {
-            let role = catalog.live_shard(shard).and_then(|d| d.role_of(node));
-            let copies = copies.entry(node).or_default();
-            *copies += usize::from(role == Some(Role::Learner));
-            if *copies > COPIES_PER_NODE_MAX {
-                return Err(format!("BALANCE-3: node {node} receives too many replicas"));
-            }
-        }
-        Ok(())
     }
 
     fn check_operations(
@@ -122,16 +74,23 @@ impl Placement {
                     self.adding.extend(added.map(|shard| (id, shard)));
                 }
                 (Some(Ok(())), Some(shard)) => pinned = Some(shard),
-                (Some(Ok(())), None) if goal == MemberGoal::Add(Role::Learner) => {
+                (Some(Ok(())), None) if matches!(goal, MemberGoal::Add(role) if role != Role::Voter) =>
+                {
                     self.manual.insert(node);
                 }
                 (Some(Ok(())), None) => _ = self.manual.remove(&node),
                 (Some(Err(_)), _) => {
                     let shard = self.adding.remove(&id).and_then(|it| after.live_shard(it));
                     match shard.and_then(|it| Some((it.shard, it.protocol, it.role_of(node)?))) {
-                        // Changes of the voters of a leaderless shard must not overlap.
-                        None | Some((_, Protocol::Leaderless, Role::Voter)) => {}
-                        Some((shard, _, Role::Voter)) if is_needed(after, shard, node) => {}
+                        None => {}
+                        // Allowed by docs/design/balancing.md: "That replica stays if it votes in a
+                        // leaderless shard, or if the shard now needs it."
+                        Some((shard, protocol, Role::Voter))
+                            if protocol == Protocol::Leaderless
+                                || is_needed(after, shard, node) =>
+                        {
+                            cov_mark!("exempt: a cancelled addition kept its voter");
+                        }
                         Some((shard, ..)) => {
                             return Err(format!("node {node} stays in shard {shard}"));
                         }
@@ -157,8 +116,17 @@ impl Placement {
     }
 }
 
-fn votes_of(shard: &Descriptor) -> usize {
-    shard.members.iter().filter(|m| m.role.votes()).count()
+/// BALANCE-3, whoever has started the move.
+fn check_new_moves(before: &Catalog, after: &Catalog) -> Result<(), String> {
+    let started = after.balance().moves().filter(|(id, _)| before.balance().move_of(*id).is_none());
+    for node in started.filter_map(|(_, it)| it.to) {
+        let moves = after.balance().moves().filter(|(_, it)| it.to == Some(node));
+        let roles = moves.filter_map(|(id, _)| after.live_shard(id)?.role_of(node));
+        if roles.filter(|role| *role == Role::Learner).count() > COPIES_PER_NODE_MAX {
+            return Err(format!("BALANCE-3: node {node} receives too many replicas"));
+        }
+    }
+    Ok(())
 }
 
 /// Whether the catalog has the goal, or no longer has what it is about.
@@ -176,7 +144,10 @@ pub(crate) fn holds(goal: &Goal, catalog: &Catalog) -> bool {
             MemberGoal::Add(Role::Voter) | MemberGoal::Promote => {
                 it.role_of(node) == Some(Role::Voter)
             }
-            MemberGoal::Add(_) => it.role_of(node).is_some(),
+            MemberGoal::Add(Role::Witness) => it.role_of(node) == Some(Role::Witness),
+            MemberGoal::Add(Role::Learner) => {
+                it.role_of(node).is_some_and(|it| it != Role::Witness)
+            }
             MemberGoal::Remove => it.role_of(node).is_none(),
             MemberGoal::Lead => it.members[0].node == node,
         }),

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId, Time};
+use atoll_base::{NodeId, ShardId, Time, cov_mark};
 use atoll_cluster::catalog::balance::MoveReason;
 use atoll_cluster::placement::Placement;
-use atoll_cluster::{Catalog, Descriptor, ReplicaStatus};
+use atoll_cluster::{Catalog, Descriptor, ReplicaMember, ReplicaStatus};
 
 use crate::regions::{Expected, Regions};
 
@@ -55,12 +55,18 @@ impl Policies {
         [old, new]: [&Descriptor; 2],
     ) -> Result<(), String> {
         let id = new.shard;
-        match [before, after].map(|it| it.balance().move_of(id)) {
-            // With a lost member the goal does not hold.
-            _ if old.members.iter().any(|m| after.balance().node(m.node).is_lost) => {
+        let is_lost = |it: &ReplicaMember| it.role.votes() && after.balance().node(it.node).is_lost;
+        let moves = [before, after].map(|it| it.balance().move_of(id));
+        // The node may be back by the time that its repair begins.
+        let is_repair = moves[1].is_some_and(|open| open.reason == MoveReason::Lost);
+        match moves {
+            [None, None] => {}
+            // Allowed by docs/design/balancing.md: "The goal does not hold while a voter is lost."
+            _ if is_repair || old.members.iter().any(is_lost) => {
+                cov_mark!("exempt: a shard with a survival goal moved beside a lost voter");
                 self.surviving.remove(&id);
             }
-            [None, Some(open)] if open.reason != MoveReason::Lost && survives(before, old) => {
+            [None, Some(_)] if survives(before, old) => {
                 self.surviving.insert(id);
             }
             [Some(open), None] if self.surviving.remove(&id) && !survives(after, new) => {

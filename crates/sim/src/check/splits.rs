@@ -4,7 +4,7 @@
 //! Source: invariant SHARD-3 (`atoll_node`, module `split`). Afterwards the parent's log may be
 //! compacted, so a member that loses power may be unable to recreate the child from it.
 
-use atoll_base::NodeId;
+use atoll_base::{NodeId, cov_mark};
 use atoll_cluster::catalog::Record;
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::Role;
@@ -35,12 +35,17 @@ pub(crate) fn check_in<'a>(
     let is_persisted = |node: &NodeId| {
         // The set has a learner while the shard needs it to reach its minimum. That learner must
         // have the child on disk like a voter, and then the child survives with any member of the set.
-        let role = child.role_of(*node);
-        role.is_some_and(|role| role == Role::Witness || is_on_disk(child, engine_of(*node)))
+        child.role_of(*node).is_some() && is_on_disk(child, engine_of(*node))
     };
-    match catalog.in_sync(child.shard) {
-        Some(set) if !set.nodes.is_empty() && set.nodes.iter().all(is_persisted) => Ok(()),
-        _ => check(child, &engine_of),
+    let by_majority = check(child, &engine_of);
+    match catalog.in_sync(child.shard).filter(|_| by_majority.is_err()) {
+        // Allowed by docs/design/sharding.md: "In a primary-backup shard the in-sync set is enough
+        // for step 5"
+        Some(set) if !set.nodes.is_empty() && set.nodes.iter().all(is_persisted) => {
+            cov_mark!("exempt: a split was finished by its in-sync set");
+            Ok(())
+        }
+        _ => by_majority,
     }
 }
 

@@ -364,7 +364,9 @@ impl Controller {
     /// Sends the queued calls. Before and after one that changes something it may be replaced.
     fn flush(&mut self, ctx: &mut ClientContext<'_>) {
         let has_change = self.queued.iter().any(|(job, _)| matches!(job, Job::Task(_, None)));
-        let is_replaced = has_change && !ctx.record.is_closing && self.rng.chance(1, 10);
+        // It stands for an election, which ends with the other faults.
+        let may_fail = !ctx.record.is_closing && !ctx.record.is_degraded;
+        let is_replaced = has_change && may_fail && self.rng.chance(1, 10);
         if !is_replaced || self.rng.chance(1, 2) {
             for slot in 1..SLOTS {
                 let is_free = self.requests.is_free(slot);

@@ -1,9 +1,9 @@
 //! Chooses the operator's random operations.
 //!
-//! No group shrinks below its initial size, which damage to logs relies on. The exceptions are runs
-//! with half failures, and the leaderless shard of a run that concentrates on it.
+//! In a run that damages logs, no group shrinks below its initial size. The exception is the
+//! leaderless shard of a run that concentrates on it.
 
-use atoll_base::{NodeId, Rng, ShardId};
+use atoll_base::{NodeId, Rng, ShardId, cov_mark};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_raft::Role;
@@ -24,30 +24,26 @@ impl Goals<'_, '_> {
     pub(super) fn choose(&mut self, first: Option<ShardId>) -> Option<Goal> {
         let (catalog, shell) = (self.catalog, self.ctx.shell);
         let mut shards: Vec<_> = catalog.descriptors().filter(|d| !d.dropped).collect();
-        let goal = match self.rng.below(12) {
+        match self.rng.below(12) {
             _ if shell.mix.focus == Focus::Leaderless => {
                 shards.retain(|d| d.protocol == Protocol::Leaderless);
                 self.of_shard(shards.first()?)
-                    .filter(|_| catalog.balance().running().count() == 0)?
             }
-            _ if first.is_some() => self.of_shard(catalog.live_shard(first?)?)?,
-            0 => self.of_node(&shards)?,
-            1 | 2 => self.of_range()?,
+            _ if first.is_some() => self.of_shard(catalog.live_shard(first?)?),
+            0 => self.of_node(&shards),
+            1 | 2 => self.of_range(),
             // The balancer merges only what it has split itself.
-            4.. if shell.shape.reshapes && !shell.mix.balances => self.of_range()?,
-            _ => {
-                let shard = *self.rng.pick(&shards)?;
-                self.of_shard(shard)?
+            4.. if shell.shape.reshapes && !shell.mix.balances && self.rng.chance(7, 8) => {
+                self.of_range()
             }
-        };
-        if shell.mix.has_half_failures {
-            return Some(goal);
+            _ => {
+                let moving = catalog.balance().moves().filter_map(|(id, _)| catalog.live_shard(id));
+                let moving: Vec<_> = moving.collect();
+                let meets_move = !moving.is_empty() && self.rng.chance(1, 3);
+                let shard = *self.rng.pick(if meets_move { &moving } else { &shards })?;
+                self.of_shard(shard)
+            }
         }
-        // Whether a removal leaves enough voters depends on the operations that run beside it.
-        let removes = |it: &Goal| matches!(it, Goal::Members(.., MemberGoal::Remove));
-        let conflicts =
-            |other: &Goal| removes(&goal) || removes(other) && matches!(goal, Goal::Merge(..));
-        (!catalog.balance().running().any(|it| conflicts(&it.goal))).then_some(goal)
     }
 
     fn of_range(&mut self) -> Option<Goal> {
@@ -71,12 +67,13 @@ impl Goals<'_, '_> {
         let shell = self.ctx.shell;
         let is_spare = (nodes.len() > shell.shape.nodes || shell.mix.has_half_failures)
             && shards.iter().all(|it| self.may_remove(it, node));
-        let goal = match self.rng.below(4) {
+        // A node that the balancer has filled loses its votes to become a learner or witness.
+        let may_change_role = shards.iter().all(|it| self.may_remove(it, node));
+        let goal = match self.rng.below(5) {
             0..2 if is_spare => MemberGoal::Remove,
             0 => MemberGoal::Promote,
-            1 if shards.iter().all(|it| it.role_of(node).is_none()) => {
-                MemberGoal::Add(Role::Learner)
-            }
+            1 if may_change_role => MemberGoal::Add(Role::Learner),
+            2 if may_change_role && shell.mix.has_half_failures => MemberGoal::Add(Role::Witness),
             _ => MemberGoal::Add(Role::Voter),
         };
         Some(Goal::Members(node, None, goal))
@@ -91,15 +88,11 @@ impl Goals<'_, '_> {
         };
         let [voter, learner, witness, stranger] =
             [Some(Role::Voter), Some(Role::Learner), Some(Role::Witness), None].map(&mut any);
-        let is_scratch = self.catalog.keyspace_name(shard.keyspace) == Some(SCRATCH);
         let has_leader = shard.protocol != Protocol::Leaderless;
-        let takes_witness = has_leader && !shape.damages_logs && (!is_scratch || shape.reshapes);
-        let is_moving = self.catalog.balance().move_of(shard.shard).is_some();
+        // A witness counts as one of the copies that damage relies on.
+        let takes_witness = has_leader && !shape.damages_logs;
         let (node, goal) = match (learner, self.rng.below(9)) {
-            (Some(node), 0..6) => (node, MemberGoal::Promote),
-            // The removal waits for the move, which makes this learner replace a voter. The voters
-            // that are then left would not survive a damaged log.
-            (Some(_), _) if is_moving && shape.damages_logs => return None,
+            (Some(node), 0..5) => (node, MemberGoal::Promote),
             (Some(node), _) => (node, MemberGoal::Remove),
             (None, 0..4) if self.may_remove(shard, voter?) => (voter?, MemberGoal::Remove),
             (None, 4) if has_leader => (voter?, MemberGoal::Lead),
@@ -123,11 +116,17 @@ impl Goals<'_, '_> {
                 usize::MAX
             }
             (_, Focus::Leaderless) => 1,
-            _ if shell.mix.has_half_failures => return true,
+            _ if !shell.shape.damages_logs => return true,
             (Some(founding), _) => founding.members.len(),
             (None, _) => keyspace.map_or(usize::MAX, |it| it.record.replicas as usize),
         };
-        let others = shard.members.iter().filter(|m| m.role == Role::Voter && m.node != node);
-        others.count() >= voters_min && catalog.balance().move_of(shard.shard).is_none()
+        let lasting = catalog.lasting_members(shard).into_iter();
+        let others = lasting.filter(|m| m.role == Role::Voter && m.node != node);
+        // Allowed by docs/simulator.md: "Logs are damaged on no more nodes than a group tolerates."
+        if others.count() < voters_min {
+            cov_mark!("exempt: the operator kept a voter that damage relies on");
+            return false;
+        }
+        true
     }
 }

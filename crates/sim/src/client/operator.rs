@@ -1,20 +1,25 @@
 //! The simulated operator. Like `atoll cluster` and `atoll keyspace`, it only writes the catalog:
-//! it creates and drops keyspaces, changes the balancer's settings, and submits and cancels
+//! it creates, replaces and drops keyspaces, changes the balancer's settings, and submits and cancels
 //! operations. The [`controller`](super::controller) carries those out.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Rng, ShardId, Time};
+use atoll_base::{NodeId, Rng, ShardId, Time, cov_mark};
+use atoll_cluster::catalog::KeyspaceRecord;
 use atoll_cluster::catalog::balance::{NodeMode, NodePolicy};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
 use atoll_cluster::catalog::region::RegionPolicy;
 use atoll_cluster::plan::operation;
 use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
-use atoll_cluster::{Catalog, Consistency, Protocol, RequestBody, ResponseBody};
+use atoll_cluster::report::{NodeReport, Reports};
+use atoll_cluster::{Catalog, Consistency, Descriptor, Protocol, RequestBody, ResponseBody};
+use atoll_controller::balance::replacement;
 use atoll_raft::Role;
-use atoll_state_machine::{Op, PutOp, Reply, TxnOp, TxnStep};
+use atoll_state_machine::{
+    Compare, CompareTarget, KeyEnd, Op, PutOp, Relation, Reply, TxnOp, TxnStep,
+};
 use bytes::Bytes;
 
 use super::ClientContext;
@@ -26,9 +31,11 @@ use super::leaderless_user::LEADERLESS;
 use super::range_user::{SCRATCH, USERS, key_of, locate};
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
+use crate::check::copies::RESTORED;
 use crate::check::placement;
 use crate::mix::Focus;
 use crate::script::{Change, Operating, Script};
+use crate::shape::Shape;
 
 /// The timeout of one step.
 const STEP: Duration = Duration::from_secs(4);
@@ -38,6 +45,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(50);
 const SCRATCH_KEY: Bytes = Bytes::from_static(b"it works");
 /// Keys that are put after each range user's key, so that the balancer can spread them.
 const FILLER_KEYS: u8 = 20;
+/// How long a change of members may wait for a node with a lasting fault before it is cancelled.
+const PATIENCE: Duration = Duration::from_secs(2);
 /// Operations that it has running at once.
 const RUNNING_MAX: usize = 3;
 
@@ -67,6 +76,8 @@ pub(crate) struct Operator {
     change_next: Option<ShardId>,
     /// The range users that have their filler keys.
     filled: u8,
+    /// When it first saw that only the lasting fault is left.
+    degraded_since: Option<Time>,
     /// Whether its last turn found nothing that it must do.
     is_done: bool,
 }
@@ -86,6 +97,7 @@ impl Operator {
             drains: script.and_then(|script| script.drains.clone()).unwrap_or_default(),
             change_next: None,
             filled: 0,
+            degraded_since: None,
             is_done: false,
         }
     }
@@ -119,10 +131,7 @@ impl Operator {
         self.is_done = !ctx.record.is_closing || ctx.record.is_balanced;
         let txn = match self.rng.below(if shell.shape.reshapes { 60 } else { 12 }) {
             _ if ctx.record.is_closing => None,
-            _ if ctx.record.is_degraded => catalog
-                .balance()
-                .running()
-                .find_map(|it| operation::cancel(&catalog, it.id).ok()?),
+            _ if ctx.record.is_degraded => self.cancel_stuck_change(&catalog, ctx.fabric.now()),
             30.. if resizes => self.change_target(&catalog),
             _ if self.listed.is_some() && (resizes || !shell.shape.reshapes) => {
                 self.next_listed(&catalog, ctx)
@@ -160,15 +169,22 @@ impl Operator {
         let due = self.drains.iter().filter(|(at, _)| *at <= ctx.fabric.now());
         let drains = due
             .map(|(_, id)| balance::update_node(catalog, *id, |it| it.mode = NodeMode::Draining));
-        // A drain may have no node to move to.
+        // Allowed by docs/operations.md: "If no other node can take a replica, the drain waits for a
+        // node to join."
         let draining = catalog.nodes().map(|it| it.id).filter(|id| {
-            let is_due = ctx.record.is_closing && mix.has_half_failures;
-            is_due && catalog.balance().node(*id).mode == NodeMode::Draining
+            ctx.record.is_closing && mix.has_half_failures && drain_lacks_target(catalog, *id)
         });
-        let ended = draining.map(|id| balance::update_node(catalog, id, toggle_drain));
+        let ended = draining.map(|id| {
+            cov_mark!("exempt: a drain without a target was cancelled");
+            balance::update_node(catalog, id, toggle_drain)
+        });
         let changes = [fixed, settings].into_iter().chain(drains).chain(ended);
         if let Some(txn) = changes.flatten().flatten().next() {
             return Some(txn);
+        }
+        if catalog.keyspace(RESTORED).is_some() {
+            let replacement = plan::rename_keyspaces(catalog, &[(RESTORED.into(), SCRATCH.into())]);
+            return replacement.or_else(|_| plan::drop_keyspace(catalog, RESTORED)).ok();
         }
         let regions = mix.regions.next_change(catalog, ctx.fabric.now());
         if let Some(txn) = regions.filter(|_| !ctx.record.is_closing) {
@@ -191,14 +207,30 @@ impl Operator {
                 spec.split_keys.extend(is_split.then(|| key_of(USERS / 2)));
                 Some(create_scratch(spec, catalog, ctx).expect("there are enough nodes").txn)
             }
-            // It may have too few replicas to survive the faults.
-            Some(_) if ctx.record.is_closing && shape.damages_logs && !shape.reshapes => {
+            // Allowed by docs/simulator.md: "Logs are damaged on no more nodes than a group
+            // tolerates."
+            Some(at) if ctx.record.is_closing && is_too_small(&at.record, shape) => {
+                cov_mark!("exempt: a keyspace too small for the damage was dropped");
                 plan::drop_keyspace(catalog, SCRATCH).ok()
             }
             // A node that was removed while it was down deletes its replicas when it joins again.
             _ => register_node(catalog, shape)
                 .filter(|_| ctx.record.is_closing || mix.balances && self.listed.is_some()),
         }
+    }
+
+    /// Cancels an operation whose group has not followed its change of members for a while. All other
+    /// operations continue beside the lasting fault.
+    fn cancel_stuck_change(&mut self, catalog: &Catalog, now: Time) -> Option<TxnOp> {
+        if now.since(*self.degraded_since.get_or_insert(now)) < PATIENCE {
+            return None;
+        }
+        let mut running = catalog.balance().running();
+        let stuck = running.find_map(|it| operation::changing_members(catalog, it.shard))?;
+        // Allowed by docs/design/membership.md: "The leader then waits, names the silent nodes, and
+        // the old group continues."
+        cov_mark!("exempt: a change that waited beside a lasting fault was cancelled");
+        operation::cancel(catalog, stuck.id).ok()?
     }
 
     /// Makes the balancer split the scratch keyspace, and then merge what it has split.
@@ -234,7 +266,13 @@ impl Operator {
         }
         let goal = Goals { catalog, ctx, rng: &mut self.rng }.choose(self.change_next.take());
         let wait = Duration::from_millis(*self.rng.pick(&[0, 500, 4_000])?);
-        submit(catalog, &goal.filter(|_| running.len() < RUNNING_MAX)?, wait, ctx)
+        let goal = goal.filter(|_| running.len() < RUNNING_MAX)?;
+        let mut txn = submit(catalog, &goal, wait, ctx)?;
+        // The operator means the members that it has seen, not those of a later catalog.
+        if matches!(goal, Goal::Members(.., MemberGoal::Remove)) && ctx.shell.shape.damages_logs {
+            require_unchanged(catalog, operation::shards(catalog, &goal), &mut txn);
+        }
+        Some(txn)
     }
 
     /// The next change of the script's list, unless it is too early for it.
@@ -257,6 +295,10 @@ impl Operator {
     }
 
     fn create_or_drop(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
+        let is_restored = self.listed.is_none() && self.rng.chance(1, 2);
+        if let Some(txn) = is_restored.then(|| restore_scratch(catalog)).flatten() {
+            return self.write(Step::Commit(None), ShardId::SYSTEM, txn, ctx);
+        }
         if let Ok(txn) = plan::drop_keyspace(catalog, SCRATCH) {
             return self.write(Step::Commit(None), ShardId::SYSTEM, txn, ctx);
         }
@@ -353,6 +395,51 @@ fn toggle_drain(node: &mut NodePolicy) {
         NodeMode::Draining => NodeMode::Automatic,
         other => other,
     };
+}
+
+/// Whether the node drains, and has a replica for which all nodes together offer no place.
+fn drain_lacks_target(catalog: &Catalog, node: NodeId) -> bool {
+    if catalog.balance().node(node).mode != NodeMode::Draining {
+        return false;
+    }
+    let all_up: Reports = catalog.nodes().map(|it| (it.id, NodeReport::default())).collect();
+    catalog.descriptors().filter(|it| !it.dropped).any(|shard| {
+        shard.role_of(node).is_some_and(Role::votes)
+            && catalog.balance().move_of(shard.shard).is_none()
+            && replacement(catalog, &all_up, shard, node).is_none()
+    })
+}
+
+/// Whether the faults may have damaged more replicas of the scratch keyspace than it tolerates.
+fn is_too_small(scratch: &KeyspaceRecord, shape: &Shape) -> bool {
+    shape.damages_logs && !shape.reshapes && (scratch.replicas as usize) < shape.replicas
+}
+
+fn require_unchanged(catalog: &Catalog, shards: Vec<&Descriptor>, txn: &mut TxnOp) {
+    for shard in shards {
+        plan::txn::join(txn, plan::txn::unchanged_shard(catalog, shard.shard));
+    }
+}
+
+/// Plans the keyspace into which a backup of the scratch keyspace with one replica is restored.
+fn restore_scratch(catalog: &Catalog) -> Option<TxnOp> {
+    let replaced = &catalog.keyspace(SCRATCH)?.record;
+    let mut spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::new(RESTORED) };
+    let (min_in_sync, policy) = plan::Settings::of(catalog, SCRATCH).apply_to(&mut spec);
+    let shards: Vec<_> = catalog.shards_in(replaced.id, b"", None).collect();
+    spec.split_keys = shards.iter().skip(1).map(|it| it.start.clone()).collect();
+    let policy = policy.unwrap_or_default();
+    let kept = plan::create_with_copies_of(catalog, SCRATCH, &spec, min_in_sync, &policy).ok()?;
+    let usual = || plan::region::create_keyspace(catalog, &spec, min_in_sync, &policy).ok();
+    let mut txn = kept.or_else(|| Some(usual()?.txn))?;
+    // The checker compares it with the members that the restore has seen.
+    txn.compares.push(Compare {
+        key: Bytes::new(),
+        end: KeyEnd::ToEnd,
+        target: CompareTarget::Mod(catalog.revision().next()),
+        relation: Relation::Less,
+    });
+    Some(txn)
 }
 
 fn submit(

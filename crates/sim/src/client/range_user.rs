@@ -294,7 +294,12 @@ impl RangeUser {
         let first = self.first_reply.take();
         ensure(first.is_none(), || format!("{failure} after {first:?}"))?;
         match (task, failure.code) {
-            (Task::Read(Some(_)), Code::Compacted) => Ok(()),
+            // Allowed by docs/operations.md: "The oldest history is deleted when any limit is
+            // exceeded."
+            (Task::Read(Some(_)), Code::Compacted) => {
+                atoll_base::cov_mark!("exempt: a past read of a range user was compacted");
+                Ok(())
+            }
             (Task::Guarded(token), Code::PreconditionFailed) if Some(token) == self.released => {
                 self.known.guard_refused(token.0);
                 Ok(())

@@ -70,7 +70,10 @@ impl Agent for RangeWatcher {
                 ctx.record.progress.delivered(&self.key, batch.through);
                 self.stream.give_credit(ctx);
             }
+            // Allowed by docs/operations.md: "The oldest history is deleted when any limit is
+            // exceeded."
             Ok(ResponseBody::WatchCompacted { compacted }) if compacted > self.from => {
+                atoll_base::cov_mark!("exempt: a watch of a range was compacted");
                 (self.from, self.version) = (compacted, None);
             }
             _ => {}

@@ -27,7 +27,7 @@ pub(crate) struct Record {
     pub(crate) finished_splits: Vec<(Descriptor, Rc<Catalog>)>,
     /// The faults are over and all shards serve: clients start no new work.
     pub(crate) is_closing: bool,
-    /// Only the lasting fault is left: the operator cancels all operations.
+    /// Only the lasting fault is left: the operator starts nothing new.
     pub(crate) is_degraded: bool,
     /// After the faults, a round of the balancer found nothing to do.
     pub(crate) is_balanced: bool,

@@ -6,6 +6,8 @@
 
 mod disks;
 
+mod copies;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

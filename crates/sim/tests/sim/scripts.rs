@@ -55,10 +55,12 @@ macro_rules! scripts {
 scripts! {
     all_protocols_balanced,
     automatic_splits_and_merges,
+    backup_lost_during_a_split,
     damaged_catalog_voter_removed,
     drain_primary_backup,
     drain_with_crashes,
     engines_lost_on_a_majority,
+    filled_node_becomes_a_witness,
     first_snapshot_with_a_full_disk,
     keyspace_dropped_and_power_lost,
     load_and_bytes_balanced,
