@@ -328,7 +328,11 @@ impl<J> RequestSlots<J> {
             return self.set_timer(slot, Duration::ZERO, ctx);
         };
         let RetryingCall { shard, epoch, node, .. } = running.retrying;
-        let members = ctx.shell.members(shard);
+        let mut members = ctx.shell.members(shard);
+        // Like the library, look for the catalog also at the seeds, which are all nodes.
+        if shard == ShardId::SYSTEM && self.rng.chance(1, 4) {
+            members = (1..=ctx.shell.shape.all_nodes() as u64).map(NodeId).collect();
+        }
         // Any member answers a read, by asking the leader.
         let is_read = matches!(body, RequestBody::Get { .. } | RequestBody::Range { .. });
         let anywhere = is_read && self.rng.chance(1, 4);
