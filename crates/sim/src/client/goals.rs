@@ -1,7 +1,7 @@
 //! Chooses the operator's random operations.
 //!
-//! In a run that damages logs, no group shrinks below its initial size. The exception is the
-//! leaderless shard of a run that concentrates on it.
+//! In a script, and in a run that damages logs, no group shrinks below its initial size. The
+//! exception is the leaderless shard of a run that concentrates on it.
 
 use atoll_base::{NodeId, Rng, ShardId, cov_mark};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal};
@@ -17,6 +17,8 @@ pub(super) struct Goals<'a, 'b> {
     pub(super) catalog: &'a Catalog,
     pub(super) ctx: &'a ClientContext<'b>,
     pub(super) rng: &'a mut Rng,
+    /// Whether a script has chosen the faults, for groups of their initial size.
+    pub(super) is_scripted: bool,
 }
 
 impl Goals<'_, '_> {
@@ -33,9 +35,7 @@ impl Goals<'_, '_> {
             0 => self.of_node(&shards),
             1 | 2 => self.of_range(),
             // The balancer merges only what it has split itself.
-            4.. if shell.shape.reshapes && !shell.mix.balances && self.rng.chance(7, 8) => {
-                self.of_range()
-            }
+            4.. if shell.shape.reshapes && !shell.mix.balances => self.of_range(),
             _ => {
                 let moving = catalog.balance().moves().filter_map(|(id, _)| catalog.live_shard(id));
                 let moving: Vec<_> = moving.collect();
@@ -116,7 +116,7 @@ impl Goals<'_, '_> {
                 usize::MAX
             }
             (_, Focus::Leaderless) => 1,
-            _ if !shell.shape.damages_logs => return true,
+            _ if !shell.shape.damages_logs && !self.is_scripted => return true,
             (Some(founding), _) => founding.members.len(),
             (None, _) => keyspace.map_or(usize::MAX, |it| it.record.replicas as usize),
         };

@@ -69,6 +69,7 @@ pub(crate) struct Operator {
     requests: RequestSlots<Step>,
     rng: Rng,
     is_bootstrapped: bool,
+    is_scripted: bool,
     /// The changes that a script lists, in their order; none without a list.
     listed: Option<VecDeque<(Time, Change)>>,
     drains: Vec<(Time, NodeId)>,
@@ -93,6 +94,7 @@ impl Operator {
             requests: RequestSlots::new(number, 1, rng.fork()),
             rng,
             is_bootstrapped: false,
+            is_scripted: script.is_some(),
             listed,
             drains: script.and_then(|script| script.drains.clone()).unwrap_or_default(),
             change_next: None,
@@ -264,12 +266,14 @@ impl Operator {
             ctx.fabric.trace_line(format_args!("operator: cancel {}", it.id));
             return operation::cancel(catalog, it.id).ok()?;
         }
-        let goal = Goals { catalog, ctx, rng: &mut self.rng }.choose(self.change_next.take());
+        let mut goals = Goals { catalog, ctx, rng: &mut self.rng, is_scripted: self.is_scripted };
+        let goal = goals.choose(self.change_next.take());
         let wait = Duration::from_millis(*self.rng.pick(&[0, 500, 4_000])?);
         let goal = goal.filter(|_| running.len() < RUNNING_MAX)?;
         let mut txn = submit(catalog, &goal, wait, ctx)?;
         // The operator means the members that it has seen, not those of a later catalog.
-        if matches!(goal, Goal::Members(.., MemberGoal::Remove)) && ctx.shell.shape.damages_logs {
+        let keeps_sizes = ctx.shell.shape.damages_logs || self.is_scripted;
+        if keeps_sizes && matches!(goal, Goal::Members(.., MemberGoal::Remove)) {
             require_unchanged(catalog, operation::shards(catalog, &goal), &mut txn);
         }
         Some(txn)
