@@ -5,20 +5,16 @@ use std::time::Duration;
 use atoll_base::{NodeId, Role, ShardId, cov_mark};
 use atoll_cluster::{Descriptor, Merge, Protocol, ReplicaStatus};
 use atoll_node::Lane;
-use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::{SimNode, World, index};
 use crate::check::availability::{Group, Service, is_blocked};
 use crate::check::{Violation, require};
 use crate::client::prober::Prober;
-use crate::clock::NodeClock;
 use crate::faults::{Fault, Target};
 
 /// A shard that can serve does so within this many election timeouts, plus [`SERVE_MARGIN`].
 const SERVE_TIMEOUTS: u32 = 20;
 const SERVE_MARGIN: Duration = Duration::from_secs(10);
-/// How far a shard's time may be ahead while clocks are good, or can be found out.
-const AHEAD_MAX_MS: u64 = 5_000;
 
 /// The fault that stays until every shard has shown that it serves beside it.
 pub(super) struct Lasting {
@@ -49,14 +45,6 @@ impl World {
     pub(super) fn is_dead(&self, node: NodeId) -> bool {
         let is_crash = |it: &Lasting| it.node == node && matches!(it.fault, Fault::Crash { .. });
         self.lasting.as_ref().is_some_and(is_crash)
-    }
-
-    /// Makes the clock of one node wrong and all others right, or makes all wrong.
-    pub(super) fn set_clocks(&mut self, node: Option<NodeId>, by_ms: i64) {
-        self.is_time_unknown |= node.is_none() && by_ms > 0;
-        for it in &mut self.nodes {
-            it.clock.set_error(if node.is_none_or(|node| node == it.id) { by_ms } else { 0 });
-        }
     }
 
     /// From now on the shards must serve. An outage may last `extra` longer than usual.
@@ -131,33 +119,6 @@ impl World {
             statuses.iter().filter(is_due).find(|it| has_catalog && is_blocked(it, catalog));
         let blocked = blocked.map(|it| format!("shard {} waits for {}", it.shard, it.waits_for));
         (due, blocked)
-    }
-
-    /// HEALTH-3: one wrong clock moves the time of no shard ahead, unless its node could not know.
-    pub(super) fn check_times(&mut self) -> Result<(), Violation> {
-        let now = self.fabric.now();
-        let limit = NodeClock::exact().wall(now).0 + AHEAD_MAX_MS;
-        let is_misled = |it: &SimNode| it.trusts_own_clock() && it.time(now).0 > limit;
-        self.is_time_unknown |= self.nodes.iter().any(is_misled);
-        let ahead = self.shard_ahead(AHEAD_MAX_MS).filter(|_| !self.is_time_unknown);
-        require(ahead.is_none(), "time", || ahead.unwrap_or_default())
-    }
-
-    /// Describes a shard whose time a leader has yet to correct.
-    pub(super) fn uncorrected_shard(&self) -> Option<String> {
-        self.shard_ahead(TIME_AHEAD_MAX_MS + AHEAD_MAX_MS)
-    }
-
-    /// Only runs with half failures have clocks that are otherwise good.
-    fn shard_ahead(&self, most_ms: u64) -> Option<String> {
-        let truth = NodeClock::exact().wall(self.fabric.now());
-        let nodes = self.nodes.iter().filter(|_| self.shell.mix.has_half_failures);
-        nodes.flat_map(SimNode::lanes).find_map(|lane| {
-            lane.conditions().find_map(|(shard, ..)| {
-                let ahead = lane.state_machine(shard)?.time().0.saturating_sub(truth.0);
-                (ahead > most_ms).then(|| format!("the time of shard {shard} is {ahead} ms ahead"))
-            })
-        })
     }
 }
 

@@ -15,6 +15,7 @@
 
 mod agents;
 mod catalog;
+mod clocks;
 mod emptying;
 mod false_alarms;
 mod final_check;
