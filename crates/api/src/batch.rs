@@ -3,18 +3,43 @@
 //!
 //! If a timestamp goes backwards, the state machine keeps using the latest one it has seen.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Entry, EntryKind, Timestamp};
 use bytes::Bytes;
 
 use crate::command::{Command, Op};
 use crate::shape_op::{ABSORB, AbsorbOp, MergeOp};
 
-/// The format written by this build, and the only one it reads.
 const VERSION: u8 = 1;
+/// With a [`TimeDispute`] before the stamp. Since format 6.
+const VERSION_WITH_DISPUTE: u8 = 2;
 
 /// A payload is copied if its spare capacity exceeds its length divided by this.
 const SPARE_SHARE: usize = 8;
+
+/// How far the true time may be from the stamp of a batch, because clocks have just jumped.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct TimeDispute {
+    /// The true time may be earlier by so many milliseconds. Nothing expires after that time.
+    pub earlier_ms: u64,
+    /// The true time may be later by so many milliseconds.
+    pub later_ms: u64,
+}
+
+impl TimeDispute {
+    /// Adds the dispute to the payload of a [`BatchWriter`]. Needs format 6, unless it is empty.
+    #[must_use]
+    pub fn add_to(self, payload: Bytes) -> Bytes {
+        match payload.split_first() {
+            Some((&VERSION, rest)) if self != Self::default() => {
+                let mut w = Writer::with_capacity(payload.len() + 20);
+                w.u8(VERSION_WITH_DISPUTE).varint(self.earlier_ms).varint(self.later_ms).raw(rest);
+                w.finish().into()
+            }
+            _ => payload,
+        }
+    }
+}
 
 /// Collects commands into a payload. A batch without commands is valid: it advances the log's clock
 /// and collects garbage.
@@ -74,6 +99,7 @@ impl BatchWriter {
 pub struct BatchReader {
     r: Reader,
     stamp: Timestamp,
+    dispute: TimeDispute,
 }
 
 impl BatchReader {
@@ -83,9 +109,16 @@ impl BatchReader {
     /// If the header is truncated or has an unknown version.
     pub fn new(payload: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(payload);
-        r.version(VERSION, "batch version")?;
+        let dispute = match r.u8("batch version")? {
+            VERSION => TimeDispute::default(),
+            VERSION_WITH_DISPUTE => TimeDispute {
+                earlier_ms: r.varint("earlier time of a batch")?,
+                later_ms: r.varint("later time of a batch")?,
+            },
+            other => return Err(unknown("batch version", other)),
+        };
         let stamp = Timestamp(r.varint("batch stamp")?);
-        Ok(Self { r, stamp })
+        Ok(Self { r, stamp, dispute })
     }
 
     /// Checks that a replica of any build can decode all of `payload`.
@@ -108,15 +141,24 @@ impl BatchReader {
             && Self::new(entry.payload.clone()).is_ok_and(|mut all| all.all(|it| it.is_ok()))
     }
 
-    /// Returns the opcode of the first command: the byte after the version and the timestamp.
+    /// Returns the opcode of the first command: the byte after the header.
     pub(crate) fn first_number(payload: &[u8]) -> Option<u8> {
-        payload.iter().skip(1).skip_while(|byte| **byte >= 0x80).nth(1).copied()
+        let (version, rest) = payload.split_first()?;
+        let varints = if *version == VERSION_WITH_DISPUTE { 3 } else { 1 };
+        let mut ends = rest.iter().enumerate().filter(|(_, byte)| **byte < 0x80);
+        rest.get(ends.nth(varints - 1)?.0 + 1).copied()
     }
 
     /// The leader's timestamp.
     #[must_use]
     pub fn stamp(&self) -> Timestamp {
         self.stamp
+    }
+
+    /// How far the true time may be from the stamp.
+    #[must_use]
+    pub fn dispute(&self) -> TimeDispute {
+        self.dispute
     }
 }
 
@@ -146,6 +188,21 @@ impl AbsorbOp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disputed_batch_has_golden_bytes() {
+        let mut batch = BatchWriter::new(Timestamp(300));
+        batch.push(&Command::anonymous(Op::ExpireKeys));
+        let plain = batch.finish();
+        assert_eq!(TimeDispute::default().add_to(plain.clone()), plain);
+        let dispute = TimeDispute { earlier_ms: 200, later_ms: 7 };
+        let disputed = dispute.add_to(plain.clone());
+        assert_eq!(disputed, [&[2, 0xc8, 1, 7, 0xac, 2], &plain[3..]].concat());
+        assert_eq!(BatchReader::first_number(&disputed), Some(plain[3]));
+        assert_eq!(BatchReader::first_number(&plain), Some(plain[3]));
+        let read = BatchReader::new(disputed).unwrap();
+        assert_eq!((read.stamp(), read.dispute(), read.count()), (Timestamp(300), dispute, 1));
+    }
 
     #[test]
     fn fuzz_commands() {

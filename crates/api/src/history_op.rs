@@ -12,7 +12,8 @@ pub(crate) const MOVE_CHANGES: u8 = 85;
 pub(crate) const CORRECT_TIME: u8 = 89;
 const USE_FORMAT_5_RULES: u8 = 90;
 const SET_UNDO_WINDOW: u8 = 91;
-pub(crate) const COMPACT_FOR_ETCD: u8 = 92;
+const COMPACT_FOR_ETCD: u8 = 92;
+pub(crate) const USE_FORMAT_6_RULES: u8 = 93;
 
 /// How much history each shard of a keyspace keeps. The oldest history goes as soon as one of the
 /// limits is exceeded. Without any limit, history stays until it is compacted.
@@ -128,6 +129,9 @@ pub enum HistoryOp {
     /// Compacts as [`Op::Compact`](crate::Op::Compact) does. If an age or an undo window was set for
     /// the shard, it only hides that history from etcd's clients. Since format 5.
     CompactForEtcd(Revision),
+    /// From here on, the shard notes which of its dates are unreliable. Proposed by the leader.
+    /// Since format 6.
+    UseFormat6Rules,
 }
 
 impl HistoryOp {
@@ -140,6 +144,7 @@ impl HistoryOp {
             Self::UseFormat5Rules => USE_FORMAT_5_RULES,
             Self::SetUndoWindow(_) => SET_UNDO_WINDOW,
             Self::CompactForEtcd(_) => COMPACT_FOR_ETCD,
+            Self::UseFormat6Rules => USE_FORMAT_6_RULES,
         }
     }
 
@@ -148,7 +153,7 @@ impl HistoryOp {
             Self::Limit(limits) => w.optional(*limits, |w, limits| limits.encode(w)),
             Self::NoteHolds(has_holds) => w.u8(u8::from(*has_holds)),
             Self::MoveChanges { key, epoch } => w.bytes(key).varint(epoch.0),
-            Self::CorrectTime | Self::UseFormat5Rules => w,
+            Self::CorrectTime | Self::UseFormat5Rules | Self::UseFormat6Rules => w,
             Self::SetUndoWindow(window) => w.optional(window.map(millis), Writer::varint),
             Self::CompactForEtcd(revision) => w.varint(revision.0),
         };
@@ -160,6 +165,7 @@ impl HistoryOp {
             NOTE_HOLDS => Self::NoteHolds(r.bool("holds")?),
             CORRECT_TIME => Self::CorrectTime,
             USE_FORMAT_5_RULES => Self::UseFormat5Rules,
+            USE_FORMAT_6_RULES => Self::UseFormat6Rules,
             SET_UNDO_WINDOW => Self::SetUndoWindow(
                 r.optional("window", Reader::varint)?.map(Duration::from_millis),
             ),

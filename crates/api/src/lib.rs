@@ -65,7 +65,7 @@ pub mod version;
 pub mod write;
 
 pub use atoll_base::Direction;
-pub use batch::{BatchReader, BatchWriter};
+pub use batch::{BatchReader, BatchWriter, TimeDispute};
 pub use command::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, CommitOnceOp, Compare, CompareTarget, Decision,
     DeleteOp, GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,

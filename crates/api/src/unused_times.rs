@@ -24,6 +24,16 @@ impl UnusedTimes {
         Self(vec![0..now, now.saturating_add(1)..u64::MAX])
     }
 
+    /// Those of a schedule that is set while the time is either `earliest` or `latest`.
+    #[must_use]
+    pub fn between(earliest: u64, latest: u64) -> Self {
+        let mut times = Self::new(latest);
+        if earliest < latest {
+            times.0.splice(..1, [0..earliest, earliest + 1..latest]);
+        }
+        times
+    }
+
     /// The range in which the schedule continues at this time. It begins at 0 if the clock shows a
     /// time before the schedule was set.
     #[must_use]

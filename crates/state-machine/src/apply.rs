@@ -72,6 +72,7 @@ impl StateMachine {
             change_writer: ChangeWriter::default(),
             events: Vec::new(),
             stamp: Timestamp::default(),
+            earlier_ms: 0,
             changed_by: Timestamp::default(),
             txn_times: TxnTimes { oldest_prepare: self.intents.oldest_prepare(), commit: None },
         };
@@ -121,10 +122,7 @@ impl ApplyBatch<'_> {
             EntryKind::Commands => {
                 let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
                 let mut batch = BatchReader::new(entry.payload.clone()).map_err(unreadable)?;
-                if !self.kv.shape.is_closed {
-                    self.kv.state.clock = self.kv.state.clock.max(batch.stamp());
-                }
-                self.kv.stamp = batch.stamp();
+                self.take_stamp(&batch);
                 let (mut commands, cost_max) =
                     (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
                 loop {
@@ -203,6 +201,15 @@ impl ApplyBatch<'_> {
         state_machine.in_batch = false;
         let writes = kv.overlay.into_batch(kv.scope.keyspace);
         Ok(Applied { writes, events: kv.events, effects: self.effects, splits: self.splits })
+    }
+
+    fn take_stamp(&mut self, batch: &BatchReader) {
+        let was_disputed = self.kv.state.doubts.may_be_ahead();
+        self.kv.take_stamp(batch.stamp(), batch.dispute());
+        if was_disputed && !self.kv.state.doubts.may_be_ahead() {
+            // The stamps may have gone back, so delays may have to restart.
+            self.streams.check_all();
+        }
     }
 
     /// Applies a command unless its entry has used up its budget (BUDGET-2).
@@ -292,11 +299,11 @@ impl ApplyBatch<'_> {
             Op::Merge(op) => self.merge(op),
             Op::History(op) => {
                 self.require_rules(Feature::HistoryLimits);
-                if op == HistoryOp::CorrectTime {
-                    self.sessions.correct_time(self.kv.stamp);
-                }
-                if op == HistoryOp::UseFormat5Rules {
-                    self.upgrade_rules(FormatRules::Format5);
+                match op {
+                    HistoryOp::CorrectTime => self.sessions.correct_time(self.kv.stamp),
+                    HistoryOp::UseFormat5Rules => drop(self.upgrade_rules(FormatRules::Format5)),
+                    HistoryOp::UseFormat6Rules => drop(self.upgrade_rules(FormatRules::Format6)),
+                    _ => {}
                 }
                 self.kv.history(op)
             }

@@ -11,6 +11,7 @@ const VERSION_FORMAT_3: u8 = 2;
 /// Likewise with [`FormatRules::Format4`].
 const VERSION_FORMAT_4: u8 = 3;
 const VERSION_FORMAT_5: u8 = 4;
+const VERSION_FORMAT_6: u8 = 5;
 
 /// The cluster format by whose rules a shard applies commands and stores its changes. Only a
 /// log entry changes it, so replicas of different builds agree. [`Feature`] lists what the rules of
@@ -22,6 +23,7 @@ pub(crate) enum FormatRules {
     Format3,
     Format4,
     Format5,
+    Format6,
 }
 
 /// Monotonic counters, and the number of stored fencing tokens.
@@ -39,7 +41,7 @@ pub(crate) struct Counters {
 impl FormatRules {
     /// Returns the oldest rules that have the feature.
     pub(crate) fn first_with(feature: Feature) -> Self {
-        let all = [Self::Format2, Self::Format3, Self::Format4, Self::Format5];
+        let all = [Self::Format2, Self::Format3, Self::Format4, Self::Format5, Self::Format6];
         let first = all.into_iter().find(|rules| rules.has(feature));
         first.expect("a format that changes how commands are applied has rules of its own")
     }
@@ -56,6 +58,7 @@ impl FormatRules {
             Self::Format3 => ClusterFormat::V3,
             Self::Format4 => ClusterFormat::V4,
             Self::Format5 => ClusterFormat::V5,
+            Self::Format6 => ClusterFormat::V6,
         }
     }
 }
@@ -73,6 +76,7 @@ impl Counters {
             FormatRules::Format3 => VERSION_FORMAT_3,
             FormatRules::Format4 => VERSION_FORMAT_4,
             FormatRules::Format5 => VERSION_FORMAT_5,
+            FormatRules::Format6 => VERSION_FORMAT_6,
         });
         w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
@@ -85,6 +89,7 @@ impl Counters {
             VERSION_FORMAT_3 => FormatRules::Format3,
             VERSION_FORMAT_4 => FormatRules::Format4,
             VERSION_FORMAT_5 => FormatRules::Format5,
+            VERSION_FORMAT_6 => FormatRules::Format6,
             other => return Err(unknown("counters version", other)),
         };
         let counters = Self {

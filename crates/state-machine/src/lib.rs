@@ -26,6 +26,8 @@
 pub mod apply;
 mod check;
 mod counters;
+mod doubts;
+mod durations;
 mod effect;
 mod error;
 mod expiry;
@@ -56,9 +58,10 @@ pub mod watch;
 pub use atoll_api::*;
 
 pub use apply::{Applied, ApplyBatch};
+pub use doubts::TIME_AHEAD_MAX_MS;
 pub use effect::{Effect, LeaveReason, StreamEffect};
 pub use error::MachineError;
-pub use kv::{KeySize, TIME_AHEAD_MAX_MS, replacement_bytes};
+pub use kv::{KeySize, replacement_bytes};
 pub use lease::Lease;
 pub use limits::MachineLimits;
 pub use shape::AppliedSplit;

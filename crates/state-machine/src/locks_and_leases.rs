@@ -36,6 +36,7 @@ impl<'a> ApplyBatch<'a> {
             effects: &mut self.effects,
             term: self.term,
             clock,
+            expiry_time: Timestamp(clock.0.saturating_sub(kv.earlier_ms)),
             log_clock: kv.state.clock,
         };
         (&mut self.locks, &mut self.streams, step)
@@ -367,7 +368,7 @@ impl StateMachine {
         self.streams.next_cleaning().filter(|_| !self.shape.is_closed)
     }
 
-    /// The stamp of the last entry that streams saw. If the wall clock is set to an earlier time,
+    /// The expiry time of the last entry that streams saw. If the wall clock is set to an earlier time,
     /// the leader must propose an empty entry.
     #[must_use]
     pub fn stream_clock(&self) -> Timestamp {

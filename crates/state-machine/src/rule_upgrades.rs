@@ -52,7 +52,10 @@ impl StateMachine {
     #[must_use]
     pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {
         let (rules, op) = match format {
-            _ if format >= ClusterFormat::V5 => {
+            _ if format >= ClusterFormat::V6 => {
+                (FormatRules::Format6, Op::History(atoll_api::HistoryOp::UseFormat6Rules))
+            }
+            ClusterFormat::V5 => {
                 (FormatRules::Format5, Op::History(atoll_api::HistoryOp::UseFormat5Rules))
             }
             ClusterFormat::V4 => (FormatRules::Format4, Op::UseFormat4Rules),

@@ -4,6 +4,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
+use crate::doubts::Doubts;
 use crate::size_change::SizeChange;
 
 const VERSION: u8 = 1;
@@ -11,6 +12,8 @@ const VERSION: u8 = 1;
 const VERSION_WITH_SPAN: u8 = 2;
 /// With the span's change of size, or after a correction of the shard's time. Since format 5.
 const VERSION_WITH_SIZE_AND_DOUBT: u8 = 3;
+/// With several periods in doubt, or with dates that may prove unreliable. Since format 6.
+const VERSION_WITH_ALL_DOUBTS: u8 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct State {
@@ -35,8 +38,8 @@ pub(crate) struct State {
     pub(crate) commit_clock: Timestamp,
     /// The shard can't be read as of an earlier time.
     pub(crate) earliest: Timestamp,
-    /// Nor can it be read as of a time between these two (`kv::time_correction`).
-    pub(crate) doubt: Option<(Timestamp, Timestamp)>,
+    /// Nor can it be read as of a time that a wrong clock has dated.
+    pub(crate) doubts: Doubts,
 }
 
 impl Default for State {
@@ -53,7 +56,7 @@ impl Default for State {
             changed_at: Timestamp(0),
             commit_clock: Timestamp(0),
             earliest: Timestamp(0),
-            doubt: None,
+            doubts: Doubts::default(),
             open_size: SizeChange::default(),
         }
     }
@@ -70,18 +73,14 @@ impl State {
         self.clock.max(self.commit_clock)
     }
 
-    /// Adds a period to the one whose state is unknown.
-    pub(crate) fn add_doubt(&mut self, (from, until): (Timestamp, Timestamp)) {
-        let earlier = self.doubt.filter(|(_, until)| *until > self.earliest);
-        self.doubt = Some(earlier.map_or((from, until), |it| (it.0.min(from), it.1.max(until))));
-    }
-
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(32);
-        let has_size_or_doubt = self.doubt.is_some() || self.open_size != SizeChange::default();
+        let has_size_or_doubt =
+            self.doubts != Doubts::default() || self.open_size != SizeChange::default();
         let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || has_size_or_doubt;
         let has_span = has_times || (self.open_bytes, self.changed_at.0) != (0, 0);
         let version = match has_span {
+            _ if !self.doubts.fits_format_5() => VERSION_WITH_ALL_DOUBTS,
             _ if has_size_or_doubt => VERSION_WITH_SIZE_AND_DOUBT,
             true => VERSION_WITH_SPAN,
             false => VERSION,
@@ -97,7 +96,10 @@ impl State {
         }
         if has_size_or_doubt {
             self.open_size.encode(&mut w);
-            w.optional(self.doubt, |w, (from, until)| w.varint(from.0).varint(until.0));
+            self.doubts.encode_periods(&mut w);
+        }
+        if version == VERSION_WITH_ALL_DOUBTS {
+            self.doubts.encode_suspicions(&mut w);
         }
         w.finish()
     }
@@ -107,7 +109,7 @@ impl State {
         let version = r.u8("state version")?;
         let has_span = match version {
             VERSION => false,
-            VERSION_WITH_SPAN | VERSION_WITH_SIZE_AND_DOUBT => true,
+            VERSION_WITH_SPAN | VERSION_WITH_SIZE_AND_DOUBT | VERSION_WITH_ALL_DOUBTS => true,
             other => return Err(unknown("state version", other)),
         };
         let mut state = Self {
@@ -126,11 +128,12 @@ impl State {
             state.commit_clock = Timestamp(r.varint("commit clock")?);
             state.earliest = Timestamp(r.varint("earliest time")?);
         }
-        if version == VERSION_WITH_SIZE_AND_DOUBT {
+        if version >= VERSION_WITH_SIZE_AND_DOUBT {
             state.open_size = SizeChange::decode(&mut r)?;
-            let period =
-                |r: &mut Reader, what| Ok((Timestamp(r.varint(what)?), Timestamp(r.varint(what)?)));
-            state.doubt = r.optional("period in doubt", period)?;
+            state.doubts = Doubts::decode_periods(&mut r)?;
+        }
+        if version == VERSION_WITH_ALL_DOUBTS {
+            state.doubts.decode_suspicions(&mut r)?;
         }
         r.finish("state")?;
         Ok(state)
@@ -143,8 +146,16 @@ mod tests {
 
     #[test]
     fn corrected_state_has_golden_bytes() {
-        let state = State { doubt: Some((Timestamp(5), Timestamp(6))), ..State::default() };
+        let mut state = State::default();
+        state.doubts.add((Timestamp(5), Timestamp(6)));
         assert_eq!(state.encode(), [3, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 5, 6]);
+        assert_eq!(State::decode(state.encode().into()), Ok(state));
+        state.doubts.add((Timestamp(7), Timestamp(8)));
+        let dispute = atoll_api::TimeDispute { earlier_ms: 2, later_ms: 9 };
+        state.doubts.on_entry(Timestamp(20), dispute, Timestamp(10));
+        let head = [4, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let doubts = [2, 5, 6, 7, 8, 1, 18, 1, 19, 20, 9, 0, 0];
+        assert_eq!(state.encode(), [&head[..], &doubts].concat());
         assert_eq!(State::decode(state.encode().into()), Ok(state));
     }
 

@@ -538,6 +538,7 @@ impl HistoryOp {
                 Proposer::Leader("corrects its time"),
             ),
             Self::UseFormat5Rules => Description::by_leader(Feature::Format5Rules, LEADER_EXPIRES),
+            Self::UseFormat6Rules => Description::by_leader(Feature::Format6Rules, LEADER_EXPIRES),
         }
     }
 }

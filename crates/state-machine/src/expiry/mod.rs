@@ -7,7 +7,8 @@
 //! Both commands use the stamp of their own entry, not the largest stamp of the log, so a clock
 //! that was wrong once has no effect on later keys.
 //!
-//! - **EXPIRY-1** A version is expired only by an entry whose stamp has reached its time.
+//! - **EXPIRY-1** A version is expired only by an entry whose stamp has reached its time, and the
+//!   earliest time of whose dispute has too.
 //! - **EXPIRY-2** The index has exactly one entry for each current version with a time.
 //! - **EXPIRY-3** The work of one command does not grow with the number of keys that expire.
 
@@ -33,7 +34,7 @@ impl ApplyBatch<'_> {
     /// has locked are left for a later command (TXN-3).
     pub(crate) fn expire_keys(&mut self) -> Result<Reply, MachineError> {
         let kv = &mut self.kv;
-        let due = kv.expiry.due(kv.stamp, KEYS_PER_COMMAND, &kv.scope, &mut kv.overlay)?;
+        let due = kv.expiry.due(kv.expiry_time(), KEYS_PER_COMMAND, &kv.scope, &mut kv.overlay)?;
         let (mut expired, mut bytes) = (Vec::new(), 0);
         for (time, key) in due {
             if self.is_key_locked(&key) {

@@ -5,7 +5,6 @@ use atoll_base::{Feature, Revision, Timestamp};
 
 use super::retention::Span;
 use super::{KvBatch, Stop};
-use crate::counters::FormatRules;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 
@@ -28,9 +27,8 @@ impl KvBatch<'_> {
             HistoryOp::NoteHolds(has_holds) => self.retention.has_holds = has_holds,
             HistoryOp::MoveChanges { key, epoch } => return self.prepare_reshape(key, epoch),
             HistoryOp::CorrectTime => self.correct_time()?,
-            HistoryOp::UseFormat5Rules => {
-                self.counters.rules = self.counters.rules.max(FormatRules::Format5)
-            }
+            // The caller has switched the rules.
+            HistoryOp::UseFormat5Rules | HistoryOp::UseFormat6Rules => {}
             HistoryOp::SetUndoWindow(window) => self.retention.undo_window = window,
             HistoryOp::CompactForEtcd(revision) => return self.compact_for_etcd(revision),
         }

@@ -48,7 +48,6 @@ use crate::shape::Shape;
 use crate::state::State;
 pub(crate) use budget::ENTRY_BYTES_MAX;
 pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes, is_segment_key};
-pub use past::TIME_AHEAD_MAX_MS;
 pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
 pub(crate) use retention::Retention;
 pub(crate) use segments::Segments;

@@ -35,14 +35,13 @@ use bytes::Bytes;
 
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch, Stop, refuse};
+use crate::doubts::TIME_AHEAD_MAX_MS;
 use crate::error::MachineError;
 use crate::overlay::Reads;
 use crate::state_machine::{StateMachine, damaged};
 
 /// A time that is further ahead of a leader's clock is in the future.
 pub(super) const FUTURE_MS: u64 = 60_000;
-/// A shard's time that is further ahead of its leader's comes from a wrong clock.
-pub const TIME_AHEAD_MAX_MS: u64 = 10_000;
 /// Limits of the search for transactions that were resolved late: the bytes of the changes that
 /// it visits, and of the bounds that it returns.
 const VISITED_BYTES_MAX: usize = 16 << 20;
@@ -99,7 +98,8 @@ impl KvBatch<'_> {
         if self.time().is_some() {
             self.observe_commit(right.state.time());
             self.state.earliest = self.state.earliest.max(right.earliest_time());
-            right.state.doubt.into_iter().for_each(|period| self.state.add_doubt(period));
+            right.state.doubts.periods().for_each(|period| self.add_doubt(period));
+            self.state.doubts.absorb_suspicions(&right.state.doubts);
         }
         self.forget_compacted_times()
     }
@@ -129,14 +129,14 @@ impl StateMachine {
         let (earliest, now) = (self.earliest_time(), self.state.time().max(wall));
         // A corrected shard has lost the future dates that the other shards of its transactions keep
         // until their own corrections.
-        let (base, most) =
-            if self.state.doubt.is_some() { (wall, TIME_AHEAD_MAX_MS) } else { (now, FUTURE_MS) };
+        let is_corrected = self.state.doubts.periods().next().is_some();
+        let (base, most) = if is_corrected { (wall, TIME_AHEAD_MAX_MS) } else { (now, FUTURE_MS) };
         if time.0 > base.0.saturating_add(most) {
             let (ahead, shard) = ((time.0 - base.0) / 1000, self.scope.shard);
             let text = format!("the time is in the future: {ahead} s after that of shard {shard}");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        if let Some((from, until)) = self.state.doubt.filter(|it| it.0 < time && time < it.1) {
+        if let Some((from, until)) = self.period_in_doubt(time, wall) {
             let (before, after) =
                 ((time.0 - from.0).div_ceil(1000), (until.0 - time.0).div_ceil(1000));
             let text = format!(

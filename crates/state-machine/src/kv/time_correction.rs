@@ -6,19 +6,58 @@
 //!
 //! When those changes really happened is unknown. So the period from the last change with a good date
 //! to the correction stays in *doubt*, and can't be read by time. Earlier and later times can.
+//! If the correction itself proves wrong, all dates that it has overwritten are in doubt too (`doubts`).
 
-use atoll_base::{Revision, Timestamp};
+use atoll_api::TimeDispute;
+use atoll_base::{Feature, Revision, Timestamp};
 
 use super::KvBatch;
 use super::change::{ChangeLog, ChangeTimes, Segment};
 use super::past::FUTURE_MS;
+use crate::doubts::{Period, TIME_AHEAD_MAX_MS};
 use crate::error::MachineError;
+use crate::state_machine::StateMachine;
 
 /// The changes that one step dates again. A record counts as a few more.
 const CHANGES_PER_STEP: usize = 8192;
 const RECORD_COST: usize = 4;
 
 impl KvBatch<'_> {
+    /// Begins an entry with commands.
+    pub(crate) fn take_stamp(&mut self, stamp: Timestamp, dispute: TimeDispute) {
+        self.stamp = stamp;
+        self.earlier_ms = dispute.earlier_ms;
+        if self.shape.is_closed {
+            return;
+        }
+        let before = self.state.time();
+        self.state.clock = self.state.clock.max(stamp);
+        if self.counters.rules.has(Feature::UnreliableDates)
+            && let Some(from) = self.state.doubts.on_entry(stamp, dispute, before)
+        {
+            atoll_base::cov_mark!("a shard found that its time had been set back wrongly");
+            // History with dates that are too early would be trimmed too soon.
+            let spans = self.retention.spans.iter_mut().map(|span| &mut span.changed_at);
+            let misdated = spans.chain([&mut self.state.changed_at]).filter(|time| **time >= from);
+            misdated.for_each(|time| *time = stamp);
+            self.retention.store(&self.scope, &mut self.overlay);
+        }
+    }
+
+    /// The earliest that the true time of the entry may be.
+    pub(crate) fn expiry_time(&self) -> Timestamp {
+        Timestamp(self.stamp.0.saturating_sub(self.earlier_ms))
+    }
+
+    pub(super) fn add_doubt(&mut self, period: Period) {
+        self.state.doubts.forget_until(self.state.earliest);
+        if self.counters.rules.has(Feature::UnreliableDates) {
+            self.state.doubts.add(period);
+        } else {
+            self.state.doubts.extend(period);
+        }
+    }
+
     /// Takes one step. The caller stores the spans of history.
     pub(super) fn correct_time(&mut self) -> Result<(), MachineError> {
         let (now, wrong) = (self.stamp, self.state.time());
@@ -27,13 +66,18 @@ impl KvBatch<'_> {
         for segment in self.segments.list.clone().iter().map(Some).chain([None]) {
             from = from.into_iter().chain(self.redate(segment, &mut budget)?).min();
         }
-        if let Some(from) = from {
-            // Another shard of the same transaction may keep its date, and still be read up to it.
-            let until = if wrong.0 <= now.0.saturating_add(FUTURE_MS) { wrong } else { now };
-            self.state.add_doubt((from.min(now), until));
+        // Another shard of the same transaction may keep its date, and still be read up to it.
+        let until = if wrong.0 <= now.0.saturating_add(FUTURE_MS) { wrong } else { now };
+        let good_until = from.map_or(now, |from| from.min(now));
+        if from.is_some() {
+            self.add_doubt((good_until, until));
         }
+        self.state.doubts.on_dates_overwritten(good_until);
         if budget == 0 {
             return Ok(());
+        }
+        if self.counters.rules.has(Feature::UnreliableDates) {
+            self.state.doubts.end_at(until);
         }
         let state = &mut self.state;
         let spans = self.retention.spans.iter_mut().map(|span| &mut span.changed_at);
@@ -76,5 +120,34 @@ impl KvBatch<'_> {
             log.put(&changes, &mut self.overlay);
         }
         Ok(Some(good_until))
+    }
+}
+
+impl StateMachine {
+    /// When the leader must propose an entry, so that the shard can judge its dates. `dispute` is what
+    /// that entry would have.
+    #[must_use]
+    pub fn next_date_check(&self, dispute: TimeDispute) -> Option<Timestamp> {
+        self.state.doubts.next_entry(dispute)
+    }
+
+    /// Whether later entries may still show that dates are wrong.
+    #[must_use]
+    pub fn has_suspect_dates(&self) -> bool {
+        self.state.doubts.has_suspicion()
+    }
+
+    /// The period around `time` that can't be read, if the next entry has the stamp `wall`.
+    pub(super) fn period_in_doubt(&self, time: Timestamp, wall: Timestamp) -> Option<Period> {
+        let shard_time = self.state.time();
+        let mut doubts = self.state.doubts;
+        if self.counters.rules.has(Feature::UnreliableDates) {
+            doubts.on_entry(wall, TimeDispute::default(), shard_time);
+        }
+        // Until a correction, all changes get the shard's time, however late they are.
+        let is_uncorrected = shard_time.0.saturating_sub(wall.0) > TIME_AHEAD_MAX_MS;
+        let latest = Timestamp(shard_time.0.saturating_add(FUTURE_MS + 1));
+        let standstill = is_uncorrected.then(|| (Timestamp(shard_time.0 - 1), latest));
+        doubts.periods().chain(standstill).find(|(from, until)| *from < time && time < *until)
     }
 }

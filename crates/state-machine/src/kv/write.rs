@@ -35,6 +35,8 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) shape: Shape,
     /// The time at which the entry that is being applied was proposed.
     pub(crate) stamp: Timestamp,
+    /// How far that stamp may be ahead of the true time.
+    pub(crate) earlier_ms: u64,
     /// The shard's time before this entry, or that of the entry's last change.
     pub(crate) changed_by: Timestamp,
     pub(crate) txn_times: TxnTimes,

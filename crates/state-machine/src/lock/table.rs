@@ -34,6 +34,8 @@ pub(crate) struct Step<'s, 'e> {
     pub(crate) term: Term,
     /// The time for streams: the stamp of the entry, or `log_clock` by the rules of format 2.
     pub(crate) clock: Timestamp,
+    /// The same, or the earlier time that the leader holds possible. Messages age and delays end by it.
+    pub(crate) expiry_time: Timestamp,
     /// The latest stamp of any entry.
     pub(crate) log_clock: Timestamp,
 }

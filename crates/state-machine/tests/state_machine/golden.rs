@@ -165,7 +165,8 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         ("set undo window", HistoryOp::SetUndoWindow(Some(Duration::from_secs(1)))),
         ("compact for etcd", HistoryOp::CompactForEtcd(Revision(7))),
     ];
-    earlier.chain(format_5.map(|(name, op)| (name, Op::History(op))))
+    let format_6 = [("use format 6 rules", HistoryOp::UseFormat6Rules)];
+    earlier.chain(format_5.into_iter().chain(format_6).map(|(name, op)| (name, Op::History(op))))
 }
 
 /// The commands of format 4 on history and fencing marks.

@@ -30,3 +30,4 @@ mod stream_stalls;
 mod streams;
 mod watch;
 mod worker_reports;
+mod wrong_clocks;

@@ -16,7 +16,7 @@ use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Step;
 use crate::stream::consumers::consumer::{Consumer, Open, State, order_key};
 use crate::stream::consumers::dead_letters::redriven_for;
-use crate::stream::consumers::delay::Delay;
+use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::jetstream::configure::check_extras;
 use crate::stream::jetstream::pull::check_count;
 use crate::stream::jetstream::pull_state::PullState;
@@ -321,7 +321,7 @@ fn consumer_at(
         if offset >= stream.first {
             let found = stream.unacknowledged(name, (offset, position.by_key), step)?;
             let Some((key, delay)) = found else { continue };
-            open = Open { key, ..Open::without_key(delay.start(step.clock, rules)) };
+            open = Open { key, ..Open::without_key(delay.start(Now::of(step), rules)) };
         }
         consumer.insert(offset, open);
         consumer.changed_open.insert(offset);

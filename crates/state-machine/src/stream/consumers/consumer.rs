@@ -14,7 +14,7 @@ use bytes::Bytes;
 pub(in crate::stream) use self::assign::{Given, Taken};
 pub(in crate::stream) use self::deferral::order_key;
 use super::backlog::Backlog;
-use super::delay::Delay;
+use super::delay::{Delay, Now};
 use super::progress::{AtCrash, Progress};
 use crate::counters::FormatRules;
 use crate::stream::jetstream::pull_state::PullState;
@@ -43,7 +43,7 @@ pub(crate) enum State {
 
 impl Delay {
     /// The state of the message if it begins to wait now.
-    pub(crate) fn start(self, now: Timestamp, rules: FormatRules) -> State {
+    pub(crate) fn start(self, now: Now, rules: FormatRules) -> State {
         self.wait(now).map_or(State::Ready, |wait| State::Delayed {
             due: wait.due(),
             since: rules.has(Feature::EntryTime).then_some(wait.since),
@@ -51,8 +51,10 @@ impl Delay {
     }
 
     /// The state of the message after it has waited until its due time.
-    pub(crate) fn end(self, now: Timestamp, rules: FormatRules) -> State {
-        if self.sent > now { State::Ready } else { self.start(now, rules) }
+    pub(crate) fn end(self, now: Now, rules: FormatRules) -> State {
+        // While the time is disputed, the wait may have ended by a jump.
+        let has_waited = self.sent > now.latest && now.earliest == now.latest;
+        if has_waited { State::Ready } else { self.start(now, rules) }
     }
 }
 
@@ -427,13 +429,14 @@ impl Consumer {
     /// began after `now`. Returns whether there was one.
     pub(crate) fn advance_delay<E>(
         &mut self,
-        now: Timestamp,
+        now: Now,
         end: impl FnOnce(u64) -> Result<State, E>,
     ) -> Result<bool, E> {
-        if let Some(&(_, offset)) = self.delayed.first().filter(|(due, _)| *due <= now) {
+        if let Some(&(_, offset)) = self.delayed.first().filter(|(due, _)| *due <= now.earliest) {
             self.set(offset, end(offset)?);
             return Ok(true);
         }
+        let now = now.latest;
         if let Some(&(since, offset)) = self.delayed_since.last().filter(|(since, _)| *since > now)
             && let Some(State::Delayed { due, .. }) = self.open.get(&offset).map(|open| open.state)
         {

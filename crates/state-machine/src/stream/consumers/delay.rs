@@ -7,6 +7,15 @@
 
 use atoll_base::Timestamp;
 
+use crate::lock::Step;
+
+/// The times that an entry holds possible. A wait begins at the latest, and ends by the earliest.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) earliest: Timestamp,
+    pub(crate) latest: Timestamp,
+}
+
 /// The delay of one message.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Delay {
@@ -27,15 +36,22 @@ impl Wait {
     }
 
     /// The wait that follows this one, which is over or began after `now`.
-    pub(crate) fn next(self, now: Timestamp) -> Option<Self> {
-        let is_over = self.due() <= now && self.delay.sent > now;
+    pub(crate) fn next(self, now: Now) -> Option<Self> {
+        let is_over = self.due() <= now.earliest && self.delay.sent > now.latest;
         self.delay.wait(now).filter(|_| !is_over)
     }
 }
 
 impl Delay {
     /// The wait of the message if it begins now; `None` if the message is due.
-    pub(crate) fn wait(self, now: Timestamp) -> Option<Wait> {
-        Some(Wait { delay: self, since: self.sent.min(now) }).filter(|wait| wait.due() > now)
+    pub(crate) fn wait(self, now: Now) -> Option<Wait> {
+        let wait = Wait { delay: self, since: self.sent.min(now.latest) };
+        (self.length_ms > 0 && wait.due() > now.earliest).then_some(wait)
+    }
+}
+
+impl Now {
+    pub(crate) fn of(step: &Step<'_, '_>) -> Self {
+        Self { earliest: step.expiry_time, latest: step.clock }
     }
 }

@@ -369,7 +369,7 @@ impl StreamTable {
         }
         let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
         let (scope, rules) = (step.scope, step.counters.rules);
-        let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.clock);
+        let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.expiry_time);
         let has_delays = stream.delayed_until > now;
         let (mut skipped, cursor) = (Vec::new(), found.cursor);
         let take = |offset: u64, step: &Step<'_, '_>| {

@@ -5,6 +5,7 @@ use atoll_api::control_op::{Advance, ControlId, ControlKind, ControlOp, SavedCon
 use atoll_api::is_dead_letters;
 use atoll_api::pull_op::Keep;
 use atoll_api::schedule::{Overlap, Schedule};
+use atoll_api::unused_times::UnusedTimes;
 use atoll_base::{Code, Failure, Timestamp, injected_bug};
 use bytes::Bytes;
 
@@ -91,7 +92,7 @@ impl StreamTable {
         let is_new = before.is_none() && !stream.consumers.contains_key(&id.name);
         let mut limits = before.unwrap_or_default();
         change(&mut limits);
-        limits.pause.take_if(|end| *end <= step.clock);
+        limits.pause.take_if(|end| *end <= step.expiry_time);
         if limits.pause.is_some() || limits.has_limits() {
             const MAX: usize = CONSUMERS_MAX + PULL_CONSUMERS_MAX;
             if is_new && stream.controls.consumers.len() >= MAX {
@@ -101,7 +102,7 @@ impl StreamTable {
                 )));
             }
             let unreported = stream.consumers.get(&id.name).map_or(0, |it| it.unreported_count());
-            limits.before_assignment(unreported, step.clock, step.term);
+            limits.before_assignment(unreported, step.expiry_time, step.term);
             stream.controls.consumers.insert(id.name.clone(), limits);
         }
         let is_paused = stream.controls.is_paused(&id.name);
@@ -149,7 +150,10 @@ impl StreamTable {
                 }
                 ScheduleState { schedule, version, ..state }
             }
-            None => ScheduleState::new(schedule, version, now),
+            None => ScheduleState {
+                unused: UnusedTimes::between(step.expiry_time.0, now),
+                ..ScheduleState::new(schedule, version, now)
+            },
         };
         // Its record keeps nothing of the log entry in memory.
         let state = ScheduleState::decode(&state.encode());
@@ -226,7 +230,7 @@ impl StreamTable {
             None => {}
         }
         state.skipped = state.skipped.saturating_add(missed);
-        state.advanced_at = step.clock.0;
+        state.advanced_at = step.expiry_time.0;
         (state.unused, state.version) = (unused, step.counters.next_serial());
         self.store_schedule(id, state, step)
     }

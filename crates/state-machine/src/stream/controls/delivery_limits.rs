@@ -9,11 +9,11 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Term, Timestamp, injected_bug};
 use bytes::Bytes;
 
+use crate::doubts::LEADER_SKEW_MS;
+
 const VERSION: u8 = 1;
 /// Times are rounded up to this part of the period, which bounds the size of the record.
 const STEPS_PER_PERIOD: u64 = 100;
-/// How far the clocks of two leaders can differ while both count as right.
-const LEADER_SKEW_MS: u64 = 4000;
 /// The end of a pause that lasts until it is resumed.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 

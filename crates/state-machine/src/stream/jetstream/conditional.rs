@@ -34,7 +34,8 @@ impl StreamTable {
             let (stream, message) = (self.live(name)?, &one.message);
             // A retry of a message that was appended would fail its own conditions.
             if let Some(id) = &message.id
-                && let Some(offset) = stream.ids.find(id, Lookup::of(name, step), step.clock)?
+                && let Some(offset) =
+                    stream.ids.find(id, Lookup::of(name, step), step.expiry_time)?
             {
                 results.push(Ok(Appended { offset, duplicate: true }));
                 continue;
@@ -94,7 +95,9 @@ impl StreamState {
         };
         let last_of_subject = summary.map_or(0, |summary| summary.last);
         let last_id = match one.last_id {
-            Some(_) => self.ids.of_last(self.next - 1, lookup, step.clock)?.unwrap_or_default(),
+            Some(_) => {
+                self.ids.of_last(self.next - 1, lookup, step.expiry_time)?.unwrap_or_default()
+            }
             None => Bytes::new(),
         };
         Ok(Some(if one.last.is_some_and(|last| last != self.next - 1) {

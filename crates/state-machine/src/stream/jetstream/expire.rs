@@ -55,7 +55,7 @@ impl StreamTable {
         let (before, handled) = (*budget, self.handled);
         while *budget > 0
             && let Some(stream) = self.streams.get_mut(name)
-            && let Some(found) = stream.next_expired(Lookup::of(name, step), step.clock)?
+            && let Some(found) = stream.next_expired(Lookup::of(name, step), step.expiry_time)?
         {
             *budget -= 1;
             if let Some(marker) = stream.expire(name, found, step)? {

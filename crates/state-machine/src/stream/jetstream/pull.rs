@@ -29,11 +29,14 @@ use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
 use crate::stream::consumers::consumer::{Consumer, Open, State};
-use crate::stream::consumers::delay::Delay;
+use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::records::stored::{decode, offset_since};
 use crate::stream::state::StreamState;
 use crate::stream::table::{StreamTable, check_length, no_consumer, text, too_many_consumers};
 use crate::stream::{PULL_CONSUMERS_MAX, PULL_OPEN_MAX};
+
+/// How often a delay is checked that is over by only one of the possible times.
+const DISPUTED_DELAY_POLL_MS: u64 = 5000;
 
 impl StreamTable {
     pub(crate) fn pull(
@@ -106,7 +109,7 @@ impl StreamTable {
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) {
-        let now = step.clock;
+        let now = step.expiry_time;
         let stream = self.streams.get_mut(name);
         let Some(stream) = stream.filter(|it| it.idle_check.is_some_and(|at| at <= now)) else {
             return;
@@ -326,7 +329,7 @@ impl StreamState {
         // Otherwise a subject that is overwritten without pause would never be delivered.
         let sends_removed = step.counters.rules.has(Feature::RemovedMessageDeliveries)
             && pull.options.acks == Acks::None
-            && self.delayed_until <= now;
+            && self.delayed_until <= step.expiry_time;
         if !self.follows_consumers() {
             // So many stay until they are reported.
             let keeps_used_up = step.counters.rules.has(Feature::KeptUsedUpMessages);
@@ -390,16 +393,19 @@ impl StreamState {
         &self,
         name: &Bytes,
         offset: u64,
-        check: fn(Delay, Timestamp, FormatRules) -> State,
+        check: fn(Delay, Now, FormatRules) -> State,
         step: &Step<'_, '_>,
     ) -> Result<Option<Timestamp>, Stop> {
-        if self.delayed_until <= step.clock {
+        if self.delayed_until <= step.expiry_time {
             return Ok(None);
         }
         let stored = Lookup::of(name, step).message(offset)?.stored;
         let rules = FormatRules::first_with(Feature::JetStream);
-        let state = check(decode(step.scope, offset, stored)?.1, step.clock, rules);
-        Ok(if let State::Delayed { due, .. } = state { Some(due) } else { None })
+        let state = check(decode(step.scope, offset, stored)?.1, Now::of(step), rules);
+        let State::Delayed { due, .. } = state else { return Ok(None) };
+        // A pull consumer waits by the stamps of entries, which may be past the end already.
+        let left_ms = (due.0 - step.expiry_time.0).min(DISPUTED_DELAY_POLL_MS);
+        Ok(Some(due.max(Timestamp(step.clock.0.saturating_add(left_ms)))))
     }
 
     /// Counts a delivery of an open message, if it is due.

@@ -16,6 +16,7 @@ use crate::lock::Step;
 use crate::overlay::Reads;
 use crate::stream::consumers::backlog::delete_dropped;
 use crate::stream::consumers::consumer::{Consumer, State};
+use crate::stream::consumers::delay::Now;
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::{Restore, StreamState};
@@ -96,9 +97,13 @@ impl StreamTable {
         self.ages.first().map(|(at, _)| *at)
     }
 
-    /// The stamp of the last entry, by the rules of format 3.
+    /// The expiry time of the last entry, by the rules of format 3.
     pub(crate) fn clock(&self) -> Timestamp {
         self.clock
+    }
+
+    pub(crate) fn has_max_age(&self, name: &Bytes) -> bool {
+        self.live(name).is_ok_and(|stream| stream.options.max_age_ms.is_some())
     }
 
     /// Has the next cleanup look at every stream.
@@ -118,7 +123,7 @@ impl StreamTable {
             return Ok(());
         }
         if step.counters.rules.has(Feature::EntryTime)
-            && std::mem::replace(&mut self.clock, step.clock) > step.clock
+            && std::mem::replace(&mut self.clock, step.expiry_time) > step.expiry_time
         {
             // The clock went back, so delays may have to restart.
             self.check_all();
@@ -126,7 +131,7 @@ impl StreamTable {
         self.move_spent(step)?;
         let mut budget = REMOVED_PER_ENTRY + std::mem::take(&mut self.handled);
         while let Some((at, _)) = self.ages.first()
-            && *at <= step.clock
+            && *at <= step.expiry_time
         {
             let (_, name) = self.ages.pop_first().expect("it was just seen");
             self.removable.insert(name);
@@ -163,9 +168,9 @@ impl StreamTable {
         self.expire_messages(name, budget, step)?;
         let has_advanced_all = self.advance_consumers(name, budget, deferred_budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
-        let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.clock };
+        let expired_at = if stream.is_deleted { Timestamp(u64::MAX) } else { step.expiry_time };
         stream.ids.delete_old(name, expired_at, budget, step)?;
-        let (first, now) = (stream.first, step.clock);
+        let (first, now) = (stream.first, step.expiry_time);
         let is_removable =
             |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);
         remove_messages(name, stream, budget, step, is_removable)?;
@@ -211,7 +216,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
-        let (now, rules) = (step.clock, step.counters.rules);
+        let (now, rules) = (Now::of(step), step.counters.rules);
         let end = |offset, step: &Step<'_, '_>| {
             if !rules.has(Feature::EntryTime) {
                 return Ok(State::Ready);

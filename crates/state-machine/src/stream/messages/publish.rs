@@ -71,9 +71,10 @@ impl StreamTable {
         let (mut appended, mut records) = (Vec::with_capacity(messages.len()), Vec::new());
         for message in messages {
             let known = match &message.id {
-                Some(id) => {
-                    stream.ids.find(id, Lookup::of(name, step), clock)?.or(fresh.get(id).copied())
-                }
+                Some(id) => stream
+                    .ids
+                    .find(id, Lookup::of(name, step), step.expiry_time)?
+                    .or(fresh.get(id).copied()),
                 None => None,
             };
             if let Some(offset) = known {

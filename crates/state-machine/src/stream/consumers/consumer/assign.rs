@@ -8,7 +8,7 @@ use super::{Consumer, Member, Open, State};
 use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
-use crate::stream::consumers::delay::Delay;
+use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 
 /// Messages that all consumers pass in one entry without a delivery, with
@@ -135,7 +135,7 @@ impl Consumer {
             return self.open_or_defer(name, (offset, key, delay), step);
         }
         self.changed_open.insert(offset);
-        self.insert(offset, Open { key, ..Open::without_key(delay.start(step.clock, rules)) });
+        self.insert(offset, Open { key, ..Open::without_key(delay.start(Now::of(step), rules)) });
         Ok(())
     }
 

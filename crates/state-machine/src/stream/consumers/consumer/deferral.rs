@@ -14,7 +14,7 @@ use crate::counters::FormatRules;
 use crate::error::MachineError;
 use crate::lock::Step;
 use crate::stream::consumers::backlog::Deferred;
-use crate::stream::consumers::delay::Delay;
+use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::records::lookup::Lookup;
 
 /// With [`Feature::OrderKeyDigests`], a longer ordering key is replaced by a digest of this length:
@@ -50,7 +50,7 @@ impl Consumer {
             && !injected_bug!(KeyOrderIgnored)
             && (self.keys.contains_key(&key)
                 || self.backlog.has_head(Lookup::of(name, step), &key)?);
-        let (key, wait) = (self.by_key.then_some(key), delay.wait(step.clock));
+        let (key, wait) = (self.by_key.then_some(key), delay.wait(Now::of(step)));
         self.place(name, Deferred { offset, key, is_blocked, wait }, step);
         Ok(())
     }
@@ -133,10 +133,10 @@ impl Consumer {
         name: &Bytes,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
-        let (before, now) = (self.backlog, step.clock);
-        let offset = match self.backlog.first_due().filter(|(due, _)| *due <= now) {
+        let (before, now) = (self.backlog, Now::of(step));
+        let offset = match self.backlog.first_due().filter(|(due, _)| *due <= now.earliest) {
             Some((_, offset)) => Some(offset),
-            None => self.backlog.next_from_the_future(Lookup::of(name, step), now)?,
+            None => self.backlog.next_from_the_future(Lookup::of(name, step), now.latest)?,
         };
         let Some(offset) = offset else { return Ok(self.backlog != before) };
         let message = self.backlog.take(name, offset, step)?;

@@ -1,0 +1,251 @@
+//! The periods that a shard can't be read in, because wrong clocks have dated its changes.
+//!
+//! When clocks jump, nobody knows yet whether they were wrong before the jump or after it. So from
+//! format 6 on a shard first only *suspects* its dates, and later stamps decide:
+//!
+//! ```text
+//!   stamps                               suspicion     the dates were wrong if the stamps
+//!   may be too late, says the leader     ahead         go back
+//!   may be too early, says the leader    behind        step forward by that much
+//!   are far before the shard's time      behind        step forward by that much
+//! ```
+//!
+//! A step looks like a time without entries. So while there is a suspicion, the leader proposes empty
+//! entries ([`Doubts::next_entry`]).
+
+use atoll_api::TimeDispute;
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::{Timestamp, injected_bug};
+
+/// A shard's time that is further ahead of its leader's comes from a wrong clock.
+pub const TIME_AHEAD_MAX_MS: u64 = 10_000;
+/// How far the clocks of two leaders can differ while both count as right.
+pub(crate) const LEADER_SKEW_MS: u64 = 4000;
+/// Beyond this number, the two nearest periods become one.
+const PERIODS_MAX: usize = 4;
+/// Stamps that went back count as right after this many times the distance that they went.
+const SETBACK_WATCH: u64 = 10;
+
+/// The times between these two, without both.
+pub(crate) type Period = (Timestamp, Timestamp);
+
+/// What a shard knows about wrong dates.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Doubts {
+    /// Ascending and apart.
+    periods: [Option<Period>; PERIODS_MAX],
+    /// The true time of the first stamp that may be ahead, if it is ahead.
+    ahead_from: Option<Timestamp>,
+    /// The leader has said that its stamps may be behind.
+    disputed: Option<Behind>,
+    /// The stamps have gone back.
+    setback: Option<Behind>,
+}
+
+/// The suspicion that the stamps are behind the true time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Behind {
+    /// The dates up to this time are not affected.
+    from: Timestamp,
+    last_stamp: Timestamp,
+    by_ms: u64,
+    /// An undisputed stamp from this time on ends the suspicion.
+    until: Timestamp,
+}
+
+impl Doubts {
+    /// Takes the stamp of an entry, and the shard's time before it. If the entry shows that a setback
+    /// of the stamps was wrong, returns the time from which dates are too early.
+    pub(crate) fn on_entry(
+        &mut self,
+        stamp: Timestamp,
+        dispute: TimeDispute,
+        shard_time: Timestamp,
+    ) -> Option<Timestamp> {
+        if dispute.earlier_ms > 0 {
+            self.ahead_from.get_or_insert(Timestamp(stamp.0.saturating_sub(dispute.earlier_ms)));
+        } else if let Some(from) = self.ahead_from.take()
+            && shard_time.0.saturating_sub(stamp.0) > LEADER_SKEW_MS
+        {
+            self.add((from, shard_time));
+        }
+        let last_stamp = self.setback.map_or(shard_time, |it| it.last_stamp);
+        let disputed_from = Behind::follow(&mut self.disputed, stamp, dispute);
+        let setback_from = Behind::follow(&mut self.setback, stamp, dispute)
+            .filter(|_| !injected_bug!(OverwrittenDatesRead));
+        for from in disputed_from.into_iter().chain(setback_from) {
+            self.add((from, stamp));
+        }
+        let from = Timestamp(shard_time.max(stamp).0.saturating_sub(1));
+        if dispute.later_ms > 0 {
+            let by_ms = dispute.later_ms;
+            let new = Behind { from, last_stamp: stamp, by_ms, until: Timestamp(0) };
+            let disputed = self.disputed.get_or_insert(new);
+            disputed.by_ms = disputed.by_ms.min(by_ms);
+        }
+        let by_ms = last_stamp.0.saturating_sub(stamp.0);
+        if by_ms > TIME_AHEAD_MAX_MS {
+            let from = self.setback.map_or(from, |earlier| earlier.from.min(from));
+            let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
+            self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
+        }
+        setback_from
+    }
+
+    /// Notes that a correction has given the changes after `from` an earlier date.
+    pub(crate) fn on_dates_overwritten(&mut self, from: Timestamp) {
+        for behind in [&mut self.disputed, &mut self.setback].into_iter().flatten() {
+            behind.from = behind.from.min(from);
+        }
+    }
+
+    /// When the leader must propose an entry, given the dispute that the entry would have.
+    pub(crate) fn next_entry(&self, dispute: TimeDispute) -> Option<Timestamp> {
+        let is_decided = self.ahead_from.is_some() && dispute.earlier_ms == 0
+            || self.disputed.is_some() && dispute.later_ms == 0;
+        let next = self.setback.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4)));
+        if is_decided { Some(Timestamp(0)) } else { next }
+    }
+
+    /// Whether the last stamp was the later of two possible times.
+    pub(crate) fn may_be_ahead(&self) -> bool {
+        self.ahead_from.is_some()
+    }
+
+    /// Whether later stamps may still show that dates are wrong.
+    pub(crate) fn has_suspicion(&self) -> bool {
+        self.ahead_from.is_some() || self.disputed.is_some() || self.setback.is_some()
+    }
+
+    pub(crate) fn periods(&self) -> impl Iterator<Item = Period> + use<> {
+        self.periods.into_iter().flatten()
+    }
+
+    pub(crate) fn add(&mut self, period: Period) {
+        self.store(self.periods().chain([period]).collect());
+    }
+
+    /// Adds a period by the rules of format 5, which keep only one.
+    pub(crate) fn extend(&mut self, (from, until): Period) {
+        let all = self.periods().fold((from, until), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+        self.periods = Default::default();
+        self.periods[0] = Some(all);
+    }
+
+    /// Forgets the periods that end by this time.
+    pub(crate) fn forget_until(&mut self, time: Timestamp) {
+        self.store(self.periods().filter(|(_, until)| *until > time).collect());
+    }
+
+    /// Ends all periods at this time.
+    pub(crate) fn end_at(&mut self, time: Timestamp) {
+        self.store(self.periods().map(|(from, until)| (from.min(time), until.min(time))).collect());
+    }
+
+    /// Takes over the suspicions of a shard that is merged into this one.
+    pub(crate) fn absorb_suspicions(&mut self, right: &Self) {
+        self.ahead_from = self.ahead_from.into_iter().chain(right.ahead_from).min();
+        let earlier =
+            |own: Option<Behind>, other| own.into_iter().chain(other).min_by_key(|it| it.from);
+        self.disputed = earlier(self.disputed, right.disputed);
+        self.setback = earlier(self.setback, right.setback);
+    }
+
+    fn store(&mut self, mut all: Vec<Period>) {
+        all.sort_unstable();
+        let gap = |all: &[Period], place: usize| all[place].0.0.checked_sub(all[place - 1].1.0);
+        while let Some(place) = (1..all.len()).min_by_key(|place| gap(&all, *place))
+            && (all.len() > PERIODS_MAX || gap(&all, place).is_none())
+        {
+            let (_, until) = all.remove(place);
+            all[place - 1].1 = all[place - 1].1.max(until);
+        }
+        self.periods = std::array::from_fn(|place| all.get(place).copied());
+    }
+
+    /// Whether a record of format 5 can hold the doubts.
+    pub(crate) fn fits_format_5(&self) -> bool {
+        self.periods().count() <= 1 && !self.has_suspicion()
+    }
+
+    pub(crate) fn encode_periods(&self, w: &mut Writer) {
+        w.u8(self.periods().count() as u8);
+        for (from, until) in self.periods() {
+            w.varint(from.0).varint(until.0);
+        }
+    }
+
+    pub(crate) fn encode_suspicions(&self, w: &mut Writer) {
+        w.optional(self.ahead_from.map(|time| time.0), Writer::varint);
+        for behind in [self.disputed, self.setback] {
+            w.optional(behind, |w, it| {
+                w.varint(it.from.0).varint(it.last_stamp.0).varint(it.by_ms).varint(it.until.0)
+            });
+        }
+    }
+
+    pub(crate) fn decode_periods(r: &mut Reader) -> Result<Self, DecodeError> {
+        let mut doubts = Self::default();
+        let count = r.u8("periods in doubt")?;
+        let periods = doubts.periods.get_mut(..usize::from(count));
+        for period in periods.ok_or_else(|| unknown("periods in doubt", count))? {
+            let from = Timestamp(r.varint("start of a period in doubt")?);
+            *period = Some((from, Timestamp(r.varint("end of a period in doubt")?)));
+        }
+        Ok(doubts)
+    }
+
+    pub(crate) fn decode_suspicions(&mut self, r: &mut Reader) -> Result<(), DecodeError> {
+        self.ahead_from = r.optional("dates that may be ahead", Reader::varint)?.map(Timestamp);
+        for behind in [&mut self.disputed, &mut self.setback] {
+            *behind = r.optional("dates that may be behind", |r, what| {
+                Ok(Behind {
+                    from: Timestamp(r.varint(what)?),
+                    last_stamp: Timestamp(r.varint(what)?),
+                    by_ms: r.varint(what)?,
+                    until: Timestamp(r.varint(what)?),
+                })
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Behind {
+    /// Takes the next stamp. If that confirms the suspicion, returns its `from`.
+    fn follow(
+        suspicion: &mut Option<Self>,
+        stamp: Timestamp,
+        dispute: TimeDispute,
+    ) -> Option<Timestamp> {
+        let behind = suspicion.take()?;
+        if stamp.0.saturating_sub(behind.last_stamp.0) >= behind.by_ms - behind.by_ms / 4 {
+            return Some(behind.from);
+        }
+        if stamp < behind.until || dispute.later_ms > 0 {
+            *suspicion = Some(Self { last_stamp: stamp, ..behind });
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periods_are_joined_only_if_they_overlap_or_are_too_many() {
+        let mut doubts = Doubts::default();
+        let mut add = |from, until| {
+            doubts.add((Timestamp(from), Timestamp(until)));
+            doubts.periods().map(|(from, until)| (from.0, until.0)).collect::<Vec<_>>()
+        };
+        add(50, 60);
+        assert_eq!(add(10, 20), [(10, 20), (50, 60)]);
+        assert_eq!(add(15, 30), [(10, 30), (50, 60)]);
+        add(100, 110);
+        add(200, 210);
+        assert_eq!(add(115, 120), [(10, 30), (50, 60), (100, 120), (200, 210)]);
+        assert_eq!(add(5, 150), [(5, 150), (200, 210)]);
+    }
+}

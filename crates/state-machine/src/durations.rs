@@ -1,0 +1,63 @@
+//! Which commands begin a duration that is measured by wall clocks: a TTL, a delay, a pause, or the
+//! age of a message. The duration would end early if the stamp of their entry were behind.
+
+use atoll_api::control_op::ControlOp;
+use atoll_api::description::Target;
+use atoll_api::message_ttl::is_ttl_header;
+use atoll_api::pull_op::{PullOp, Verdict};
+use atoll_api::{Decision, Expiry, IntentOp, NewMessage, Op, StreamOp, StreamStep, TxnOp, TxnStep};
+use bytes::Bytes;
+
+use crate::state_machine::StateMachine;
+
+impl StateMachine {
+    /// Whether the command may begin such a duration.
+    #[must_use]
+    pub fn begins_duration(&self, op: &Op) -> bool {
+        match op {
+            Op::Guarded(guarded) => self.begins_duration(&guarded.op),
+            Op::Increment(op) => op.increment.ttl_ms.is_some(),
+            // The TTLs of a prepared part begin when it is applied.
+            Op::Intent(IntentOp::Resolve { txn, decision: Decision::Commit, .. }) => {
+                self.intents.intents().get(txn).is_some_and(|it| self.has_duration(&it.part))
+            }
+            Op::Stream(StreamOp::Control { op: ControlOp::Pause(until), .. }) => {
+                matches!(until, Some(Expiry::After(_)))
+            }
+            Op::Stream(StreamOp::Control { op: ControlOp::SetSchedule(_), .. }) => true,
+            Op::Stream(StreamOp::Control { stream, op: ControlOp::Advance(_), .. })
+            | Op::Stream(StreamOp::Redrive { stream, .. }) => self.streams.has_max_age(stream),
+            Op::Stream(StreamOp::Pull { op: PullOp::Settle { verdicts, .. }, .. }) => {
+                verdicts.iter().any(|(_, it)| matches!(it, Verdict::Nak { delay_ms: 1.. }))
+            }
+            op => {
+                let command = op.describe();
+                let conditional = command.conditional_messages.iter().map(|it| &it.message);
+                let mut messages = command.messages.iter().chain(conditional);
+                match command.target {
+                    Target::Txn(txn) | Target::Part(txn) => self.has_duration(txn),
+                    Target::Stream(stream) => messages.any(|it| self.is_timed(stream, it)),
+                    _ => matches!(command.expiry, Some(Expiry::After(_))),
+                }
+            }
+        }
+    }
+
+    fn has_duration(&self, txn: &TxnOp) -> bool {
+        txn.then.iter().chain(&txn.otherwise).any(|step| match step {
+            TxnStep::ExpiringPut(_, expiry) => matches!(expiry, Expiry::After(_)),
+            TxnStep::Increment(increment) => increment.ttl_ms.is_some(),
+            TxnStep::Stream(StreamStep::Publish { stream, message }) => {
+                self.is_timed(stream, message)
+            }
+            TxnStep::Txn(inner) => self.has_duration(inner),
+            TxnStep::Put(_) | TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => false,
+        })
+    }
+
+    fn is_timed(&self, stream: &Bytes, message: &NewMessage) -> bool {
+        message.delay_ms > 0
+            || message.headers.iter().any(is_ttl_header)
+            || self.streams.has_max_age(stream)
+    }
+}

@@ -1,0 +1,237 @@
+//! A disputed time ends nothing, and a read of the past is right or refused.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::time::Duration;
+
+use atoll_base::{Code, LeaseId, Timestamp};
+use atoll_state_machine::control_op::ControlOp;
+use atoll_state_machine::{
+    Command, Expiry, HistoryLimits, HistoryOp, JoinOp, LeaseOp, MachineLimits, NewMessage, Op,
+    PutOp, Reply, StreamOp, StreamOptions, StreamStep, TimeDispute, Token, TxnOp, TxnStep, Worker,
+};
+use bytes::Bytes;
+
+use crate::support::Replica;
+
+const DAY: u64 = 86_400_000;
+const NOW: u64 = 100 * DAY;
+const NAME: Bytes = Bytes::from_static(b"jobs");
+const WORKER: Worker = Worker { lease: LeaseId(1), number: 1 };
+const CORRECT: Op = Op::History(HistoryOp::CorrectTime);
+const MAY_BE_AHEAD: TimeDispute = TimeDispute { earlier_ms: DAY, later_ms: 0 };
+const MAY_BE_BEHIND: TimeDispute = TimeDispute { earlier_ms: 0, later_ms: DAY };
+const REFUSED: Result<u64, Code> = Err(Code::PreconditionFailed);
+
+fn put_op() -> PutOp {
+    PutOp { key: "k".into(), ..PutOp::default() }
+}
+
+fn put() -> Op {
+    Op::Put(put_op())
+}
+
+/// A shard with revision 2 at `NOW`, and revision 3 two seconds later.
+fn shard() -> Replica {
+    let mut shard = Replica::new(MachineLimits::default());
+    shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    shard.succeed(NOW, put());
+    shard.succeed(NOW + 2000, put());
+    shard
+}
+
+fn run(shard: &mut Replica, stamp: u64, dispute: TimeDispute, ops: &[Op]) {
+    let commands: Vec<_> = ops.iter().cloned().map(Command::anonymous).collect();
+    let mut entry = shard.entry(stamp, &commands);
+    entry.payload = dispute.add_to(entry.payload);
+    let (replies, _) = shard.apply(&[entry]);
+    assert!(!replies.iter().any(|it| matches!(it, Reply::Failed(_))), "{replies:?}");
+    shard.reopen();
+}
+
+fn revision_as_of(shard: &Replica, time: u64, wall: u64) -> Result<u64, Code> {
+    let times = (Timestamp(time), Timestamp(wall));
+    let found = shard.state_machine.revisions_as_of(&shard.engine, &shard.range(), times);
+    found.map(|it| it.parts[0].1.0).map_err(|failure| failure.code)
+}
+
+/// Proposes the empty entries that a leader would.
+fn idle_until(shard: &mut Replica, end: u64) {
+    let dispute = TimeDispute::default();
+    while let Some(at) = shard.state_machine.next_date_check(dispute).filter(|at| at.0 < end) {
+        run(shard, at.0, dispute, &[]);
+    }
+}
+
+fn publish(delay_ms: u64) -> Op {
+    let messages = vec![NewMessage { delay_ms, ..NewMessage::default() }];
+    Op::Stream(StreamOp::Publish { stream: NAME, messages })
+}
+
+fn create_stream(shard: &mut Replica, max_age_ms: Option<u64>) {
+    let options = StreamOptions { max_age_ms, ..StreamOptions::default() };
+    let join = JoinOp {
+        stream: NAME,
+        consumer: NAME,
+        worker: WORKER,
+        prefetch: 9,
+        from: None,
+        by_key: false,
+        tries: None,
+        hold_ms: None,
+        reports: false,
+    };
+    let grant = LeaseOp::Grant { id: Some(WORKER.lease), ttl_ms: 5000, lock_delay_ms: 0 };
+    shard.succeed(NOW + 2000, Op::Lease(grant));
+    shard.succeed(NOW + 2000, Op::Stream(StreamOp::Create { stream: NAME, options }));
+    shard.succeed(NOW + 2000, Op::Stream(StreamOp::Join(join)));
+}
+
+fn delivered(shard: &Replica) -> Vec<u64> {
+    let all = (Token(0), u64::MAX);
+    let held = shard.state_machine.deliveries(&shard.engine, (&NAME, &NAME), WORKER, all);
+    held.unwrap().iter().map(|it| it.message.offset).collect()
+}
+
+#[test]
+fn durations_end_by_the_earliest_time() {
+    let mut shard = shard();
+    create_stream(&mut shard, Some(DAY / 2));
+    shard.succeed(NOW + 2000, Op::ExpiringPut(put_op(), Expiry::After(9000)));
+    shard.succeed(NOW + 2000, publish(9000));
+    let has_key = |it: &Replica| it.state_machine.get(&it.engine, b"k", None).unwrap().is_some();
+
+    run(
+        &mut shard,
+        NOW + DAY + 3000,
+        MAY_BE_AHEAD,
+        &[Op::ExpireKeys, publish(1000), publish(DAY / 4)],
+    );
+    assert_eq!((has_key(&shard), delivered(&shard)), (true, vec![]));
+    run(&mut shard, NOW + DAY + 11_000, MAY_BE_AHEAD, &[Op::ExpireKeys]);
+    assert_eq!((has_key(&shard), delivered(&shard)), (false, vec![1]));
+    // The later time is accepted: the first message is too old, and the third still waits.
+    run(&mut shard, NOW + DAY + 70_000, TimeDispute::default(), &[]);
+    assert_eq!(delivered(&shard), [2]);
+}
+
+#[test]
+fn delay_that_began_in_the_future_restarts_and_outlasts_a_clock_that_is_behind() {
+    let mut shard = shard();
+    create_stream(&mut shard, None);
+    run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[publish(8000)]);
+    run(&mut shard, NOW + 4000, TimeDispute::default(), &[]);
+    // Most clocks go back for a moment.
+    run(&mut shard, NOW + 5000, MAY_BE_AHEAD, &[]);
+    run(&mut shard, NOW + 11_999, TimeDispute::default(), &[]);
+    assert_eq!(delivered(&shard), [0; 0]);
+    run(&mut shard, NOW + 12_000, TimeDispute::default(), &[]);
+    assert_eq!(delivered(&shard), [1]);
+}
+
+#[test]
+fn only_commands_that_begin_a_duration_depend_on_the_time() {
+    let in_txn = |step| {
+        let inner = TxnOp { otherwise: vec![step], ..TxnOp::default() };
+        Op::Txn(TxnOp { then: vec![TxnStep::Txn(inner)], ..TxnOp::default() })
+    };
+    let pause = |until| {
+        Op::Stream(StreamOp::Control { stream: NAME, name: NAME, op: ControlOp::Pause(until) })
+    };
+    let message =
+        TxnStep::Stream(StreamStep::Publish { stream: NAME, message: NewMessage::default() });
+    for max_age_ms in [None, Some(DAY)] {
+        let mut shard = shard();
+        create_stream(&mut shard, max_age_ms);
+        for (op, expected) in [
+            (put(), false),
+            (Op::ExpiringPut(put_op(), Expiry::At(Timestamp(5))), false),
+            (Op::ExpiringPut(put_op(), Expiry::After(5)), true),
+            (in_txn(TxnStep::Put(put_op())), false),
+            (in_txn(TxnStep::ExpiringPut(put_op(), Expiry::After(5))), true),
+            (in_txn(message.clone()), max_age_ms.is_some()),
+            (publish(0), max_age_ms.is_some()),
+            (publish(5), true),
+            (pause(None), false),
+            (pause(Some(Expiry::After(5))), true),
+        ] {
+            assert_eq!(shard.state_machine.begins_duration(&op), expected, "{op:?}");
+        }
+    }
+}
+
+#[test]
+fn dates_that_a_wrong_correction_has_overwritten_are_refused() {
+    let mut shard = shard();
+    shard.succeed(NOW - DAY + 9000, put());
+    let ask = |time| revision_as_of(&shard, time, NOW - DAY + 9000);
+    assert_eq!([NOW + 1000, NOW + 3000].map(ask), [Ok(2), REFUSED]);
+    shard.succeed(NOW - DAY + 70_000, CORRECT);
+    // The clock is set. The refusal needs no further entry, and outlasts one.
+    assert_eq!(revision_as_of(&shard, NOW + 1000, NOW + 80_000), REFUSED);
+    run(&mut shard, NOW + 81_000, TimeDispute::default(), &[put()]);
+    let ask = |time| revision_as_of(&shard, time, NOW + 90_000);
+    assert_eq!([NOW + 1000, NOW + 80_000, NOW + 81_000].map(ask), [REFUSED, REFUSED, Ok(5)]);
+
+    let mut limits = HistoryLimits::default();
+    limits.age = Some(Duration::from_secs(3600));
+    assert_eq!(shard.state_machine.history_excess(limits, Timestamp(NOW + 90_000)), None);
+}
+
+#[test]
+fn changes_under_a_clock_that_was_behind_without_a_correction_are_refused() {
+    let mut shard = shard();
+    shard.succeed(NOW - DAY + 9000, put());
+    shard.succeed(NOW + 20_000, put());
+    let ask = |time| revision_as_of(&shard, time, NOW + 30_000);
+    assert_eq!([NOW + 1000, NOW + 5000, NOW + 20_000].map(ask), [Ok(2), REFUSED, Ok(5)]);
+}
+
+#[test]
+fn times_after_a_right_correction_stay_readable() {
+    let mut shard = shard();
+    shard.succeed(NOW + DAY, put());
+    shard.succeed(NOW + 9000, CORRECT);
+    idle_until(&mut shard, NOW + 20 * DAY);
+    assert!(!shard.state_machine.has_suspect_dates());
+    // A second fault spares the times in between.
+    shard.succeed(NOW + 20 * DAY, put());
+    shard.succeed(NOW + 30 * DAY, put());
+    shard.succeed(NOW + 21 * DAY, CORRECT);
+    let ask = |time| revision_as_of(&shard.installed(), time, NOW + 21 * DAY);
+    let times = [NOW + 1000, NOW + 5000, NOW + DAY / 2, NOW + 20 * DAY + 1];
+    assert_eq!(times.map(ask), [Ok(2), REFUSED, Ok(4), REFUSED]);
+}
+
+#[test]
+fn dates_that_were_briefly_ahead_are_refused_without_a_correction() {
+    let mut shard = shard();
+    run(&mut shard, NOW + 13_000, TimeDispute { earlier_ms: 9000, later_ms: 0 }, &[put()]);
+    assert_eq!(shard.state_machine.next_date_check(TimeDispute::default()), Some(Timestamp(0)));
+    run(&mut shard, NOW + 6000, TimeDispute::default(), &[]);
+    let ask = |time| revision_as_of(&shard, time, NOW + 20_000);
+    assert_eq!([NOW + 3000, NOW + 5000, NOW + 13_000].map(ask), [Ok(3), REFUSED, Ok(4)]);
+}
+
+#[test]
+fn sleep_is_refused_only_if_a_change_got_a_date_from_before_it() {
+    for has_early_change in [false, true] {
+        let mut shard = shard();
+        if has_early_change {
+            run(&mut shard, NOW + 3000, MAY_BE_BEHIND, &[put()]);
+        }
+        run(&mut shard, NOW + DAY + 4000, MAY_BE_AHEAD, &[put()]);
+        run(&mut shard, NOW + DAY + 70_000, TimeDispute::default(), &[]);
+        let ask = |time| revision_as_of(&shard, time, NOW + DAY + 70_000);
+        let in_sleep = if has_early_change { REFUSED } else { Ok(3) };
+        assert_eq!([NOW + 2500, NOW + DAY / 2].map(ask), [Ok(3), in_sleep]);
+    }
+}
+
+#[test]
+fn dispute_that_ends_without_a_jump_leaves_no_doubt() {
+    let mut shard = shard();
+    run(&mut shard, NOW + 3000, MAY_BE_BEHIND, &[put()]);
+    run(&mut shard, NOW + 9000, TimeDispute::default(), &[]);
+    assert!(!shard.state_machine.has_suspect_dates());
+    assert_eq!(revision_as_of(&shard, NOW + 4000, NOW + 2 * DAY), Ok(4));
+}
