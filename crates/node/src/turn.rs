@@ -4,18 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId, Time, Timestamp};
+use atoll_base::{
+    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, ShardId, Time, Timestamp,
+    injected_bug,
+};
 use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::{Descriptor, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::{DiskState, Sink};
-use atoll_state_machine::{Event, Unsettled};
+use atoll_state_machine::{Event, TimeDispute, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;
 use crate::config::LaneConfig;
 use crate::flow_control::FlowControl;
-use crate::health::{Health, TimeTrust};
+use crate::health::{ClockReading, Health, TimeTrust};
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
 use crate::stream_views::StreamViews;
@@ -25,7 +28,9 @@ pub(crate) struct TurnContext {
     pub(crate) config: LaneConfig,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) now: Time,
+    /// The time of `clock`, which dates changes.
     pub(crate) wall: Timestamp,
+    pub(crate) clock: ClockReading,
     /// Messages and log records.
     pub(crate) sink: Sink,
     /// One engine batch for everything that the turn applied.
@@ -94,6 +99,7 @@ impl TurnContext {
             engine,
             now: Time::ZERO,
             wall: Timestamp::default(),
+            clock: ClockReading::default(),
             sink: Sink::default(),
             applied: WriteBatch::new(),
             answers: Vec::new(),
@@ -123,12 +129,50 @@ impl TurnContext {
         }
     }
 
-    /// The time up to which things have expired. Nothing has while the node has only its own clock.
+    pub(crate) fn set_clock(&mut self, clock: ClockReading) {
+        self.clock = clock;
+        self.wall = clock.time;
+    }
+
+    /// Whether the node has heard another clock, or its cluster has none.
+    pub(crate) fn has_compared_clocks(&self) -> bool {
+        !matches!(self.health.time, TimeTrust::Pending | TimeTrust::Unconfirmed)
+    }
+
+    /// The time up to which things have expired (HEALTH-4). Nothing has while the node has only its
+    /// own clock.
     pub(crate) fn expiry_time(&self) -> Timestamp {
-        match self.health.time {
-            TimeTrust::Pending | TimeTrust::Unconfirmed => Timestamp(0),
-            TimeTrust::InDoubt | TimeTrust::OnlyClock | TimeTrust::Confirmed => self.wall,
+        if self.has_compared_clocks() { self.clock.earliest() } else { Timestamp(0) }
+    }
+
+    /// What an entry of this turn says about its stamp.
+    pub(crate) fn entry_dispute(&self) -> TimeDispute {
+        match self.format.has(Feature::UnreliableDates) {
+            true => self.clock.dispute,
+            false => TimeDispute::default(),
         }
+    }
+
+    /// The time by which an entry of this turn ends the delays, pauses and ages of streams.
+    pub(crate) fn stream_time(&self) -> Timestamp {
+        Timestamp(self.wall.0.saturating_sub(self.entry_dispute().earlier_ms))
+    }
+
+    /// Whether the true time may be later than the node's, so that no duration may begin (HEALTH-4).
+    pub(crate) fn may_be_behind(&self) -> bool {
+        (self.clock.dispute.later_ms > 0 || self.health.time == TimeTrust::Pending)
+            && !injected_bug!(DisputedTimeUsed)
+    }
+
+    /// The refusal of a write that must wait until the time is known.
+    pub(crate) fn time_disputed(&self) -> Failure {
+        atoll_base::cov_mark!("a write waited because the time was disputed");
+        let text = format!(
+            "write refused for now: the time of node {} may be behind, because a clock has jumped or \
+             is not compared yet",
+            self.config.node
+        );
+        Failure::new(Code::Overloaded, text)
     }
 
     /// Whether this node's disk hangs.
@@ -182,8 +226,12 @@ pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// The wall clock is read at least this often while keys wait, since it may be set.
 pub(crate) const CLOCK_POLL: Duration = Duration::from_secs(5);
 
-/// When to compare the wall clock with `time` next; now if it has come.
+/// When to compare the expiry time with `time` next; now if it has come.
 pub(crate) fn wake_for(time: Timestamp, turn: &TurnContext) -> Time {
-    turn.now
-        .after(Duration::from_millis(time.0.saturating_sub(turn.expiry_time().0)).min(CLOCK_POLL))
+    wake_after(time.0.saturating_sub(turn.expiry_time().0), turn)
+}
+
+/// When to look at the wall clock next, if something is due after this many milliseconds.
+pub(crate) fn wake_after(ms: u64, turn: &TurnContext) -> Time {
+    turn.now.after(Duration::from_millis(ms).min(CLOCK_POLL))
 }

@@ -30,7 +30,7 @@ use std::time::Duration;
 use atoll_base::{NodeId, Time, Timestamp};
 use atoll_replica::{DiskState, NodeFaults, Vitals};
 
-pub use clocks::{CLOCK_TOLERANCE, TimeTrust, TrustedTime};
+pub use clocks::{CLOCK_TOLERANCE, ClockReading, TimeTrust, TrustedTime};
 use clocks::{Clocks, PeerClock};
 pub use disk::LogProgress;
 use disk::{Disk, SLOW_MIN};
@@ -144,7 +144,8 @@ impl Monitor {
     pub fn observe(&mut self, now: Time, seen: Observation) -> bool {
         let reachable = || self.peers.iter().filter(|(_, peer)| peer.is_up);
         let reports = || reachable().filter_map(|(node, peer)| Some((*node, peer.last?.1)));
-        let clocks = reachable().map(|(_, peer)| peer.last.map(|(at, it)| PeerClock::of(at, it)));
+        let clocks = reachable()
+            .map(|(node, peer)| (*node, peer.last.map(|(at, it)| PeerClock::of(at, it))));
         self.clocks.compare(now, seen, &clocks.collect::<Vec<_>>());
         self.disk.observe(now, seen.log, self.sync_times_of_peers(now));
         let own = NodeFaults {
@@ -208,7 +209,7 @@ impl Monitor {
     pub fn vitals(&self, now: Time, wall: Timestamp) -> Vitals {
         Vitals {
             wall,
-            confirmed_time: self.clocks.was_confirmed().then(|| self.time().read(now, wall)),
+            confirmed_time: self.clocks.confirmed_time(now, wall),
             sync_time: self.disk.sync_time(),
             backlog: self.backlog,
             faults: self.health.of(self.node),

@@ -167,7 +167,7 @@ impl Replica {
     fn expire_sessions(&mut self, turn: &mut TurnContext) {
         if self.state_machine().is_some() && turn.expiry_time().0 > 0 {
             let ttl = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
-            let unused_since = Timestamp(turn.wall.0.saturating_sub(ttl));
+            let unused_since = Timestamp(turn.expiry_time().0.saturating_sub(ttl));
             self.propose_cleanup(Op::ExpireSessions { unused_since }, turn);
         }
     }

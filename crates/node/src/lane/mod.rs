@@ -21,9 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use atoll_base::{
-    Code, Failure, LogIndex, LogWriteId, NodeId, ShardId, Time, Timestamp, injected_bug,
-};
+use atoll_base::{Code, Failure, LogIndex, LogWriteId, NodeId, ShardId, Time, injected_bug};
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Counters;
 use atoll_replica::{PeerBody, PeerMessage};
@@ -35,7 +33,7 @@ use state::{
 
 use crate::config::LaneConfig;
 use crate::error_text::panic_text;
-use crate::health::Health;
+use crate::health::{ClockReading, Health};
 use crate::input::Input;
 use crate::leaderless::LeaderlessReplicas;
 use crate::output::{LogWrite, Output};
@@ -134,7 +132,7 @@ impl Lane {
     pub fn turn(
         &mut self,
         now: Time,
-        wall: Timestamp,
+        wall: impl Into<ClockReading>,
         inputs: &mut Vec<Input>,
         output: &mut Output,
     ) {
@@ -146,20 +144,20 @@ impl Lane {
     /// The first phase of a turn: handles inputs and timers, and proposes queued commands.
     ///
     /// Drains `inputs`. `wall` timestamps log entries, and should come from
-    /// [`TrustedTime::read`](crate::health::TrustedTime::read); timeouts use `now`.
+    /// [`TrustedTime::reading`](crate::health::TrustedTime::reading); timeouts use `now`.
     ///
     /// # Panics
     /// When a log write completes that was never issued.
     pub fn step(
         &mut self,
         now: Time,
-        wall: Timestamp,
+        wall: impl Into<ClockReading>,
         inputs: &mut Vec<Input>,
         output: &mut Output,
     ) {
         self.turn.now = self.turn.now.max(now);
         // It may go back: a clock that was ahead once must not stop until that time.
-        self.turn.wall = wall;
+        self.turn.set_clock(wall.into());
         self.turn.bytes_read = 0;
         self.release_requests();
         for input in inputs.drain(..) {

@@ -4,7 +4,7 @@ use atoll_base::{Code, Failure, Feature, NodeId, Role, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_replica::DiskState;
-use atoll_state_machine::{KeyEnd, Write};
+use atoll_state_machine::{Expiry, KeyEnd, Write};
 use bytes::Bytes;
 
 use crate::pending_request::limit;
@@ -34,11 +34,14 @@ pub(super) fn admit(
     {
         turn.check_disk().map_err(|failure| failure.with_leader(Some(next)))?;
     }
-    if let LeaderlessOp::ExpiringWrite(writes, _) = request.op.plain() {
+    if let LeaderlessOp::ExpiringWrite(writes, expiry) = request.op.plain() {
         turn.format.require_feature(Feature::ExpiryTimes)?;
         if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
             let text = "only puts take a TTL: counters and sets don't expire";
             return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        if matches!(expiry, Expiry::After(_)) && turn.may_be_behind() {
+            return Err(turn.time_disputed());
         }
     }
     if let LeaderlessOp::Among(nodes, _) = &request.op {

@@ -23,7 +23,7 @@ impl Running {
         }
         let rank = self.group.members().voters.iter().filter(|node| **node < id.node).count();
         let delay = rank as u64 * STAGGER_MS;
-        let now = Timestamp(turn.wall.0.saturating_sub(delay));
+        let now = Timestamp(turn.expiry_time().0.saturating_sub(delay));
         // What the last update left is deleted without a pause.
         let rest = self.expiry.last.take().map(|(_, until)| until.min(now));
         let until = rest.or((self.expiry.paused_until <= turn.now).then_some(now));

@@ -347,20 +347,21 @@ impl Running {
             return Err(Failure::new(Code::Overloaded, text));
         }
         let (store, engine, mut visited) = (&self.store, turn.engine.as_ref(), 0);
+        let now = turn.clock.earliest();
         let result = match op {
-            LeaderlessOp::Versions { key } => store.get(engine, key).map(|row| {
-                LeaderlessResult::Versions(row.visible_at(turn.wall).versions().to_vec())
-            }),
+            LeaderlessOp::Versions { key } => store
+                .get(engine, key)
+                .map(|row| LeaderlessResult::Versions(row.visible_at(now).versions().to_vec())),
             LeaderlessOp::ExpiringVersions { key } => store.get(engine, key).map(|row| {
-                let row = row.visible_at(turn.wall);
+                let row = row.visible_at(now);
                 let versions = row.versions().iter().map(|it| (it.clone(), row.expires_at(&it.id)));
                 LeaderlessResult::ExpiringVersions(versions.collect())
             }),
             LeaderlessOp::Range(query) => store
-                .range(engine.view().as_ref(), query, turn.wall, &mut visited)
+                .range(engine.view().as_ref(), query, now, &mut visited)
                 .map(|(page, _)| LeaderlessResult::Range(page)),
             LeaderlessOp::ExpiringRange(query) => store
-                .range(engine.view().as_ref(), query, turn.wall, &mut visited)
+                .range(engine.view().as_ref(), query, now, &mut visited)
                 .map(|(page, expiries)| LeaderlessResult::ExpiringRange(page, expiries)),
             LeaderlessOp::Counters(query) => {
                 store.counters(engine.view().as_ref(), query).map(LeaderlessResult::Counters)

@@ -1,7 +1,7 @@
 //! When to delete keys whose time to live is over. One batch is in the log at a time.
 
-use atoll_base::Time;
-use atoll_state_machine::Op;
+use atoll_base::{Feature, Time};
+use atoll_state_machine::{BatchWriter, Command, Op};
 
 use super::replica::Replica;
 use super::state::Batch;
@@ -14,10 +14,14 @@ impl Replica {
             return;
         }
         self.note_delete(&Op::ExpireKeys, turn);
-        let entry = self.propose_op(Op::ExpireKeys, turn).ok();
+        let stamp = turn.expiry_time();
+        // Before format 6, an entry has no other time than its stamp.
+        let has_dispute = turn.format.has(Feature::UnreliableDates);
+        let mut batch = BatchWriter::new(if has_dispute { turn.wall } else { stamp });
+        batch.push(&Command::anonymous(Op::ExpireKeys));
+        let entry = self.propose(vec![batch.finish()], turn).ok();
         let revision_before = self.revision();
-        self.key_expiry.last =
-            Some(Batch { entry, at: turn.now, stamp: turn.wall, revision_before });
+        self.key_expiry.last = Some(Batch { entry, at: turn.now, stamp, revision_before });
     }
 
     /// When the next batch may be due; `None` until the last one is applied.

@@ -23,7 +23,7 @@ impl Replica {
         let Some(state_machine) = self.state_machine() else { return };
         let mut all = self.leases.due(state_machine, turn.now);
         if all.contains(&Due::Clean)
-            && (turn.wall >= state_machine.stream_clock() || turn.expiry_time() < turn.wall)
+            && (turn.stream_time() >= state_machine.stream_clock() || !turn.has_compared_clocks())
             && let Some(at) =
                 state_machine.next_stream_cleaning().filter(|at| *at > turn.expiry_time())
         {

@@ -433,7 +433,8 @@ impl Reads {
                 (Err(Failure::new(Code::PreconditionFailed, text)), 0)
             }
             ReadOp::Revision { range, as_of: Some(time), .. } => {
-                let found = state_machine.revisions_as_of(engine, &range, (time, turn.wall));
+                let read = |()| state_machine.revisions_as_of(engine, &range, (time, turn.wall));
+                let found = turn.clock.check_past(time, turn.config.node).and_then(read);
                 (found.map(|it| ResponseBody::AsOf(Box::new(it))), SEARCH_BYTES)
             }
             ReadOp::KeyHistory { key, before } => {

@@ -337,6 +337,8 @@ impl Replica {
                 format!("shard {shard} rejects writes until its node has compared its clock");
             return Err(Failure::new(Code::Overloaded, text));
         }
+        let payloads: Vec<_> =
+            payloads.into_iter().map(|it| turn.entry_dispute().add_to(it)).collect();
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
         let outcome = self.group.output().proposal.take();

@@ -306,6 +306,7 @@ impl Replica {
         }
         self.check_special_cases(&command.op, turn)?;
         self.check_target(&description, turn)?;
+        self.check_time(&command.op, turn)?;
         check_encoding(command)
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature, LogIndex, Time, injected_bug};
+use atoll_base::{Failure, Feature, LogIndex, Time, Timestamp, injected_bug};
 use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
 
 use super::history_limits::HistoryPolicy;
@@ -26,9 +26,11 @@ impl Replica {
         let is_open = self.state_machine().is_some_and(|it| !it.is_closed());
         if self.leads() && is_open {
             let holds_end = self.follow_holds(turn);
+            let dates = self.check_dates(turn);
             let history_expiry = self.trim_history(turn);
             let (marks, correction) = (self.report_marks(turn), self.correct_time(turn));
-            self.retention.wake_at = Time::earliest([holds_end, history_expiry, marks, correction]);
+            self.retention.wake_at =
+                Time::earliest([holds_end, dates, history_expiry, marks, correction]);
             self.collect_history(turn);
         } else {
             self.retention.ahead_since = None;
@@ -84,9 +86,11 @@ impl Replica {
     fn trim_history(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let ReplicaState::Serving(state_machine) = &self.condition else { return None };
         let policy = HistoryPolicy::of(state_machine, self.descriptor.options, turn);
+        // The next entry may show that the history is younger than its dates.
+        let now = if self.is_date_check_due(turn) { Timestamp(0) } else { turn.expiry_time() };
         let trim = match self.has_full_member(turn) {
-            true => policy.trim_for_space(turn.expiry_time()),
-            false => policy.trim(turn.expiry_time(), || self.replacement_bytes()),
+            true => policy.trim_for_space(now),
+            false => policy.trim(now, || self.replacement_bytes()),
         };
         if trim.needs_size {
             turn.sizes_wanted.insert(self.shard());

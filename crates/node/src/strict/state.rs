@@ -73,7 +73,7 @@ pub(crate) struct Retention {
     /// The note on holds that it proposed last, and what that says.
     pub(crate) holds_noted: Option<(Term, LogIndex)>,
     pub(crate) has_noted_holds: bool,
-    /// Since when the shard's time is far ahead, and the correction that it proposed last.
+    /// Since when the shard's time is far ahead, and its last entry about the shard's dates.
     pub(crate) ahead_since: Option<Time>,
     pub(crate) correction_proposed: Option<(Term, LogIndex)>,
     /// The smallest number of fencing marks since it last asked for a sweep.

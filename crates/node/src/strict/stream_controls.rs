@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Time, Timestamp};
+use atoll_base::{Time, Timestamp, injected_bug};
 use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{Op, StateMachine, StreamOp};
 
@@ -11,7 +11,7 @@ use super::leases::{Due, RETRY_AFTER};
 use super::replica::Replica;
 use super::schedules::check_room;
 use crate::calendar::{Calendar, MISSED_MAX, Plan};
-use crate::turn::{TurnContext, wake_for};
+use crate::turn::{TurnContext, wake_after, wake_for};
 
 /// The missed occurrences that one turn looks at, about.
 const WORK_PER_TURN: usize = 2 * MISSED_MAX;
@@ -37,6 +37,7 @@ impl Replica {
         turn: &TurnContext,
     ) -> Vec<(Due, Op)> {
         let (mut commands, mut work, now) = (Vec::new(), 0, turn.now);
+        let time = turn.stream_time();
         self.leases.waiting_schedules.locked.retain(|_, until| now < *until);
         for timer in due.extract_if(.., |it| matches!(it, Due::Control(_))) {
             let Due::Control(id) = &timer else { continue };
@@ -44,12 +45,12 @@ impl Replica {
             let Some(state_machine) = self.state_machine() else { continue };
             let next = match id.kind {
                 // A node that has heard no other clock may be wrong about the time.
-                _ if turn.expiry_time() < turn.wall || state_machine.is_closed() => {
+                _ if !turn.has_compared_clocks() || state_machine.is_closed() => {
                     Next::LookAgain(now.after(RETRY_AFTER))
                 }
-                ControlKind::Consumer => match state_machine.next_wake(id, turn.wall) {
-                    Some(at) if at <= turn.wall => Next::Propose(ControlOp::Wake),
-                    Some(at) => Next::LookAgain(wake_for(at, turn)),
+                ControlKind::Consumer => match state_machine.next_wake(id, time) {
+                    Some(at) if at <= time => Next::Propose(ControlOp::Wake),
+                    Some(at) => Next::LookAgain(wake_after(at.0 - time.0, turn)),
                     None => Next::Stop,
                 },
                 ControlKind::Schedule if work > WORK_PER_TURN => {
@@ -60,7 +61,9 @@ impl Replica {
             match next {
                 Next::Propose(op) => {
                     let op = command(id, op);
-                    if state_machine.is_locked_for(&op) {
+                    if turn.may_be_behind() && state_machine.begins_duration(&op) {
+                        self.leases.rearm(&timer, Some(now.after(RETRY_AFTER)), now);
+                    } else if state_machine.is_locked_for(&op) {
                         let waiting = &mut self.leases.waiting_schedules.locked;
                         waiting.insert(id.stream.clone(), now.after(4 * LOCKED_POLL));
                         self.leases.rearm(&timer, Some(now.after(LOCKED_POLL)), now);
@@ -94,7 +97,15 @@ impl Replica {
         if !has_room {
             return Next::Blocked;
         }
-        match calendar.plan(state, turn.wall.0, work) {
+        let now = turn.expiry_time();
+        // The schedule goes back to the time before it was set only if no later time is possible.
+        if now < turn.wall && state.unused.current(now.0).start == 0 {
+            return Next::LookAgain(turn.now.after(BLOCKED_POLL));
+        }
+        if injected_bug!(ScheduleStopsAfterWrongClock) && state.advanced_at > now.0 + 10_000 {
+            return Next::LookAgain(turn.now.after(BLOCKED_POLL));
+        }
+        match calendar.plan(state, now.0, work) {
             Plan::Wait(until) => Next::LookAgain(wake_for(Timestamp(until), turn)),
             Plan::Advance(advance) => Next::Propose(ControlOp::Advance(Box::new(advance))),
         }

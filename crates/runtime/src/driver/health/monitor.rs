@@ -1,13 +1,14 @@
 //! The node's health monitor (`atoll_node::health`), shared by its threads. `checks` runs it.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use atoll_base::{NodeId, Timestamp};
 use atoll_node::health::{
-    CLOCK_TOLERANCE, Health, LogProgress, Monitor, Observation, TimeTrust, TrustedTime,
+    CLOCK_TOLERANCE, ClockReading, Health, LogProgress, Monitor, Observation, TimeTrust,
+    TrustedTime,
 };
 use atoll_replica::{DiskState, NodeFaults, Vitals};
 use atoll_transport::Capacity;
@@ -26,7 +27,7 @@ pub struct HealthState {
     pub election_timeout: Duration,
     monitor: Mutex<Monitor>,
     /// A copy of [`Monitor::time`], which every turn of a lane reads.
-    time: AtomicI64,
+    time: RwLock<TrustedTime>,
     current: watch::Sender<Health>,
     pub(crate) log: Mutex<LogProgress>,
     /// The log thread should sync something if it is idle.
@@ -73,7 +74,7 @@ impl HealthState {
             clock,
             folder: config.data.clone(),
             election_timeout: config.election_timeout,
-            time: AtomicI64::new(monitor.time().0),
+            time: RwLock::new(monitor.time()),
             current: watch::Sender::new(monitor.health().clone()),
             monitor: Mutex::new(monitor),
             log: Mutex::default(),
@@ -86,11 +87,12 @@ impl HealthState {
 
     /// The wall clock, or the time of the other nodes if that clock is wrong.
     pub fn time(&self) -> Timestamp {
-        self.time_at(self.clock.now())
+        self.time_at(self.clock.now()).time
     }
 
-    pub(crate) fn time_at(&self, now: atoll_base::Time) -> Timestamp {
-        TrustedTime(self.time.load(Relaxed)).read(now, Clock::wall())
+    pub(crate) fn time_at(&self, now: atoll_base::Time) -> ClockReading {
+        let time = *self.time.read().unwrap_or_else(PoisonError::into_inner);
+        time.reading(now, Clock::wall())
     }
 
     pub(crate) fn current(&self) -> watch::Receiver<Health> {
@@ -99,7 +101,8 @@ impl HealthState {
 
     /// Whether the time is good enough to delete something because of its age.
     pub fn is_time_trusted(&self) -> bool {
-        self.current.borrow().time.is_trusted()
+        let is_only_time = self.time_at(self.clock.now()).dispute.earlier_ms == 0;
+        is_only_time && self.current.borrow().time.is_trusted()
     }
 
     pub fn has(&self, fault: Fault) -> bool {
@@ -166,7 +169,7 @@ impl HealthState {
     pub(crate) fn observe(&self, seen: Observation) -> Option<Health> {
         let (mut monitor, now) = (lock(&self.monitor), self.clock.now());
         let health = monitor.observe(now, seen).then(|| monitor.health().clone());
-        self.time.store(monitor.time().0, Relaxed);
+        *self.time.write().unwrap_or_else(PoisonError::into_inner) = monitor.time();
         self.wants_sync.store(monitor.wants_sync(now), Relaxed);
         drop(monitor);
         health.inspect(|it| drop(self.current.send_replace(it.clone())))

@@ -82,7 +82,7 @@ impl Turns for LaneDriver {
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
-        traffic.on_responses(&output.answers, turned, wall);
+        traffic.on_responses(&output.answers, turned, wall.time);
         self.turned = Some((turned, turned - began));
     }
 

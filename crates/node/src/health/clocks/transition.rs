@@ -1,0 +1,69 @@
+//! The period after a jump of most clocks, in which they may still return.
+
+use std::time::Duration;
+
+use atoll_base::{Time, Timestamp};
+
+use super::reading::Offset;
+
+const LENGTH_MIN: Duration = Duration::from_secs(60);
+const LENGTH_MAX: Duration = Duration::from_secs(3600);
+
+/// The times that are possible after a jump.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Transition {
+    /// The time before the jump.
+    pub(super) before: Offset,
+    pub(super) earliest: Offset,
+    pub(super) latest: Offset,
+    /// After several jumps, the true time may be anywhere up to the latest.
+    has_jumped_again: bool,
+    began: Time,
+    /// How long before `began` the clocks may have jumped.
+    lead_ms: u64,
+    pub(super) until: Time,
+}
+
+impl Transition {
+    /// Begins the transition from a time that was `in_use` for so long.
+    pub(super) fn new(now: Time, before: Offset, after: Offset, in_use: Duration) -> Self {
+        // Clocks step ahead whenever machines wake. A large step back from a time that has lasted is
+        // seldom right, and what begins at it would expire as soon as the clocks return.
+        let back = Duration::from_millis(before.ms_after(after));
+        let until = now.after(back.min(in_use).clamp(LENGTH_MIN, LENGTH_MAX));
+        let earliest = before.min(after);
+        Self {
+            before,
+            earliest,
+            latest: before.max(after),
+            has_jumped_again: false,
+            began: now,
+            lead_ms: 0,
+            until,
+        }
+    }
+
+    /// The transition that a starting node joins, if its peers have yet to accept the majority's time.
+    pub(super) fn of_peers(now: Time, majority: Offset, confirmed: &[Offset]) -> Option<Self> {
+        let is_accepted = confirmed.iter().any(|time| time.is_near(majority));
+        let before = confirmed.first().filter(|_| !is_accepted)?;
+        let mut transition = Self::new(now, *before, majority, Duration::ZERO);
+        transition.lead_ms = LENGTH_MIN.as_secs() * 1000;
+        Some(transition)
+    }
+
+    /// Adds the time after a further jump.
+    pub(super) fn add(&mut self, now: Time, time: Offset) {
+        self.has_jumped_again = true;
+        self.earliest = self.earliest.min(time);
+        self.latest = self.latest.max(time);
+        self.until = self.until.max(now.after(LENGTH_MIN));
+    }
+
+    /// Changes get the latest time. Returns the first of the times at which they may really have
+    /// happened, and the clock that shows the last one.
+    pub(super) fn misdated(&self) -> (Timestamp, Offset) {
+        let first = Timestamp(self.earliest.at(self.began).0.saturating_sub(self.lead_ms));
+        (first, if self.has_jumped_again { self.latest } else { self.earliest })
+    }
+}
