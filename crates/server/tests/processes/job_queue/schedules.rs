@@ -117,7 +117,15 @@ async fn wrong_clocks_repeat_no_occurrence_and_stop_no_schedule() {
     await_occurrence(&stream).await;
     assert_each_second_once(&dues(&stream).await);
 
+    // The nodes see this jump, so the schedule goes on by the earlier time.
     cluster.all().for_each(|node| faults.set_clock_error(node, YEAR_SECONDS));
+    await_occurrence(&stream).await;
+    await_occurrence(&stream).await;
+    assert_each_second_once(&dues(&stream).await);
+
+    // After a restart they believe their clocks.
+    cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_all();
     await_status(&stream, |it| it.skipped >= 1000).await;
     cluster.all().for_each(|node| faults.set_clock_error(node, 0));
     await_occurrence(&stream).await;

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod clocks;
 mod contention;
 mod costly_requests;
 mod every_request;
