@@ -21,13 +21,31 @@ pub struct NodeClock {
     wall_offset_ms: i64,
     /// What faults add to that.
     wall_error_ms: i64,
+    /// How long the machines have slept in all. Virtual time and monotonic clocks stood still.
+    slept_ms: i64,
+    /// When the wall clock steps ahead after the last sleep, and by how much.
+    step: (Time, i64),
+    /// Whether other clocks have confirmed the right time to the node since it booted.
+    pub(crate) knows_time: bool,
+    /// Whether the node has ever used a wrong time before it knew the right one.
+    pub(crate) was_misled: bool,
 }
 
 impl NodeClock {
     /// Exact clocks.
     #[must_use]
     pub fn exact() -> Self {
-        Self { booted: Time::ZERO, start: 0, drift_ppm: 0, wall_offset_ms: 0, wall_error_ms: 0 }
+        Self {
+            booted: Time::ZERO,
+            start: 0,
+            drift_ppm: 0,
+            wall_offset_ms: 0,
+            wall_error_ms: 0,
+            slept_ms: 0,
+            step: (Time::ZERO, 0),
+            knows_time: false,
+            was_misled: false,
+        }
     }
 
     /// Clocks with a random start and error: drift up to `drift_ppm_max` each way.
@@ -42,6 +60,7 @@ impl NodeClock {
     /// The monotonic clock starts again, as after a reboot.
     pub fn reboot(&mut self, now: Time, rng: &mut Rng) {
         self.booted = now;
+        self.knows_time = false;
         self.start = rng.below(1 << 50);
     }
 
@@ -53,6 +72,30 @@ impl NodeClock {
     /// The wall clock is wrong by this much from now on, whatever its jumps were.
     pub fn set_error(&mut self, error_ms: i64) {
         self.wall_error_ms = error_ms;
+    }
+
+    /// How far faults have set the wall clock ahead.
+    #[must_use]
+    pub fn error_ms(&self) -> i64 {
+        self.wall_error_ms
+    }
+
+    /// True time passes without virtual time. The wall clock steps to the right time at `wakes_at`.
+    pub fn sleep(&mut self, ms: i64, wakes_at: Time) {
+        self.slept_ms += ms;
+        self.step = (wakes_at, ms);
+    }
+
+    /// When the wall clock steps ahead after the last sleep.
+    #[must_use]
+    pub fn wakes_at(&self) -> Time {
+        self.step.0
+    }
+
+    /// The true time at virtual time `now`.
+    #[must_use]
+    pub fn true_time(&self, now: Time) -> Timestamp {
+        Timestamp((EPOCH_MS + self.slept_ms) as u64 + now.0 / 1_000_000)
     }
 
     /// The node's monotonic clock at virtual time `now`.
@@ -86,7 +129,9 @@ impl NodeClock {
     /// The node's wall clock at virtual time `now`.
     #[must_use]
     pub fn wall(&self, now: Time) -> Timestamp {
-        let ms = EPOCH_MS + self.wall_offset_ms + self.wall_error_ms + (now.0 / 1_000_000) as i64;
+        let missed_ms = if now < self.step.0 { self.step.1 } else { 0 };
+        let error_ms = self.wall_offset_ms + self.wall_error_ms - missed_ms;
+        let ms = self.true_time(now).0 as i64 + error_ms;
         Timestamp(ms.max(0) as u64)
     }
 }

@@ -53,11 +53,15 @@ pub enum FaultKind {
     WrongClock,
     /// A node that stays dead, cut off, hanging or with a wrong clock after all other faults.
     Lasting,
+    /// Most clocks, or all, are ahead or behind alike.
+    WrongMajority,
+    /// All machines sleep for hours, and their wall clocks then jump to the right time.
+    Sleep,
 }
 
 impl FaultKind {
     /// Every kind.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 21] = [
         Self::Partition,
         Self::Isolate,
         Self::OneWay,
@@ -77,6 +81,8 @@ impl FaultKind {
         Self::DiskHang,
         Self::WrongClock,
         Self::Lasting,
+        Self::WrongMajority,
+        Self::Sleep,
     ];
 
     /// The kind's name on the command line and in summaries.
@@ -102,15 +108,13 @@ impl FaultKind {
             Self::DiskHang => "disk-hang",
             Self::WrongClock => "wrong-clock",
             Self::Lasting => "lasting",
+            Self::WrongMajority => "wrong-majority",
+            Self::Sleep => "sleep",
         }
     }
 
     pub(crate) fn damages_logs(self) -> bool {
         matches!(self, Self::BitFlip | Self::LostStretch)
-    }
-
-    pub(crate) fn sets_clocks(self) -> bool {
-        matches!(self, Self::WallJump | Self::WrongClock)
     }
 
     /// Whether only runs with half failures have it.
@@ -214,10 +218,22 @@ pub enum Fault {
     },
     /// A wall clock is wrong, and all others are right.
     WrongClock {
-        /// The affected node. Without one all clocks are wrong alike.
-        target: Option<Target>,
+        /// The affected node.
+        target: Target,
         /// The error.
         by_ms: i64,
+    },
+    /// Most wall clocks are wrong alike, and all others are right.
+    WrongMajority {
+        /// The error.
+        by_ms: i64,
+        /// Whether all nodes restart with these clocks, so that they see no jump.
+        restarts: bool,
+    },
+    /// All machines sleep. Each wall clock steps to the right time within the fault's duration.
+    Sleep {
+        /// The true time that passes while monotonic clocks stand still.
+        ms: i64,
     },
     /// The node's disk has no space.
     DiskFull {
@@ -293,6 +309,7 @@ impl Fault {
             | Self::DiskFull { .. }
             | Self::SyncFails { .. }
             | Self::DiskHang { .. }
+            | Self::WrongMajority { .. }
             | Self::WrongClock { .. } => discriminant(self) == discriminant(other),
             _ => self.affects_links() && other.affects_links(),
         }
@@ -398,6 +415,8 @@ pub(crate) fn length(rng: &mut Rng, kind: FaultKind) -> Duration {
         // Longer than any timeout.
         FaultKind::Isolate | FaultKind::OneWay if rng.chance(1, 10) => rng.range(5_000, 14_000),
         FaultKind::DiskHang | FaultKind::WrongClock => rng.range(500, 6_000),
+        FaultKind::WrongMajority => rng.range(500, 10_000),
+        FaultKind::Sleep => rng.range(1, 2_400),
         _ => rng.range(20, 3_000),
     };
     Duration::from_millis(ms)
@@ -446,9 +465,12 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
         FaultKind::DiskFull => Fault::DiskFull { target, short_writes: rng.below(3) },
         FaultKind::SyncFails => Fault::SyncFails { target },
         FaultKind::DiskHang => Fault::DiskHang { target },
-        FaultKind::WrongClock if rng.chance(1, 4) => {
-            Fault::WrongClock { target: None, by_ms: rng.range(20_000, 3_000_000) as i64 }
+        FaultKind::WrongMajority => {
+            let size = (rng.range(45_000, 90_000) << rng.below(12)) as i64;
+            let by_ms = if rng.chance(1, 2) { size } else { -size };
+            Fault::WrongMajority { by_ms, restarts: rng.chance(1, 4) }
         }
+        FaultKind::Sleep => Fault::Sleep { ms: rng.range(600_000, 86_400_000) as i64 },
         FaultKind::WrongClock => wrong_clock(rng, target),
         FaultKind::Lasting => match rng.below(7) {
             0..2 => random_fault(rng, FaultKind::Crash, target, scale),
@@ -466,7 +488,7 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
 /// An error of one minute to 16 years, mostly ahead.
 fn wrong_clock(rng: &mut Rng, target: Target) -> Fault {
     let size = (rng.range(60_000, 120_000) << rng.below(23)) as i64;
-    Fault::WrongClock { target: Some(target), by_ms: if rng.chance(2, 3) { size } else { -size } }
+    Fault::WrongClock { target, by_ms: if rng.chance(2, 3) { size } else { -size } }
 }
 
 fn random_target(rng: &mut Rng, scale: Scale) -> Target {

@@ -15,6 +15,7 @@ const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
 const BACKLOGS_SEED: u64 = 0x51ee_b11f_0000_0049;
 const CONTROLS_SEED: u64 = 0x51ee_b11f_0000_004a;
+const TIME_USER_SEED: u64 = 0x51ee_b11f_0000_0c10;
 /// With this weight, about a dozen of the simulator's writes use up the burst of a flow.
 const HEAVY_WRITE_WEIGHT: usize = 128;
 
@@ -55,8 +56,8 @@ pub(crate) struct Mix {
     pub(crate) has_backlogs: bool,
     /// Set if a stream has a schedule and a consumer with limits.
     pub(crate) controls_seed: Option<u64>,
-    /// Whether no fault sets a wall clock, so that rates and due times can be checked.
-    pub(crate) has_true_clocks: bool,
+    /// Set if a client checks TTLs, delays and reads of the past against the true time.
+    pub(crate) time_user_seed: Option<u64>,
     /// The longest pause of the operator.
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
@@ -120,7 +121,7 @@ impl Mix {
         self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
         self.has_backlogs = wants_backlogs(options);
         self.controls_seed = wants_controls(options).then_some(seed ^ CONTROLS_SEED);
-        self.has_true_clocks = self.controls_seed.is_some() && (seed / 7) % 3 != 2;
+        self.time_user_seed = wants_time_user(options).then_some(seed ^ TIME_USER_SEED);
         if self.has_half_failures {
             (self.reactions, self.operator_pause) = (Vec::new(), Duration::from_millis(200));
         } else if self.balances && shape.nodes >= 3 && seed % 5 == 4 {
@@ -159,8 +160,7 @@ impl Mix {
             true => !kind.damages_logs() && *kind != FaultKind::WallJump,
             false => !kind.is_half_failure(),
         };
-        let mut kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
-        kinds.retain(|kind| !self.has_true_clocks || !kind.sets_clocks());
+        let kinds: Vec<_> = kinds.iter().copied().filter(is_possible).collect();
         if self.focus == Focus::Any {
             let mut schedule = Schedule::random(rng, scale, &kinds);
             let cuts = self.regions.cuts.iter().filter(|cut| kinds.contains(&cut.kind));
@@ -192,7 +192,25 @@ fn wants_controls(options: &Options) -> bool {
                 | InjectedBug::RateForgottenByNewLeader
                 | InjectedBug::OccurrenceRepeated
                 | InjectedBug::LateOccurrenceLost
+                | InjectedBug::ScheduleStopsAfterWrongClock
         ),
+    }
+}
+
+/// In half of the runs, in all whose chosen faults set clocks, and in all that must catch one of its bugs.
+fn wants_time_user(options: &Options) -> bool {
+    use FaultKind::{Sleep, WallJump, WrongClock, WrongMajority};
+    let sets_clocks =
+        |kind: &FaultKind| [WallJump, WrongClock, WrongMajority, Sleep].contains(kind);
+    match options.injected_bug {
+        None if options.shell_bug.is_some() => false,
+        None if options.faults == FaultKind::ALL => {
+            Rng::new(options.seed ^ TIME_USER_SEED).chance(1, 2)
+        }
+        None => options.faults.iter().any(sets_clocks),
+        Some(bug) => {
+            matches!(bug, InjectedBug::DisputedTimeUsed | InjectedBug::OverwrittenDatesRead)
+        }
     }
 }
 

@@ -50,12 +50,13 @@ impl Received {
         self.times.len()
     }
 
-    /// Checks the rate. It holds only if most clocks are right.
+    /// Checks the rate in the periods that end before `until`.
     ///
     /// # Errors
     /// The first period with too many messages.
-    pub fn check_rate(&self) -> Result<(), Violation> {
-        self.times.windows(DELIVERIES_MAX as usize + 1).try_for_each(|times| {
+    pub fn check_rate(&self, until: Time) -> Result<(), Violation> {
+        let times = &self.times[..self.times.partition_point(|time| *time < until)];
+        times.windows(DELIVERIES_MAX as usize + 1).try_for_each(|times| {
             let length = times[times.len() - 1].since(times[0]);
             require(length >= PERIOD, "limits", || {
                 format!(
@@ -78,22 +79,26 @@ pub fn check_pause(start: u64, end: u64) -> Result<(), Violation> {
 }
 
 /// Checks the due times of a schedule that publishes each second, in the order of their messages.
-/// `may_skip` says that its policy may leave some out.
+/// `skipped` is how many it says it has left out; `None` if it may also have gone to other times.
 ///
 /// # Errors
 /// The first time that is there twice or is missing.
-pub fn check_occurrences(times: &[String], may_skip: bool) -> Result<(), Violation> {
+pub fn check_occurrences(times: &[String], skipped: Option<u64>) -> Result<(), Violation> {
     let mut seen = BTreeSet::new();
     for time in times {
         require(seen.insert(time), "schedules", || {
             format!("{time} is published twice (SCHEDULE-1)")
         })?;
     }
+    let Some(mut skipped) = skipped else { return Ok(()) };
     times.windows(2).try_for_each(|pair| {
         let (first, second) = (second_of_day(&pair[0]), second_of_day(&pair[1]));
-        require(may_skip || (first + 1) % 86_400 == second, "schedules", || {
+        let missing = (second + 86_400 - first - 1) % 86_400;
+        require(missing <= skipped, "schedules", || {
             format!("{} is followed by {} (SCHEDULE-2)", pair[0], pair[1])
-        })
+        })?;
+        skipped -= missing;
+        Ok(())
     })
 }
 

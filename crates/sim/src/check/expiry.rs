@@ -1,7 +1,7 @@
 //! Keys with a TTL, as the one client that writes a key sees it.
 //!
-//! Source: EXPIRY-1 and EXPIRY-2. Wall clocks differ and jump, so the rules use no clock: the time
-//! of a version never changes, an expired version stays deleted, and only short TTLs run out.
+//! Source: EXPIRY-1 and EXPIRY-2. These rules use no clock: the time of a version never changes, an
+//! expired version stays deleted, and only short TTLs run out. `true_time` checks when they do.
 
 use atoll_base::Timestamp;
 use atoll_state_machine::Expiry;

@@ -44,6 +44,7 @@ pub mod splits;
 pub mod streams;
 pub mod subjects;
 pub mod transfers;
+pub(crate) mod true_time;
 pub mod versions;
 pub mod watching;
 

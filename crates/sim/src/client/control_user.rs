@@ -1,10 +1,10 @@
 //! Simulated users of a stream with a schedule, whose consumer has limits and is paused now and
-//! then. Its workers never crash, and take their time to start and to report a message.
+//! then. Its workers take their time to start and to report a message, and sometimes crash.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{Code, LeaseId, Rng, ShardId};
+use atoll_base::{Code, LeaseId, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
@@ -41,7 +41,6 @@ const NAME: Bytes = Bytes::from_static(b"c");
 enum Stage {
     Create,
     Limit,
-    Grant,
     Publish,
     /// Each round sets the same schedule again.
     Schedule,
@@ -52,7 +51,7 @@ enum Stage {
     /// After the faults: waits for more than so many occurrences and deliveries.
     AwaitProgress(Option<(u64, usize)>),
     ReadMessages,
-    Revoke,
+    ReadSkipped,
     Delete,
     Done,
 }
@@ -61,16 +60,20 @@ enum Stage {
 #[derive(Default)]
 enum Work {
     #[default]
+    Grant,
     Join,
     Fetch,
     Start,
     Report(Delivery),
     Ack(Delivery),
+    /// The worker has crashed. This stands for the expiry of its lease.
+    Revoke,
 }
 
 #[derive(Default)]
 struct Member {
     work: Work,
+    lease: Option<LeaseId>,
     fetched: VecDeque<Delivery>,
     after: Token,
 }
@@ -81,27 +84,36 @@ pub(crate) struct ControlUser {
     rng: Rng,
     shard: ShardId,
     stream: Bytes,
-    /// Otherwise a wrong clock may skip occurrences, stop them, and end periods early.
-    has_true_clocks: bool,
+    /// It is due each second.
+    schedule: Schedule,
+    /// Whether the schedule was set before the time of the nodes first jumped.
+    is_set_before_jumps: bool,
+    /// The due times of its messages.
+    times: Vec<String>,
     stage: Stage,
     /// A pause or resume has timed out, and may still be applied at any time.
     has_late_command: bool,
-    lease: Option<LeaseId>,
     members: [Member; SLOTS],
     received: Received,
 }
 
 impl ControlUser {
-    pub(crate) fn new(number: u32, shard: ShardId, has_true_clocks: bool, mut rng: Rng) -> Self {
+    pub(crate) fn new(number: u32, shard: ShardId, mut rng: Rng) -> Self {
+        let schedule = match rng.chance(1, 2) {
+            true => Schedule::every(Duration::from_secs(1), NewMessage::default()),
+            false => Schedule::cron("* * * * * *", "Europe/Berlin", NewMessage::default()),
+        };
+        let schedule = schedule.grace(if rng.chance(2, 3) { HOUR } else { Duration::from_secs(2) });
         Self {
             requests: RequestSlots::new(number, SLOTS, rng.fork()),
             rng,
             shard,
             stream: encode_key(shard, KeyNumber(LISTED + 2)),
-            has_true_clocks,
+            schedule,
+            is_set_before_jumps: false,
+            times: Vec::new(),
             stage: Stage::Create,
             has_late_command: false,
-            lease: None,
             members: Default::default(),
             received: Received::default(),
         }
@@ -119,19 +131,11 @@ impl ControlUser {
                 let limits = ConsumerLimits::default().in_progress(IN_PROGRESS_MAX);
                 control(ControlOp::Limit(limits.rate(DELIVERIES_MAX, PERIOD)))
             }
-            Stage::Grant => {
-                let ttl_ms = HOUR.as_millis() as u64;
-                command(Op::Lease(LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 }))
-            }
             Stage::Publish => {
                 let messages = vec![NewMessage::default(); 60];
                 command(Op::Stream(StreamOp::Publish { stream, messages }))
             }
-            Stage::Schedule => {
-                let schedule = Schedule::every(Duration::from_secs(1), NewMessage::default());
-                let grace = if self.has_true_clocks { HOUR } else { Duration::from_secs(2) };
-                control(ControlOp::SetSchedule(Box::new(schedule.grace(grace))))
-            }
+            Stage::Schedule => control(ControlOp::SetSchedule(Box::new(self.schedule.clone()))),
             Stage::Pause => control(ControlOp::Pause(None)),
             Stage::ReadCursor(_) => RequestBody::Stream(StreamQuery::Info {
                 stream,
@@ -139,7 +143,7 @@ impl ControlUser {
                 without_deferred: true,
             }),
             Stage::Resume => control(ControlOp::Resume),
-            Stage::AwaitProgress(_) => {
+            Stage::AwaitProgress(_) | Stage::ReadSkipped => {
                 RequestBody::Stream(StreamQuery::Controls { stream, only: None })
             }
             Stage::ReadMessages => {
@@ -147,7 +151,6 @@ impl ControlUser {
                 let query = MessagesQuery { stream, birth: None, from, limit: 1000, waits: false };
                 RequestBody::Stream(StreamQuery::Messages(query))
             }
-            Stage::Revoke => command(Op::Lease(LeaseOp::Revoke { id: self.lease? })),
             Stage::Delete => command(Op::Stream(StreamOp::Delete { stream })),
             Stage::Done => return None,
         })
@@ -155,13 +158,10 @@ impl ControlUser {
 
     /// Returns the stage after a response.
     fn next_stage(&mut self, response: ResponseBody, ctx: &mut ClientContext<'_>) -> Stage {
+        self.is_set_before_jumps |= self.stage == Stage::Schedule && !ctx.record.time.has_jumped();
         match (self.stage, response) {
             (Stage::Create, _) => Stage::Limit,
-            (Stage::Limit, _) => Stage::Grant,
-            (Stage::Grant, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
-                self.lease = Some(id);
-                Stage::Publish
-            }
+            (Stage::Limit, _) => Stage::Publish,
             (Stage::Schedule, _) if ctx.record.is_closing => Stage::AwaitProgress(None),
             (Stage::Schedule, _) if self.rng.chance(1, 6) => Stage::Pause,
             (Stage::Publish | Stage::Schedule | Stage::Resume, _) => Stage::Schedule,
@@ -169,7 +169,12 @@ impl ControlUser {
             (Stage::ReadCursor(first), ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
                 let cursor = status.info.consumers.first().map_or(1, |it| it.cursor);
                 let Some(first) = first else { return Stage::ReadCursor(Some(cursor)) };
-                if !self.has_late_command {
+                if self.has_late_command {
+                    // Allowed by docs/job-queue.md: "A pause or resume that fails with `happened: maybe` can still take effect later."
+                    cov_mark!(
+                        "exempt: a pause was not checked after a command with an unknown outcome"
+                    );
+                } else {
                     ctx.record.note(check_pause(first, cursor));
                 }
                 Stage::Resume
@@ -183,7 +188,9 @@ impl ControlUser {
                 }
                 let now = (it.schedules.iter().map(|it| it.published).sum(), self.received.count());
                 let (published, received) = first.unwrap_or(now);
-                match !self.has_true_clocks || now.0 > published && now.1 > received {
+                let has_published = now.0 > published || self.has_published_ahead(ctx);
+                ctx.record.time.is_awaited |= !has_published;
+                match has_published && (now.1 > received || now.0 == published) {
                     true => Stage::ReadMessages,
                     false => Stage::AwaitProgress(Some((published, received))),
                 }
@@ -192,24 +199,71 @@ impl ControlUser {
                 Stage::ReadMessages,
                 ResponseBody::Stream(StreamQueryResponse::Messages { page, .. }),
             ) => {
-                let times: Vec<_> = page.messages.iter().filter_map(due_time).collect();
-                ctx.record.note(check_occurrences(&times, !self.has_true_clocks));
-                if self.has_true_clocks {
-                    ctx.record.note(self.received.check_rate());
-                }
-                Stage::Revoke
+                self.times = page.messages.iter().filter_map(due_time).collect();
+                Stage::ReadSkipped
             }
-            (Stage::Revoke, _) => Stage::Delete,
+            (Stage::ReadSkipped, ResponseBody::Stream(StreamQueryResponse::Controls(it))) => {
+                let skipped = it.schedules.iter().map(|it| it.skipped).sum();
+                self.check_schedule(skipped, ctx);
+                self.check_rate(ctx);
+                Stage::Delete
+            }
             (Stage::Delete, _) => Stage::Done,
             (stage, _) => stage,
         }
     }
 
+    fn has_long_grace(&self) -> bool {
+        self.schedule.grace_ms == HOUR.as_millis() as u64
+    }
+
+    /// Whether nodes may have believed a clock that was ahead, and published all that was due by it.
+    fn has_published_ahead(&self, ctx: &ClientContext<'_>) -> bool {
+        let is_excused = self.has_long_grace() && ctx.record.time.is_unknown;
+        if is_excused {
+            // Allowed by docs/job-queue.md: "it waits if they go back over times that it has published"
+            cov_mark!("exempt: a schedule may wait after nodes believed a wrong time");
+        }
+        is_excused
+    }
+
+    fn check_schedule(&self, skipped: u64, ctx: &mut ClientContext<'_>) {
+        let time = &ctx.record.time;
+        let skipped = if time.is_unknown || time.has_slept() || !self.is_set_before_jumps {
+            // Allowed by docs/job-queue.md: "A jump ahead that the nodes have accepted looks like an outage"
+            cov_mark!("exempt: a schedule may have gone to other times");
+            None
+        } else if self.has_long_grace() {
+            Some(0)
+        } else {
+            Some(skipped)
+        };
+        ctx.record.note(check_occurrences(&self.times, skipped));
+    }
+
+    fn check_rate(&self, ctx: &mut ClientContext<'_>) {
+        let time = &ctx.record.time;
+        let first_jump = time.first_change.filter(|_| time.has_jumped());
+        if first_jump.is_some() {
+            // Allowed by docs/job-queue.md: "A jump of most clocks can end the present period early."
+            cov_mark!("exempt: a rate was checked only until most clocks jumped");
+        }
+        ctx.record.note(self.received.check_rate(first_jump.unwrap_or(Time::MAX)));
+    }
+
     fn worker_request(&mut self, slot: usize, ctx: &mut ClientContext<'_>) -> Option<RequestBody> {
-        let worker = Worker { lease: self.lease?, number: slot as u64 };
+        let Some(lease) = self.members[slot].lease else {
+            let ttl_ms = HOUR.as_millis() as u64;
+            return Some(command(Op::Lease(LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 })));
+        };
+        if !ctx.record.is_closing && self.rng.chance(1, 25) {
+            self.crash(slot);
+        }
+        let worker = Worker { lease, number: slot as u64 };
         let (stream, consumer, member) = (self.stream.clone(), NAME, &mut self.members[slot]);
         let op = match &member.work {
-            Work::Join => StreamOp::Join(JoinOp {
+            Work::Revoke => return Some(command(Op::Lease(LeaseOp::Revoke { id: lease }))),
+            Work::Grant | Work::Join => StreamOp::Join(JoinOp {
                 stream,
                 consumer,
                 worker,
@@ -254,9 +308,27 @@ impl ControlUser {
         Some(command(Op::Stream(op)))
     }
 
+    fn crash(&mut self, slot: usize) {
+        cov_mark!("a worker of a consumer with limits crashed");
+        let work = std::mem::replace(&mut self.members[slot].work, Work::Revoke);
+        if let Work::Report(delivery) | Work::Ack(delivery) = work {
+            self.received.on_finished(delivery.message.offset);
+        }
+    }
+
     fn worker_ended(&mut self, slot: usize, end: End) {
         let member = &mut self.members[slot];
         member.work = match (std::mem::take(&mut member.work), end.into_result()) {
+            (_, Ok(ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. })))) => {
+                *member = Member { lease: Some(id), ..Member::default() };
+                Work::Join
+            }
+            (Work::Revoke, result)
+                if result.as_ref().err().is_none_or(|it| it.code == Code::NotFound) =>
+            {
+                member.lease = None;
+                Work::Grant
+            }
             (Work::Fetch, Ok(ResponseBody::Stream(StreamQueryResponse::Deliveries(all)))) => {
                 member.after = all.last().map_or(member.after, |it| it.token);
                 member.fetched.extend(all);
@@ -276,7 +348,9 @@ impl ControlUser {
     fn begin(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let request = match (slot, self.stage) {
             (0, _) => self.operator_request(),
-            (_, Stage::Revoke | Stage::Delete | Stage::Done) => return,
+            (_, Stage::Delete | Stage::Done) => return,
+            // A worker joins only a consumer that has its limits.
+            (_, Stage::Create | Stage::Limit) => None,
             _ => self.worker_request(slot, ctx),
         };
         match request {
@@ -297,7 +371,7 @@ impl ControlUser {
     fn think(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let most = match slot {
             _ if ctx.record.is_closing => 50_000,
-            0 if self.lease.is_some() => 1_000_000,
+            0 if !matches!(self.stage, Stage::Create | Stage::Limit) => 1_000_000,
             _ => 200_000,
         };
         self.requests.set_timer(slot, Duration::from_micros(self.rng.below(most)), ctx);
@@ -337,11 +411,11 @@ impl Caller for ControlUser {
             (1.., end) => self.worker_ended(slot, end),
             (0, End::Answered(response)) => self.stage = self.next_stage(*response, ctx),
             // An earlier attempt was applied.
-            (0, End::Refused(failure)) if failure.code == Code::NotFound => match self.stage {
-                Stage::Revoke => self.stage = Stage::Delete,
-                Stage::Delete => self.stage = Stage::Done,
-                _ => {}
-            },
+            (0, End::Refused(failure))
+                if failure.code == Code::NotFound && self.stage == Stage::Delete =>
+            {
+                self.stage = Stage::Done;
+            }
             (0, End::Unknown(_)) if matches!(self.stage, Stage::Pause | Stage::Resume) => {
                 self.has_late_command = true;
             }

@@ -3,7 +3,8 @@
 //! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
 //! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`reserver`],
-//! [`worker`] (streams), [`puller`] (pull consumers), [`control_user`] (limits and schedules) and
+//! [`worker`] (streams), [`puller`] (pull consumers), [`control_user`] (limits and schedules),
+//! [`time_user`] (TTLs, delays and the past) and
 //! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
 //! The [`prober`] finds out whether a shard serves.
 
@@ -32,6 +33,7 @@ pub(crate) mod record;
 pub(crate) mod request_slots;
 pub(crate) mod reserver;
 pub(crate) mod retrying_call;
+pub(crate) mod time_user;
 pub(crate) mod trader;
 mod watch_stream;
 pub(crate) mod watcher;

@@ -11,7 +11,8 @@ use super::record::Pair;
 use crate::history::KeyNumber;
 use crate::value::TRADED_FROM;
 
-/// The clock of a shard may be behind the time for the rest of the run.
+/// The reader gives up after so many rounds, as the client library does at its deadline. The client
+/// `time_user` checks which times may be refused, and that none is refused for ever.
 const ROUNDS_MAX: u32 = 4;
 
 /// The revisions of each group.

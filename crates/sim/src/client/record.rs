@@ -13,6 +13,7 @@ use crate::check::holding::Holding;
 use crate::check::order::ObservedRevision;
 use crate::check::progress::Progress;
 use crate::check::reads::Row;
+use crate::check::true_time::TrueTime;
 use crate::history::{History, KeyNumber, Stamp, Value};
 use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
 
@@ -50,6 +51,8 @@ pub(crate) struct Record {
     pub(crate) holding: Holding,
     /// What the users of the keyspace that splits and merges wait for.
     pub(crate) progress: Progress,
+    /// What has happened to the clocks, and what clients have found by the true time.
+    pub(crate) time: TrueTime,
     last_value: Value,
 }
 

@@ -85,7 +85,13 @@ pub(crate) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
         Fault::WallJump { by_ms, .. } => format!("wall clock jumps by {by_ms}ms"),
         Fault::DiskStall { extra, .. } => format!("syncs slower by {extra:?}"),
         Fault::DiskHang { .. } => "disk hangs".into(),
-        Fault::WrongClock { target: None, by_ms } => format!("all clocks wrong by {by_ms}ms"),
+        Fault::WrongMajority { by_ms, restarts: false } => {
+            format!("most clocks wrong by {by_ms}ms")
+        }
+        Fault::WrongMajority { by_ms, .. } => {
+            format!("restart with most clocks wrong by {by_ms}ms")
+        }
+        Fault::Sleep { ms } => format!("all nodes wake after {ms}ms"),
         Fault::WrongClock { by_ms, .. } => format!("clock wrong by {by_ms}ms"),
         Fault::DiskFull { .. } => "disk full".into(),
         Fault::SyncFails { .. } => "a sync fails".into(),

@@ -19,6 +19,7 @@ use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
 use crate::client::reserver::Reserver;
+use crate::client::time_user::TimeUser;
 use crate::client::trader::Trader;
 use crate::client::watcher::SimWatcher;
 use crate::client::worker::StreamUsers;
@@ -107,12 +108,12 @@ impl Agents {
         if let Some(mut rng) = shell.mix.controls_seed.map(Rng::new)
             && let Some(shard) = rng.pick(shards)
         {
-            others.push(Box::new(ControlUser::new(
-                number(),
-                *shard,
-                shell.mix.has_true_clocks,
-                rng,
-            )));
+            others.push(Box::new(ControlUser::new(number(), *shard, rng)));
+        }
+        if let Some(mut rng) = shell.mix.time_user_seed.map(Rng::new)
+            && let Some(shard) = rng.pick(shards)
+        {
+            others.push(Box::new(TimeUser::new(number(), *shard, rng)));
         }
         let prober = Some(Prober::new(number()));
         Self { clients, closers, watchers, trader, leaderless_user, load: None, others, prober }

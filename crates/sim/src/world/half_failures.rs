@@ -69,10 +69,11 @@ impl World {
         let served = prober.take_served();
         let due = due.iter().map(|it| it.shard).collect();
         let has_served = self.service.check(now, &due, &served)?;
-        if let Some(blocked) = blocked.filter(|_| has_served) {
-            return require(now < self.phase_ends, "availability", || blocked).map(|()| false);
+        let awaited = blocked.or_else(|| self.missing_ttl_write());
+        match awaited.filter(|_| has_served) {
+            Some(what) => require(now < self.phase_ends, "availability", || what).map(|()| false),
+            None => Ok(has_served),
         }
-        Ok(has_served)
     }
 
     /// The node that the lasting fault keeps from serving.

@@ -7,7 +7,6 @@ use atoll_cluster::RequestBody;
 use atoll_node::records::RecordsCopy;
 use atoll_storage::{Disk, Engine, Location};
 
-use super::half_failures::Lasting;
 use super::log::log_dir;
 use super::{SimNode, World, index};
 use crate::fabric::Event;
@@ -91,25 +90,28 @@ impl World {
         let now = self.fabric.now();
         self.fault_target = None;
         let extra = until.since(now);
-        let is_clock_taken =
-            matches!(self.lasting, Some(Lasting { fault: Fault::WrongClock { .. }, .. }));
         match planned.fault {
             Fault::Crash { target, .. }
             | Fault::Isolate { target, .. }
             | Fault::DiskHang { target }
-            | Fault::WrongClock { target: Some(target), .. }
+            | Fault::WrongClock { target, .. }
                 if planned.kind == FaultKind::Lasting =>
             {
                 let node = self.resolve(target);
                 self.begin_lasting_fault(node, planned.fault.clone());
             }
-            Fault::WrongClock { .. } if is_clock_taken => return,
-            // A second error of all clocks would keep the dates of the first from being corrected.
-            Fault::WrongClock { target: None, .. } if self.is_time_unknown => return,
+            _ if !self.can_set_clocks(&planned.fault) => return,
             Fault::WrongClock { target, by_ms } => {
-                let node = target.map(|target| self.resolve(target));
-                self.set_clocks(node, by_ms);
+                let node = self.resolve(target);
+                self.set_clocks(Some(node), by_ms);
             }
+            Fault::WrongMajority { by_ms, restarts } => {
+                self.set_most_clocks(by_ms);
+                if restarts {
+                    self.black_out(Duration::ZERO);
+                }
+            }
+            Fault::Sleep { ms } => self.sleep(ms, extra),
             Fault::DiskHang { target } => self.node(target).is_disk_hanging = true,
             Fault::Partition { side } => {
                 let (left, right): (Vec<_>, Vec<_>) =
@@ -152,14 +154,16 @@ impl World {
                 let node = self.resolve(target);
                 self.damage_log(node, Damage::BitFlip);
             }
-            Fault::Blackout => {
-                for i in 0..self.nodes.len() {
-                    let delay = Duration::from_millis(self.rng.below(300));
-                    self.power_off(self.nodes[i].id, extra + delay);
-                }
+            Fault::Blackout => self.black_out(extra),
+            Fault::Pause { target } => {
+                let node = self.node(target);
+                // A machine that sleeps stays asleep.
+                node.paused_until = until.max(node.paused_until.min(node.clock.wakes_at()));
             }
-            Fault::Pause { target } => self.node(target).paused_until = until,
-            Fault::WallJump { target, by_ms } => self.node(target).clock.jump(by_ms),
+            Fault::WallJump { target, by_ms } => {
+                self.node(target).clock.jump(by_ms);
+                self.on_clocks_changed();
+            }
             Fault::DiskStall { target, extra } => self.stall_disk(target, extra),
             Fault::DiskFull { target, short_writes } => {
                 let node = self.resolve(target);
@@ -220,7 +224,7 @@ impl World {
             Fault::DiskHang { .. } => {
                 self.nodes.iter_mut().for_each(|it| it.is_disk_hanging = false)
             }
-            Fault::WrongClock { .. } => self.set_clocks(None, 0),
+            Fault::WrongClock { .. } | Fault::WrongMajority { .. } => self.set_clocks(None, 0),
             _ => {}
         }
         self.keep_lasting_fault();
@@ -297,6 +301,13 @@ impl World {
         others.remove(middle);
         let right = others.split_off(others.len() / 2);
         self.fabric.network.part(&others, &right);
+    }
+
+    fn black_out(&mut self, off: Duration) {
+        for i in 0..self.nodes.len() {
+            let delay = Duration::from_millis(self.rng.below(300));
+            self.power_off(self.nodes[i].id, off + delay);
+        }
     }
 
     fn power_off(&mut self, node: NodeId, off: Duration) {

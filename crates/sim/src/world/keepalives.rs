@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use atoll_base::{NodeId, Time, Timestamp};
 use atoll_node::Input;
-use atoll_node::health::{Observation, TimeTrust};
+use atoll_node::health::{ClockReading, Observation, TimeTrust};
 use atoll_replica::Vitals;
 
 use super::links::ALIVE_INTERVAL;
 use super::node::SimNode;
 use crate::fabric::{Event, Fabric, Packet};
 use crate::shell::Shell;
+
+/// A node whose time is further from the true one uses a wrong time.
+const WRONG_MS: u64 = 3_000;
 
 impl SimNode {
     /// Sends keepalives, and reports silent peers to the lanes.
@@ -84,18 +87,37 @@ impl SimNode {
                 .trace_line(format_args!("n{} health: time {time:?}, faults {faults:?}", self.id));
             self.give_all(|| Input::Health(health.clone()), fabric);
         }
+        self.note_first_time(now);
     }
 
-    /// The time by which the node dates changes.
-    pub(super) fn time(&self, now: Time) -> Timestamp {
+    /// Notes whether the first time that the node takes after its start is right.
+    fn note_first_time(&mut self, now: Time) {
+        if self.clock.knows_time {
+            return;
+        }
+        let reading = self.reading(now);
+        let possible = reading.earliest().0.saturating_sub(WRONG_MS)..reading.time.0 + WRONG_MS;
+        let is_right = possible.contains(&self.clock.true_time(now).0);
+        let Some(trust) = self.time_trust().filter(|it| *it != TimeTrust::Pending) else { return };
+        self.clock.knows_time = is_right && trust.is_trusted();
+        self.clock.was_misled |= !is_right;
+    }
+
+    /// The times that the node holds possible.
+    pub(super) fn reading(&self, now: Time) -> ClockReading {
         let (local, wall) = (self.clock.monotonic(now), self.clock.wall(now));
-        self.running.as_ref().map_or(wall, |running| running.monitor.time().read(local, wall))
+        let read = |time: atoll_node::health::TrustedTime| time.reading(local, wall);
+        self.running.as_ref().map_or(wall.into(), |running| read(running.monitor.time()))
     }
 
-    /// Whether the node runs, and has had no other clock to compare its own with.
-    pub(super) fn trusts_own_clock(&self) -> bool {
-        let trust = self.running.as_ref().map(|running| running.monitor.health().time);
-        matches!(trust, Some(TimeTrust::Unconfirmed | TimeTrust::OnlyClock))
+    /// The time by which values expire on the node.
+    pub(super) fn time(&self, now: Time) -> Timestamp {
+        self.reading(now).earliest()
+    }
+
+    /// How far the node trusts its time, if it runs.
+    pub(super) fn time_trust(&self) -> Option<TimeTrust> {
+        self.running.as_ref().map(|running| running.monitor.health().time)
     }
 
     /// Postpones an event that needs the disk while that hangs. Returns whether it did.

@@ -126,8 +126,6 @@ pub(crate) struct World {
     last_active: Option<NodeId>,
     lasting: Option<Lasting>,
     service: Service,
-    /// Whether a node has had no way to know that its clock was ahead.
-    is_time_unknown: bool,
     /// The last liveness probe of each shard.
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
     phase: Phase,
@@ -202,7 +200,6 @@ impl World {
             last_active: None,
             lasting: None,
             service: Service::default(),
-            is_time_unknown: false,
             probes: BTreeMap::new(),
             phase: Phase::Safety,
             phase_ends: healed,

@@ -305,7 +305,7 @@ impl SimNode {
         shell: &mut Shell,
     ) -> Result<(), Violation> {
         let now = fabric.now();
-        let (mono, wall) = (self.clock.monotonic(now), self.time(now));
+        let (mono, wall) = (self.clock.monotonic(now), self.reading(now));
         let Some(running) = &mut self.running else { return Ok(()) };
         let it = &mut running.lanes[usize::from(lane.0)];
         it.turn_at = None;
@@ -337,7 +337,7 @@ impl SimNode {
             let new = running.links.on_partners(lane, partners, now);
             self.send_keepalives(new, fabric);
         }
-        observer.output(self.id, wall, &output)?;
+        observer.output(self.id, wall.earliest(), &output)?;
         self.carry_out(lane, &mut output, fabric, shell);
         if let Some(running) = &mut self.running {
             running.output = Some(output);

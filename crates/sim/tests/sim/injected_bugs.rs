@@ -8,6 +8,8 @@ mod disks;
 
 mod copies;
 
+mod clocks;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

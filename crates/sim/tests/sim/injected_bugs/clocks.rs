@@ -1,0 +1,23 @@
+//! Bugs in the handling of clocks that jump.
+
+use super::*;
+
+#[test]
+fn ttl_that_begins_at_a_disputed_time_is_caught() {
+    is_caught_among(&[FaultKind::Sleep], InjectedBug::DisputedTimeUsed, &["true time"]);
+}
+
+#[test]
+fn read_at_overwritten_dates_is_caught() {
+    is_caught_among(&[FaultKind::WrongMajority], InjectedBug::OverwrittenDatesRead, &["true time"]);
+}
+
+#[test]
+fn schedule_that_stops_after_a_wrong_clock_is_caught() {
+    let checker = "liveness: the stream with controls";
+    is_caught_among(
+        &[FaultKind::WrongMajority],
+        InjectedBug::ScheduleStopsAfterWrongClock,
+        &[checker],
+    );
+}
