@@ -8,6 +8,8 @@
 //! single tables too.
 //!
 //! Between the compactions it collects the garbage of value files (`engine::value_collector`).
+//!
+//! A damaged table ends the compactions of its tree only. Level 0 of that tree is still merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +26,7 @@ use super::free_space::{FreeSpace, is_abandoned};
 use super::lsm_errors::{error, failed};
 use super::policy::{LEVEL_RATIOS, Levels, Step};
 use super::reclaim::{Examined, Rewrite, ranges_with_garbage};
-use super::tables::Tables;
+use super::tables::{RUNS_MAX, Tables};
 use super::tree::Tree;
 use super::tree_list::StoredTree;
 use super::value_collector::ValueCollector;
@@ -72,6 +74,8 @@ struct State {
     is_defragmentation_partial: bool,
     /// What ended the thread.
     failure: Option<EngineError>,
+    /// The damage that has last ended the compactions of a tree.
+    damage: Option<EngineError>,
 }
 
 impl Compactions {
@@ -132,6 +136,11 @@ impl Compactions {
         self.state().failure.take().map_or(Ok(()), Err)
     }
 
+    /// Returns the damage that has ended the compactions of a tree, once.
+    pub(super) fn take_damage(&self) -> Option<EngineError> {
+        self.state().damage.take()
+    }
+
     /// Waits for work or the idle interval. Returns false when the thread must end.
     fn wait(&self) -> bool {
         let mut state = self.state();
@@ -167,6 +176,8 @@ struct TreeProgress {
     /// The last rewrite freed space.
     is_reclaiming: bool,
     values: ValueCollector,
+    /// A compaction or a collection has met a damaged table.
+    is_damaged: bool,
 }
 
 pub(super) struct Compactor<'a> {
@@ -204,14 +215,17 @@ impl Compactor<'_> {
             progress.retain(|tree, _| trees.contains_key(tree));
             for (tree, handle) in &*trees {
                 let progress = progress.entry(*tree).or_default();
-                let mut has_more =
-                    progress.values.step(self.tables, self.flushing, handle, requested)?;
-                // Even a step that writes no table writes a manifest.
-                if self.tables.space.has(0) {
-                    has_more |= self.step(handle, progress, requested).map_err(failed)?;
-                }
-                if has_more {
-                    compactions.wake();
+                match self.work_on(handle, progress, requested) {
+                    Ok(true) => compactions.wake(),
+                    Ok(false) => {}
+                    // With more runs, the flushes of all trees would wait for this one.
+                    Err(damage @ EngineError::Damaged { .. })
+                        if handle.l0_run_count() < RUNS_MAX =>
+                    {
+                        progress.is_damaged = true;
+                        compactions.state().damage = Some(damage);
+                    }
+                    Err(error) => return Err(error),
                 }
                 self.tables.delete_unused_files(handle).map_err(failed)?;
             }
@@ -222,7 +236,7 @@ impl Compactor<'_> {
                     let has_work = it.defragmented < Some(requested)
                         || !it.rewrites.is_empty()
                         || it.values.is_defragmenting(requested);
-                    has_work && it.retry_from.is_none()
+                    has_work && it.retry_from.is_none() && !it.is_damaged
                 };
                 let is_short = !self.tables.space.can_spare(2 * TABLE_BYTES);
                 let lacks_space = |it: &TreeProgress| {
@@ -244,6 +258,49 @@ impl Compactor<'_> {
         Ok(())
     }
 
+    /// Runs the next steps for a tree. Returns whether there may be more to do.
+    fn work_on(
+        &self,
+        tree: &StoredTree,
+        progress: &mut TreeProgress,
+        defragmentations: u64,
+    ) -> std::result::Result<bool, EngineError> {
+        let failed = |e| error("compaction", e);
+        // Even a step that writes no table writes a manifest.
+        let has_space = || self.tables.space.has(0);
+        if progress.is_damaged {
+            let version = Some(tree.current_version().id());
+            let is_new = std::mem::replace(&mut progress.settled, version) != version;
+            if is_new && tree.l0_run_count() >= RUNS_LAGGING && has_space() {
+                self.merge_level_zero(tree).map_err(failed)?;
+            }
+            return Ok(false);
+        }
+        let now = Instant::now();
+        let mut has_more =
+            progress.values.step(self.tables, self.flushing, tree, defragmentations, now)?;
+        if has_space() {
+            has_more |= self.step(tree, progress, defragmentations).map_err(failed)?;
+        }
+        Ok(has_more)
+    }
+
+    /// Merging level 0 within itself needs less space, and keeps flushes going.
+    fn merge_level_zero(&self, tree: &StoredTree) -> Result<()> {
+        let (no_flush, first_new) = (self.exclude_flushes(), tree.next_table_id());
+        match tree.compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
+            Err(error) if is_abandoned(&error) => {
+                self.tables.compactions.request_space();
+                delete_partial_tables(tree, first_new, &no_flush)
+            }
+            // A damaged table, so the merge has not changed the tree.
+            Err(error) if !matches!(error, lsm_tree::Error::Io(_)) => {
+                delete_partial_tables(tree, first_new, &no_flush).and(Err(error))
+            }
+            ended => ended,
+        }
+    }
+
     /// Runs a few rewrites and compactions at most. Returns whether there may be more to do.
     fn step(
         &self,
@@ -261,15 +318,7 @@ impl Compactor<'_> {
                 self.follow_policy(tree, progress)?;
             }
         } else if tree.l0_run_count() >= RUNS_LAGGING && progress.settled != Some(version) {
-            // Merging level 0 within itself needs less space, and keeps flushes going.
-            let (no_flush, first_new) = (self.exclude_flushes(), tree.next_table_id());
-            match tree.compact(Arc::new(PullDown(0, 0)), self.tables.oldest_in_use()) {
-                Err(error) if is_abandoned(&error) => {
-                    self.tables.compactions.request_space();
-                    delete_partial_tables(tree, first_new, &no_flush)?;
-                }
-                ended => ended?,
-            }
+            self.merge_level_zero(tree)?;
         }
         progress.settled = Some(version);
         Ok(has_more || tree.current_version().id() != version)

@@ -1,8 +1,11 @@
 //! Why an operation or a scan of an engine failed.
 
+use bytes::Bytes;
+
+use super::damage::DamagedValue;
 use super::tree::{KEY_BYTES_MAX, Pair};
 
-/// An iterator over pairs that ends after an error.
+/// An iterator over pairs that ends after an error, except for [`EngineError::DamagedValue`].
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a>;
 
 /// An error of the engine.
@@ -17,6 +20,9 @@ pub enum EngineError {
         /// The details.
         reason: String,
     },
+    /// One value can't be read, even in several attempts. The rest of the engine can be trusted.
+    #[error("engine read failed: a value is damaged: {}", .0.reason)]
+    DamagedValue(Box<DamagedValue>),
     /// The disk is full and the batch was not applied. A caller that needs it must reopen the
     /// engine once there is space; recovery determines what was kept.
     #[error("engine {during} failed: disk is full")]
@@ -44,4 +50,23 @@ pub enum EngineError {
         /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+}
+
+impl EngineError {
+    /// Whether stored bytes are damaged, so that another attempt is unlikely to succeed.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Damaged { .. } | Self::DamagedValue(_))
+    }
+
+    /// The key of a damaged value with its placeholder.
+    ///
+    /// # Errors
+    /// This error, if it has another cause.
+    pub fn into_placeholder(self) -> Result<(Bytes, Bytes), Self> {
+        match self {
+            Self::DamagedValue(damaged) => Ok((damaged.key.clone(), damaged.placeholder())),
+            other => Err(other),
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Estimates the garbage that a flush makes, from a sample of its keys.
 
-use lsm_tree::{AbstractTree, AnyTree, SeqNo, UserKey};
+use lsm_tree::{AbstractTree, AnyTree, SeqNo};
 
 use super::error::EngineError;
 use super::free_space::item_bytes;
@@ -14,10 +14,15 @@ const SAMPLES_MAX: usize = 16;
 pub(super) fn estimate_deleted_bytes(tree: &AnyTree, run: &Run) -> lsm_tree::Result<u64> {
     let tombstones = || run.iter().filter(|(_, value)| value.is_none());
     let count = tombstones().count();
+    // The samples may miss a few large values, so each counts as an average one at least.
+    let average = tree.disk_space() as usize / tree.approximate_len().max(1);
     let (mut samples, mut bytes) = (0_usize, 0);
     for (key, _) in tombstones().step_by(count.div_ceil(SAMPLES_MAX).max(1)) {
         samples += 1;
-        bytes += item_bytes(key, &tree.get(key, SeqNo::MAX)?.unwrap_or_else(UserKey::empty));
+        bytes += match tree.get(key, SeqNo::MAX)? {
+            Some(value) => item_bytes(key, &value).max(average),
+            None => item_bytes(key, &[]),
+        };
     }
     Ok((bytes / samples.max(1) * count) as u64)
 }

@@ -16,9 +16,11 @@ use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
+use super::damage::{DamagedValue, is_placeholder};
 use super::error::{EngineError, Scan};
 use super::flush::{LsmStore, MemtableView};
 use super::head::{Head, HeadScan};
+use super::holes;
 use super::long_view::LongView;
 use super::lsm_errors::error;
 use super::merged::merge_scans;
@@ -111,6 +113,61 @@ impl LsmEngine {
         Ok(unused)
     }
 
+    /// Frees the space of the keys in `moved` within files that also have other keys, if the disk is
+    /// short of space and its file system can do that. As for [`Self::drop_tables_outside`], the engine
+    /// must be one that is being replaced.
+    ///
+    /// # Errors
+    /// The first error of a range or a file. The others are freed anyway.
+    pub fn free_ranges(&self, moved: &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> {
+        let tables = self.store.tables();
+        tables.compactions.stop();
+        tables.compactions.wait_until_idle();
+        if tables.space.can_spare(self.disk_bytes()?) {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (tree, range) in moved.iter().filter(|(tree, _)| *tree != Tree::Meta) {
+            let (_, view) = self.store.view();
+            result = result.and(holes::free_range(&view, *tree, *range));
+        }
+        result
+    }
+
+    /// Fails once after a damaged table has ended the compactions of a tree.
+    ///
+    /// # Errors
+    /// That damage.
+    pub fn check_compactions(&self) -> Result<(), EngineError> {
+        self.store.tables().compactions.take_damage().map_or(Ok(()), Err)
+    }
+
+    /// As [`Engine::check`], without the value files.
+    ///
+    /// # Errors
+    /// [`EngineError::Damaged`] at the first bytes that fail their checks.
+    pub fn check_tables(&self) -> Result<(), EngineError> {
+        let (view, everything) = (self.view(), (Bound::Unbounded, Bound::Unbounded));
+        let trees = self.store.tables().trees();
+        let mut heads =
+            trees.keys().flat_map(|it| view.scan_heads(*it, everything, Direction::Forward));
+        heads.try_for_each(|head| head.map(drop))
+    }
+
+    /// Whether the newest entry of the key is still this reference, or else a placeholder.
+    fn has_entry(&self, tree: Tree, key: &[u8], reference: Option<&Reference>) -> bool {
+        let (memtables, tables) = self.store.view();
+        let above = memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
+        // A table that can't be read does not show that the value is repaired.
+        let Ok(stored) = above.map_or_else(|| tables.get_stored(tree, key), Ok) else {
+            return true;
+        };
+        stored.is_some_and(|stored| match reference {
+            Some(reference) => stored == reference.encode(),
+            None => is_placeholder(&stored),
+        })
+    }
+
     /// Blocks until the compactions that follow the flushes so far are done. For measurements.
     pub fn wait_for_compactions(&self) {
         self.store.tables().compactions.wait_until_idle();
@@ -142,7 +199,8 @@ impl LsmEngine {
                         }
                         *value = None;
                     }
-                    for pair in view.scan(tree, (Bound::Included(&from), end), Direction::Forward) {
+                    let range = (Bound::Included(&from[..]), end);
+                    for pair in view.scan_heads(tree, range, Direction::Forward) {
                         last.insert((tree, pair?.0), None);
                     }
                 }
@@ -232,6 +290,20 @@ impl Engine for LsmEngine {
     fn check(&self) -> Result<(), EngineError> {
         self.store.view().1.check()
     }
+
+    fn damaged_values(&self) -> Vec<DamagedValue> {
+        let values = self.store.tables().values();
+        let noted = values.damaged().clone();
+        let mut listed = Vec::new();
+        for (place, (value, reference)) in noted {
+            if self.has_entry(value.tree, &value.key, reference.as_ref()) {
+                listed.push(value);
+            } else {
+                values.damaged().remove(&place);
+            }
+        }
+        listed
+    }
 }
 
 /// A consistent view of the memtables and the tables.
@@ -282,13 +354,10 @@ impl ReadView for LsmView {
         let stored: Option<Scan<'a>> = self.tables.scan_stored(tree, range, direction);
         let tables = stored.or_else(|| self.tables.scan(tree, range, direction));
         Box::new(self.under_memtables(tables, tree, range, direction).map(|pair| {
-            let (key, stored) = pair?;
-            let head = match Reference::of(&stored)? {
-                Some(reference) => {
-                    Head { bytes: reference.head, value_len: reference.len as usize }
-                }
-                None => Head::whole(stored),
-            };
+            let (key, mut head) = Head::of_pair(pair)?;
+            if let Some(reference) = Reference::of(&head.bytes)? {
+                head = Head { bytes: reference.head, value_len: reference.len as usize };
+            }
             Ok((key, head))
         }))
     }

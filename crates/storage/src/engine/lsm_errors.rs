@@ -1,5 +1,7 @@
 //! Converts the errors of the library and of the engine's own files.
 
+use rustix::io::Errno;
+
 use super::error::EngineError;
 use crate::disk::is_disk_full;
 
@@ -25,4 +27,10 @@ pub(super) fn error(during: &'static str, source: lsm_tree::Error) -> EngineErro
         }
         source => EngineError::Damaged { during, reason: source.to_string() },
     }
+}
+
+/// Whether the error of a read is one of the file's contents, and not of the process or its host.
+pub(super) fn is_damage(error: &std::io::Error) -> bool {
+    // File systems with checksums report a mismatch as `EBADMSG`.
+    matches!(Errno::from_io_error(error), None | Some(Errno::IO | Errno::NOENT | Errno::BADMSG))
 }

@@ -13,9 +13,12 @@ use atoll_base::{Direction, KeyspaceId, Rng};
 use bytes::Bytes;
 
 use super::chunked::scan_in_chunks;
+use super::damage::DamagedValue;
 use super::digest::{self, Digest};
 use super::error::{EngineError, Scan};
+use super::head::{HEAD_BYTES, Head};
 use super::tree::{KeyRange, Pair, Tree, is_empty_range};
+use super::value_files::is_separable;
 use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
@@ -45,6 +48,8 @@ struct State {
     /// Refuse writes, as a full disk does.
     is_full: bool,
     backlog: Backlog,
+    /// Reads of these keys fail while they have these values.
+    damaged: BTreeMap<(Tree, Bytes), Bytes>,
 }
 
 /// Ordered keys in memory. Clones share the data, as a reopened engine on the same disk would.
@@ -107,6 +112,22 @@ impl MemEngine {
         self.lock().is_full = false;
     }
 
+    /// Makes reads of the present value of `key` fail with [`EngineError::DamagedValue`].
+    ///
+    /// # Panics
+    /// If the key has no value that is long enough for a value file.
+    pub fn damage_value(&self, tree: Tree, key: &[u8]) {
+        let mut state = self.lock();
+        let value = state.get(tree, key, state.newest).filter(|value| is_separable(value));
+        let value = value.expect("the key has a large value");
+        state.damaged.insert((tree, Bytes::copy_from_slice(key)), value);
+    }
+
+    /// Lets the reads of all values succeed again.
+    pub fn repair_values(&self) {
+        self.lock().damaged.clear();
+    }
+
     /// Sets what [`Engine::backlog`] reports.
     pub fn set_backlog(&self, backlog: Backlog) {
         self.lock().backlog = backlog;
@@ -124,7 +145,7 @@ impl Engine for MemEngine {
 
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.lock();
-        Ok(state.get(tree, key, state.newest))
+        state.read(tree, key, state.newest)
     }
 
     fn view(&self) -> Box<dyn ReadView> {
@@ -187,6 +208,25 @@ impl Engine for MemEngine {
 impl State {
     fn get(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Option<Bytes> {
         visible(self.trees.get(&tree)?.get(key)?, at).cloned()
+    }
+
+    fn read(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Result<Option<Bytes>, EngineError> {
+        let found = self.get(tree, key, at);
+        found.iter().try_for_each(|value| self.check_intact(tree, key, value))?;
+        Ok(found)
+    }
+
+    fn check_intact(&self, tree: Tree, key: &[u8], value: &Bytes) -> Result<(), EngineError> {
+        if self.damaged.is_empty() {
+            return Ok(());
+        }
+        let key = Bytes::copy_from_slice(key);
+        if self.damaged.get(&(tree, key.clone())) != Some(value) {
+            return Ok(());
+        }
+        let head = Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() };
+        let reason = "simulated damage".to_owned();
+        Err(EngineError::DamagedValue(Box::new(DamagedValue { tree, key, head, reason })))
     }
 
     fn apply(&mut self, op: EngineOp) {
@@ -301,14 +341,20 @@ struct MemView {
 
 impl ReadView for MemView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.engine.lock().get(tree, key, self.at))
+        self.engine.lock().read(tree, key, self.at)
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let read = move |range: KeyRange<'_>, count| {
             self.engine.lock().chunk(tree, range, direction, self.at, count)
         };
-        Box::new(scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read).map(Ok))
+        let pairs = scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read);
+        Box::new(pairs.map(move |(key, value)| {
+            if is_separable(&value) {
+                self.engine.lock().check_intact(tree, &key, &value)?;
+            }
+            Ok((key, value))
+        }))
     }
 
     /// Clones no pair: the simulator compares replicas often.
@@ -317,6 +363,7 @@ impl ReadView for MemView {
         let pairs = state.trees.get(&tree).filter(|_| !is_empty_range(&range));
         for (key, versions) in pairs.into_iter().flat_map(|t| t.range::<[u8], _>(range)) {
             if let Some(value) = visible(versions, self.at) {
+                state.check_intact(tree, key, value)?;
                 digest.add(digest::of_pair(key, value));
             }
         }

@@ -5,10 +5,11 @@ use std::cmp::Ordering;
 use atoll_base::Direction;
 use bytes::Bytes;
 
-use super::error::Scan;
+use super::error::{EngineError, Scan};
 
 /// Lays `changes` over the pairs of `below`; a change without a value deletes its key. Both are
-/// sorted in `direction`. The scan ends after an error.
+/// sorted in `direction`. A change also hides a damaged value. The scan ends after any other
+/// error.
 pub fn merge_scans<'a>(
     changes: impl Iterator<Item = (Bytes, Option<Bytes>)> + 'a,
     below: Scan<'a>,
@@ -21,14 +22,19 @@ pub fn merge_scans<'a>(
     let (mut below, mut has_failed) = (below.peekable(), false);
     Box::new(std::iter::from_fn(move || {
         while !has_failed {
-            let order = match (below.peek(), changes.peek()) {
-                (Some(Err(_)), _) => {
+            let old = match below.peek() {
+                Some(Ok((key, _))) => Some(key),
+                Some(Err(EngineError::DamagedValue(damaged))) => Some(&damaged.key),
+                Some(Err(_)) => {
                     has_failed = true;
-                    Ordering::Less
+                    return below.next();
                 }
+                None => None,
+            };
+            let order = match (old, changes.peek()) {
                 (_, None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
-                (Some(Ok((old, _))), Some((new, _))) => match direction {
+                (Some(old), Some((new, _))) => match direction {
                     Direction::Forward => old.cmp(new),
                     Direction::Backward => new.cmp(old),
                 },

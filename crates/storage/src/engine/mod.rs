@@ -14,6 +14,7 @@
 //! - ENGINE-5 Bytes that fail their checksum are an error, never a missing key.
 //! - ENGINE-6 A key or value that a read returns keeps no large value in memory but itself.
 //! - ENGINE-7 No value has the prefix and the length of a reference (`engine::reference`).
+//! - ENGINE-8 A damaged value in a value file fails only the reads of that value (`engine::damage`).
 
 #[cfg(test)]
 mod age_tests;
@@ -22,12 +23,16 @@ mod backlog;
 pub mod batch;
 mod chunked;
 mod compaction;
+mod damage;
+#[cfg(test)]
+mod damage_tests;
 mod digest;
 mod error;
 mod estimates;
 mod flush;
 mod free_space;
 mod head;
+mod holes;
 mod long_view;
 pub mod lsm;
 mod lsm_errors;
@@ -66,6 +71,7 @@ use bytes::Bytes;
 pub use atoll_base::Direction;
 pub use backlog::Backlog;
 pub use batch::{EngineOp, WriteBatch};
+pub use damage::{DamagedValue, is_placeholder, known_part};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
 pub use head::{HEAD_BYTES, Head, HeadScan};
@@ -83,7 +89,8 @@ pub trait ReadView: Send {
     /// The value of `key`, if it is there.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] when stored bytes fail their checks, else [`EngineError::Failed`].
+    /// [`EngineError::Damaged`] or [`EngineError::DamagedValue`] when stored bytes fail their checks,
+    /// else [`EngineError::Failed`].
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// The pairs of `range` in order. An empty or inverted range gives nothing.
@@ -99,8 +106,7 @@ pub trait ReadView: Send {
         range: KeyRange<'_>,
         direction: Direction,
     ) -> HeadScan<'a> {
-        let pairs = self.scan(tree, range, direction);
-        Box::new(pairs.map(|pair| pair.map(|(key, value)| (key, Head::whole(value)))))
+        Box::new(self.scan(tree, range, direction).map(Head::of_pair))
     }
 
     /// A hash of the pairs in `range`, equal on all engines with the same pairs. Reads all of them.
@@ -209,8 +215,19 @@ pub trait Engine: Send + Sync {
     /// Reads every pair of every tree to verify all checksums. Linear in the size of the data.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] at the first bytes that fail their checks.
+    /// As [`ReadView::get`], at the first bytes that fail their checks.
     fn check(&self) -> Result<(), EngineError>;
+
+    /// The damaged values that this run has met, and whose keys have not been written since. The
+    /// list is bounded. It reads no value file.
+    fn damaged_values(&self) -> Vec<DamagedValue> {
+        Vec::new()
+    }
+
+    /// Describes the damaged table that this run has met last, if it has gone on afterwards.
+    fn damaged_table(&self) -> Option<String> {
+        None
+    }
 
     /// Starts to verify the files that the engine has now.
     fn verify_files(&self) -> FileVerifier {

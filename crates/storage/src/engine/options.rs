@@ -7,6 +7,8 @@ pub enum Compression {
     None,
     /// LZ4, except in the tables that flushes and the first leveled compactions write.
     Lz4,
+    /// LZ4 in all tables, which makes flushes slower and saves space until they are compacted.
+    Lz4Everywhere,
 }
 
 /// Settings of a [`LsmEngine`](super::LsmEngine).

@@ -13,7 +13,7 @@ use super::head::HEAD_BYTES;
 const PREFIX: &[u8; 8] = b"\x80\0ATOLLV";
 
 /// The place of a value.
-#[derive(PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Reference {
     /// The number of the value file.
     pub(super) file: u64,

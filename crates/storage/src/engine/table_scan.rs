@@ -161,10 +161,15 @@ impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> Iterator for TableScan<'a, B> {
                     Some(pair) => return Some(Ok(pair)),
                     None => self.state = State::Between,
                 },
-                State::Read { rows, .. } => match rows.next() {
+                State::Read { rows, found, .. } => match rows.next() {
                     Some(Ok(pair)) => {
                         self.find(&pair);
                         return Some(Ok(pair));
+                    }
+                    Some(Err(error @ EngineError::DamagedValue(_))) => {
+                        // A cached range would lack this key.
+                        *found = None;
+                        return Some(Err(error));
                     }
                     Some(Err(error)) => {
                         self.state = State::Ended;

@@ -38,13 +38,13 @@ use super::row_cache::{FlushStamp, RowCache};
 use super::tables_view::TablesView;
 use super::tree::Tree;
 use super::tree_list::{Configure, StoredTree, TreeList, Trees};
-use super::value_files::{SEPARATED_BYTES_MIN, ValueStore, missing};
+use super::value_files::{ValueStore, is_separable};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
 
 /// A flush waits for compaction while level 0 of a tree has this many runs. Writers that follow the
 /// engine's backlog stay far below.
-const RUNS_MAX: usize = 200;
+pub(super) const RUNS_MAX: usize = 200;
 /// The limit and the poll interval of that wait.
 const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
 const RUNS_POLL: Duration = Duration::from_millis(20);
@@ -186,9 +186,9 @@ impl Tables {
                 self.redo.remove().map(|()| None).map_err(|e| io_error("open", e))
             }
             Some(1) => {
+                flushes.redo_trees = trees_of(&memtable.runs());
                 let memtable = self.with_values(&memtable, &mut flushes)?;
                 let mut runs = memtable.runs();
-                flushes.redo_trees = trees_of(&runs);
                 let later = flushes.rotation.postpone(&mut runs, self.postponed_bytes_max);
                 let ingested = self.ingest(runs, later, &mut flushes);
                 flushes.taken.clear();
@@ -207,19 +207,28 @@ impl Tables {
         }
     }
 
-    /// The changes of a redo file, with the values that its references stand for.
+    /// The changes of a redo file, with the values that its references stand for. A memtable can't
+    /// hold a damaged value, so a run with one goes to its tree at once.
     fn with_values(&self, redo: &Memtable, flushes: &mut Flushes) -> Result<Memtable, EngineError> {
-        let (trees, mut batch) = (self.trees(), WriteBatch::new());
+        let mut batch = WriteBatch::new();
         for (tree, run) in redo.runs() {
-            let files = trees.get(&tree).map(|it| it.values.files()).unwrap_or_default();
-            for (key, stored) in &run {
-                let mut value = stored.clone();
-                if let Some(reference) = stored.as_ref().map_or(Ok(None), Reference::of)? {
-                    value = Some(files.read(&reference)?);
-                    flushes.value_files.insert(reference.file);
-                    flushes.separated.entry(tree).or_insert_with(|| (reference.file, run.clone()));
+            let mut values = run.iter().filter_map(|(_, stored)| stored.as_ref());
+            let Some(reference) = values.find_map(|it| Reference::of(it).transpose()) else {
+                run.into_iter().for_each(|(key, value)| _ = batch.set(tree, key, value));
+                continue;
+            };
+            let number = reference?.file;
+            flushes.value_files.insert(number);
+            let handle = self.tree_for_write(tree)?;
+            match handle.values.files().resolve_run(&run) {
+                Ok(resolved) => {
+                    resolved.into_iter().for_each(|(key, value)| _ = batch.set(tree, key, value));
+                    flushes.separated.insert(tree, (number, run));
                 }
-                batch.set(tree, key.clone(), value);
+                Err(EngineError::DamagedValue(_)) => {
+                    handle.ingest(run).map_err(|e| error("open", e))?;
+                }
+                Err(error) => return Err(error),
             }
         }
         let memtable = Memtable::default();
@@ -261,7 +270,7 @@ impl Tables {
         let mut values = run.iter().filter_map(|(_, value)| value.as_ref());
         let is_needed = tree != Tree::Meta
             && self.list.values.is_enabled.load(Relaxed)
-            && values.any(|value| value.len() >= SEPARATED_BYTES_MIN);
+            && values.any(|value| is_separable(value));
         if is_done || !is_needed {
             return Ok(());
         }
@@ -298,9 +307,12 @@ impl Tables {
             self.range_cache.renew(tree, &run);
             let handle = self.tree_for_write(tree)?;
             let stored = separated.cloned().unwrap_or(run);
-            let deleted =
-                estimate_deleted_bytes(&handle, &stored).map_err(|e| error("flush", e))?;
-            let garbage = estimate_garbage(&handle, &stored)?;
+            // A table that can't be read is no reason to fail the flush.
+            let deleted = estimate_deleted_bytes(&handle, &stored).unwrap_or(0);
+            let garbage = estimate_garbage(&handle, &stored).unwrap_or(0);
+            for (key, value) in &stored {
+                value.iter().for_each(|value| self.values().note_placeholder(tree, key, value));
+            }
             handle.ingest(stored).map_err(|e| error("flush", e))?;
             handle.deleted_bytes.fetch_add(deleted, Relaxed);
             handle.values.new_garbage_bytes.fetch_add(garbage, Relaxed);
@@ -353,6 +365,11 @@ impl Tables {
     /// Lets flushes write value files.
     pub(super) fn separate_values(&self) {
         self.list.values.is_enabled.store(true, Relaxed);
+    }
+
+    /// What the value files of all trees share.
+    pub(super) fn values(&self) -> &ValueStore {
+        &self.list.values
     }
 
     /// The value files that a flush or the redo file needs. Waits for a flush in progress.
@@ -425,6 +442,7 @@ impl Tables {
         let trees = self.trees();
         let Some(handle) = trees.get(&tree) else { return Ok(None) };
         let Some(value) = newest_value(handle, key)? else { return Ok(None) };
+        self.values().note_placeholder(tree, key, &value);
         self.rows.keep(tree, key, &value, stamp);
         Ok(Some(value))
     }
@@ -505,10 +523,9 @@ fn newest_value(handle: &StoredTree, key: &[u8]) -> Result<Option<Bytes>, Engine
         let Some(reference) = Reference::of(&stored)? else { return Ok(Some(stored)) };
         let files = handle.values.files();
         // No view keeps the file. If it was deleted just now, the key has a newer entry.
-        if files.contains(reference.file) {
-            return files.read(&reference).map(Some);
-        } else if missing_file.replace(reference.file) == Some(reference.file) {
-            return Err(missing(reference.file));
+        let was_missing = missing_file.replace(reference.file) == Some(reference.file);
+        if files.contains(reference.file) || was_missing {
+            return files.read(key, &reference).map(Some);
         }
     }
 }
@@ -538,6 +555,7 @@ fn configure(
     // The leveled strategy counts levels from its base, as 1. Merges of whole levels count as 6.
     let compression: [_; LEVELS] = std::array::from_fn(|level| match compression {
         Compression::Lz4 if level >= 2 => CompressionType::Lz4,
+        Compression::Lz4Everywhere => CompressionType::Lz4,
         _ => CompressionType::None,
     });
     let partitions: [_; LEVELS] = std::array::from_fn(|level| (3..=5).contains(&level));

@@ -32,7 +32,13 @@ impl TablesView {
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
         let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
-        value.map(|stored| handle.values.files().resolve(unshared(stored))).transpose()
+        value.map(|stored| handle.values.files().resolve(key, unshared(stored))).transpose()
+    }
+
+    /// As [`Self::get`], with the reference in place of a value that is in a value file.
+    pub(super) fn get_stored(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
+        Ok(handle.get(key, self.seqno).map_err(|e| error("get", e))?.map(unshared))
     }
 
     /// `None` when nothing of the tree was ever flushed.
@@ -111,7 +117,7 @@ impl TablesView {
     }
 }
 
-/// The pairs of `found`, ending after the first error. With `values`, references are resolved.
+/// The pairs of `found`, ending as a [`Scan`] does. With `values`, references are resolved.
 pub(super) fn until_error<'a>(
     found: impl Iterator<Item = lsm_tree::Result<KvPair>> + 'a,
     values: Option<Arc<FileSet>>,
@@ -121,12 +127,12 @@ pub(super) fn until_error<'a>(
         let pair = rest.as_mut()?.next().map(|pair| {
             let (key, stored) = pair.map_err(|e| error("scan", e))?;
             let value = match &values {
-                Some(values) => values.resolve(unshared(stored))?,
+                Some(values) => values.resolve(&key, unshared(stored))?,
                 None => unshared(stored),
             };
             Ok((Bytes::copy_from_slice(&key), value))
         });
-        if matches!(pair, None | Some(Err(_))) {
+        if !matches!(pair, Some(Ok(_) | Err(EngineError::DamagedValue(_)))) {
             rest = None;
         }
         pair

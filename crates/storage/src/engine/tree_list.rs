@@ -266,12 +266,12 @@ impl TreeList {
     fn open_tree(&self, number: u64, tree: Tree) -> Result<StoredTree> {
         let path = folder_of(&self.root, number);
         let config = Config::new(&path, self.next_seqno.clone(), self.visible_seqno.clone());
+        let values = ValueFiles::open(tree, &path, Arc::clone(&self.values))?;
         let tree = (self.configure)(config, tree).open()?;
         self.skip_seqnos_of(&tree);
         // Without a better estimate, each tombstone hides a value of the average size.
         let (tombstones, items) = (tree.tombstone_count(), tree.approximate_len() as u64);
         let deleted_bytes = tree.disk_space() / (items - tombstones).max(1) * tombstones;
-        let values = ValueFiles::open(&path, Arc::clone(&self.values))?;
         let folder = TreeFolder { path, is_dropped: false.into() };
         Ok(StoredTree { tree, number, deleted_bytes: deleted_bytes.into(), values, folder })
     }

@@ -10,7 +10,11 @@
 //!
 //! A reference is made only to a new file. So the live bytes of a file never grow, and the scans
 //! need no view. A collection begins when the flushes' estimate of the new garbage is an eighth of
-//! the tree, which bounds its cost per byte that is written.
+//! the tree, which bounds its cost per byte that is written. The estimate may miss a few large
+//! values, so a tree that has changed is also counted after a pause that bounds the cost per second.
+//!
+//! A value that can't be read stays in its file, and the file stays until that key is written. The
+//! other values of a damaged file are copied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -28,7 +32,6 @@ use super::memtable::Run;
 use super::reference::Reference;
 use super::tables::Tables;
 use super::tree_list::StoredTree;
-use super::value_files::missing;
 
 const DURING: &str = "collection of values";
 /// One step visits this many keys, and copies this many bytes, at most.
@@ -46,6 +49,10 @@ const SMALL_FILES_MAX: u64 = 1024;
 const DEFRAGMENTED_BYTES_MAX: u64 = 4 << 30;
 /// A collection that has lacked disk space is tried again after this long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// A tree that has changed is counted again after this long, or later if counting all trees
+/// would otherwise take more than one part in this many of the time.
+const RECOUNT_AFTER: Duration = Duration::from_secs(10);
+const RECOUNT_FACTOR: u32 = 10;
 
 /// How much garbage a collection removes, from the weakest goal to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +73,7 @@ struct Usage {
     live_bytes: u64,
     /// The length of the live values without compression.
     live_len: u64,
+    is_damaged: bool,
 }
 
 /// The scan that a collection is in.
@@ -74,6 +82,8 @@ enum Phase {
     Copying {
         /// The files whose values this scan copies.
         files: BTreeSet<u64>,
+        /// Those of `files` that have a live value which can't be read.
+        unreadable: BTreeSet<u64>,
         /// The files for later scans, the emptiest one last.
         later: Vec<Usage>,
     },
@@ -93,6 +103,10 @@ struct LastCollection {
     at: Instant,
     /// The version of the tree when it began.
     tree_version: u64,
+    /// The number of damaged files then.
+    damaged_files: usize,
+    /// How long its count took.
+    count_duration: Duration,
 }
 
 /// The collections of one tree. They run on the compaction thread.
@@ -126,9 +140,10 @@ impl ValueCollector {
         flushing: &Mutex<()>,
         tree: &StoredTree,
         defragmentations: u64,
+        now: Instant,
     ) -> Result<bool, EngineError> {
         let Some(mut collection) =
-            self.current.take().or_else(|| self.begin(tables, tree, defragmentations))
+            self.current.take().or_else(|| self.begin(tables, tree, defragmentations, now))
         else {
             return Ok(false);
         };
@@ -137,13 +152,20 @@ impl ValueCollector {
         let must_wait =
             tree.l0_run_count() >= RUNS_LAGGING && !tables.compactions.is_space_requested();
         let is_complete = match &mut collection.phase {
-            Phase::Counting(usage) => count(tree, usage, &mut collection.after),
+            Phase::Counting(usage) => {
+                let began = Instant::now();
+                let counted = count(tree, usage, &mut collection.after);
+                if let Some(last) = &mut self.last {
+                    last.count_duration += began.elapsed();
+                }
+                counted
+            }
             Phase::Copying { .. } if must_wait => {
                 self.current = Some(collection);
                 return Ok(false);
             }
-            Phase::Copying { files, .. } => {
-                copy(tables, flushing, tree, files, &mut collection.after)
+            Phase::Copying { files, unreadable, .. } => {
+                copy(tables, flushing, tree, files, unreadable, &mut collection.after)
             }
         };
         let next = match is_complete {
@@ -156,7 +178,7 @@ impl ValueCollector {
         self.current = if self.has_lacked_space { None } else { next? };
         self.small_files_left = small_files(tree);
         if let Some(last) = &mut self.last {
-            last.at = Instant::now();
+            last.at = now;
         }
         Ok(true)
     }
@@ -166,6 +188,7 @@ impl ValueCollector {
         tables: &Tables,
         tree: &StoredTree,
         defragmentations: u64,
+        now: Instant,
     ) -> Option<Collection> {
         let is_full = tables.compactions.is_space_requested();
         let mut goal = if is_full { Goal::Space } else { Goal::Ordinary };
@@ -173,12 +196,17 @@ impl ValueCollector {
             goal = Goal::Defragmentation;
             (self.last_defragmentation, self.is_defragmentation_partial) =
                 (defragmentations, false);
-        } else if !self.is_due(tree, goal) {
+        } else if !self.is_due(tables, tree, goal, now) {
             return None;
         }
-        let tree_version = tree.current_version().id();
-        self.last = Some(LastCollection { goal, at: Instant::now(), tree_version });
         let files = tree.values.files();
+        self.last = Some(LastCollection {
+            goal,
+            at: now,
+            tree_version: tree.current_version().id(),
+            damaged_files: files.damaged_count(),
+            count_duration: Duration::ZERO,
+        });
         if files.is_empty() {
             return None;
         }
@@ -188,12 +216,13 @@ impl ValueCollector {
         tree.values.new_garbage_bytes.store(0, Relaxed);
         let complete = files.in_use().filter(|(number, _)| !in_flush.contains(number));
         let usage = complete.map(|(number, file)| {
-            (number, Usage { number, bytes: file.bytes, ..Usage::default() })
+            let is_damaged = file.is_damaged.load(Relaxed);
+            (number, Usage { number, bytes: file.bytes, is_damaged, ..Usage::default() })
         });
         Some(Collection { goal, phase: Phase::Counting(usage.collect()), after: None })
     }
 
-    fn is_due(&self, tree: &StoredTree, goal: Goal) -> bool {
+    fn is_due(&self, tables: &Tables, tree: &StoredTree, goal: Goal, now: Instant) -> bool {
         // A stronger goal begins at once.
         let Some(last) = self.last.as_ref().filter(|last| last.goal >= goal) else { return true };
         let tolerated = if goal == Goal::Space { 0 } else { tree.disk_bytes() / 8 };
@@ -201,12 +230,18 @@ impl ValueCollector {
         let has_garbage = tree.values.new_garbage_bytes.load(Relaxed) >= garbage_max;
         let small_files_max = (tree.disk_space() >> 20).clamp(SMALL_FILES_MIN, SMALL_FILES_MAX);
         let has_small_files = small_files(tree) >= self.small_files_left + small_files_max;
-        // The estimate may miss a few large values, which a full disk can't afford.
-        let may_have_garbage =
-            goal == Goal::Space && last.tree_version != tree.current_version().id();
-        let is_retry_due =
-            (self.has_lacked_space || may_have_garbage) && last.at.elapsed() >= RETRY_AFTER;
-        has_garbage || has_small_files || is_retry_due
+        let has_new_damage = tree.values.files().damaged_count() > last.damaged_files;
+        let pause = now.saturating_duration_since(last.at);
+        let is_retry_due = self.has_lacked_space && pause >= RETRY_AFTER;
+        let recount_after = match goal {
+            // A full disk can't afford the garbage that the estimate misses.
+            Goal::Space => RECOUNT_AFTER,
+            _ => RECOUNT_AFTER
+                .max(RECOUNT_FACTOR * tables.trees().len() as u32 * last.count_duration),
+        };
+        let is_recount_due =
+            last.tree_version != tree.current_version().id() && pause >= recount_after;
+        has_garbage || has_small_files || has_new_damage || is_retry_due || is_recount_due
     }
 }
 
@@ -228,8 +263,8 @@ fn end_scan(
             tables.retire_value_files(tree, dead.iter().map(|it| it.number));
             choose(live, goal)
         }
-        Phase::Copying { files, later } => {
-            tables.retire_value_files(tree, files);
+        Phase::Copying { files, unreadable, later } => {
+            tables.retire_value_files(tree, &files - &unreadable);
             later
         }
     };
@@ -248,7 +283,8 @@ fn end_scan(
     if !fits {
         return Err(EngineError::DiskFull { during: DURING });
     }
-    Ok(Some(Collection { goal, phase: Phase::Copying { files, later: chosen }, after: None }))
+    let phase = Phase::Copying { files, unreadable: BTreeSet::new(), later: chosen };
+    Ok(Some(Collection { goal, phase, after: None }))
 }
 
 /// The files whose live values are copied, the emptiest one last.
@@ -272,7 +308,7 @@ fn choose(mut files: Vec<Usage>, goal: Goal) -> Vec<Usage> {
         if is_wasteful {
             total -= it.bytes.saturating_sub(it.live_bytes);
         }
-        is_wasteful || merges && is_small(it)
+        is_wasteful || merges && is_small(it) || it.is_damaged && goal != Goal::Space
     });
     files.reverse();
     files
@@ -304,14 +340,15 @@ fn count(
     usage: &mut BTreeMap<u64, Usage>,
     after: &mut Option<Bytes>,
 ) -> Result<bool, EngineError> {
-    visit(tree, after, |_, reference| {
+    visit(tree, after, |key, reference| {
         match usage.get_mut(&reference.file) {
             Some(file) => {
                 file.live_bytes += u64::from(reference.stored_len);
                 file.live_len += u64::from(reference.len);
             }
             None if tree.values.files().contains(reference.file) => {}
-            None => return Err(missing(reference.file)),
+            // The read fails, and notes the value as damaged.
+            None => drop(tree.values.files().read(key, &reference)),
         }
         Ok(true)
     })
@@ -323,12 +360,16 @@ fn copy(
     flushing: &Mutex<()>,
     tree: &StoredTree,
     files: &BTreeSet<u64>,
+    unreadable: &mut BTreeSet<u64>,
     after: &mut Option<Bytes>,
 ) -> Result<bool, EngineError> {
     let (mut values, mut bytes, all_files) = (Run::new(), 0, tree.values.files());
     let is_complete = visit(tree, after, |key, reference| {
         if files.contains(&reference.file) {
-            values.push((Bytes::copy_from_slice(key), Some(all_files.read(&reference)?)));
+            match all_files.read(key, &reference) {
+                Ok(value) => values.push((Bytes::copy_from_slice(key), Some(value))),
+                Err(_) => _ = unreadable.insert(reference.file),
+            }
             bytes += key.len() as u64 + u64::from(reference.len);
         }
         Ok(bytes < STEP_BYTES)

@@ -16,7 +16,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use atoll_base::checksum::crc32c;
 use bytes::Bytes;
@@ -24,21 +24,36 @@ use foldhash::fast::RandomState;
 use lsm_tree::SeqNo;
 use quick_cache::UnitWeighter;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
+use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::damage::{DamagedValue, is_placeholder};
 use super::error::EngineError;
-use super::head::HEAD_BYTES;
-use super::lsm_errors::io_error;
+use super::head::{HEAD_BYTES, Head};
+use super::lsm_errors::{io_error, is_damage};
 use super::memtable::Run;
 use super::options::{Compression, LsmOptions};
 use super::reference::Reference;
+use super::tree::Tree;
 use crate::disk::own_entries;
 
 /// Values of this size and more are separated. Each costs a scan one read of a file.
-pub(super) const SEPARATED_BYTES_MIN: usize = 1000;
+const SEPARATED_BYTES_MIN: usize = 1000;
 const FOLDER: &str = "values";
 const UNFINISHED: &str = "unfinished";
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
+/// A value counts as damaged after so many failed reads in a row.
+pub(super) const READ_ATTEMPTS: usize = 3;
+/// The most damaged values that an engine remembers.
+const DAMAGED_VALUES_MAX: usize = 256;
+
+/// Whether a flush puts this value into a value file.
+pub(super) fn is_separable(value: &[u8]) -> bool {
+    value.len() >= SEPARATED_BYTES_MIN && !is_placeholder(value)
+}
+
+/// Damaged values by key, each with its reference unless it is a placeholder.
+type DamagedValues = BTreeMap<(Tree, Bytes), (DamagedValue, Option<Reference>)>;
 
 /// What the value files of all trees share.
 pub(super) struct ValueStore {
@@ -47,6 +62,7 @@ pub(super) struct ValueStore {
     compresses: bool,
     next_number: AtomicU64,
     open_files: Mutex<Cache<u64, Arc<File>, UnitWeighter, RandomState>>,
+    damaged: Mutex<DamagedValues>,
 }
 
 impl ValueStore {
@@ -56,9 +72,34 @@ impl ValueStore {
         let open_files = Cache::with(count, open_files_max, UnitWeighter, hasher, lifecycle);
         Self {
             is_enabled: options.separates_values.into(),
-            compresses: options.compression == Compression::Lz4,
+            compresses: options.compression != Compression::None,
             next_number: AtomicU64::new(1),
             open_files: Mutex::new(open_files),
+            damaged: Mutex::default(),
+        }
+    }
+
+    /// The damaged values that reads have met. Their keys may have been written since.
+    pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedValues> {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_damaged(&self, value: &DamagedValue, reference: Option<&Reference>) {
+        let mut damaged = self.damaged();
+        let place = (value.tree, value.key.clone());
+        if damaged.len() < DAMAGED_VALUES_MAX || damaged.contains_key(&place) {
+            damaged.insert(place, (value.clone(), reference.cloned()));
+        }
+    }
+
+    /// Notes a value if it is a placeholder. Those in the history need no repair.
+    pub(super) fn note_placeholder(&self, tree: Tree, key: &[u8], stored: &Bytes) {
+        if let Some(mut value) = DamagedValue::of_placeholder(tree, key, stored)
+            && !matches!(tree, Tree::History(_))
+        {
+            // The head would keep the whole placeholder in memory.
+            value.head.bytes = Bytes::copy_from_slice(&value.head.bytes);
+            self.note_damaged(&value, None);
         }
     }
 }
@@ -72,11 +113,40 @@ pub(super) struct ValueFile {
     pub(super) checksum: u128,
     /// Views from this sequence number on don't read it.
     retired_at: OnceLock<SeqNo>,
+    /// A read or a verification has failed, so collections move its intact values away.
+    pub(super) is_damaged: AtomicBool,
     store: Arc<ValueStore>,
+}
+
+/// Repeats a read that fails, and calls `before_retry` with each error that it does not return.
+pub(super) fn with_retries<T>(
+    mut read: impl FnMut() -> io::Result<T>,
+    before_retry: impl Fn(&io::Error),
+) -> io::Result<T> {
+    for _ in 1..READ_ATTEMPTS {
+        match read() {
+            Ok(found) => return Ok(found),
+            Err(error) => before_retry(&error),
+        }
+    }
+    read()
 }
 
 impl ValueFile {
     fn read(&self, reference: &Reference) -> io::Result<Bytes> {
+        with_retries(|| self.read_once(reference), |error| self.close_after(error))
+    }
+
+    /// Closes this file, or all value files if the process can open no more.
+    fn close_after(&self, error: &io::Error) {
+        let mut cache = self.store.open_files.lock().unwrap_or_else(PoisonError::into_inner);
+        match Errno::from_io_error(error) {
+            Some(Errno::MFILE | Errno::NFILE) => cache.clear(),
+            _ => drop(cache.remove(&self.number)),
+        }
+    }
+
+    fn read_once(&self, reference: &Reference) -> io::Result<Bytes> {
         let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut stored = vec![0; reference.stored_len as usize];
         self.open()?.read_exact_at(&mut stored, reference.offset)?;
@@ -116,21 +186,25 @@ impl Drop for ValueFile {
 }
 
 /// The value files of a tree at one moment, by number. None is deleted while it is here.
-#[derive(Clone, Default)]
-pub(super) struct FileSet(BTreeMap<u64, Arc<ValueFile>>);
+#[derive(Clone)]
+pub(super) struct FileSet {
+    tree: Tree,
+    by_number: BTreeMap<u64, Arc<ValueFile>>,
+    store: Arc<ValueStore>,
+}
 
 impl FileSet {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_number.is_empty()
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
-        self.0.contains_key(&number)
+        self.by_number.contains_key(&number)
     }
 
     /// Those that are not retired.
     pub(super) fn in_use(&self) -> impl Iterator<Item = (u64, &ValueFile)> {
-        let in_use = self.0.iter().filter(|(_, file)| file.retired_at.get().is_none());
+        let in_use = self.by_number.iter().filter(|(_, file)| file.retired_at.get().is_none());
         in_use.map(|(number, file)| (*number, &**file))
     }
 
@@ -139,27 +213,56 @@ impl FileSet {
         self.in_use().map(|(_, file)| file.bytes).sum()
     }
 
-    /// The value that a table's value is or refers to.
-    pub(super) fn resolve(&self, stored: Bytes) -> Result<Bytes, EngineError> {
-        Reference::of(&stored)?.map_or(Ok(stored), |reference| self.read(&reference))
+    /// The number of those in use that are known to be damaged.
+    pub(super) fn damaged_count(&self) -> usize {
+        self.in_use().filter(|(_, file)| file.is_damaged.load(Relaxed)).count()
     }
 
-    pub(super) fn read(&self, reference: &Reference) -> Result<Bytes, EngineError> {
-        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-        let file = self.0.get(&reference.file).ok_or_else(|| missing(reference.file))?;
-        file.read(reference).map_err(|error| match error.kind() {
-            InvalidData | NotFound | UnexpectedEof => {
-                let reason = format!("{} at {}: {error}", file.path.display(), reference.offset);
-                EngineError::Damaged { during: "read", reason }
+    /// The value that the table's value of `key` is or refers to.
+    pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, EngineError> {
+        self.store.note_placeholder(self.tree, key, &stored);
+        Reference::of(&stored)?.map_or(Ok(stored), |reference| self.read(key, &reference))
+    }
+
+    /// A run with the values that its references stand for.
+    pub(super) fn resolve_run(&self, run: &Run) -> Result<Run, EngineError> {
+        let resolved = run.iter().map(|(key, stored)| {
+            let value = stored.clone().map(|stored| self.resolve(key, stored)).transpose()?;
+            Ok((key.clone(), value))
+        });
+        resolved.collect()
+    }
+
+    pub(super) fn read(&self, key: &[u8], reference: &Reference) -> Result<Bytes, EngineError> {
+        let Some(file) = self.by_number.get(&reference.file) else {
+            let reason = format!("value file {} is missing", reference.file);
+            return Err(self.damaged(key, reference, reason));
+        };
+        match file.read(reference) {
+            Ok(value) => {
+                if file.is_damaged.load(Relaxed) {
+                    // An earlier error has passed.
+                    self.store.damaged().remove(&(self.tree, Bytes::copy_from_slice(key)));
+                }
+                Ok(value)
             }
-            _ => io_error("read", error),
-        })
+            Err(error) if is_damage(&error) => {
+                file.is_damaged.store(true, Relaxed);
+                let reason = format!("{} at {}: {error}", file.path.display(), reference.offset);
+                Err(self.damaged(key, reference, reason))
+            }
+            Err(error) => Err(io_error("read", error)),
+        }
     }
-}
 
-/// The error for a reference to a file that a tree does not have.
-pub(super) fn missing(number: u64) -> EngineError {
-    EngineError::Damaged { during: "read", reason: format!("value file {number} is missing") }
+    /// Notes a damaged value, and returns the error for its read.
+    fn damaged(&self, key: &[u8], reference: &Reference, reason: String) -> EngineError {
+        let head = Head { bytes: reference.head.clone(), value_len: reference.len as usize };
+        let key = Bytes::copy_from_slice(key);
+        let value = DamagedValue { tree: self.tree, key, head, reason };
+        self.store.note_damaged(&value, Some(reference));
+        EngineError::DamagedValue(Box::new(value))
+    }
 }
 
 /// The value files of one tree.
@@ -174,8 +277,10 @@ pub(super) struct ValueFiles {
 
 impl ValueFiles {
     /// Finds the files in the folder of a tree, and removes unfinished ones.
-    pub(super) fn open(tree_folder: &Path, store: Arc<ValueStore>) -> io::Result<Self> {
-        let (files, new_garbage_bytes) = Default::default();
+    pub(super) fn open(tree: Tree, tree_folder: &Path, store: Arc<ValueStore>) -> io::Result<Self> {
+        let files = FileSet { tree, by_number: BTreeMap::new(), store: Arc::clone(&store) };
+        let files = RwLock::new(Arc::new(files));
+        let new_garbage_bytes = AtomicU64::new(0);
         let this = Self { folder: tree_folder.join(FOLDER), store, files, new_garbage_bytes };
         if !this.folder.try_exists()? {
             return Ok(this);
@@ -231,7 +336,7 @@ impl ValueFiles {
         let (mut offset, mut hasher) = (0, Xxh3Default::new());
         let mut stored_run = run.clone();
         let values = stored_run.iter_mut().filter_map(|(_, value)| value.as_mut());
-        for value in values.filter(|value| value.len() >= SEPARATED_BYTES_MIN) {
+        for value in values.filter(|value| is_separable(value)) {
             let stored = self.compress(value);
             out.write_all(&stored)?;
             hasher.update(&stored);
@@ -260,13 +365,13 @@ impl ValueFiles {
     fn file(&self, number: u64, checksum: u128, bytes: u64) -> ValueFile {
         let path = self.folder.join(format!("{number}.{checksum:032x}"));
         let (retired_at, store) = (OnceLock::new(), Arc::clone(&self.store));
-        ValueFile { number, path, bytes, checksum, retired_at, store }
+        ValueFile { number, path, bytes, checksum, retired_at, is_damaged: false.into(), store }
     }
 
     /// Retires files that views from `visible` on don't read (VALUES-1).
     pub(super) fn retire(&self, numbers: impl IntoIterator<Item = u64>, visible: SeqNo) {
         let files = self.files();
-        for file in numbers.into_iter().filter_map(|number| files.0.get(&number)) {
+        for file in numbers.into_iter().filter_map(|number| files.by_number.get(&number)) {
             file.retired_at.get_or_init(|| visible);
         }
     }
@@ -274,7 +379,7 @@ impl ValueFiles {
     /// Deletes the retired files that no view from `oldest` on reads (VALUES-2).
     pub(super) fn delete_unused(&self, oldest: SeqNo) {
         let is_unused = |file: &ValueFile| file.retired_at.get().is_some_and(|at| *at <= oldest);
-        if self.files().0.values().any(|file| is_unused(file)) {
+        if self.files().by_number.values().any(|file| is_unused(file)) {
             self.change(|files| files.retain(|_, file| !is_unused(file)));
         }
     }
@@ -282,7 +387,7 @@ impl ValueFiles {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u64, Arc<ValueFile>>)) {
         let mut current = self.files.write().unwrap_or_else(PoisonError::into_inner);
         let mut next = FileSet::clone(&current);
-        change(&mut next.0);
+        change(&mut next.by_number);
         let before = std::mem::replace(&mut *current, Arc::new(next));
         drop(current);
         // The last handle of a retired file deletes it.

@@ -5,6 +5,7 @@ use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use atoll_base::Rng;
 
@@ -14,20 +15,20 @@ use super::tests::files_below;
 use super::value_collector::ValueCollector;
 use super::*;
 
-const TREE: Tree = Tree::Current(KeyspaceId(1));
-const ALL: KeyRange<'_> = (Bound::Unbounded, Bound::Unbounded);
-const VALUE_BYTES: u64 = 16 << 10;
+pub(super) const TREE: Tree = Tree::Current(KeyspaceId(1));
+pub(super) const ALL: KeyRange<'_> = (Bound::Unbounded, Bound::Unbounded);
+pub(super) const VALUE_BYTES: u64 = 16 << 10;
 
-fn options() -> LsmOptions {
+pub(super) fn options() -> LsmOptions {
     LsmOptions { cache_bytes: 0, separates_values: true, ..LsmOptions::default() }
 }
 
-fn open(dir: &Path) -> LsmEngine {
+pub(super) fn open(dir: &Path) -> LsmEngine {
     LsmEngine::open(dir, options()).unwrap()
 }
 
 /// A value that does not compress, and begins with its round.
-fn value(key: u32, round: u8) -> Bytes {
+pub(super) fn value(key: u32, round: u8) -> Bytes {
     let mut rng = Rng::new(u64::from(key) << 8 | u64::from(round));
     let mut value: Vec<u8> =
         (0..VALUE_BYTES / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
@@ -36,7 +37,7 @@ fn value(key: u32, round: u8) -> Bytes {
 }
 
 /// Puts the values of a round, or deletes the keys.
-fn changes(keys: impl Iterator<Item = u32>, round: Option<u8>) -> WriteBatch {
+pub(super) fn changes(keys: impl Iterator<Item = u32>, round: Option<u8>) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for key in keys {
         batch.set(TREE, key.to_be_bytes().to_vec(), round.map(|round| value(key, round)));
@@ -44,29 +45,29 @@ fn changes(keys: impl Iterator<Item = u32>, round: Option<u8>) -> WriteBatch {
     batch
 }
 
-fn flush(engine: &LsmEngine, batch: WriteBatch) {
+pub(super) fn flush(engine: &LsmEngine, batch: WriteBatch) {
     engine.write(batch).and_then(|()| engine.persist()).unwrap();
     engine.wait_for_compactions();
 }
 
-fn memtable(batch: WriteBatch) -> Memtable {
+pub(super) fn memtable(batch: WriteBatch) -> Memtable {
     let memtable = Memtable::default();
     memtable.write(batch);
     memtable
 }
 
-fn value_files(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn value_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = files_below(dir);
     files.retain(|path| path.parent().unwrap().ends_with("values"));
     files
 }
 
-fn stored_values(dir: &Path) -> u64 {
+pub(super) fn stored_values(dir: &Path) -> u64 {
     value_files(dir).iter().map(|it| it.metadata().unwrap().len()).sum::<u64>() / VALUE_BYTES
 }
 
 /// The round of each key, whose value is checked.
-fn rounds(view: &dyn ReadView) -> BTreeMap<u32, u8> {
+pub(super) fn rounds(view: &dyn ReadView) -> BTreeMap<u32, u8> {
     let pairs = view.scan(TREE, ALL, Direction::Forward).map(Result::unwrap);
     let rounds = pairs.map(|(key, found)| {
         let key = u32::from_be_bytes(key[..].try_into().unwrap());
@@ -76,7 +77,7 @@ fn rounds(view: &dyn ReadView) -> BTreeMap<u32, u8> {
     rounds.collect()
 }
 
-fn of_round(keys: Range<u32>, round: u8) -> BTreeMap<u32, u8> {
+pub(super) fn of_round(keys: Range<u32>, round: u8) -> BTreeMap<u32, u8> {
     keys.map(|key| (key, round)).collect()
 }
 
@@ -168,11 +169,11 @@ fn dead_files_go_while_compactions_lack_space() {
     // No compaction runs, so level 0 gets too many runs for an ordinary collection to copy.
     (0..20).for_each(|_| flush(changes((0..200).step_by(2), None)));
     let (tree, mut collector) = (tables.trees()[&TREE].clone(), ValueCollector::default());
-    while collector.step(&tables, &Mutex::default(), &tree, 0).unwrap() {}
+    while collector.step(&tables, &Mutex::default(), &tree, 0, Instant::now()).unwrap() {}
     assert_eq!(stored_values(dir.path()), 200);
     flush(changes(0..200, None));
     tables.compactions.request_space();
-    while collector.step(&tables, &Mutex::default(), &tree, 0).unwrap() {}
+    while collector.step(&tables, &Mutex::default(), &tree, 0, Instant::now()).unwrap() {}
     assert_eq!(stored_values(dir.path()), 0);
 }
 
@@ -190,18 +191,9 @@ fn heads_are_read_without_the_value_files_and_damage_is_an_error() {
     let heads = heads.map(|(_, head)| (head.bytes, head.value_len as u64));
     assert!(heads.eq((0..4).rev().map(|key| (value(key, 1).slice(..HEAD_BYTES), VALUE_BYTES))));
 
-    let is_damage = |error: Option<EngineError>| matches!(error, Some(EngineError::Damaged { .. }));
-    assert!(is_damage(engine.get(TREE, &[0; 4]).err()));
-    assert!(is_damage(engine.check().err()));
+    assert!(engine.get(TREE, &[0; 4]).is_err_and(|error| error.is_damage()));
+    assert!(engine.check().is_err_and(|error| error.is_damage()));
     assert!(engine.verify_files().any(|step| matches!(step, Ok(Verified::Damaged(TREE, _)))));
-    flush(&engine, changes(4..5, Some(1)));
-    drop((view, engine));
-    std::fs::remove_file(path).unwrap();
-    let engine = open(dir.path());
-    assert!(is_damage(engine.get(TREE, &[0; 4]).err()));
-    assert!(engine.defragment().is_err());
-    let flushed = engine.write(changes(9..10, None)).and_then(|()| engine.persist());
-    assert!(is_damage(flushed.err()), "a collection finds the loss without a read");
 }
 
 #[test]
@@ -216,7 +208,7 @@ fn file_of_the_redo_file_stays_and_one_that_nothing_names_goes() {
     let (_, copied) = tree.values.separate(&memtable(changes(0..40, Some(1))).runs()[0].1).unwrap();
     tree.ingest(copied).unwrap();
     let mut collector = ValueCollector::default();
-    while collector.step(&tables, &Mutex::default(), &tree, 1).unwrap() {}
+    while collector.step(&tables, &Mutex::default(), &tree, 1, Instant::now()).unwrap() {}
     assert_eq!(stored_values(dir.path()), 80);
     drop((tree, tables));
 
@@ -235,7 +227,7 @@ fn repeated_flush_writes_its_values_once() {
     std::fs::create_dir(&obstacle).unwrap();
     assert!(tables.flush(None, &memtable, 0).is_err());
     let (tree, mut collector) = (tables.trees()[&TREE].clone(), ValueCollector::default());
-    while collector.step(&tables, &Mutex::default(), &tree, 1).unwrap() {}
+    while collector.step(&tables, &Mutex::default(), &tree, 1, Instant::now()).unwrap() {}
     std::fs::remove_dir(&obstacle).unwrap();
     tables.flush(None, &memtable, 0).unwrap();
     assert_eq!(stored_values(dir.path()), 4);

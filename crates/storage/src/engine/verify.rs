@@ -6,14 +6,16 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use lsm_tree::AbstractTree;
-use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::EngineError;
+use super::lsm_errors::is_damage;
 use super::tree::Tree;
 use super::tree_list::{StoredTree, Trees};
+use super::value_files::READ_ATTEMPTS;
 
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -37,12 +39,14 @@ pub(super) struct TableVerifier {
     /// The current one is last.
     left: Vec<(Tree, TableFile)>,
     open: Option<(File, Xxh3Default)>,
+    /// How often the verification of the current file has failed.
+    failures: usize,
 }
 
 impl TableVerifier {
     pub(super) fn new(trees: Arc<Trees>) -> Self {
         let all = trees.iter().flat_map(|(tree, it)| files(it).into_iter().map(|f| (*tree, f)));
-        Self { left: all.collect(), trees, open: None }
+        Self { left: all.collect(), trees, open: None, failures: 0 }
     }
 
     /// Returns 0 at the end of an intact file.
@@ -67,19 +71,32 @@ impl Iterator for TableVerifier {
 
     fn next(&mut self) -> Option<Self::Item> {
         let (tree, file) = self.left.pop()?;
-        Some(match self.read(&file) {
+        let read = self.read(&file);
+        if read.is_err() && self.failures + 1 < READ_ATTEMPTS {
+            // The error may pass, so the file is verified again from its start.
+            self.failures += 1;
+            self.left.push((tree, file));
+            return Some(Ok(Verified::Read(0)));
+        }
+        if !matches!(read, Ok(1..)) {
+            self.failures = 0;
+        }
+        Some(match read {
             Ok(bytes) => {
                 self.left.extend((bytes > 0).then_some((tree, file)));
                 Ok(Verified::Read(bytes))
             }
             // A compaction has replaced it.
             Err(_) if !files(&self.trees[&tree]).contains(&file) => Ok(Verified::Read(0)),
-            Err(error) => match Errno::from_io_error(&error) {
-                None | Some(Errno::IO | Errno::NOENT) => {
-                    Ok(Verified::Damaged(tree, format!("{}: {error}", file.0.display())))
+            Err(error) if is_damage(&error) => {
+                // The next collection finds out which values are damaged.
+                let values = self.trees[&tree].values.files();
+                if let Some((_, damaged)) = values.in_use().find(|(_, it)| it.path == file.0) {
+                    damaged.is_damaged.store(true, Relaxed);
                 }
-                Some(_) => Err(EngineError::Failed { during: "check", source: error.into() }),
-            },
+                Ok(Verified::Damaged(tree, format!("{}: {error}", file.0.display())))
+            }
+            Err(error) => Err(EngineError::Failed { during: "check", source: error.into() }),
         })
     }
 }
