@@ -14,9 +14,7 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::{ExpiryIndex, is_index_entry};
 use crate::keys::{self, Scope, Span, borrowed, parse_history_key};
-use crate::kv::{
-    Change, ChangeKind, ChangeLog, Retention, Segments, decode_current, is_segment_key,
-};
+use crate::kv::{Change, ChangeKind, ChangeLog, Found, Retention, Segments, is_segment_key};
 use crate::lease::attached_cost;
 use crate::state::State;
 use crate::state_machine::StateMachine;
@@ -101,7 +99,7 @@ impl StateMachine {
         let span = Scope::current_span(&scope.range.start, &scope.range.key_end());
         let mut current = Vec::new();
         for (key, value) in self.scan(view, scope.current(), &span)? {
-            let record = decode_current(scope, value)?;
+            let record = Found::current(scope, value)?.record;
             self.check_record(&key, &record)?;
             current.push((key, record));
         }
@@ -129,7 +127,7 @@ impl StateMachine {
         for (place, value) in self.scan(view, scope.history(), &span)? {
             let (key, revision) = parse_history_key(&place)
                 .ok_or_else(|| scope.inconsistent("history record has a malformed key"))?;
-            let record = Record::decode(value).map_err(|e| scope.record("history", e))?;
+            let record = Found::history(scope, value)?.map(|found| found.record);
             if let Some(record) = &record {
                 self.check_record(&key, record)?;
                 if record.mod_revision != revision {

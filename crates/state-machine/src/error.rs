@@ -16,6 +16,14 @@ pub enum MachineError {
         #[source]
         source: EngineError,
     },
+    /// A value is needed that this replica has lost. Only that request fails.
+    #[error("shard {shard}: {what} is damaged")]
+    DamagedValue {
+        /// The shard.
+        shard: ShardId,
+        /// The key or the message.
+        what: String,
+    },
     /// An entry's payload can't be read by this build.
     #[error("shard {shard}: entry {index} can't be read")]
     Entry {
@@ -72,4 +80,18 @@ pub enum MachineError {
         /// The reason, with the expected and the actual value.
         what: String,
     },
+}
+
+impl MachineError {
+    pub(crate) fn damaged_value(shard: ShardId, key: &[u8]) -> Self {
+        Self::DamagedValue { shard, what: format!("the value of key \"{}\"", key.escape_ascii()) }
+    }
+
+    /// Whether a read has failed that may succeed later, or that only this replica can't make.
+    /// Nothing was written, so the state machine can be opened again.
+    #[must_use]
+    pub fn is_failed_read(&self) -> bool {
+        let Self::Engine { source, .. } = self else { return false };
+        source.is_damage() || matches!(source, EngineError::Failed { .. })
+    }
 }

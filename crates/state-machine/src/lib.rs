@@ -28,6 +28,7 @@ mod check;
 mod counters;
 mod doubts;
 mod durations;
+mod damage;
 mod effect;
 mod error;
 mod expiry;

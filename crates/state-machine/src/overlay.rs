@@ -100,13 +100,26 @@ pub(crate) trait Reads {
     }
 }
 
+/// The result of a lookup, with a placeholder for a damaged value.
+pub(crate) fn or_placeholder(
+    found: Result<Option<Bytes>, EngineError>,
+) -> Result<Option<Bytes>, EngineError> {
+    found.or_else(|error| error.into_placeholder().map(|(_, placeholder)| Some(placeholder)))
+}
+
+/// A scan with placeholders for damaged values.
+pub(crate) fn with_placeholders(scan: Scan<'_>) -> Scan<'_> {
+    Box::new(scan.map(|pair| pair.or_else(EngineError::into_placeholder)))
+}
+
+/// A query gets placeholders, so that it fails only if it returns a damaged value.
 impl Reads for &dyn ReadView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        (**self).get(tree, key)
+        or_placeholder((**self).get(tree, key))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        (**self).scan(tree, range, direction)
+        with_placeholders((**self).scan(tree, range, direction))
     }
 }
 
@@ -116,7 +129,7 @@ pub(crate) struct HeadReads<'v>(pub(crate) &'v dyn ReadView);
 
 impl Reads for HeadReads<'_> {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.0.get(tree, key)
+        or_placeholder(self.0.get(tree, key))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
@@ -137,6 +150,10 @@ pub(crate) struct Overlay<'e> {
     buffer: Vec<u8>,
     /// Bytes that the batch has visited, replaced and returned (BUDGET-2).
     cost: Cell<u64>,
+    /// A damaged value is read as its placeholder. Otherwise it is an error.
+    pub(crate) gives_up_damaged_values: bool,
+    /// An event lacks its previous version, because that value is lost.
+    pub(crate) has_replaced_lost_value: bool,
 }
 
 impl<'e> Overlay<'e> {
@@ -148,6 +165,8 @@ impl<'e> Overlay<'e> {
             blocks: Blocks::default(),
             buffer: Vec::new(),
             cost: Cell::new(0),
+            gives_up_damaged_values: false,
+            has_replaced_lost_value: false,
         }
     }
 
@@ -218,13 +237,17 @@ impl Reads for Overlay<'_> {
         let change = if changes.is_after_all(key) { None } else { changes.sorted().get(key) };
         match change {
             Some(value) => Ok(value.clone()),
+            None if self.gives_up_damaged_values => or_placeholder(self.engine.get(tree, key)),
             None => self.engine.get(tree, key),
         }
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let view = self.view.get_or_init(|| self.engine.view());
-        let below = view.scan(tree, range, direction);
+        let mut below = view.scan(tree, range, direction);
+        if self.gives_up_damaged_values {
+            below = with_placeholders(below);
+        }
         let changes = &self.changes[slot(tree)];
         if changes.is_empty() {
             below

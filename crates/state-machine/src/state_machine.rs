@@ -12,7 +12,7 @@ use std::ops::Range;
 use atoll_api::{Expiries, KeyEnd, KeyRange, KeyValue, RangePage, RangeQuery};
 use atoll_base::codec::DecodeError;
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp};
+use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Retry, Revision, ShardId, Term, Timestamp};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree};
 use bytes::Bytes;
@@ -214,14 +214,11 @@ impl StateMachine {
         let found = match at {
             Some(at) if at < self.state.revision => {
                 let view = engine.view();
-                kv::read_at(&&*view, &self.scope, key, at).map(|found| found.map(|(it, _)| it))
+                kv::read_at(&&*view, &self.scope, key, at)
             }
-            _ => match engine.get(self.scope.current(), key) {
-                Ok(None) => Ok(None),
-                Ok(Some(bytes)) => kv::decode_current(&self.scope, bytes).map(Some),
-                Err(e) => Err(self.scope.engine(e)),
-            },
+            _ => kv::read_current(&self.scope, engine.get(self.scope.current(), key)),
         };
+        let found = found.and_then(|it| it.map(|it| it.into_record(&self.scope, key)).transpose());
         let found = found.map_err(|e| damaged(&e))?;
         Ok(found.map(|record| record.with_key(Bytes::copy_from_slice(key))))
     }
@@ -359,6 +356,11 @@ impl Scope {
         MachineError::Inconsistent { shard: self.shard, what: what.into() }
     }
 
+    /// The error for a request that needs the lost value of `key`.
+    pub(crate) fn damaged_value(&self, key: &[u8]) -> MachineError {
+        MachineError::damaged_value(self.shard, key)
+    }
+
     /// The pairs of `span` in ascending order.
     pub(crate) fn scan<'a>(
         &'a self,
@@ -384,5 +386,10 @@ impl Scope {
 pub(crate) fn damaged(error: &MachineError) -> Failure {
     use std::error::Error;
     let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
-    Failure::new(Code::Damaged, format!("{error}{cause}"))
+    let failure = Failure::new(Code::Damaged, format!("{error}{cause}"));
+    match error {
+        // A node does not return this while another voter has the value.
+        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
+        _ => failure,
+    }
 }

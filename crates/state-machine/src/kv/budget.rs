@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::compare::satisfied;
 use atoll_api::pull_op::PullOp;
 use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
 use atoll_base::{Code, Feature};
@@ -19,6 +18,7 @@ use atoll_storage::Direction;
 use bytes::Bytes;
 
 use super::read::{Found, read_range, scan_current};
+use super::txn::holds_for;
 use super::write::{KvBatch, next_version};
 use super::{Stop, check_covers, holds_in_range, refuse};
 use crate::metered::{Meter, VISITED_BYTES_MAX};
@@ -50,7 +50,7 @@ impl KvBatch<'_> {
         let checked = self.select(txn, &meter, &mut steps);
         let checked = checked.and_then(|()| self.try_steps(&steps, &meter));
         self.overlay.charge(meter.bytes());
-        checked
+        checked.map_err(Stop::refuse_if_lost)
     }
 
     /// Adds the steps of the branches that the compares choose.
@@ -78,7 +78,7 @@ impl KvBatch<'_> {
         check_covers(&self.scope, &compare.key, &compare.end)?;
         if compare.end == KeyEnd::Single {
             let found = self.visit(&compare.key, meter)?;
-            return Ok(satisfied(compare, found.as_ref().map(|found| &found.record)));
+            return holds_for(&self.scope, compare, &compare.key, found.as_ref());
         }
         holds_in_range(&meter.on(&self.overlay), &self.scope, self.limits.scan_keys_max, compare)
     }

@@ -31,6 +31,7 @@ impl KvBatch<'_> {
             return refuse(Code::InvalidArgument, "TTL of an increment is 0, 1 ms is the least");
         }
         let old = self.current(&put.key)?;
+        old.iter().try_for_each(|old| self.require_value(&put.key, old))?;
         let number = increment.applied_to(old.as_ref().map(|it| &it.record.value[..]))?;
         put.value = Bytes::from(number.to_string());
         put.ignore_lease = old.is_some();

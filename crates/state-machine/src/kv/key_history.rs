@@ -2,12 +2,13 @@
 
 use std::ops::Bound;
 
-use atoll_api::{DatedVersion, KeyEnd, Record};
+use atoll_api::{DatedVersion, KeyEnd};
 use atoll_base::{Failure, Revision, Timestamp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
-use super::{ChangeLog, check_holds, decode_current};
+use super::read::read_newest;
+use super::{ChangeLog, Found, check_holds};
 use crate::error::MachineError;
 use crate::keys::{history_key, parse_history_key};
 use crate::overlay::Reads;
@@ -43,19 +44,20 @@ impl StateMachine {
         if newest < oldest {
             return Ok(Vec::new());
         }
-        let current = reads.get(scope.current(), key).map_err(|e| scope.engine(e))?;
-        let current = current.map(|bytes| decode_current(scope, bytes)).transpose()?;
-        let current = current.filter(|it| it.mod_revision <= newest);
+        let current = read_newest(reads, scope, key)?.filter(|it| it.record.mod_revision <= newest);
         let span = [newest, Revision::ZERO].map(|it| Bound::Included(history_key(key, it).into()));
         let older = scope.scan(reads, scope.history(), &span.into()).map(|pair| {
             let (place, bytes) = pair?;
             let malformed = || scope.inconsistent("history record has a malformed key");
             let (_, revision) = parse_history_key(&place).ok_or_else(malformed)?;
-            Ok((revision, Record::decode(bytes).map_err(|e| scope.record("history", e))?))
+            Ok((revision, Found::history(scope, bytes)?))
         });
         let (mut page, mut bytes) = (Vec::new(), 0);
-        for found in current.map(|it| Ok((it.mod_revision, Some(it)))).into_iter().chain(older) {
-            let (revision, record): (Revision, Option<Record>) = found?;
+        for found in
+            current.map(|it| Ok((it.record.mod_revision, Some(it)))).into_iter().chain(older)
+        {
+            let (revision, found): (Revision, Option<Found>) = found?;
+            let record = found.map(|it| it.into_record(scope, key)).transpose()?;
             let kv = record.map(|record| record.with_key(key.clone()));
             bytes += kv.as_ref().map_or(0, |kv| kv.cost());
             page.push(DatedVersion { revision, time: self.time_of(reads, key, revision)?, kv });

@@ -46,9 +46,10 @@ use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
+use crate::state_machine::damaged;
 pub(crate) use budget::ENTRY_BYTES_MAX;
 pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes, is_segment_key};
-pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
+pub(crate) use read::{Found, read_at, read_current, read_expiring_range, read_version};
 pub(crate) use retention::Retention;
 pub(crate) use segments::Segments;
 pub use sizes::KeySize;
@@ -63,6 +64,18 @@ pub(crate) enum Stop {
     Refused(Failure),
     /// This replica can't continue.
     Broken(MachineError),
+}
+
+impl Stop {
+    /// Makes the need for a lost value a refusal. Only for a command that has changed nothing yet.
+    pub(crate) fn refuse_if_lost(self) -> Self {
+        match self {
+            Self::Broken(error @ MachineError::DamagedValue { .. }) => {
+                Self::Refused(damaged(&error))
+            }
+            other => other,
+        }
+    }
 }
 
 impl From<MachineError> for Stop {

@@ -3,43 +3,91 @@
 use std::ops::Bound;
 
 use atoll_api::{Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Record};
+use atoll_base::codec::DecodeError;
 use atoll_base::{Revision, Timestamp};
-use atoll_storage::Direction;
-use atoll_storage::engine::Scan;
+use atoll_storage::engine::{Scan, is_placeholder, known_part};
+use atoll_storage::{Direction, EngineError};
 use bytes::Bytes;
 
 use super::{Stop, check_covers};
 use crate::error::MachineError;
 use crate::keys::{Scope, Span, borrowed, history_key, parse_history_key};
 use crate::limits::MachineLimits;
-use crate::overlay::Reads;
+use crate::overlay::{Reads, or_placeholder};
 
 /// A version of a key, both encoded and decoded.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) bytes: Bytes,
+    /// If the value is lost, this has other bytes of the same length.
     pub(crate) record: Record,
 }
 
 impl Found {
+    /// Decodes a record of `Current`, which must not be a tombstone.
+    pub(crate) fn current(scope: &Scope, bytes: Bytes) -> Result<Self, MachineError> {
+        Self::decode(bytes)
+            .map_err(|e| scope.record("current", e))?
+            .ok_or_else(|| scope.inconsistent("tombstone in the current tree"))
+    }
+
+    /// Decodes a record of `History`; `None` for a tombstone.
+    pub(crate) fn history(scope: &Scope, bytes: Bytes) -> Result<Option<Self>, MachineError> {
+        Self::decode(bytes).map_err(|e| scope.record("history", e))
+    }
+
+    fn decode(bytes: Bytes) -> Result<Option<Self>, DecodeError> {
+        let mut encoded = known_part(bytes.clone());
+        if encoded.len() < bytes.len() {
+            let mut padded = encoded.to_vec();
+            padded.resize(bytes.len(), 0);
+            encoded = padded.into();
+        }
+        Ok(Record::decode(encoded)?.map(|record| Self { bytes, record }))
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        is_placeholder(&self.bytes)
+    }
+
     pub(crate) fn expires_at(&self) -> Option<Timestamp> {
-        Record::expires_at(&self.bytes)
+        match self.is_lost() {
+            true => Record::expires_at(&known_part(self.bytes.clone())),
+            false => Record::expires_at(&self.bytes),
+        }
+    }
+
+    /// Fails if the value is lost.
+    pub(crate) fn check_value(&self, scope: &Scope, key: &[u8]) -> Result<(), MachineError> {
+        if self.is_lost() { Err(scope.damaged_value(key)) } else { Ok(()) }
+    }
+
+    /// The record, for a reader of its value.
+    pub(crate) fn into_record(self, scope: &Scope, key: &[u8]) -> Result<Record, MachineError> {
+        self.check_value(scope, key).map(|()| self.record)
     }
 }
 
 /// A version of a key and its expiry time.
 type Expiring = (Record, Option<Timestamp>);
 
-fn decode_expiring(scope: &Scope, bytes: Bytes) -> Result<Expiring, MachineError> {
-    let time = Record::expires_at(&bytes);
-    Ok((decode_current(scope, bytes)?, time))
+/// Decodes the result of a query's lookup in `Current`.
+pub(crate) fn read_current(
+    scope: &Scope,
+    found: Result<Option<Bytes>, EngineError>,
+) -> Result<Option<Found>, MachineError> {
+    let found = or_placeholder(found).map_err(|e| scope.engine(e))?;
+    found.map(|bytes| Found::current(scope, bytes)).transpose()
 }
 
-/// Decodes a record of `Current`, which must not be a tombstone.
-pub(crate) fn decode_current(scope: &Scope, bytes: Bytes) -> Result<Record, MachineError> {
-    Record::decode(bytes)
-        .map_err(|e| scope.record("current", e))?
-        .ok_or_else(|| scope.inconsistent("tombstone in the current tree"))
+/// The newest version of `key`.
+pub(super) fn read_newest(
+    reads: &(impl Reads + ?Sized),
+    scope: &Scope,
+    key: &[u8],
+) -> Result<Option<Found>, MachineError> {
+    let found = reads.get(scope.current(), key).map_err(|e| scope.engine(e))?;
+    found.map(|bytes| Found::current(scope, bytes)).transpose()
 }
 
 /// Reads `key` as of revision `at`.
@@ -48,18 +96,11 @@ pub(crate) fn read_at(
     scope: &Scope,
     key: &[u8],
     at: Revision,
-) -> Result<Option<Expiring>, MachineError> {
-    let newest = reads.get(scope.current(), key).map_err(|e| scope.engine(e))?;
-    if let Some(bytes) = newest {
-        let (record, time) = decode_expiring(scope, bytes)?;
-        if record.mod_revision <= at {
-            return Ok(Some((record, time)));
-        }
+) -> Result<Option<Found>, MachineError> {
+    if let Some(found) = read_newest(reads, scope, key)?.filter(|it| it.record.mod_revision <= at) {
+        return Ok(Some(found));
     }
-    let Some(bytes) = older_version(reads, scope, key, at)? else { return Ok(None) };
-    let time = Record::expires_at(&bytes);
-    let record = Record::decode(bytes).map_err(|e| scope.record("history", e))?;
-    Ok(record.map(|record| (record, time)))
+    older_version(reads, scope, key, at)?.map_or(Ok(None), |bytes| Found::history(scope, bytes))
 }
 
 /// The newest version or tombstone of `key` in `History` at or below revision `at`.
@@ -80,19 +121,13 @@ pub(crate) fn read_version(
     scope: &Scope,
     key: &[u8],
     revision: Revision,
-) -> Result<Option<Record>, MachineError> {
-    let newest = reads.get(scope.current(), key).map_err(|e| scope.engine(e))?;
-    if let Some(bytes) = newest {
-        let record = decode_current(scope, bytes)?;
-        if record.mod_revision == revision {
-            return Ok(Some(record));
-        }
+) -> Result<Option<Found>, MachineError> {
+    let newest = read_newest(reads, scope, key)?;
+    if let Some(found) = newest.filter(|it| it.record.mod_revision == revision) {
+        return Ok(Some(found));
     }
     let older = reads.get(scope.history(), &history_key(key, revision));
-    match older.map_err(|e| scope.engine(e))? {
-        None => Ok(None),
-        Some(bytes) => Record::decode(bytes).map_err(|e| scope.record("history", e)),
-    }
+    older.map_err(|e| scope.engine(e))?.map_or(Ok(None), |bytes| Found::history(scope, bytes))
 }
 
 /// One page of a range; `newest` is the largest revision that `Current` may hold.
@@ -120,24 +155,21 @@ pub(crate) fn read_expiring_range(
     if query.end == KeyEnd::Single {
         let found = match at {
             Some(at) => read_at(reads, scope, &query.start, at)?,
-            None => match reads.get(scope.current(), &query.start) {
-                Ok(found) => found.map(|bytes| decode_expiring(scope, bytes)).transpose()?,
-                Err(e) => return Err(scope.engine(e).into()),
-            },
+            None => read_newest(reads, scope, &query.start)?,
         };
-        if let Some(record) = found {
-            page.take(query.start.clone(), record);
+        if let Some(found) = found {
+            page.take_found(scope, query.start.clone(), found)?;
         }
         return Ok(page.finish());
     }
     let mut visited = 0;
-    let mut see = |key: Bytes, record: Option<Expiring>| {
+    let mut see = |key: Bytes, found: Option<Found>| {
         visited += 1;
         if visited > limits.page_visits_max || visited > 1 && reads.check_budget().is_err() {
             page.stop(key);
-            return false;
+            return Ok(false);
         }
-        record.is_none_or(|record| page.take(key, record))
+        found.map_or(Ok(true), |found| page.take_found(scope, key, found))
     };
     if let Some(at) = at {
         visit_at(reads, scope, query, at, see)?;
@@ -147,7 +179,7 @@ pub(crate) fn read_expiring_range(
     let span = Scope::current_span(&query.start, &query.end);
     for pair in reads.scan(scope.current(), borrowed(&span), query.direction) {
         let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
-        if !see(key, Some(decode_expiring(scope, bytes)?)) {
+        if !see(key, Some(Found::current(scope, bytes)?))? {
             break;
         }
     }
@@ -170,13 +202,34 @@ impl<'q> PageBuilder<'q> {
         Self { query, page, expiries: Vec::new(), bytes: 0, bytes_max }
     }
 
+    fn is_full(&self) -> bool {
+        let count = self.page.kvs.len() as u64;
+        self.query.limit.is_some_and(|limit| count >= limit)
+            || (self.bytes >= self.bytes_max && count > 0)
+    }
+
+    /// Whether the page would return the value of the next key.
+    pub(crate) fn needs_value(&self) -> bool {
+        !self.query.count_only && !self.query.keys_only && !self.is_full()
+    }
+
+    fn take_found(
+        &mut self,
+        scope: &Scope,
+        key: Bytes,
+        found: Found,
+    ) -> Result<bool, MachineError> {
+        if found.is_lost() && self.needs_value() {
+            return Err(scope.damaged_value(&key));
+        }
+        let time = found.expires_at();
+        Ok(self.take(key, (found.record, time)))
+    }
+
     /// Counts a key and puts it into the page if there is space. False when the page is done.
     pub(crate) fn take(&mut self, key: Bytes, (record, time): Expiring) -> bool {
         if !self.query.count_only && self.page.more.is_none() {
-            let count = self.page.kvs.len() as u64;
-            let is_full = self.query.limit.is_some_and(|limit| count >= limit)
-                || (self.bytes >= self.bytes_max && count > 0);
-            if !is_full {
+            if !self.is_full() {
                 self.expiries.extend(time.map(|time| (key.clone(), time)));
                 let mut pair = record.with_key(key);
                 if self.query.keys_only {
@@ -217,8 +270,7 @@ pub(super) fn scan_current<'a>(
     let span = Scope::current_span(start, end);
     reads.scan(scope.current(), borrowed(&span), direction).map(|pair| {
         let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
-        let record = decode_current(scope, bytes.clone())?;
-        Ok((key, Found { bytes, record }))
+        Ok((key, Found::current(scope, bytes)?))
     })
 }
 
@@ -229,7 +281,7 @@ fn visit_at(
     scope: &Scope,
     range: &RangeQuery,
     at: Revision,
-    mut each: impl FnMut(Bytes, Option<Expiring>) -> bool,
+    mut each: impl FnMut(Bytes, Option<Found>) -> Result<bool, MachineError>,
 ) -> Result<(), MachineError> {
     let mut current = scan_current(reads, scope, (&range.start, &range.end), range.direction);
     let mut history = HistoryGroups::new(reads, scope, range, at);
@@ -257,8 +309,7 @@ fn visit_at(
             (Some((key, _)), None) => (key, None),
             (None, None) => return Ok(()),
         };
-        let time = found.as_ref().and_then(Found::expires_at);
-        if !each(key, found.map(|found| (found.record, time))) {
+        if !each(key, found)? {
             return Ok(());
         }
     }
@@ -325,8 +376,7 @@ impl<'a> HistoryGroups<'a> {
             }
         }
         let Some(bytes) = best else { return Ok(Some((key, None))) };
-        let record = Record::decode(bytes.clone()).map_err(|e| self.scope.record("history", e))?;
-        Ok(Some((key, record.map(|record| Found { bytes, record }))))
+        Ok(Some((key, Found::history(self.scope, bytes)?)))
     }
 
     fn seek_past(&mut self, key: &[u8]) {

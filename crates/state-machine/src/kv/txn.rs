@@ -14,8 +14,8 @@ use atoll_base::{Code, Revision, ShardId};
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::read::{Found, read_range, scan_current};
-use super::write::{Changes, KvBatch, check_ignores, check_may_expire};
+use super::read::{Found, read_newest, read_range, scan_current};
+use super::write::{Changes, KvBatch, check_may_expire};
 use super::{Stop, check_covers, check_readable, refuse};
 use crate::error::MachineError;
 use crate::keys::Scope;
@@ -70,7 +70,10 @@ impl KvBatch<'_> {
         let chosen = self.choose(&txn, &mut looked_up)?;
         self.check_chosen(&chosen)?;
         let mut changes = self.changes();
-        let results = self.do_steps(&chosen, &mut looked_up, &mut changes)?;
+        // A read meets a lost value here only if it is the one step; `check_budget` runs all others.
+        let results = self.do_steps(&chosen, &mut looked_up, &mut changes).map_err(|error| {
+            if changes.count == 0 { Stop::from(error).refuse_if_lost() } else { error.into() }
+        })?;
         let revision = self.commit(&changes);
         Ok(Reply::Txn { revision, succeeded: chosen.succeeded, results })
     }
@@ -84,7 +87,7 @@ impl KvBatch<'_> {
             return Ok(None);
         }
         self.check_chosen(&chosen)?;
-        self.preview(&part.then).map(Some)
+        self.preview(&part.then).map(Some).map_err(Stop::refuse_if_lost)
     }
 
     /// Applies a part that was prepared, in one revision.
@@ -155,7 +158,7 @@ impl KvBatch<'_> {
         check_covers(&self.scope, &compare.key, &compare.end)?;
         if compare.end == KeyEnd::Single {
             let found = self.current(&compare.key)?;
-            let holds = satisfied(compare, found.as_ref().map(|found| &found.record));
+            let holds = holds_for(&self.scope, compare, &compare.key, found.as_ref())?;
             looked_up.keep(&compare.key, found);
             return Ok(holds);
         }
@@ -176,11 +179,19 @@ impl KvBatch<'_> {
             check_may_expire(put)?;
         }
         if put.ignore_value || put.ignore_lease {
-            let old = self.current(&put.key)?;
-            check_ignores(put, old.as_ref().map(|found| &found.record))?;
+            self.check_replaced(put, self.current(&put.key)?.as_ref())?;
+        } else if put.prev_kv {
+            self.check_returned(&put.key)?;
         }
         // As in etcd; a put outside a transaction checks its lease first.
         self.check_lease(put)
+    }
+
+    /// Refuses a step that would return a lost value. The lookup is not charged, since the released
+    /// builds don't make it (BUDGET-2).
+    fn check_returned(&self, key: &[u8]) -> Result<(), Stop> {
+        let old = read_newest(&self.overlay, &self.scope, key)?;
+        old.map_or(Ok(()), |old| self.require_value(key, &old))
     }
 
     fn check_other_step(&self, step: &TxnStep) -> Result<(), Stop> {
@@ -188,7 +199,9 @@ impl KvBatch<'_> {
             TxnStep::Delete(delete) => {
                 check_covers(&self.scope, &delete.key, &delete.end)?;
                 if delete.end != KeyEnd::Single {
-                    self.to_delete(delete)?;
+                    self.check_deleted(delete, &self.to_delete(delete)?)?;
+                } else if delete.prev_kv {
+                    self.check_returned(&delete.key)?;
                 }
             }
             TxnStep::Range(query) => {
@@ -266,6 +279,19 @@ impl KvBatch<'_> {
     }
 }
 
+/// Whether a condition holds for one key. One on a lost value is refused.
+pub(super) fn holds_for(
+    scope: &Scope,
+    compare: &Compare,
+    key: &[u8],
+    found: Option<&Found>,
+) -> Result<bool, Stop> {
+    if let (CompareTarget::Value(_), Some(found)) = (&compare.target, found) {
+        found.check_value(scope, key).map_err(|error| Stop::from(error).refuse_if_lost())?;
+    }
+    Ok(satisfied(compare, found.map(|found| &found.record)))
+}
+
 /// Whether a condition on a range of at most `limit` keys holds.
 pub(crate) fn holds_in_range(
     reads: &impl Reads,
@@ -275,14 +301,14 @@ pub(crate) fn holds_in_range(
 ) -> Result<bool, Stop> {
     let mut seen = 0_u64;
     for pair in scan_current(reads, scope, (&compare.key, &compare.end), Direction::Forward) {
-        let (_, found) = pair?;
+        let (key, found) = pair?;
         reads.check_budget()?;
         seen += 1;
         if seen > limit {
             return refuse(Code::TooLarge, format!("compare covers over {limit} keys"));
         }
         let is_count = matches!(compare.target, CompareTarget::Count(_));
-        if !is_count && !satisfied(compare, Some(&found.record)) {
+        if !is_count && !holds_for(scope, compare, &key, Some(&found))? {
             return Ok(false);
         }
     }

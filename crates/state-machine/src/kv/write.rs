@@ -5,15 +5,15 @@ use atoll_api::refusal::Refusal;
 use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, Target,
 };
-use atoll_base::{Code, Failure, Feature, LeaseId, Revision, Timestamp, injected_bug};
+use atoll_base::{Code, Feature, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
-use super::read::{Found, scan_current};
+use super::read::{Found, read_newest, scan_current};
 use super::retention::OVERHEAD_BYTES;
 use super::{
     Change, ChangeKind, ChangeWriter, Retention, Segments, Stop, TxnTimes, check_covers,
-    check_holds, check_size, decode_current, refuse,
+    check_holds, check_size, refuse,
 };
 use crate::counters::Counters;
 use crate::error::MachineError;
@@ -23,7 +23,7 @@ use crate::lease::{LeaseTable, attached_cost};
 use crate::limits::MachineLimits;
 use crate::lock::SeenTokens;
 use crate::metered::PAIR_BYTES;
-use crate::overlay::{Overlay, Reads};
+use crate::overlay::Overlay;
 use crate::shape::Shape;
 use crate::state::State;
 
@@ -64,7 +64,7 @@ impl<'a> KvBatch<'a> {
         }
         self.check_lease(&put)?;
         let old = self.current(&put.key)?;
-        check_ignores(&put, old.as_ref().map(|found| &found.record))?;
+        self.check_replaced(&put, old.as_ref())?;
         let mut changes = self.changes();
         let previous = self.do_put(put, expires_at, old, &mut changes)?;
         Ok(Reply::Put { revision: self.commit(&changes), previous })
@@ -73,6 +73,7 @@ impl<'a> KvBatch<'a> {
     pub(crate) fn delete(&mut self, delete: &DeleteOp) -> Result<Reply, Stop> {
         check_covers(&self.scope, &delete.key, &delete.end)?;
         let to_delete = self.to_delete(delete)?;
+        self.check_deleted(delete, &to_delete)?;
         let mut changes = self.changes();
         let (deleted, previous) = self.do_delete(delete, to_delete, &mut changes)?;
         Ok(Reply::Delete { revision: self.commit(&changes), deleted, previous })
@@ -108,6 +109,32 @@ impl<'a> KvBatch<'a> {
             return refuse(Code::InvalidArgument, "lease is provided with ignore_lease");
         }
         Ok(())
+    }
+
+    /// Validates a put against the version that it replaces.
+    pub(super) fn check_replaced(&self, put: &PutOp, old: Option<&Found>) -> Result<(), Stop> {
+        match old {
+            None if put.ignore_value || put.ignore_lease => {
+                Err(Stop::Refused(Refusal::KeyNotFound.into()))
+            }
+            Some(old) if put.ignore_value || put.prev_kv => self.require_value(&put.key, old),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a delete that would return a lost value.
+    pub(super) fn check_deleted(
+        &self,
+        delete: &DeleteOp,
+        to_delete: &[(Bytes, Found)],
+    ) -> Result<(), Stop> {
+        let mut returned = to_delete.iter().take_while(|_| delete.prev_kv);
+        returned.try_for_each(|(key, found)| self.require_value(key, found))
+    }
+
+    /// Refuses a command that needs a lost value.
+    pub(super) fn require_value(&self, key: &[u8], found: &Found) -> Result<(), Stop> {
+        found.check_value(&self.scope, key).map_err(|error| Stop::from(error).refuse_if_lost())
     }
 
     /// Validates the lease of a put.
@@ -217,11 +244,9 @@ impl<'a> KvBatch<'a> {
 
     /// The newest version of `key`, with the batch's own writes.
     pub(crate) fn current(&self, key: &[u8]) -> Result<Option<Found>, MachineError> {
-        let found = self.overlay.get(self.scope.current(), key);
-        let Some(bytes) = found.map_err(|e| self.scope.engine(e))? else { return Ok(None) };
-        self.overlay.charge(bytes.len() as u64);
-        let record = decode_current(&self.scope, bytes.clone())?;
-        Ok(Some(Found { bytes, record }))
+        let found = read_newest(&self.overlay, &self.scope, key)?;
+        self.overlay.charge(found.as_ref().map_or(0, |it| it.bytes.len() as u64));
+        Ok(found)
     }
 
     /// Applies a validated put. Returns the previous pair if `prev_kv` is set.
@@ -232,6 +257,11 @@ impl<'a> KvBatch<'a> {
         old: Option<Found>,
         changes: &mut Changes,
     ) -> Result<Option<KeyValue>, MachineError> {
+        if let Some(old) = old.as_ref().filter(|_| put.ignore_value) {
+            // The value may have been lost since a transaction was prepared.
+            old.check_value(&self.scope, &put.key)?;
+        }
+        let is_lost = old.as_ref().is_some_and(Found::is_lost);
         let old_time = old.as_ref().and_then(Found::expires_at);
         let time =
             expires_at.or(old_time.filter(|_| put.ignore_lease || injected_bug!(ExpiryInherited)));
@@ -247,6 +277,7 @@ impl<'a> KvBatch<'a> {
         let old = self.supersede(&key, old);
         self.note(ChangeKind::Put, &key, old.as_ref(), changes);
         self.note_size(&key, old.as_ref(), Some(&record));
+        let old = old.filter(|_| !is_lost);
         let previous =
             old.as_ref().filter(|_| prev_kv).map(|old| old.clone().with_key(key.clone()));
         self.events.push(Event { revision, key, kind: EventKind::Put(record), previous: old });
@@ -268,11 +299,13 @@ impl<'a> KvBatch<'a> {
             self.attach(&key, Some(&found.record), None);
             self.marks().forget(&key)?;
             self.expiry.update(&key, (found.expires_at(), None), &self.scope, &mut self.overlay)?;
+            let is_lost = found.is_lost();
             let old = self.supersede(&key, Some(found));
             let tombstone = Bytes::from_static(TOMBSTONE_BYTES);
             self.overlay.put(self.scope.history(), history_key(&key, revision), tombstone);
             self.note(ChangeKind::Delete, &key, old.as_ref(), changes);
             self.note_size(&key, old.as_ref(), None);
+            let old = old.filter(|_| !is_lost);
             if let Some(old) = old.as_ref().filter(|_| delete.prev_kv) {
                 previous.push(old.clone().with_key(key.clone()));
             }
@@ -289,7 +322,9 @@ impl<'a> KvBatch<'a> {
 
     /// Moves a version to history.
     fn supersede(&mut self, key: &[u8], old: Option<Found>) -> Option<Record> {
-        let Found { bytes, record } = old?;
+        let old = old?;
+        self.overlay.has_replaced_lost_value |= old.is_lost();
+        let Found { bytes, record } = old;
         let version = record.mod_revision;
         let place = self.overlay.made(key.len() + 12, |out| write_history_key(key, version, out));
         self.overlay.put(self.scope.history(), place, bytes);
@@ -384,14 +419,6 @@ fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
 pub(super) fn check_may_expire(put: &PutOp) -> Result<(), Stop> {
     if put.lease.is_some() || put.ignore_lease {
         return refuse(Code::InvalidArgument, "a TTL is provided with a lease or ignore_lease");
-    }
-    Ok(())
-}
-
-/// Refuses `ignore_value` and `ignore_lease` for a missing key.
-pub(super) fn check_ignores(put: &PutOp, old: Option<&Record>) -> Result<(), Failure> {
-    if (put.ignore_value || put.ignore_lease) && old.is_none() {
-        return Err(Refusal::KeyNotFound.into());
     }
     Ok(())
 }

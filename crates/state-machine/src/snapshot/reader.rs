@@ -5,7 +5,8 @@ use std::ops::Bound;
 use atoll_api::KeyRange;
 use atoll_base::checksum::crc32c_append;
 use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, Term, injected_bug};
-use atoll_storage::{Direction, ReadView, Tree};
+use atoll_storage::engine::DamagedValue;
+use atoll_storage::{Direction, EngineError, ReadView, Tree};
 use bytes::Bytes;
 
 use super::chunk::{Body, Chunk, Part, SnapshotHead};
@@ -29,6 +30,8 @@ pub struct SnapshotReader {
     pairs: u64,
     checksum: u32,
     is_done: bool,
+    /// The damaged values in whose place the chunks have placeholders.
+    replaced: Vec<DamagedValue>,
 }
 
 impl StateMachine {
@@ -67,6 +70,7 @@ impl StateMachine {
             pairs: 0,
             checksum: 0,
             is_done: false,
+            replaced: Vec::new(),
         })
     }
 }
@@ -110,6 +114,12 @@ impl SnapshotReader {
         self.state.revision
     }
 
+    /// Takes the damaged values for which the chunks since the last call have placeholders. These
+    /// chunks may be sent only if the sender gives up the values too (DAMAGE-6).
+    pub fn take_damaged_values(&mut self) -> Vec<DamagedValue> {
+        std::mem::take(&mut self.replaced)
+    }
+
     fn next_body(&mut self) -> Result<Body, MachineError> {
         if self.number == 0 {
             return Ok(Body::Head(SnapshotHead {
@@ -122,6 +132,10 @@ impl SnapshotReader {
         while let Some((part, tree, span)) = self.left.last_mut() {
             let mut is_full = false;
             for pair in self.view.scan(*tree, borrowed(span), Direction::Forward) {
+                if let Err(EngineError::DamagedValue(damaged)) = &pair {
+                    self.replaced.push(DamagedValue::clone(damaged));
+                }
+                let pair = pair.or_else(EngineError::into_placeholder);
                 let (key, value) = pair.map_err(|e| self.scope.engine(e))?;
                 if injected_bug!(SessionsNotInSnapshot)
                     && *part == Part::Meta

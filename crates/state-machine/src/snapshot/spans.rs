@@ -17,13 +17,19 @@ pub type TreeSpan = (Tree, (Bound<Bytes>, Bound<Bytes>));
 pub struct SpanReader {
     view: Box<dyn ReadView>,
     left: Vec<TreeSpan>,
+    gives_up_damaged_values: bool,
 }
 
 impl SpanReader {
     /// Reads `spans` as `view` has them.
     #[must_use]
     pub fn new(view: Box<dyn ReadView>, spans: Vec<TreeSpan>) -> Self {
-        Self { view, left: spans }
+        Self { view, left: spans, gives_up_damaged_values: false }
+    }
+
+    /// Reads placeholders for damaged values. Only for a shard without other copies (DAMAGE-6).
+    pub fn give_up_damaged_values(&mut self) {
+        self.gives_up_damaged_values = true;
     }
 
     /// Whether all pairs were read.
@@ -44,7 +50,10 @@ impl SpanReader {
         let mut bytes = 0;
         while let Some((tree, span)) = self.left.last_mut() {
             for pair in self.view.scan(*tree, borrowed(span), Direction::Forward) {
-                let (key, value) = pair?;
+                let (key, value) = match pair {
+                    Err(error) if self.gives_up_damaged_values => error.into_placeholder()?,
+                    pair => pair?,
+                };
                 bytes += (key.len() + value.len()) as u64 + PAIR_BYTES;
                 take(*tree, &key, value);
                 if bytes >= bytes_max {

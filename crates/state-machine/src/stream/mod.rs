@@ -119,3 +119,4 @@ pub const DELAYED_MAX: usize = 50_000;
 pub const BLOCKED_MAX: usize = 100_000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;
+pub(crate) use records::record::parse_message_key;

@@ -2,16 +2,19 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use atoll_api::write::{DeletedCollections, LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Version, VersionId, Write};
 use atoll_base::{LogIndex, ReplicaId, VersionVector};
+use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
 use super::row::Row;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds, counter, split_element};
 use crate::error::MachineError;
+use crate::overlay::{or_placeholder, with_placeholders};
 
 /// The position of an update in the local log and in causal order.
 #[derive(Clone, Copy, Debug)]
@@ -106,10 +109,19 @@ impl VersionBatch<'_> {
             Replaces::All => is_older(old),
             Replaces::These(versions) => is_older(old) && versions.contains(old),
         };
+        // If so, the write has the same result for a row that can't be read as on the other replicas.
+        let replaces_row = |store: &VersionStore, replaces: &Replaces| {
+            let mut applied = store.state.has.iter();
+            *replaces == Replaces::All
+                && applied.all(|(by, last)| by == origin || before.has(by, last))
+        };
         let mut count = 0;
         match write {
             Write::Put { key, value, replaces } => {
                 let row_key = self.store.row_key(Kind::Value, &key);
+                if self.is_lost(&row_key)? && replaces_row(self.store, &replaces) {
+                    count += self.drop_lost_row(&row_key)?;
+                }
                 if let Some(time) = expires_at {
                     self.store.note_expiry(time, &key);
                     self.row(self.store.expiry_key(time, &key))?.add(version.clone());
@@ -124,7 +136,16 @@ impl VersionBatch<'_> {
                     self.reset_counters(collections, &version, &mut deleted)?;
                 }
                 for key in self.keys(Kind::Value, &key, &end)? {
-                    let removed = self.remove_values(&key, |old| is_replaced(old, &replaces))?;
+                    let matches = |old: &VersionId| is_replaced(old, &replaces);
+                    let is_lost = self.is_lost(&key)?;
+                    let removed = if is_lost && replaces_row(self.store, &replaces) {
+                        self.drop_lost_row(&key)?
+                    } else if is_lost && replaces != Replaces::All {
+                        // A version has expired. Reads would skip it, so the row can stay.
+                        self.unindex_lost_row(&key, matches).map(|()| 0)?
+                    } else {
+                        self.remove_values(&key, matches)?
+                    };
                     // A key counts once, even if it has a value, a counter and a set.
                     if !deleted.contains(&key[SHARD_BYTES + 1..]) {
                         count += removed;
@@ -147,6 +168,55 @@ impl VersionBatch<'_> {
             }
         }
         Ok(count)
+    }
+
+    /// Whether the row of a value can't be read. Otherwise keeps it, since it is about to be changed.
+    fn is_lost(&mut self, row_key: &[u8]) -> Result<bool, MachineError> {
+        if self.rows.contains_key(row_key) {
+            return Ok(false);
+        }
+        let found = or_placeholder(self.view.get(self.store.tree(), row_key));
+        let found = found.map_err(|e| self.store.engine(e))?;
+        if found.as_ref().is_some_and(|row| is_placeholder(row)) {
+            return Ok(true);
+        }
+        self.old_bytes += found.as_ref().map_or(0, |row| row_key.len() + row.len()) as u64;
+        self.rows.insert(row_key.to_vec(), self.store.decode_row(found)?);
+        Ok(false)
+    }
+
+    /// Removes all versions of a row that can't be read. Returns 1, as for any key that had data.
+    fn drop_lost_row(&mut self, row_key: &[u8]) -> Result<u64, MachineError> {
+        let only = (Bound::Included(row_key), Bound::Included(row_key));
+        for found in self.view.scan_heads(self.store.tree(), only, Direction::Forward) {
+            let (_, head) = found.map_err(|e| self.store.engine(e))?;
+            self.old_bytes += (row_key.len() + head.value_len) as u64;
+        }
+        self.unindex_lost_row(row_key, |_| true)?;
+        self.rows.insert(row_key.to_vec(), Row::default());
+        Ok(1)
+    }
+
+    /// Removes versions of such a row from the expiry index. Only the row has their times, so this
+    /// searches the whole index.
+    fn unindex_lost_row(
+        &mut self,
+        row_key: &[u8],
+        matches: impl Fn(&VersionId) -> bool,
+    ) -> Result<(), MachineError> {
+        let (from, to) = self.store.span(Kind::Expiry, &Bytes::new(), &KeyEnd::ToEnd);
+        let mut entries = Vec::new();
+        for found in self.view.scan_heads(self.store.tree(), bounds(&from, &to), Direction::Forward)
+        {
+            let (entry, _) = found.map_err(|e| self.store.engine(e))?;
+            if entry.get(SHARD_BYTES + 9..) == row_key.get(SHARD_BYTES + 1..) {
+                entries.push(entry.to_vec());
+            }
+        }
+        for entry in entries {
+            self.row(entry)?.remove(&matches);
+        }
+        Ok(())
     }
 
     /// Removes versions of a value and their entries in the expiry index. Returns 1 if it had any.
@@ -233,13 +303,18 @@ impl VersionBatch<'_> {
         if kind == Kind::Value && *end == KeyEnd::Single {
             return Ok([from].into());
         }
-        for pair in self.view.scan(self.store.tree(), bounds(&from, &to), Direction::Forward) {
+        let mut keys = BTreeSet::new();
+        let pairs = self.view.scan(self.store.tree(), bounds(&from, &to), Direction::Forward);
+        for pair in with_placeholders(pairs) {
             let (key, row) = pair.map_err(|e| self.store.engine(e))?;
-            if let Entry::Vacant(entry) = self.rows.entry(key.to_vec()) {
+            if is_placeholder(&row) {
+                keys.insert(key.to_vec());
+            } else if let Entry::Vacant(entry) = self.rows.entry(key.to_vec()) {
                 self.old_bytes += (key.len() + row.len()) as u64;
                 entry.insert(self.store.decode_row(Some(row))?);
             }
         }
-        Ok(self.rows.range::<[u8], _>(bounds(&from, &to)).map(|(key, _)| key.clone()).collect())
+        keys.extend(self.rows.range::<[u8], _>(bounds(&from, &to)).map(|(key, _)| key.clone()));
+        Ok(keys.into_iter().collect())
     }
 }

@@ -30,6 +30,7 @@ use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery, Record};
 use atoll_base::codec::{DecodeError, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter, successor};
 use atoll_base::{KeyspaceId, Revision, ShardId, Timestamp};
+use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
@@ -45,6 +46,7 @@ use crate::error::MachineError;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAGE_VISITED_BYTES_MAX};
+use crate::overlay::{or_placeholder, with_placeholders};
 use counter::Counter;
 use state::state_key;
 
@@ -129,8 +131,11 @@ impl VersionStore {
     /// # Errors
     /// [`MachineError`] when the engine can't be read.
     pub fn get(&self, engine: &dyn Engine, key: &[u8]) -> Result<Row, MachineError> {
-        let found = engine.get(self.tree(), &self.row_key(Kind::Value, key));
-        self.decode_row(found.map_err(|e| self.engine(e))?)
+        let found = or_placeholder(engine.get(self.tree(), &self.row_key(Kind::Value, key)));
+        match found.map_err(|e| self.engine(e))? {
+            Some(row) if is_placeholder(&row) => Err(self.damaged_value(key)),
+            row => self.decode_row(row),
+        }
     }
 
     /// Reads one page of a range, with the winning version of each key at the time `now`. Adds the
@@ -148,7 +153,7 @@ impl VersionStore {
         let (mut visited, meter) = (0, Meter::new(PAGE_VISITED_BYTES_MAX));
         let mut page = PageBuilder::new(query, &self.limits, Revision::ZERO);
         let (from, to) = self.span(Kind::Value, &query.start, &query.end);
-        for pair in view.scan(self.tree(), bounds(&from, &to), query.direction) {
+        for pair in with_placeholders(view.scan(self.tree(), bounds(&from, &to), query.direction)) {
             let (name, bytes) = pair.map_err(|e| self.engine(e))?;
             let key = name.slice(SHARD_BYTES + 1..);
             if visited > self.limits.page_visits_max || meter.check().is_err() {
@@ -157,16 +162,23 @@ impl VersionStore {
             }
             visited += 1;
             meter.add(&key, &bytes);
-            let row = self.decode_row(Some(bytes))?.visible_at(now);
-            let Some(version) = row.first() else { continue };
+            let (value, expires_at) = if !is_placeholder(&bytes) {
+                let row = self.decode_row(Some(bytes))?.visible_at(now);
+                let Some(version) = row.first() else { continue };
+                (version.value.clone(), row.expires_at(&version.id))
+            } else if page.needs_value() {
+                return Err(self.damaged_value(&key));
+            } else {
+                (Bytes::new(), None)
+            };
             let record = Record {
                 mod_revision: Revision::ZERO,
                 create_revision: Revision::ZERO,
                 version: 0,
                 lease: None,
-                value: version.value.clone(),
+                value,
             };
-            if !page.take(key, (record, row.expires_at(&version.id))) {
+            if !page.take(key, (record, expires_at)) {
                 break;
             }
         }
@@ -236,6 +248,17 @@ impl VersionStore {
         engine.view().digest(self.tree(), bounds(&from, &to)).map_err(|e| self.engine(e))
     }
 
+    /// Tells an operator what a shard stores under this key of the engine.
+    #[must_use]
+    pub fn name_of_row(engine_key: &[u8]) -> String {
+        match engine_key.get(SHARD_BYTES..) {
+            Some([kind, key @ ..]) if *kind == Kind::Value as u8 => {
+                format!("key \"{}\"", key.escape_ascii())
+            }
+            _ => format!("the internal record \"{}\"", engine_key.escape_ascii()),
+        }
+    }
+
     fn tree(&self) -> Tree {
         Tree::Current(self.keyspace)
     }
@@ -267,6 +290,10 @@ impl VersionStore {
 
     fn damaged(&self, source: DecodeError) -> MachineError {
         MachineError::Record { shard: self.shard, what: "row", source }
+    }
+
+    fn damaged_value(&self, key: &[u8]) -> MachineError {
+        MachineError::damaged_value(self.shard, key)
     }
 
     fn engine(&self, source: EngineError) -> MachineError {

@@ -9,12 +9,14 @@ use std::collections::BTreeMap;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::successor;
 use atoll_base::{Timestamp, VersionVector};
+use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
 use super::row::Row;
 use super::{SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
+use crate::overlay::with_placeholders;
 
 /// The location of rows in the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,8 +74,26 @@ impl VersionStore {
     /// About `bytes_max` of the rows after the name `after`, which is empty at the start.
     ///
     /// # Errors
-    /// [`MachineError`] when the engine can't be read.
+    /// [`MachineError`] when the engine or one of the rows can't be read.
     pub fn chunk(
+        &self,
+        view: &dyn ReadView,
+        area: Area,
+        after: &[u8],
+        bytes_max: usize,
+    ) -> Result<RowChunk, MachineError> {
+        let chunk = self.chunk_to_discard(view, area, after, bytes_max)?;
+        match chunk.rows.iter().find(|(_, row)| is_placeholder(row)) {
+            Some((name, _)) => Err(self.damaged_value(&name[1..])),
+            None => Ok(chunk),
+        }
+    }
+
+    /// As [`Self::chunk`], with placeholders for damaged rows.
+    ///
+    /// # Errors
+    /// [`MachineError`] when the engine can't be read.
+    pub fn chunk_to_discard(
         &self,
         view: &dyn ReadView,
         area: Area,
@@ -82,7 +102,8 @@ impl VersionStore {
     ) -> Result<RowChunk, MachineError> {
         let (from, to) = (successor(&self.engine_key(after)), self.engine_key(&[u8::MAX]));
         let (mut chunk, mut bytes) = (RowChunk::default(), 0);
-        for pair in view.scan(self.tree_of(area), bounds(&from, &to), Direction::Forward) {
+        let pairs = view.scan(self.tree_of(area), bounds(&from, &to), Direction::Forward);
+        for pair in with_placeholders(pairs) {
             let (key, row) = pair.map_err(|e| self.engine(e))?;
             if bytes > bytes_max {
                 chunk.has_more = true;

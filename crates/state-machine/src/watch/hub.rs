@@ -327,7 +327,11 @@ impl WatchHub {
             self.read_ring(next, &mut delivery);
         } else {
             atoll_base::cov_mark!("a watch was served from history");
-            self.read_history(next, state_machine, engine, &mut delivery)?;
+            if let Some(lost) = self.read_history(next, state_machine, engine, &mut delivery)? {
+                // The watch can resume after the lost value, as it can after compacted history.
+                self.cancel(id);
+                return Ok(Poll::Ended(WatchEnd::Compacted { compact_revision: lost.next() }));
+            }
         }
         let (mut batch, next) = delivery.finish(self.through);
         let watcher = self.watchers.get_mut(&id).expect("it was there above");
@@ -360,13 +364,14 @@ impl WatchHub {
         }
     }
 
+    /// Returns the revision of a put whose value is lost, if the watcher needs one.
     fn read_history(
         &self,
         next: Cursor,
         state_machine: &StateMachine,
         engine: &dyn Engine,
         delivery: &mut Delivery<'_>,
-    ) -> Result<(), MachineError> {
+    ) -> Result<Option<Revision>, MachineError> {
         let scope = &state_machine.scope;
         let view = engine.view();
         let view = &*view;
@@ -383,11 +388,15 @@ impl WatchHub {
             {
                 break;
             }
-            if let Some(event) = event_of(change, request, scope, view)? {
-                delivery.push(event);
+            let revision = change.revision;
+            match event_of(change, request, scope, view) {
+                Ok(Some(event)) => delivery.push(event),
+                Ok(None) => {}
+                Err(MachineError::DamagedValue { .. }) => return Ok(Some(revision)),
+                Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -415,11 +424,12 @@ fn event_of(
     };
     let kind = match kind {
         ChangeKind::Put if request.no_put => return Ok(None),
-        ChangeKind::Put => EventKind::Put(version(revision)?),
+        ChangeKind::Put => EventKind::Put(version(revision)?.into_record(scope, &key)?),
         ChangeKind::Delete if request.no_delete => return Ok(None),
         ChangeKind::Delete => EventKind::Delete,
     };
     let previous = previous.filter(|_| request.prev_kv).map(version).transpose()?;
+    let previous = previous.filter(|it| !it.is_lost()).map(|it| it.record);
     Ok(Some(Event { revision, key, kind, previous }))
 }
 

@@ -5,6 +5,7 @@ mod support;
 
 mod budgets;
 mod change_records;
+mod damage;
 mod expiry;
 mod golden;
 mod increments;

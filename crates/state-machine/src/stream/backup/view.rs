@@ -21,7 +21,7 @@ use crate::stream::consumers::backlog::Backlog;
 use crate::stream::jetstream::pull_read::pull_info;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
-use crate::stream::records::stored::decode;
+use crate::stream::records::stored::decode_intact;
 use crate::stream::table::{StreamTable, text};
 
 /// A page has about this many bytes, but at least one item.
@@ -215,7 +215,7 @@ impl StreamView {
         let all =
             scope.scan(&view, scope.messages(), &span).map(|pair| -> Result<_, MachineError> {
                 let (key, stored) = pair?;
-                Ok(decode(scope, record::offset_of(&key).unwrap_or_default(), stored)?.0)
+                decode_intact(scope, record::offset_of(&key).unwrap_or_default(), stored)
             });
         page(all, Message::cost)
     }

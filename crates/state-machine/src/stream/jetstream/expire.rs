@@ -100,8 +100,12 @@ impl StreamState {
         let is_over = |(at, _): &(Timestamp, u64)| *at <= now;
         if let Some(from) = extended.next_to_expire.filter(is_over) {
             extended.next_to_expire = ttl::first_from(lookup, from)?;
-            if let Some((_, offset)) = extended.next_to_expire.filter(is_over) {
-                return lookup.message(offset).map(Some);
+            while let Some((at, offset)) = extended.next_to_expire.filter(is_over) {
+                if lookup.has_message(offset)? {
+                    return lookup.message(offset).map(Some);
+                }
+                // The entry of a lost message stays when that is removed.
+                extended.next_to_expire = ttl::first_from(lookup, (at, offset + 1))?;
             }
         }
         let is_old = |(stamp, _): &(Timestamp, u64)| {

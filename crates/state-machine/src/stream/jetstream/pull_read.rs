@@ -21,7 +21,7 @@ use crate::kv::{Stop, check_size};
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::dead_letters::redriven_for;
-use crate::stream::records::stored::decode;
+use crate::stream::records::stored::{decode, decode_intact};
 use crate::stream::state::StreamState;
 
 /// Soft limit on the bytes of the messages, consumers or subjects of a response.
@@ -167,7 +167,7 @@ pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Optio
 }
 
 fn message(lookup: Lookup<'_>, found: Found) -> Result<Message, MachineError> {
-    decode(lookup.scope, found.offset, found.stored).map(|(message, _)| message)
+    decode_intact(lookup.scope, found.offset, found.stored)
 }
 
 /// The space that is left in a page. The first message always fits.

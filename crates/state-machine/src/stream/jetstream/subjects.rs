@@ -9,6 +9,7 @@ use std::ops::Range;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Direction;
+use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use crate::error::MachineError;
@@ -148,8 +149,25 @@ impl<'a> Lookup<'a> {
     }
 
     fn found(self, offset: u64, stored: Bytes) -> Result<Found, MachineError> {
-        let subject = record::message_subject(&stored);
-        Ok(Found { offset, subject: subject.map_err(|e| self.scope.record("message", e))?, stored })
+        Ok(Found { offset, subject: self.subject(offset, &stored)?, stored })
+    }
+
+    /// The subject of a stored message. The index has it if the message is lost.
+    pub(crate) fn subject(self, offset: u64, stored: &Bytes) -> Result<Bytes, MachineError> {
+        let error = match record::message_subject(stored) {
+            Ok(subject) => return Ok(subject),
+            Err(error) => error,
+        };
+        for found in self.summaries(b">", &[]).take_while(|_| is_placeholder(stored)) {
+            let (subject, Summary { first, last, .. }) = found?;
+            if (first..=last).contains(&offset) {
+                let mut entry = self.offsets(&subject, offset..offset + 1, Direction::Forward);
+                if entry.next().transpose()?.is_some() {
+                    return Ok(subject);
+                }
+            }
+        }
+        Err(self.scope.record("message", error))
     }
 
     pub(crate) fn has_message(self, offset: u64) -> Result<bool, MachineError> {

@@ -6,6 +6,7 @@ use atoll_base::Timestamp;
 use atoll_base::codec::DecodeError;
 use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Direction;
+use atoll_storage::engine::is_placeholder;
 use bytes::Bytes;
 
 use super::subjects::Lookup;
@@ -15,12 +16,16 @@ use crate::stream::records::record::decode_message;
 /// Follows the stream's name in the keys of the index.
 const EXPIRY: u8 = 9;
 
-/// The key of a stored message in the index; `None` if it has no time to live in seconds.
+/// The key of a stored message in the index; `None` if it has no time to live in seconds, or if
+/// it is lost. The entry of a lost message outlives it.
 pub(crate) fn entry_of(
     name: &Bytes,
     offset: u64,
     stored: &Bytes,
 ) -> Result<Option<(Timestamp, Vec<u8>)>, DecodeError> {
+    if is_placeholder(stored) {
+        return Ok(None);
+    }
     let (message, sent) = decode_message(offset, stored.clone())?;
     let Some(MessageTtl::Seconds(ttl)) = MessageTtl::of(&message.headers) else { return Ok(None) };
     // The stamp of the message may be far ahead, since stamps never decrease.

@@ -17,6 +17,7 @@ use crate::overlay::Reads;
 use crate::stream::consumers::backlog::delete_dropped;
 use crate::stream::consumers::consumer::{Consumer, State};
 use crate::stream::consumers::delay::Now;
+use crate::stream::records::lookup::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::{decode, read_message};
 use crate::stream::state::{Restore, StreamState};
@@ -309,8 +310,7 @@ pub(crate) fn remove_messages(
         *budget -= 1;
         removed.push(key);
         if stream.extended.is_some() {
-            let subject =
-                record::message_subject(&value).map_err(|e| scope.record("message", e))?;
+            let subject = Lookup::of(name, step).subject(first, &value)?;
             let expiry = stream.expiry_entry(name, (first, &value), step)?;
             removed_entries.extend(expiry.map(|(_, key)| Bytes::from(key)));
             indexed.push((subject.to_vec(), first));

@@ -6,15 +6,19 @@ use atoll_api::{
     Worker,
 };
 use atoll_base::{Code, Failure, Timestamp};
+use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
 use crate::keys::{Scope, borrowed};
 use crate::limits::ITEM_BYTES;
+use crate::overlay::with_placeholders;
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record;
-use crate::stream::records::stored::{decode, offset_since, read_message};
+use crate::stream::records::stored::{
+    decode, decode_intact, next_message, offset_since, read_message,
+};
 use crate::stream::table::not_joined;
 
 impl StateMachine {
@@ -152,8 +156,13 @@ impl StateMachine {
         }
         let (view, span) = (engine.view(), Scope::messages_from(name, from));
         let mut bytes = 0;
-        for pair in view.scan(self.scope.messages(), borrowed(&span), Direction::Forward) {
+        let pairs = view.scan(self.scope.messages(), borrowed(&span), Direction::Forward);
+        for pair in with_placeholders(pairs) {
             let (key, value) = pair.map_err(|e| damaged(&self.scope.engine(e)))?;
+            if is_placeholder(&value) && !page.messages.is_empty() {
+                // The next page reports it.
+                break;
+            }
             let offset = record::offset_of(&key).unwrap_or_default();
             let message = self.decode(offset, value)?;
             bytes += message.cost();
@@ -168,8 +177,27 @@ impl StateMachine {
         Ok(page)
     }
 
+    /// The first message from an offset on, for a rescue. If it is damaged, it has no body, and the
+    /// header `atoll-damaged`.
+    ///
+    /// # Errors
+    /// As [`StateMachine::messages`].
+    pub fn message_or_remains(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        from: u64,
+    ) -> Result<Option<Message>, Failure> {
+        let from = from.max(self.streams.live(name)?.first);
+        let found = next_message(&self.scope, &&*engine.view(), name, from);
+        let decoded = found.and_then(|found| {
+            found.map(|(offset, stored)| decode(&self.scope, offset, stored)).transpose()
+        });
+        Ok(decoded.map_err(|e| damaged(&e))?.map(|(message, _)| message))
+    }
+
     fn decode(&self, offset: u64, stored: Bytes) -> Result<Message, Failure> {
-        decode(&self.scope, offset, stored).map(|(message, _)| message).map_err(|e| damaged(&e))
+        decode_intact(&self.scope, offset, stored).map_err(|e| damaged(&e))
     }
 
     /// The offset of the first message that was appended at `since` or later.
@@ -221,7 +249,12 @@ impl StateMachine {
         let (view, mut bytes) = (engine.view(), 0);
         for (token, offset) in member.held.range(Token(after.0.saturating_add(1))..) {
             let stored = read_message(&self.scope, &&*view, name, *offset);
-            let message = self.decode(*offset, stored.map_err(|e| damaged(&e))?)?;
+            let stored = stored.map_err(|e| damaged(&e))?;
+            if is_placeholder(&stored) && !deliveries.is_empty() {
+                // The next call reports it.
+                break;
+            }
+            let message = self.decode(*offset, stored)?;
             bytes += message.cost();
             if bytes > bytes_max && !deliveries.is_empty() {
                 break;

@@ -14,6 +14,7 @@ use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Tree;
+use atoll_storage::engine::known_part;
 use bytes::Bytes;
 
 use crate::keys::{self, Scope, Span};
@@ -43,6 +44,8 @@ const SUSPECT: u8 = 7;
 
 /// The offsets that share a record in a pull consumer, whose commands change many at once.
 const OFFSETS_PER_RECORD: u64 = 32;
+/// Marks the dead letter of a message that is lost.
+const DAMAGED_HEADER: &str = "atoll-damaged";
 
 /// A stream and its dead letters have adjacent keys, so that no split separates them.
 fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
@@ -111,6 +114,12 @@ impl Scope {
 /// The key of a message in the `Messages` tree.
 pub(crate) fn message_key(stream: &Bytes, offset: u64) -> Vec<u8> {
     stream_part(KeyWriter::with_capacity(stream.len() + 12), stream).u64(offset).finish()
+}
+
+/// The stream and the offset, if a key of the tree `Messages` is that of a message.
+pub(crate) fn parse_message_key(bytes: &[u8]) -> Option<(Bytes, u64)> {
+    let mut r = KeyReader::new(bytes);
+    Some((parse_stream(&mut r)?, r.u64()?))
 }
 
 /// The parsed key of a stream's record in `Meta`.
@@ -431,11 +440,12 @@ fn decode_stamps(r: &mut Reader) -> Result<(Timestamp, Timestamp), DecodeError> 
 
 /// When a stored message was appended.
 pub(crate) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
-    decode_stamps(&mut Reader::new(bytes.clone())).map(|(at, _)| at)
+    decode_stamps(&mut Reader::new(known_part(bytes.clone()))).map(|(at, _)| at)
 }
 
+/// Fails for a lost message whose subject is longer than its head.
 pub(crate) fn message_subject(bytes: &Bytes) -> Result<Bytes, DecodeError> {
-    let mut r = Reader::new(bytes.clone());
+    let mut r = Reader::new(known_part(bytes.clone()));
     decode_stamps(&mut r)?;
     r.varint("message delay")?;
     r.bytes("message subject")
@@ -456,6 +466,26 @@ pub(crate) fn decode_message(
         key: r.bytes("message key")?,
         headers: decode_headers(&mut r)?,
         body: r.rest(),
+    };
+    Ok((message, sent))
+}
+
+/// As [`decode_message`], for a placeholder. The message has its times, and its subject if that is
+/// short. It has no key and no body, and a header says so.
+pub(crate) fn decode_lost_message(
+    offset: u64,
+    placeholder: Bytes,
+) -> Result<(Message, Timestamp), DecodeError> {
+    let mut r = Reader::new(known_part(placeholder));
+    let (appended_at, sent) = decode_stamps(&mut r)?;
+    let message = Message {
+        offset,
+        appended_at,
+        delay_ms: r.varint("message delay")?,
+        subject: r.bytes("message subject").unwrap_or_default(),
+        key: Bytes::new(),
+        headers: vec![(Bytes::from(DAMAGED_HEADER), Bytes::from("true"))],
+        body: Bytes::new(),
     };
     Ok((message, sent))
 }

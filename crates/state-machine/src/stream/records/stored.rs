@@ -6,6 +6,7 @@ use atoll_api::Message;
 use atoll_api::control_op::{ControlId, SavedControl};
 use atoll_base::codec::DecodeError;
 use atoll_base::{Feature, Timestamp};
+use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
@@ -338,13 +339,29 @@ pub(crate) fn offset_since(
     Ok(low)
 }
 
-/// Decodes a message and its delay.
+/// Decodes a message for a reader. Fails if it is lost.
+pub(crate) fn decode_intact(
+    scope: &Scope,
+    offset: u64,
+    stored: Bytes,
+) -> Result<Message, MachineError> {
+    if is_placeholder(&stored) {
+        let what = format!("the message at offset {offset}");
+        return Err(MachineError::DamagedValue { shard: scope.shard, what });
+    }
+    decode(scope, offset, stored).map(|(message, _)| message)
+}
+
+/// Decodes a message and its delay, or what is known of them if the message is lost.
 pub(crate) fn decode(
     scope: &Scope,
     offset: u64,
     stored: Bytes,
 ) -> Result<(Message, Delay), MachineError> {
-    let decoded = record::decode_message(offset, stored);
+    let decoded = match is_placeholder(&stored) {
+        true => record::decode_lost_message(offset, stored),
+        false => record::decode_message(offset, stored),
+    };
     let (message, sent) = decoded.map_err(|e| scope.record("message", e))?;
     let delay = Delay { sent, length_ms: message.delay_ms };
     Ok((message, delay))
