@@ -98,11 +98,12 @@ impl DoctorArgs {
 }
 
 async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
-    let (_, findings) = atoll_client::health::check(client).await?;
+    let (_, mut findings) = atoll_client::health::check(client).await?;
     let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
-    if !findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
-        return Ok(findings);
+    if findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
+        tokio::time::sleep(RECHECK_AFTER).await;
+        findings = atoll_client::health::check(client).await?.1;
     }
-    tokio::time::sleep(RECHECK_AFTER).await;
-    Ok(atoll_client::health::check(client).await?.1)
+    atoll_client::health::name_damaged_values(client, &mut findings).await;
+    Ok(findings)
 }

@@ -497,6 +497,10 @@ pub struct NodeHealth {
     pub out_of_connections: Vec<NodeId>,
     /// How far its engine has lately lagged behind its writes.
     pub backlog_percent: u32,
+    /// How many of its values it has found to be damaged.
+    pub damaged_values: u32,
+    /// Describes a damaged table that no other node can repair.
+    pub damaged_table: Option<String>,
 }
 
 /// One replica as its node sees it.

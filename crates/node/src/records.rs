@@ -25,7 +25,7 @@ use bytes::Bytes;
 
 pub use copy::RecordsCopy;
 pub(crate) use salvage::shard_span;
-pub use salvage::{Checkpoint, LostReplica, salvage};
+pub use salvage::{Checkpoint, LostReplica, has_other_voter, salvage};
 
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';

@@ -103,6 +103,5 @@ impl Scrubs {
 }
 
 pub(crate) fn unreadable(error: &EngineError) -> Failure {
-    let is_damage = matches!(error, EngineError::Damaged { .. });
-    Failure::new(if is_damage { Code::Damaged } else { Code::Internal }, error.to_string())
+    Failure::new(if error.is_damage() { Code::Damaged } else { Code::Internal }, error.to_string())
 }

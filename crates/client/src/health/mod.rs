@@ -2,6 +2,7 @@
 //! read all report these, so that they can't disagree.
 
 mod backups;
+mod damage;
 mod history;
 mod links;
 mod list;
@@ -43,12 +44,21 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     findings.extend(shards::check(&status, &catalog, &links));
     findings.extend(nodes::check_hosts(&status));
     findings.extend(regions::check(&status, &catalog));
+    findings.extend(damage::check(&links));
     findings.extend(catalog.last_check().into_iter().flat_map(scrub::check));
     findings.extend(catalog.balance().schedules().map(|(it, _)| backups::check(it)));
     findings.extend(backups::check_unscheduled(&catalog, &usage));
     findings.extend(quotas::check(&usage));
     findings.extend(history::check(&catalog, &lanes));
     Ok((status, findings))
+}
+
+/// Adds the keys of the damaged values that `findings` count, if the client has the role `root`.
+pub async fn name_damaged_values(client: &Client, findings: &mut Vec<Finding>) {
+    let Some(last) = findings.iter().rposition(|it| it.check == damage::CHECK) else { return };
+    let nodes = client.known_nodes().into_iter().map(|node| damage::name(client, node.id));
+    let named = join_all(nodes).await.into_iter().flatten();
+    findings.splice(last + 1..last + 1, named);
 }
 
 /// The usage of the nodes that respond. Other checks report those that don't.

@@ -55,6 +55,8 @@ pub enum ScrubRequest {
     Usage,
     /// The same, with the lane's requests of the last minutes.
     UsageAndTraffic,
+    /// Names the node's damaged value with this number, from 0. The shard need not exist.
+    DamagedValue(u32),
 }
 
 /// The result of a step.
@@ -66,7 +68,7 @@ pub enum ScrubResponse {
     Pending(u64),
     /// The hash of the replica's state, and its range.
     Hash(u64, KeyRange),
-    /// The description of a damaged file, and its keyspace unless it serves all. Repeat the request.
+    /// The description of a damaged file or value, and its keyspace unless it serves all. Repeat the request.
     Damaged(String, Option<KeyspaceId>),
     /// All files are verified, or the repair has begun.
     Done,

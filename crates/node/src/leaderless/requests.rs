@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, LogIndex, NodeId, VersionVector, injected_bug,
+    Code, Epoch, Failure, Feature, Happened, LogIndex, NodeId, Retry, VersionVector, injected_bug,
 };
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
@@ -27,7 +27,7 @@ use atoll_cluster::{
 };
 use atoll_replica::SyncState;
 use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite};
-use atoll_state_machine::{MachineError, Replaces, Write, WritesWriter};
+use atoll_state_machine::{KeyEnd, MachineError, Replaces, Write, WritesWriter};
 
 use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;
@@ -317,6 +317,10 @@ impl Running {
     }
 
     fn check_versions(&self, write: &Write, turn: &TurnContext) -> Result<(), Failure> {
+        if let Write::Delete { key, end: KeyEnd::Single, replaces: Replaces::These(_) } = write {
+            // It can't be applied to a row that is damaged.
+            self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
+        }
         let Write::Put { key, replaces: Replaces::These(read), .. } = write else { return Ok(()) };
         let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
         let count = row.versions().iter().filter(|version| !read.contains(&version.id)).count();
@@ -409,5 +413,10 @@ fn replaces_all(write: &Write) -> bool {
 }
 
 fn damaged(error: &MachineError) -> Failure {
-    Failure::new(Code::Damaged, text_of(error))
+    let failure = Failure::new(Code::Damaged, text_of(error));
+    match error {
+        // A node does not return this while another voter has the value.
+        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
+        _ => failure,
+    }
 }

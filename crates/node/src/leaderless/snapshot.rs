@@ -235,7 +235,8 @@ pub(super) fn discard_some(
     turn: &mut TurnContext,
 ) -> Result<Option<Bytes>, String> {
     let (view, bytes_max) = (turn.engine.view(), turn.config.limits.snapshot_chunk_bytes);
-    let chunk = store.chunk(view.as_ref(), area, after, bytes_max).map_err(|e| text_of(&e))?;
+    let chunk =
+        store.chunk_to_discard(view.as_ref(), area, after, bytes_max).map_err(|e| text_of(&e))?;
     store.discard(area, &chunk, &mut turn.applied);
     Ok(chunk.cursor())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Entry, KeyspaceId, LogIndex, ShardId};
+use atoll_base::{Entry, KeyspaceId, LogIndex, Role, ShardId};
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_state_machine::{
     AbsorbOp, Applied, Chunk, KeyRange, MachineError, MachineLimits, SnapshotWriter, StateMachine,
@@ -106,7 +106,13 @@ pub(super) fn apply(
     entries: &[Entry],
     engine: &dyn Engine,
 ) -> Result<Applied, Cause> {
+    let described = records::descriptor(engine, state.shard())?;
+    let members = described.iter().flat_map(|it| &it.members);
+    let is_only_copy = members.filter(|it| it.role != Role::Witness).count() == 1;
     let mut batch = state.begin(engine);
+    if is_only_copy {
+        batch.give_up_damaged_values();
+    }
     for entry in entries {
         batch.apply(entry, &mut Vec::new())?;
     }

@@ -9,24 +9,41 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use atoll_base::ShardId;
-use atoll_cluster::Protocol;
-use atoll_raft::Role;
+use atoll_base::{NodeId, ShardId, injected_bug};
+use atoll_cluster::{Descriptor, Protocol};
+use atoll_raft::{Member, Role};
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
 use atoll_state_machine::{SnapshotWriter, StateMachine};
-use atoll_storage::engine::KeyRange;
+use atoll_storage::engine::{KeyRange, is_empty_range};
 use atoll_storage::{Engine, EngineError, Tree, WriteBatch};
 use bytes::Bytes;
 
-use super::{INITIAL_EPOCH, PREFIX, RecordsCopy, RecordsError, all_held, descriptor, held};
+use super::{
+    Held, INITIAL_EPOCH, PREFIX, RecordsCopy, RecordsError, all_held, descriptor, held, initial,
+    membership,
+};
 
 const BATCH_BYTES: u64 = 1 << 20;
 /// Bytes that are copied between two checkpoints, at least.
-const CHECKPOINT_BYTES: u64 = 16 << 20;
+const CHECKPOINT_BYTES: u64 = 8 << 20;
 
-/// Receives the shards that are durable in the new engine, and the keys that the old one must keep.
-pub type Checkpoint<'a> =
-    dyn Fn(&BTreeSet<ShardId>, &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> + 'a;
+/// Receives the shards that are durable in the new engine, the keys that the old one must keep, and
+/// the keys that it has ceased to need since the last call.
+pub type Checkpoint<'a> = dyn Fn(
+        &BTreeSet<ShardId>,
+        &[(Tree, KeyRange<'_>)],
+        &[(Tree, KeyRange<'_>)],
+    ) -> Result<(), EngineError>
+    + 'a;
+
+/// A replica of an engine.
+struct StoredReplica {
+    shard: ShardId,
+    keys: Held,
+    descriptor: Option<Descriptor>,
+    /// Where the engine has its state.
+    spans: Vec<TreeSpan>,
+}
 
 /// A replica that could not be read. It starts without state.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +56,7 @@ pub struct LostReplica {
 }
 
 /// Fills `new` from `old`. `copied` is empty for an empty `new`; after an interruption it is the
-/// set of the last checkpoint.
+/// set of the last checkpoint. The only copy of a shard is moved even if some values are damaged.
 ///
 /// # Errors
 /// When the replica records can't be read, or `new` or `checkpoint` fails.
@@ -49,55 +66,40 @@ pub fn salvage(
     mut copied: BTreeSet<ShardId>,
     checkpoint: &Checkpoint<'_>,
 ) -> Result<Vec<LostReplica>, RecordsError> {
-    copy(old, new, vec![span(Tree::Meta, &[PREFIX], &[PREFIX + 1])])?;
+    copy(SpanReader::new(old.view(), vec![span(Tree::Meta, &[PREFIX], &[PREFIX + 1])]), new)?;
     new.write(RecordsCopy::of(new.view().as_ref())?.restore())?;
-    let mut replicas = Vec::new();
-    for (shard, (keys, _)) in all_held(new)? {
-        let described = descriptor(new, shard)?;
-        let of_shard = |tree| shard_span(tree, shard);
-        let mut spans = match described.as_ref().map(|it| it.protocol) {
-            Some(Protocol::Leaderless) => Tree::of_keyspace(keys.keyspace).map(of_shard).to_vec(),
-            _ => StateMachine::spans(shard, keys.keyspace, keys.range.clone()),
-        };
-        spans.retain(|(tree, _)| *tree != Tree::Meta);
-        spans.push(of_shard(Tree::Meta));
-        replicas.push((shard, keys, described, spans));
-    }
+    let mut replicas = stored_replicas(new)?;
     // In key order, since neighbors share tables.
-    replicas.sort_by_key(|(shard, keys, ..)| (keys.keyspace, keys.range.start.clone(), *shard));
-    let checkpoint = |copied: &BTreeSet<ShardId>| {
-        let others = replicas.iter().filter(|(shard, ..)| !copied.contains(shard));
-        let kept: Vec<_> = others.flat_map(|(.., spans)| spans).map(borrowed).collect();
-        checkpoint(copied, &kept)
+    replicas.sort_by_key(|it| (it.keys.keyspace, it.keys.range.start.clone(), it.shard));
+    let mut freed = BTreeSet::new();
+    let mut checkpoint = |copied: &BTreeSet<ShardId>| {
+        let others = replicas.iter().filter(|it| !copied.contains(&it.shard));
+        let kept: Vec<_> = others.flat_map(|it| &it.spans).map(borrowed).collect();
+        let is_new = |it: &&StoredReplica| copied.contains(&it.shard) && freed.insert(it.shard);
+        let moved = replicas.iter().filter(is_new).flat_map(|it| &it.spans).map(borrowed);
+        let moved: Vec<_> = moved.filter(|it| !kept.iter().any(|kept| overlap(it, kept))).collect();
+        checkpoint(copied, &kept, &moved)
     };
     if !copied.is_empty() {
         // The interrupted run may not have freed the space.
         checkpoint(&copied)?;
     }
     let (mut lost, mut bytes) = (Vec::new(), 0);
-    for (shard, keys, described, spans) in &replicas {
-        let shard = *shard;
-        if copied.contains(&shard) {
+    for replica in &replicas {
+        if copied.contains(&replica.shard) {
             continue;
         }
-        if SpanReader::new(old.view(), spans.clone()).read(u64::MAX, |_, _, _| {}).is_err() {
-            let members = described.iter().flat_map(|it| &it.members);
-            let is_last_copy = members.filter(|it| it.role == Role::Voter).count() == 1;
-            // An interrupted run may have copied a part.
-            clear(new, spans.clone())?;
-            lost.push(LostReplica { shard, is_last_copy });
-            // A log with a split or merge must not be replayed: that would overwrite the other shard.
-            let is_reshaped = held(new, shard)?.is_some();
-            let strict = described.as_ref().filter(|it| it.protocol != Protocol::Leaderless);
-            if strict.is_some_and(|it| it.epoch > INITIAL_EPOCH || is_reshaped) {
-                new.write(SnapshotWriter::new(shard, keys.keyspace, keys.range.clone()).begin())?;
+        match replica.reader(old)?.read(u64::MAX, |_, _, _| {}) {
+            Err(error) if error.is_damage() => {
+                lost.push(replica.mark_as_lost(new)?);
+                continue;
             }
-            continue;
-        }
+            read => read?,
+        };
         // An interrupted run may have marked it as lost.
-        clear(new, vec![shard_span(Tree::Meta, shard)])?;
-        bytes += copy(old, new, spans.clone())?;
-        copied.insert(shard);
+        clear(new, vec![shard_span(Tree::Meta, replica.shard)])?;
+        bytes += copy(replica.reader(old)?, new)?;
+        copied.insert(replica.shard);
         if bytes >= CHECKPOINT_BYTES {
             new.persist()?;
             checkpoint(&copied)?;
@@ -106,6 +108,86 @@ pub fn salvage(
     }
     new.persist()?;
     Ok(lost)
+}
+
+/// Whether a voter besides `node` has the data of the shard that stores `key`. It may be down.
+///
+/// # Errors
+/// When the replica records can't be read.
+pub fn has_other_voter(
+    engine: &dyn Engine,
+    node: NodeId,
+    tree: Tree,
+    key: &[u8],
+) -> Result<bool, RecordsError> {
+    let only = (tree, (Bound::Included(key), Bound::Included(key)));
+    let has_key = |it: &StoredReplica| it.spans.iter().any(|span| overlap(&borrowed(span), &only));
+    let Some(replica) = stored_replicas(engine)?.into_iter().find(has_key) else {
+        return Ok(false);
+    };
+    let is_other_voter = |it: &Member| it.node != node && it.role == Role::Voter;
+    Ok(replica.members(engine)?.iter().any(is_other_voter)
+        && !injected_bug!(DamagedValueNotFetched))
+}
+
+fn stored_replicas(engine: &dyn Engine) -> Result<Vec<StoredReplica>, RecordsError> {
+    let mut replicas = Vec::new();
+    for (shard, (keys, _)) in all_held(engine)? {
+        let descriptor = descriptor(engine, shard)?;
+        let of_shard = |tree| shard_span(tree, shard);
+        let mut spans = match descriptor.as_ref().map(|it| it.protocol) {
+            Some(Protocol::Leaderless) => Tree::of_keyspace(keys.keyspace).map(of_shard).to_vec(),
+            _ => StateMachine::spans(shard, keys.keyspace, keys.range.clone()),
+        };
+        spans.retain(|(tree, _)| *tree != Tree::Meta);
+        spans.push(of_shard(Tree::Meta));
+        replicas.push(StoredReplica { shard, keys, descriptor, spans });
+    }
+    Ok(replicas)
+}
+
+impl StoredReplica {
+    /// The members of its applied configuration. A descriptor may name a voter that has no data yet.
+    fn members(&self, engine: &dyn Engine) -> Result<Vec<Member>, RecordsError> {
+        let applied = membership(engine, self.shard)?.or(initial(engine, self.shard)?);
+        let Some(applied) = applied.filter(|it| !it.members.is_empty()) else {
+            let described = self.descriptor.iter().flat_map(|it| &it.members);
+            return Ok(described.map(|it| Member { node: it.node, role: it.role }).collect());
+        };
+        let members = applied.outgoing.unwrap_or(applied.members);
+        Ok(members.into_iter().map(|(node, role)| Member { node, role }).collect())
+    }
+
+    /// Reads its state from the damaged engine (DAMAGE-6).
+    fn reader(&self, old: &dyn Engine) -> Result<SpanReader, RecordsError> {
+        let mut reader = SpanReader::new(old.view(), self.spans.clone());
+        let has_data = |role: &Role| *role != Role::Witness;
+        let described = self.descriptor.iter().flat_map(|it| &it.members).map(|it| it.role);
+        let applied = self.members(old)?.into_iter().map(|it| it.role);
+        if described.filter(has_data).count() == 1 && applied.filter(has_data).count() == 1 {
+            reader.give_up_damaged_values();
+        }
+        Ok(reader)
+    }
+
+    fn mark_as_lost(&self, new: &dyn Engine) -> Result<LostReplica, RecordsError> {
+        let Self { shard, keys, descriptor, spans } = self;
+        let members = descriptor.iter().flat_map(|it| &it.members);
+        let is_last_copy = members.filter(|it| it.role == Role::Voter).count() == 1;
+        // An interrupted run may have copied a part.
+        clear(new, spans.clone())?;
+        // A log with a split or merge must not be replayed: that would overwrite the other shard.
+        let is_reshaped = held(new, *shard)?.is_some();
+        let strict = descriptor.as_ref().filter(|it| it.protocol != Protocol::Leaderless);
+        if strict.is_some_and(|it| it.epoch > INITIAL_EPOCH || is_reshaped) {
+            new.write(SnapshotWriter::new(*shard, keys.keyspace, keys.range.clone()).begin())?;
+        }
+        Ok(LostReplica { shard: *shard, is_last_copy })
+    }
+}
+
+fn overlap((tree, one): &(Tree, KeyRange<'_>), (other_tree, other): &(Tree, KeyRange<'_>)) -> bool {
+    tree == other_tree && !is_empty_range(&(one.0, other.1)) && !is_empty_range(&(other.0, one.1))
 }
 
 fn borrowed((tree, (from, to)): &TreeSpan) -> (Tree, KeyRange<'_>) {
@@ -123,8 +205,8 @@ fn span(tree: Tree, from: &[u8], to: &[u8]) -> TreeSpan {
 }
 
 /// Returns the bytes copied.
-fn copy(old: &dyn Engine, new: &dyn Engine, spans: Vec<TreeSpan>) -> Result<u64, EngineError> {
-    let (mut reader, mut bytes) = (SpanReader::new(old.view(), spans), 0);
+fn copy(mut reader: SpanReader, new: &dyn Engine) -> Result<u64, EngineError> {
+    let mut bytes = 0;
     while !reader.is_done() {
         let mut batch = WriteBatch::new();
         reader.read(BATCH_BYTES, |tree, key, value| {

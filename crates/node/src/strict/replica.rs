@@ -101,6 +101,8 @@ pub(crate) struct Replica {
     written_at: Time,
     /// When it tries to apply entries again, which it has left for lack of space in that buffer.
     apply_at: Option<Time>,
+    /// When it applies an entry again that could not read a value.
+    pub(super) read_retry_at: Option<Time>,
     /// The commit index at that pause. Keep-alives may wait until it is applied.
     pub(crate) paused_through: LogIndex,
     /// The current term, while this replica is the leader.
@@ -171,6 +173,7 @@ impl Replica {
             written_lately: 0,
             written_at: Time::ZERO,
             apply_at: None,
+            read_retry_at: None,
             paused_through: LogIndex::ZERO,
             led: None,
             transfer: None,
@@ -287,6 +290,7 @@ impl Replica {
             if injected_bug!(AnsweredUnapplied) {
                 self.writes.answer_puts(self.revision().next(), turn);
             }
+            self.extend_queued_compaction(turn);
             let (payloads, callers) = self.writes.take_queued(turn);
             match self.propose(payloads, turn) {
                 Ok(place) => {
@@ -360,12 +364,12 @@ impl Replica {
     /// Applies committed entries within the turn's budget. Returns whether more remain.
     pub(crate) fn apply(&mut self, turn: &mut TurnContext) -> bool {
         self.reshaping.retry_at.take_if(|at| *at <= turn.now);
-        self.apply_at = None;
+        self.apply_at = self.read_retry_at.filter(|at| turn.now < *at);
         let is_witness = matches!(self.condition, ReplicaState::Witness);
         if self.applied >= self.commit || self.state_machine().is_none() && !is_witness {
             return false;
         }
-        if self.delays_apply(self.commit, turn.now) {
+        if self.apply_at.is_some() || self.delays_apply(self.commit, turn.now) {
             return false;
         }
         let mut budget = turn.config.limits.apply_bytes_per_turn;
@@ -395,12 +399,17 @@ impl Replica {
             return false;
         }
         if is_witness {
+            self.read_retry_at = None;
             self.witness_entries(&entries, turn);
         } else if let Some(blank) = entries.iter().find(|entry| is_blank(entry)) {
             self.give_up_data(blank.index, turn);
             return false;
         } else if let Err(e) = self.apply_entries(&entries, absorbed.is_some(), turn) {
             self.damaged(format!("committed entries can't be applied: {e}"), turn);
+            return false;
+        }
+        if self.read_retry_at.is_some() {
+            self.apply_at = self.read_retry_at;
             return false;
         }
         if let Some(op) = absorbed {
@@ -419,25 +428,43 @@ impl Replica {
         absorbs: bool,
         turn: &mut TurnContext,
     ) -> Result<(), MachineError> {
+        let gives_up_values = self.may_give_up_values(turn);
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
         let recoveries = state_machine.applied_term().recoveries();
         let (revision, oldest) = (state_machine.revision(), state_machine.compact_revision());
         let mut batch = state_machine.begin(engine.as_ref());
-        let mut deleters = Vec::new();
+        if gives_up_values {
+            batch.give_up_damaged_values();
+        }
+        let (mut deleters, mut membership) = (Vec::new(), None);
         for entry in entries {
             let mut replies = Vec::new();
-            batch.apply(entry, &mut replies)?;
+            match batch.apply(entry, &mut replies) {
+                Err(error) if error.is_failed_read() && !absorbs => {
+                    drop(batch);
+                    return self.retry_apply(&error, turn);
+                }
+                applied => applied?,
+            }
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
             deleters.extend(deleting.map(|(caller, _)| caller.origin));
             hold_replies(callers, replies, &mut self.leases.lock_waiters, turn);
             if entry.kind == EntryKind::Membership {
-                records::put_membership(&mut turn.applied, self.descriptor.shard, &entry.payload);
+                membership = Some(&entry.payload);
             }
             if batch.has_visited_enough() && !absorbs {
                 break;
             }
+        }
+        self.read_retry_at = None;
+        if let Some(membership) = membership {
+            records::put_membership(&mut turn.applied, self.descriptor.shard, membership);
+        }
+        if batch.has_replaced_lost_value() {
+            // The events lack its size, so the keys are counted again.
+            self.size = None;
         }
         let applied = batch.applied();
         let Applied { writes, events, effects, splits } = batch.finish()?;
@@ -512,6 +539,10 @@ impl Replica {
             || self.leases.deliveries.has_more();
         match self.watches.serve(state_machine, turn) {
             Ok(more) => more || has_released || has_reads || self.can_validate(),
+            Err(e) if e.is_failed_read() => {
+                self.watches.end_all(turn);
+                true
+            }
             Err(e) => {
                 self.damaged(format!("history can't be read: {e}"), turn);
                 false

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature, LogIndex, Time, Timestamp, injected_bug};
+use atoll_base::{Failure, Feature, LogIndex, Revision, Time, Timestamp, injected_bug};
 use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
 
 use super::history_limits::HistoryPolicy;
@@ -14,6 +14,8 @@ use crate::turn::{TurnContext, wake_for};
 const COLLECTING_ENTRIES: usize = 16;
 /// How soon a leader looks again at history that is too old but could not be compacted.
 const AGE_PAUSE: Duration = Duration::from_millis(250);
+/// A compaction of all history leaves at most this much of the values that the last revision replaced.
+const LAST_CHANGE_BYTES_MAX: usize = 1 << 20;
 /// Fewer fencing marks are not swept.
 const MARKS_MIN: u64 = 4096;
 /// How often marks are swept while their number hardly grows.
@@ -105,10 +107,35 @@ impl Replica {
             && revision > state_machine.compact_revision()
         {
             atoll_base::cov_mark!("a leader trimmed history");
+            let drops_all = self.writes.len() == 0 && self.leaves_large_values(revision, turn);
+            let op = if drops_all { Op::DropHistory } else { Op::Compact { revision } };
             // A rejected proposal is repeated in a later turn.
-            self.retention.trim_proposed = self.propose_op(Op::Compact { revision }, turn).ok();
+            self.retention.trim_proposed = self.propose_op(op, turn).ok();
         }
         expiry.map(|at| wake_for(at, turn).max(turn.now.after(AGE_PAUSE)))
+    }
+
+    /// Lets a client's compaction of all history also remove what the last revision has deleted.
+    pub(super) fn extend_queued_compaction(&mut self, turn: &TurnContext) {
+        if let Some(&mut Op::Compact { revision }) = self.writes.only_queued()
+            && self.leaves_large_values(revision, turn)
+            && let Some(op) = self.writes.only_queued()
+        {
+            *op = Op::DropHistory;
+        }
+    }
+
+    /// Whether a compaction to `revision` would keep much deleted data until the next write, and
+    /// [`Op::DropHistory`] may take its place.
+    fn leaves_large_values(&mut self, revision: Revision, turn: &TurnContext) -> bool {
+        let ReplicaState::Serving(state_machine) = &self.condition else { return false };
+        revision == state_machine.revision()
+            && Some(state_machine.applied_term()) == self.led()
+            && turn.format.has(Feature::HistoryDrops)
+            && self.leases.history.limit(revision.next(), turn.now) > revision
+            && state_machine
+                .has_large_last_change(&*turn.engine.view(), LAST_CHANGE_BYTES_MAX)
+                .unwrap_or(false)
     }
 
     /// Every entry collects some compacted history, so a shard without writes needs empty ones.

@@ -107,6 +107,12 @@ impl Writes {
         }
     }
 
+    /// The queued command, if no other one is queued or in the log.
+    pub(crate) fn only_queued(&mut self) -> Option<&mut Op> {
+        let is_only = self.count == 1;
+        self.queued.first_mut().filter(|_| is_only).map(|(_, command)| &mut command.op)
+    }
+
     pub(crate) fn has_unproposed(&self) -> bool {
         !self.queued.is_empty() || !self.aside.is_empty()
     }

@@ -4,6 +4,7 @@ mod lanes;
 
 mod bootstrap;
 mod cluster;
+mod damage;
 mod flow_control;
 mod history;
 mod installing;

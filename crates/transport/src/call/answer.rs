@@ -97,6 +97,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
             slow_disk: health.slow_disk.unwrap_or_default(),
             hanging_disk: health.hanging_disk.unwrap_or_default(),
             backlog_percent: health.backlog_percent,
+            damaged_values: health.damaged_values,
+            damaged_table: health.damaged_table.unwrap_or_default(),
             out_of_connections: health.out_of_connections.iter().map(|node| node.0).collect(),
         }),
         ResponseBody::AsOf(found) => past::encode_revisions(*found),
@@ -184,6 +186,8 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             slow_disk: Some(health.slow_disk).filter(|text| !text.is_empty()),
             hanging_disk: Some(health.hanging_disk).filter(|text| !text.is_empty()),
             backlog_percent: health.backlog_percent,
+            damaged_values: health.damaged_values,
+            damaged_table: Some(health.damaged_table).filter(|text| !text.is_empty()),
             out_of_connections: health
                 .out_of_connections
                 .into_iter()

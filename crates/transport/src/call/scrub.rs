@@ -22,6 +22,7 @@ pub(super) fn encode_request(request: ScrubRequest) -> pb::ScrubRequest {
         ScrubRequest::ReplaceEngine => Step::ReplaceEngine(Empty {}),
         ScrubRequest::Usage => Step::Usage(false),
         ScrubRequest::UsageAndTraffic => Step::Usage(true),
+        ScrubRequest::DamagedValue(number) => Step::DamagedValue(number),
     };
     pb::ScrubRequest { step: Some(step) }
 }
@@ -38,6 +39,7 @@ pub(super) fn decode_request(wire: pb::ScrubRequest) -> Result<ScrubRequest, Fai
         Step::ReplaceEngine(Empty {}) => ScrubRequest::ReplaceEngine,
         Step::Usage(false) => ScrubRequest::Usage,
         Step::Usage(true) => ScrubRequest::UsageAndTraffic,
+        Step::DamagedValue(number) => ScrubRequest::DamagedValue(number),
     })
 }
 

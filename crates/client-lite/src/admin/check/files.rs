@@ -14,6 +14,8 @@ use super::{ClusterCheck, PAUSE, REPAIR_TIMEOUT};
 
 /// Any id addresses a lane; it must be the same for all steps.
 const LANE: ShardId = ShardId::SYSTEM;
+/// What a rebuild needs for flushes, and for replicas whose old space it has yet to free.
+const MOVE_BUFFER_BYTES: u64 = 64 << 20;
 
 type Findings = BTreeMap<NodeId, (CheckOutcome, String)>;
 
@@ -157,7 +159,7 @@ impl ClusterCheck {
 }
 
 /// An estimate of the free bytes that a node needs to move its replicas to a new engine: the
-/// largest one, and a quarter of all for the tables that several replicas share.
+/// largest one, and the buffers of the move.
 fn space_needed(shards: &[&Descriptor], reports: &Reports, used: u64) -> u64 {
     let bytes = |shard: &&Descriptor| {
         let measured = reports.values().find_map(|it| it.replicas.get(&shard.shard)?.size);
@@ -165,7 +167,7 @@ fn space_needed(shards: &[&Descriptor], reports: &Reports, used: u64) -> u64 {
         measured.map_or_else(|| used / in_keyspace() as u64, |size| size.bytes)
     };
     let with_data = shards.iter().filter(|it| it.shard != ShardId::SYSTEM);
-    used.min(used / 4 + with_data.map(bytes).max().unwrap_or(0))
+    used.min(MOVE_BUFFER_BYTES + with_data.map(bytes).max().unwrap_or(0))
 }
 
 /// Whether the other replicas that are ready can serve `shard`.

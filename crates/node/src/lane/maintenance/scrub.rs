@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, ShardId};
+use atoll_base::{Code, Failure, Feature, KeyspaceId, ShardId};
+use atoll_cluster::Protocol;
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
-use atoll_state_machine::{BatchWriter, KeyRange, StateMachine};
+use atoll_state_machine::{BatchWriter, KeyRange, StateMachine, VersionStore};
 use atoll_storage::Tree;
 use atoll_storage::engine::Verified;
 
+use crate::error_text::text_of;
 use crate::lane::Lane;
+use crate::records;
 use crate::scrubs::{ReplicaHash, unreadable};
 use crate::strict::replica::Replica;
 use crate::turn::TurnContext;
@@ -54,6 +57,7 @@ impl Lane {
                 Ok(ScrubResponse::Usage(Box::new(usage)))
             }
             ScrubRequest::VerifyFiles(id) => self.verify_files(id),
+            ScrubRequest::DamagedValue(number) => self.name_damaged_value(number as usize),
             ScrubRequest::ReplaceEngine => {
                 self.turn.scrubs.replace_engine = self.turn.scrubs.damaged_file.clone();
                 Ok(ScrubResponse::Done)
@@ -97,15 +101,27 @@ impl Lane {
             Some(Verified::Damaged(tree, file)) => {
                 tracing::error!(file, "a file of the engine is damaged");
                 scrubs.damaged_file = Some(file.clone());
-                let keyspace = match tree {
-                    Tree::Meta => None,
-                    Tree::Current(id) | Tree::History(id) | Tree::Messages(id) => Some(id),
-                };
-                ScrubResponse::Damaged(file, keyspace)
+                ScrubResponse::Damaged(file, keyspace_of(tree))
             }
         };
         scrubs.files.insert(id, (self.turn.now.after(IDLE_MAX), files));
         Ok(response)
+    }
+
+    fn name_damaged_value(&self, number: usize) -> Result<ScrubResponse, Failure> {
+        let engine = &*self.turn.engine;
+        let Some(value) = engine.damaged_values().into_iter().nth(number) else {
+            return Ok(ScrubResponse::Done);
+        };
+        let keyspace = keyspace_of(value.tree);
+        let descriptors = records::descriptors(engine)
+            .map_err(|error| Failure::new(Code::Internal, text_of(&error)))?;
+        let mut of_keyspace = descriptors.iter().filter(|it| Some(it.keyspace) == keyspace);
+        let name = match of_keyspace.any(|it| it.protocol == Protocol::Leaderless) {
+            true => VersionStore::name_of_row(&value.key),
+            false => StateMachine::name_of_record(value.tree, &value.key),
+        };
+        Ok(ScrubResponse::Damaged(format!("{name} ({})", value.reason), keyspace))
     }
 
     /// Takes the views at markers, and drops idle checks. Called after the turn's engine write.
@@ -161,6 +177,13 @@ impl Replica {
         self.size = None;
         self.state_lost("its state differs from that of the other replicas".to_owned(), turn);
         Ok(ScrubResponse::Done)
+    }
+}
+
+fn keyspace_of(tree: Tree) -> Option<KeyspaceId> {
+    match tree {
+        Tree::Meta => None,
+        Tree::Current(id) | Tree::History(id) | Tree::Messages(id) => Some(id),
     }
 }
 

@@ -106,17 +106,21 @@ impl Replica {
         let sender = self.outgoing.get_mut(&from);
         if let Some(out) = sender.filter(|out| (out.index, out.term) == (index, term)) {
             let is_useless = out.window.sent_bytes == 0 && index.next() < self.group.first_index();
-            match out.on_pull(chunk, turn.now) {
+            let pulled = out.on_pull(chunk, turn.now);
+            let damaged = out.reader.take_damaged_values();
+            let silence_max = out.silence_max();
+            let unused_for = turn.now.since(out.used_at);
+            match self.give_up_sent_values(from, damaged, turn).and(pulled) {
                 // The follower has returned late, and the log no longer continues the snapshot.
                 Ok(Some(_)) if is_useless => self.abort_outgoing(from, index, turn),
                 Ok(Some(chunks)) => {
                     found = Some(chunks);
-                    let until = turn.now.after(out.silence_max());
+                    let until = turn.now.after(silence_max);
                     self.log_holds.entry(from).or_insert(LogHold::after(index, until)).until =
                         until;
                 }
                 // Too late for a duplicate pull: the follower lost its chunks and has restarted.
-                Ok(None) if turn.now.since(out.used_at) >= ANNOUNCE_AGAIN => {
+                Ok(None) if unused_for >= ANNOUNCE_AGAIN => {
                     atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
                     self.abort_outgoing(from, index, turn);
                 }

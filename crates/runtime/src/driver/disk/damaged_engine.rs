@@ -11,7 +11,7 @@ use std::path::Path;
 
 use atoll_base::ShardId;
 use atoll_node::records::{self, LostReplica, RecordsError};
-use atoll_storage::{EngineError, LsmEngine, LsmOptions};
+use atoll_storage::{Compression, EngineError, LsmEngine, LsmOptions};
 
 use super::records_file::copy_of;
 
@@ -24,6 +24,10 @@ pub(crate) const PROVEN: &str = "damaged";
 /// Files in `engine.damaged`, with one shard id per line.
 const COPIED: &str = "COPIED";
 const LAST_COPY: &str = "LAST-COPY";
+/// The write buffer of the new engine. A flush needs twice its size, for the redo file.
+const MEMTABLE_BYTES: u64 = 4 << 20;
+/// What its compactions leave to the flushes. A buffer may grow to four times its size.
+const FLUSH_SPACE_BYTES: u64 = 10 * MEMTABLE_BYTES;
 
 /// Makes the next start replace the engine in `folder` (DAMAGE-5).
 pub(crate) fn mark_damaged(folder: &Path, cause: &str) -> io::Result<()> {
@@ -60,7 +64,9 @@ pub(crate) fn replace(folder: &Path, options: &LsmOptions, cause: &EngineError) 
     match LsmEngine::open(&aside, options.clone()).and_then(|old| copy_of(&old).map(|_| old)) {
         Ok(old) => {
             let lost = move_replicas(&old, folder, options, copied).map_err(|error| {
-                refused(&format!("{error:?}; that needs free space for the largest replica"))
+                refused(&format!(
+                    "{error:?}; that needs free space for the largest replica and 64 MiB more"
+                ))
             })?;
             for LostReplica { shard, is_last_copy, .. } in &lost {
                 tracing::error!(
@@ -114,11 +120,21 @@ fn move_replicas(
     options: &LsmOptions,
     copied: BTreeSet<ShardId>,
 ) -> Result<Vec<LostReplica>, RecordsError> {
-    let new = LsmEngine::open(&folder.join(SALVAGED), options.clone())?;
-    records::salvage(old, &new, copied, &|copied, kept| {
+    // The new engine must take little more space than the old one frees.
+    let options = LsmOptions {
+        memtable_bytes: options.memtable_bytes.min(MEMTABLE_BYTES),
+        compression: Compression::Lz4Everywhere,
+        compaction_free_bytes_min: options.compaction_free_bytes_min.max(FLUSH_SPACE_BYTES),
+        ..options.clone()
+    };
+    let new = LsmEngine::open(&folder.join(SALVAGED), options)?;
+    records::salvage(old, &new, copied, &|copied, kept, moved| {
         let written = write_shards(&folder.join(SET_ASIDE), COPIED, copied.iter());
         written.map_err(|e| EngineError::Failed { during: "salvage", source: e.into() })?;
         // The copy may fit without that space.
+        if let Err(error) = old.free_ranges(moved) {
+            tracing::warn!(%error, "space of copied replicas can't be freed within their files");
+        }
         if let Err(error) = old.drop_tables_outside(kept) {
             tracing::warn!(%error, "tables of copied replicas can't be deleted");
         }

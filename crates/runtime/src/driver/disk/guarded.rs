@@ -12,26 +12,33 @@
 //! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
 //!   found by a background thread) aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
-//!   running and keeps its engine.
+//!   running and keeps its engine. So does any node for a damaged value that no other voter has.
 //! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
 //!   the check orders it to stop, write the marker and start again.
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Feature, KeyspaceId};
-use atoll_node::records::RecordsCopy;
-use atoll_storage::engine::{FileVerifier, HeadScan, KeyRange, Scan};
+use atoll_base::{ClusterFormat, Feature, KeyspaceId, NodeId};
+use atoll_node::records::{RecordsCopy, has_other_voter};
+use atoll_storage::engine::{DamagedValue, FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
 };
 use atoll_transport::fatal::abort;
 use bytes::Bytes;
+use rustix::io::Errno;
 
 use super::damaged_engine::{self, ENGINE, PROVEN, SET_ASIDE, SUSPECT, unless_missing};
 use super::records_file::{RecordsFile, copy_of};
+use crate::mutex::lock;
+
+/// So many I/O errors of tables within this time count as damage. A single one may pass.
+const IO_ERRORS_MAX: usize = 3;
+const IO_ERRORS_WINDOW: Duration = Duration::from_secs(60);
 
 /// Whether the settings name other nodes. Members that were added later count too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,14 +49,20 @@ pub(crate) enum Peers {
 
 /// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
-    inner: LsmEngine,
+    inner: Arc<LsmEngine>,
     records: RecordsFile,
     guard: Arc<Guard>,
 }
 
 struct Guard {
+    node: NodeId,
+    engine: Arc<LsmEngine>,
     folder: PathBuf,
     has_peers: AtomicBool,
+    /// When reads of tables have lately failed with an I/O error.
+    io_errors: Mutex<Vec<Instant>>,
+    /// The last damage of a table, on a node without peers.
+    damaged_table: Mutex<Option<String>>,
 }
 
 impl GuardedEngine {
@@ -58,6 +71,7 @@ impl GuardedEngine {
     /// # Errors
     /// If the engine cannot be opened. Damage is an error only on a node without peers.
     pub(crate) fn open(
+        node: NodeId,
         folder: &Path,
         options: &LsmOptions,
         peers: Peers,
@@ -66,9 +80,8 @@ impl GuardedEngine {
         let records = RecordsFile::new(folder);
         let kept = records.read();
         let has_peers = peers == Peers::Some || kept.as_ref().is_ok_and(RecordsCopy::has_peers);
-        let guard = Arc::new(Guard { folder: folder.to_owned(), has_peers: has_peers.into() });
         let failed = |e: io::Error| EngineError::Failed { during: "open", source: e.into() };
-        let note = std::fs::read_to_string(guard.note()).ok();
+        let note = std::fs::read_to_string(folder.join(SUSPECT)).ok();
         if note.is_none() {
             damaged_engine::adopt_new(folder).map_err(failed)?;
         }
@@ -84,13 +97,22 @@ impl GuardedEngine {
             }
             Err(error) => return Err(error),
         };
+        let inner = Arc::new(inner);
+        let guard = Arc::new(Guard {
+            node,
+            engine: Arc::clone(&inner),
+            folder: folder.to_owned(),
+            has_peers: has_peers.into(),
+            io_errors: Mutex::default(),
+            damaged_table: Mutex::default(),
+        });
         unless_missing(std::fs::remove_file(guard.note())).map_err(failed)?;
         // Without the feature, a build that does not update the file may have run meanwhile.
-        if format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
+        if format.has(Feature::RecordsFile) && copy_of(&*inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
         // The last run may have ended after it persisted the engine and before it wrote the file.
-        match records.persist(&inner) {
+        match records.persist(&*inner) {
             Ok(_) | Err(EngineError::DiskFull { .. }) => Ok(Self { inner, records, guard }),
             Err(error) => Err(error),
         }
@@ -110,7 +132,8 @@ fn open_checked(
     let engine = LsmEngine::open(path, options.clone())?;
     if let Some(note) = note {
         tracing::warn!(note, "the engine failed in an earlier run: reading all of it");
-        engine.check()?;
+        // A damaged value does not make the rest suspect, and a read will meet it.
+        engine.check_tables()?;
     }
     copy_of(&engine)?;
     Ok(engine)
@@ -123,20 +146,47 @@ impl Guard {
 
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
     fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
-        match &result {
-            Err(error @ EngineError::Damaged { .. }) if self.has_peers.load(Relaxed) => {
-                self.end(PROVEN, &error.to_string(), "it will be rebuilt from the other nodes");
+        let Err(error) = &result else { return result };
+        let is_rebuilt = match error {
+            EngineError::Poisoned { .. } => {
+                self.end("failed", &error.to_string(), "the log has what the engine lacks")
             }
-            Err(error @ EngineError::Poisoned { .. }) => {
-                self.end("failed", &error.to_string(), "the log has what the engine lacks");
+            EngineError::DamagedValue(value) => self.has_other_copy(value),
+            _ if error.is_damage() || self.is_lasting_io_error(error, Instant::now()) => {
+                *lock(&self.damaged_table) = Some(error.to_string());
+                self.has_peers.load(Relaxed)
             }
-            _ => result,
+            _ => false,
+        };
+        if is_rebuilt {
+            self.end(PROVEN, &error.to_string(), "it will be rebuilt from the other nodes");
         }
+        result
+    }
+
+    /// Counts an I/O error in a read of a table. Returns whether there were too many.
+    fn is_lasting_io_error(&self, error: &EngineError, now: Instant) -> bool {
+        let EngineError::Failed { during: "get" | "scan", source } = error else { return false };
+        if source.downcast_ref().and_then(Errno::from_io_error) != Some(Errno::IO) {
+            return false;
+        }
+        let mut times = lock(&self.io_errors);
+        times.retain(|at| now.saturating_duration_since(*at) < IO_ERRORS_WINDOW);
+        if times.len() + 1 >= IO_ERRORS_MAX {
+            return true;
+        }
+        times.push(now);
+        false
+    }
+
+    fn has_other_copy(&self, value: &DamagedValue) -> bool {
+        self.has_peers.load(Relaxed)
+            && has_other_voter(&*self.engine, self.node, value.tree, &value.key).unwrap_or(true)
     }
 
     fn end(&self, kind: &str, error: &str, what_then: &str) -> ! {
         // A second thread would truncate the marker while the first ends the process.
-        static ENDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        static ENDING: Mutex<()> = Mutex::new(());
         let _first = ENDING.lock();
         // Without the marker, the next run detects the failure again.
         let marked = std::fs::write(self.note(), format!("{kind}: {error}\n"));
@@ -180,12 +230,17 @@ impl Engine for GuardedEngine {
     }
 
     fn persist(&self) -> Result<(), EngineError> {
-        let has_peers = self.guard.watch(self.records.persist(&self.inner))?;
+        let has_peers = self.guard.watch(self.records.persist(&*self.inner))?;
         self.guard.has_peers.fetch_or(has_peers, Relaxed);
+        if let Err(error) = self.guard.watch(self.inner.check_compactions()) {
+            tracing::error!(%error, "a keyspace is no longer compacted; save it and drop it");
+        }
         Ok(())
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        // If the damage is in another keyspace, the next read or check finds it again.
+        *lock(&self.guard.damaged_table) = None;
         self.guard.watch(self.inner.drop_keyspace(keyspace))
     }
 
@@ -220,6 +275,14 @@ impl Engine for GuardedEngine {
 
     fn memory_bytes(&self) -> u64 {
         self.inner.memory_bytes()
+    }
+
+    fn damaged_values(&self) -> Vec<DamagedValue> {
+        self.inner.damaged_values()
+    }
+
+    fn damaged_table(&self) -> Option<String> {
+        lock(&self.guard.damaged_table).clone()
     }
 
     fn verify_files(&self) -> FileVerifier {
@@ -265,7 +328,7 @@ mod tests {
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
     fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
-        GuardedEngine::open(folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
+        GuardedEngine::open(NodeId(1), folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
     }
 
     fn write_one(folder: &Path) {
@@ -286,6 +349,21 @@ mod tests {
         write_one(dir.path());
         std::fs::rename(dir.path().join(ENGINE), dir.path().join(SALVAGED)).unwrap();
         assert!(value(dir.path(), Peers::Some).unwrap().is_some());
+    }
+
+    #[test]
+    fn only_repeated_io_errors_of_tables_are_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), Peers::None).unwrap();
+        let start = Instant::now();
+        let is_damage = |errno: Errno, seconds| {
+            let error =
+                EngineError::Failed { during: "get", source: io::Error::from(errno).into() };
+            engine.guard.is_lasting_io_error(&error, start + Duration::from_secs(seconds))
+        };
+        assert_eq!([0; 3].map(|at| is_damage(Errno::MFILE, at)), [false; 3]);
+        let verdicts = [0, 100, 200, 201, 202].map(|at| is_damage(Errno::IO, at));
+        assert_eq!(verdicts, [false, false, false, false, true]);
     }
 
     #[test]

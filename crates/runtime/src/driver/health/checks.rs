@@ -120,6 +120,8 @@ impl NodeContext {
             slow_disk: self.health.describe(Fault::SlowDisk),
             hanging_disk: self.health.describe(Fault::HangingDisk),
             backlog_percent: self.engine_backlog().into(),
+            damaged_values: self.engine.damaged_values().len() as u32,
+            damaged_table: self.engine.damaged_table(),
             out_of_connections: full.map(|(node, _)| node).collect(),
         }
     }
