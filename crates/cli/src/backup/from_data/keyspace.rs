@@ -8,7 +8,9 @@ use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange};
 use atoll_base::Timestamp;
 use atoll_client::backup::offline::{SavedStream, pair, stream_files};
-use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery};
+use atoll_client::{
+    Bytes, Code, Failure, KeyEnd, KeyRange, KeyValue, KeyspaceInfo, LoadData, RangeQuery,
+};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_node::offline::{OfflineCluster, Stored};
@@ -19,10 +21,13 @@ use crate::exit::Problem;
 use crate::expiry::from_millis;
 
 const PAGE_BYTES: u64 = 256 << 10;
+const PAGE_KEYS: u64 = 1000;
 const PAGE_MESSAGES: u64 = 1000;
 
 /// Pairs, and where the next page begins.
 type Page = (Vec<SavedPair>, Option<Bytes>);
+/// Reads a page of the counters or the elements of a leaderless shard.
+type List = fn(&Stored<VersionStore>, Bytes) -> Result<Page, MachineError>;
 
 pub(super) struct KeyspaceWriter<'a> {
     folder: &'a Folder,
@@ -61,8 +66,8 @@ impl<'a> KeyspaceWriter<'a> {
             };
             saved.history = saved.history.or(shard.state.history_limits().map(Into::into));
             let (name, mut writer) = self.new_file("shard")?;
-            let read = |start| strict_page(shard, start, range.key_end());
-            self.copy(&what, range.start.clone(), read, &mut writer)?;
+            let read = |query: &RangeQuery| strict_page(shard, query);
+            self.copy_keys(&what, query(range.start.clone(), range.key_end()), read, &mut writer)?;
             for stream in shard.state.stream_names().filter(|it| range.contains(&stream_home(it))) {
                 let file = self.write_messages(shard, stream)?;
                 streams.extend(file.map(|(info, file)| (stream.clone(), info, Some(file))));
@@ -107,20 +112,26 @@ impl<'a> KeyspaceWriter<'a> {
             let count = all - shards.len();
             self.missing.push(format!("{count} of {all} shards of {name}: no folder has them"));
         }
-        for (range, page) in saved.ranges.iter_mut().zip([values, counters, elements]) {
+        for (range, list) in
+            saved.ranges.iter_mut().zip([None, Some(counters as List), Some(elements)])
+        {
             let mut writer = BlockWriter::create(self.folder, &range.file.name)?;
             for shard in &shards {
-                let read = |from| {
-                    page(shard, from).map_err(|e| Failure::new(Code::Damaged, e.to_string()))
-                };
-                self.copy(name, Bytes::new(), read, &mut writer)?;
+                let failure = |error: MachineError| Failure::new(Code::Damaged, error.to_string());
+                if let Some(list) = list {
+                    self.copy_list(name, |from| list(shard, from).map_err(failure), &mut writer)?;
+                } else {
+                    let read = |query: &RangeQuery| values(shard, query).map_err(failure);
+                    self.copy_keys(name, query(Bytes::new(), KeyEnd::ToEnd), read, &mut writer)?;
+                }
             }
             range.file.summary = writer.finish()?;
         }
         Ok(())
     }
 
-    /// Returns `None` for a stream that can't be read to its end.
+    /// Returns `None` for a stream that can't be read to its end. A damaged message is saved without
+    /// its body, so that the others keep their offsets.
     fn write_messages(
         &mut self,
         Stored { state, engine }: &Stored<StateMachine>,
@@ -135,13 +146,12 @@ impl<'a> KeyspaceWriter<'a> {
                 (PAGE_MESSAGES, PAGE_BYTES),
             ) {
                 Ok(page) => page.messages,
-                Err(failure) => {
-                    self.missing.push(format!(
-                        "stream {}: {}",
-                        stream.escape_ascii(),
-                        failure.message
-                    ));
-                    return Ok(None);
+                Err(Failure { message, .. }) => {
+                    self.missing.push(format!("stream {}: {message}", stream.escape_ascii()));
+                    match state.message_or_remains(&**engine, stream, from) {
+                        Ok(remains) => Vec::from_iter(remains),
+                        Err(_) => return Ok(None),
+                    }
                 }
             };
             let Some(last) = messages.last() else { break };
@@ -156,27 +166,67 @@ impl<'a> KeyspaceWriter<'a> {
         Ok(Some((saved, DataFile::new(name, writer.finish()?))))
     }
 
-    /// Copies pages up to the first that can't be read.
-    fn copy(
+    /// Copies the keys of a range, except for those with damaged values. Stops where the keys
+    /// themselves can't be read.
+    fn copy_keys(
         &mut self,
         what: &str,
-        start: Bytes,
+        mut rest: RangeQuery,
+        read: impl Fn(&RangeQuery) -> Result<Page, Failure>,
+        writer: &mut BlockWriter,
+    ) -> Result<(), Problem> {
+        loop {
+            let more = match read(&rest) {
+                Ok((pairs, more)) => writer.write_pairs(pairs).map(|_| more)?,
+                Err(_) => self.copy_key_by_key(what, &rest, &read, writer)?,
+            };
+            let Some(start) = more else { return Ok(()) };
+            rest.start = start;
+        }
+    }
+
+    /// Copies what can be read of one page. Returns where the next one begins.
+    fn copy_key_by_key(
+        &mut self,
+        what: &str,
+        page: &RangeQuery,
+        read: impl Fn(&RangeQuery) -> Result<Page, Failure>,
+        writer: &mut BlockWriter,
+    ) -> Result<Option<Bytes>, Problem> {
+        let keys = RangeQuery { keys_only: true, limit: Some(PAGE_KEYS), ..page.clone() };
+        let (keys, more) = read(&keys).unwrap_or_else(|failure| {
+            self.note_missing_from(what, &page.start, &failure);
+            (Vec::new(), None)
+        });
+        for (KeyValue { key, .. }, _) in keys {
+            match read(&query(key, KeyEnd::Single)) {
+                Ok((pairs, _)) => _ = writer.write_pairs(pairs)?,
+                Err(Failure { message, .. }) => self.missing.push(format!("of {what}: {message}")),
+            }
+        }
+        Ok(more)
+    }
+
+    fn note_missing_from(&mut self, what: &str, from: &[u8], failure: &Failure) {
+        let (from, message) = (from.escape_ascii(), &failure.message);
+        self.missing.push(format!("of {what}, keys from \"{from}\": {message}"));
+    }
+
+    /// Copies pages up to the first that can't be read.
+    fn copy_list(
+        &mut self,
+        what: &str,
         read: impl Fn(Bytes) -> Result<Page, Failure>,
         writer: &mut BlockWriter,
     ) -> Result<(), Problem> {
-        let mut next = Some(start);
+        let mut next = Some(Bytes::new());
         while let Some(from) = next.take() {
             match read(from.clone()) {
                 Ok((pairs, more)) => {
                     writer.write_pairs(pairs)?;
                     next = more;
                 }
-                Err(Failure { message, .. }) => {
-                    self.missing.push(format!(
-                        "of {what}, keys from \"{}\": {message}",
-                        from.escape_ascii()
-                    ));
-                }
+                Err(failure) => self.note_missing_from(what, &from, &failure),
             }
         }
         Ok(())
@@ -202,10 +252,9 @@ fn query(start: Bytes, end: KeyEnd) -> RangeQuery {
 /// The deadlines of leases are not stored, so their keys get the full TTL, as from a new leader.
 fn strict_page(
     Stored { state, engine }: &Stored<StateMachine>,
-    start: Bytes,
-    end: KeyEnd,
+    query: &RangeQuery,
 ) -> Result<Page, Failure> {
-    let (page, times) = state.expiring_range(&*engine.view(), &query(start, end))?;
+    let (page, times) = state.expiring_range(&*engine.view(), query)?;
     let (times, now) = (BTreeMap::from_iter(times), SystemTime::now());
     let pairs = page.kvs.into_iter().map(|kv| {
         let time = match kv.lease.and_then(|id| state.lease(id)) {
@@ -219,10 +268,12 @@ fn strict_page(
 
 fn values(
     Stored { state, engine }: &Stored<VersionStore>,
-    start: Bytes,
+    query: &RangeQuery,
 ) -> Result<Page, MachineError> {
-    let (page, _) =
-        state.range(&*engine.view(), &query(start, KeyEnd::ToEnd), Timestamp(0), &mut 0)?;
+    let (page, _) = state.range(&*engine.view(), query, Timestamp(0), &mut 0)?;
+    if query.keys_only {
+        return Ok((page.kvs.into_iter().map(|kv| (kv, None)).collect(), page.more));
+    }
     let mut pairs = Vec::new();
     for kv in page.kvs {
         let row = state.get(&**engine, &kv.key)?;
