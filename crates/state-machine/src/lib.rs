@@ -26,9 +26,9 @@
 pub mod apply;
 mod check;
 mod counters;
+mod damage;
 mod doubts;
 mod durations;
-mod damage;
 mod effect;
 mod error;
 mod expiry;

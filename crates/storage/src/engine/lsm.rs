@@ -254,7 +254,7 @@ impl Engine for LsmEngine {
     }
 
     fn table_count(&self) -> u64 {
-        self.store.tables().trees().values().map(|tree| tree.table_count() as u64).sum()
+        self.store.tables().trees().values().map(|tree| tree.published().count as u64).sum()
     }
 
     fn memory_bytes(&self) -> u64 {

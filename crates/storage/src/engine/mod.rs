@@ -52,6 +52,7 @@ mod row_cache;
 mod size_tests;
 mod sorted;
 mod table_scan;
+mod table_set;
 mod tables;
 mod tables_view;
 #[cfg(test)]

@@ -145,3 +145,25 @@ fn drop_writes_no_memtable_that_the_redo_file_lacks() {
     tables.rewrite_redo(KeyspaceId(19), Some(&postponed), Some(&sealed)).unwrap();
     assert!(redo_bytes() < before);
 }
+
+/// The library holds this lock while it syncs a manifest.
+#[test]
+fn reads_do_not_wait_for_the_sync_of_a_manifest() {
+    let dir = tempfile::tempdir().unwrap();
+    let tables = Tables::open(dir.path(), &options()).unwrap();
+    tables.flush(None, &memtable(put_to_each(1)), 0).unwrap();
+    let handle = tables.trees()[&tree(0)].clone();
+    std::thread::scope(|scope| {
+        let _sync = handle.get_version_history_lock();
+        let (done, is_done) = std::sync::mpsc::channel();
+        let (tables, handle) = (&tables, &handle);
+        scope.spawn(move || {
+            let view = tables.view(tables.view_stamp(), []);
+            let pairs = view.scan(tree(0), ALL, Direction::Backward).unwrap().count();
+            let values = [view.get(tree(0), b"k"), tables.get(tree(0), b"k", tables.stamp())];
+            let _ = done.send((pairs, values.map(Result::unwrap), handle.disk_bytes() > 0));
+        });
+        let found = is_done.recv_timeout(std::time::Duration::from_secs(60));
+        assert_eq!(found, Ok((1, [Some("v".into()), Some("v".into())], true)));
+    });
+}

@@ -389,6 +389,7 @@ impl Tables {
 
     /// Deletes the replaced tables and the retired value files of a tree that no view reads.
     pub(super) fn delete_unused_files(&self, handle: &StoredTree) -> lsm_tree::Result<()> {
+        handle.publish();
         let oldest = self.oldest_in_use();
         handle.values.delete_unused(oldest);
         handle.get_version_history_lock().maintenance(handle.path(), oldest)
@@ -518,7 +519,7 @@ impl Tables {
 fn newest_value(handle: &StoredTree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
     let mut missing_file = None;
     loop {
-        let stored = handle.get(key, SeqNo::MAX).map_err(|e| error("get", e))?;
+        let stored = handle.get_at(key, SeqNo::MAX).map_err(|e| error("get", e))?;
         let Some(stored) = stored.map(|it| Bytes::copy_from_slice(&it)) else { return Ok(None) };
         let Some(reference) = Reference::of(&stored)? else { return Ok(Some(stored)) };
         let files = handle.values.files();

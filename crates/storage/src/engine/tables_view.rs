@@ -6,7 +6,7 @@ use std::sync::Arc;
 use atoll_base::Direction;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, AnyTree, Guard, KvPair, SeqNo};
+use lsm_tree::{KvPair, SeqNo};
 
 use super::error::{EngineError, Scan};
 use super::lsm_errors::error;
@@ -31,14 +31,14 @@ pub(super) struct TablesView {
 impl TablesView {
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
-        let value = handle.get(key, self.seqno).map_err(|e| error("get", e))?;
+        let value = handle.get_at(key, self.seqno).map_err(|e| error("get", e))?;
         value.map(|stored| handle.values.files().resolve(key, unshared(stored))).transpose()
     }
 
     /// As [`Self::get`], with the reference in place of a value that is in a value file.
     pub(super) fn get_stored(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some(handle) = self.trees.get(&tree) else { return Ok(None) };
-        Ok(handle.get(key, self.seqno).map_err(|e| error("get", e))?.map(unshared))
+        Ok(handle.get_at(key, self.seqno).map_err(|e| error("get", e))?.map(unshared))
     }
 
     /// `None` when nothing of the tree was ever flushed.
@@ -100,7 +100,7 @@ impl TablesView {
 
     fn read(
         &self,
-        handle: &AnyTree,
+        handle: &StoredTree,
         values: Option<Arc<FileSet>>,
         range: KeyRange<'_>,
         direction: Direction,
@@ -109,7 +109,7 @@ impl TablesView {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
         }
-        let found = handle.range::<&[u8], _>(range, self.seqno, None).map(Guard::into_inner);
+        let found = handle.range_at(range, self.seqno);
         match direction {
             Direction::Forward => until_error(found, values),
             Direction::Backward => until_error(found.rev(), values),

@@ -12,17 +12,20 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use atoll_base::KeyspaceId;
-use lsm_tree::{AbstractTree, AnyTree, Config, Guard, Result, SeqNo, SequenceNumberCounter};
+use lsm_tree::{
+    AbstractTree, AnyTree, Config, Guard, Result, SeqNo, SequenceNumberCounter, UserValue,
+};
 
 use super::error::EngineError;
 use super::lsm_errors::error;
 use super::memtable::Run;
 use super::reference::Reference;
-use super::tree::Tree;
+use super::table_set::{Pairs, TableSet};
+use super::tree::{KeyRange, Tree};
 use super::value_files::{ValueFiles, ValueStore};
 use crate::disk::own_entries;
 
@@ -69,6 +72,11 @@ pub(super) type Configure = Box<dyn Fn(Config, Tree) -> Config + Send + Sync>;
 /// An open tree. Once it is dropped from the list, its last handle deletes its files.
 pub(super) struct StoredTree {
     tree: AnyTree,
+    /// What readers use. It has every flush that has ended, but may lack the last compaction.
+    published: RwLock<Arc<TableSet>>,
+    /// Is held while the next set is made, so that an older one can't replace it.
+    publishing: Mutex<()>,
+    visible_seqno: SequenceNumberCounter,
     number: u64,
     /// An estimate of the bytes that tombstones have made garbage, since that was last removed.
     pub(super) deleted_bytes: AtomicU64,
@@ -95,7 +103,40 @@ impl StoredTree {
                 None => table.write_tombstone(key)?,
             }
         }
-        table.finish()
+        let finished = table.finish();
+        self.publish();
+        finished
+    }
+
+    /// Lets readers use the newest tables, so that those which were replaced can be deleted.
+    pub(super) fn publish(&self) {
+        let _publishing = self.publishing.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = Arc::new(TableSet::newest(&self.tree, &self.visible_seqno));
+        let mut published = self.published.write().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut *published, newest);
+        // Dropping a set may delete files, for which readers must not wait.
+        drop(published);
+        drop(before);
+    }
+
+    pub(super) fn published(&self) -> Arc<TableSet> {
+        Arc::clone(&self.published.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The stored value of `key` for a view at `seqno`. Only a view that is older than the last change
+    /// of the tree may have to wait for a sync.
+    pub(super) fn get_at(&self, key: &[u8], seqno: SeqNo) -> Result<Option<UserValue>> {
+        let tables = self.published();
+        if seqno >= tables.first_seqno { tables.get(key, seqno) } else { self.get(key, seqno) }
+    }
+
+    /// The same for the pairs of a range.
+    pub(super) fn range_at(&self, range: KeyRange<'_>, seqno: SeqNo) -> Pairs {
+        let tables = self.published();
+        if seqno >= tables.first_seqno {
+            return tables.range(range, seqno);
+        }
+        Box::new(self.range::<&[u8], _>(range, seqno, None).map(Guard::into_inner))
     }
 
     /// The reference that is the newest entry of `key`, if it is one.
@@ -109,7 +150,7 @@ impl StoredTree {
 
     /// The size of its tables and its value files.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.disk_space() + self.values.files().bytes()
+        self.published().bytes + self.values.files().bytes()
     }
 }
 
@@ -273,7 +314,16 @@ impl TreeList {
         let (tombstones, items) = (tree.tombstone_count(), tree.approximate_len() as u64);
         let deleted_bytes = tree.disk_space() / (items - tombstones).max(1) * tombstones;
         let folder = TreeFolder { path, is_dropped: false.into() };
-        Ok(StoredTree { tree, number, deleted_bytes: deleted_bytes.into(), values, folder })
+        Ok(StoredTree {
+            published: RwLock::new(Arc::new(TableSet::newest(&tree, &self.visible_seqno))),
+            publishing: Mutex::default(),
+            visible_seqno: self.visible_seqno.clone(),
+            tree,
+            number,
+            deleted_bytes: deleted_bytes.into(),
+            values,
+            folder,
+        })
     }
 
     fn skip_seqnos_of(&self, tree: &AnyTree) {
