@@ -36,6 +36,8 @@ pub struct LogProgress {
     pub is_busy: bool,
     /// How many writes the disk has completed or refused.
     pub writes: u64,
+    /// How many of them had no sync, and so say nothing about the disk's speed.
+    pub writes_without_sync: u64,
     /// How long the last sync took.
     pub last_sync: Duration,
     /// Whether a lane is still in the turn of the last observation. It then waits for the engine's
@@ -87,10 +89,13 @@ impl Disk {
         self.measure(now, log);
         peers.sort_unstable();
         let typical = peers.get(peers.len().saturating_sub(1) / 2).copied();
-        let is_far_slower =
-            |own, delay| typical.is_some_and(|it| own / PEER_FACTOR >= it.saturating_add(delay));
         let limit = HANG_MIN.max(self.election_timeout * HANG_TIMEOUTS);
         let is_overdue = |time| time >= limit * OVERDUE_FACTOR;
+        // Most disks may hang together, so an overdue write is compared with the quickest one.
+        let reference = |own| if is_overdue(own) { peers.first().copied() } else { typical };
+        let is_far_slower = |own: Duration, delay| {
+            reference(own).is_some_and(|it| own / PEER_FACTOR >= it.saturating_add(delay))
+        };
         let is_hang = |time| time >= limit && is_far_slower(time, REPORT_DELAY);
         // Both states last until a write ends in time.
         let is_waiting = !self.stalled.is_zero();
@@ -104,7 +109,7 @@ impl Disk {
             self.note_failure(now);
         }
         let is_like_peers = self.state != DiskState::Healthy
-            && typical.is_some_and(|it| self.worst / EQUAL_FACTOR < it);
+            && reference(self.worst).is_some_and(|it| self.worst / EQUAL_FACTOR < it);
         if self.is_like_peers.follow(now, is_like_peers) && is_like_peers {
             hangs = false;
             self.failed_at = None;
@@ -135,7 +140,8 @@ impl Disk {
         let has_written = log.writes != self.last.writes;
         let has_waited = log.is_busy && self.last.is_busy && !has_written || log.is_lane_blocked;
         self.stalled = if has_waited { self.stalled + passed } else { Duration::ZERO };
-        if has_written {
+        let syncs = |log: LogProgress| log.writes - log.writes_without_sync;
+        if syncs(log) != syncs(self.last) {
             self.syncs.truncate(SAMPLES - 1);
             self.syncs.push_front(log.last_sync);
         }

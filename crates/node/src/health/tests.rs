@@ -163,6 +163,16 @@ fn overdue_write_is_only_an_alarm_without_a_quicker_disk() {
 }
 
 #[test]
+fn disks_that_hang_together_give_way_to_a_quick_one() {
+    let mut cluster = Cluster::new(&[0; 4]);
+    cluster.nodes[..3].iter_mut().for_each(|node| node.sync = HANG);
+    for _ in 0..3 {
+        cluster.run(6 * SECOND);
+        assert_eq!(cluster.disks()[..3], [DiskState::Hanging; 3]);
+    }
+}
+
+#[test]
 fn verdict_ends_when_the_peers_become_as_slow() {
     let mut cluster = Cluster::new(&[0; 3]);
     cluster.nodes[0].sync = 2 * SECOND;

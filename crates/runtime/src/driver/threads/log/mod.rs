@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
 use atoll_node::Input;
-use atoll_node::health::LogProgress;
 use atoll_replica::PeerMessage;
 use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, WrittenEntry};
 use atoll_transport::fatal::{AbortOnPanic, abort};
@@ -139,8 +138,12 @@ impl Worker {
     /// Tells the health monitor that the disk has answered, with the time of the sync if it had one.
     fn note_progress(&self, sync: Option<Duration>) {
         let mut log = lock(&self.ctx.health.log);
-        let last_sync = sync.unwrap_or(log.last_sync);
-        *log = LogProgress { is_busy: false, writes: log.writes + 1, last_sync, ..*log };
+        log.is_busy = false;
+        log.writes += 1;
+        match sync {
+            Some(time) => log.last_sync = time,
+            None => log.writes_without_sync += 1,
+        }
     }
 
     /// Syncs a small file beside the log, to measure the disk.
