@@ -74,7 +74,7 @@ impl RaftCore {
         self.election_step.is_some_and(|(_, at)| now.since(at) < self.disk_wait())
     }
 
-    fn sync_time(&self, node: NodeId) -> Duration {
+    pub(crate) fn sync_time(&self, node: NodeId) -> Duration {
         self.sync_times.get(&node).copied().unwrap_or_default()
     }
 }

@@ -146,10 +146,10 @@ impl RaftCore {
 
     fn check_backups(&mut self, now: Time) {
         let (timeout, durable) = (self.failure_timeout(), self.durable());
-        let disk_wait = self.disk_wait();
+        let disk_waits: Vec<_> = self.progress.iter().map(|it| self.disk_wait_for(it.0)).collect();
         let backups = &mut self.primary_backup.backups;
         backups.retain(|node, _| self.history.current().contains(*node));
-        for (node, progress) in &self.progress {
+        for ((node, progress), disk_wait) in self.progress.iter().zip(disk_waits) {
             let backup = backups.entry(*node).or_default();
             let (goal, since) = *backup.goal.get_or_insert((durable, now));
             let has_reached = progress.matched >= goal;
@@ -174,6 +174,15 @@ impl RaftCore {
                 backup.back_off(now, timeout);
             }
         }
+    }
+
+    /// The extra time that a backup gets for its syncs. The only backup gets what its own disk needs,
+    /// unless a single sync takes longer than the timeout.
+    fn disk_wait_for(&self, node: NodeId) -> Duration {
+        let is_other_backup = |it: &NodeId| ![node, self.config.id].contains(it);
+        let is_only = !self.primary_backup.record.nodes.iter().any(is_other_backup);
+        let own = Some(self.sync_time(node)).filter(|it| is_only && *it <= self.failure_timeout());
+        self.disk_wait().max(own.unwrap_or_default() * 2)
     }
 
     fn start_joins(&mut self, now: Time) {

@@ -106,13 +106,13 @@ impl World {
 }
 
 /// Draws the node whose disk is slow, or none for all, and the time of a sync. A single disk stays
-/// quick enough to acknowledge every entry within the timeout of a backup.
+/// quick enough not to count as hanging.
 fn slow_disks(
     rng: &mut Rng,
     nodes: &[NodeId],
     election_timeout: Duration,
 ) -> (Option<NodeId>, Duration) {
-    let slow_max = election_timeout / 2;
+    let slow_max = election_timeout * 3 / 2;
     if slow_max > SLOW_MIN && rng.chance(1, 2) {
         let millis = rng.range(SLOW_MIN.as_millis() as u64, slow_max.as_millis() as u64 + 1);
         return (rng.pick(nodes).copied(), Duration::from_millis(millis));
