@@ -135,10 +135,17 @@ impl Lane {
         let shard = descriptor.shard;
         records::put_descriptor(&mut self.turn.applied, &descriptor);
         records::put_initial(&mut self.turn.applied, shard, &desired_members(&descriptor));
-        if is_witness_of_child(&descriptor, self.turn.config.node) {
-            atoll_base::cov_mark!("a witness followed a split");
-            let batch = &mut self.turn.applied;
+        let node = self.turn.config.node;
+        let batch = &mut self.turn.applied;
+        let is_of_child = is_witness_of_child(&descriptor, node);
+        // The witness of a new shard needs no snapshot, so it votes in the first election.
+        let is_first = descriptor.epoch == records::INITIAL_EPOCH
+            && descriptor.role_of(node) == Some(Role::Witness);
+        if is_of_child || is_first {
             records::put_witness(batch, shard, LogIndex::ZERO, Term::ZERO);
+        }
+        if is_of_child {
+            atoll_base::cov_mark!("a witness followed a split");
             records::put_held(batch, shard, &Held::described(&descriptor).emptied());
         }
         if descriptor.protocol == Protocol::Leaderless {

@@ -438,15 +438,7 @@ impl Lane {
         }
         let (range, limits) = (held.range.clone(), self.turn.config.limits.state_machine.clone());
         let opened = StateMachine::open(shard, descriptor.keyspace, range, limits, engine);
-        // The witness of a new shard needs no snapshot, so it votes in the first election.
-        let is_first_witness = descriptor.epoch == records::INITIAL_EPOCH
-            && descriptor.role_of(self.turn.config.node) == Some(atoll_raft::Role::Witness);
-        Ok(opened.map(|state_machine| match state_machine.applied() {
-            applied @ LogIndex::ZERO if is_first_witness => {
-                State::Witness { applied, term: Term::default() }
-            }
-            _ => State::Machine(Box::new(state_machine)),
-        }))
+        Ok(opened.map(|state_machine| State::Machine(Box::new(state_machine))))
     }
 }
 
