@@ -87,6 +87,8 @@ impl Doubts {
         if by_ms > TIME_AHEAD_MAX_MS {
             let from = self.setback.map_or(from, |earlier| earlier.from.min(from));
             let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
+            // An earlier setback may have been larger, and may still be undone.
+            let until = self.setback.map_or(until, |earlier| earlier.until.max(until));
             self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
         }
         setback_from
@@ -103,7 +105,9 @@ impl Doubts {
     pub(crate) fn next_entry(&self, dispute: TimeDispute) -> Option<Timestamp> {
         let is_decided = self.ahead_from.is_some() && dispute.earlier_ms == 0
             || self.disputed.is_some() && dispute.later_ms == 0;
-        let next = self.setback.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4)));
+        let suspicions = self.setback.into_iter().chain(self.disputed);
+        let next =
+            suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4))).min();
         if is_decided { Some(Timestamp(0)) } else { next }
     }
 
@@ -163,8 +167,8 @@ impl Doubts {
         self.periods = std::array::from_fn(|place| all.get(place).copied());
     }
 
-    /// Whether a record of format 5 can hold the doubts.
-    pub(crate) fn fits_format_5(&self) -> bool {
+    /// Whether a record of format 5 can hold the doubts: at most one period, and no suspicion.
+    pub(crate) fn is_one_period_at_most(&self) -> bool {
         self.periods().count() <= 1 && !self.has_suspicion()
     }
 
@@ -219,7 +223,13 @@ impl Behind {
         dispute: TimeDispute,
     ) -> Option<Timestamp> {
         let behind = suspicion.take()?;
-        if stamp.0.saturating_sub(behind.last_stamp.0) >= behind.by_ms - behind.by_ms / 4 {
+        let step_ms = stamp.0.saturating_sub(behind.last_stamp.0);
+        if step_ms >= behind.by_ms - behind.by_ms / 4 {
+            // The step may have been an outage, after which the stamps are still behind.
+            let by_ms = behind.by_ms.saturating_sub(step_ms);
+            if by_ms > TIME_AHEAD_MAX_MS {
+                *suspicion = Some(Self { last_stamp: stamp, by_ms, ..behind });
+            }
             return Some(behind.from);
         }
         if stamp < behind.until || dispute.later_ms > 0 {
@@ -232,6 +242,35 @@ impl Behind {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const HOUR: u64 = 3_600_000;
+
+    /// The periods in doubt, in hours, after a shard at hour 100 has had entries with these stamps.
+    fn periods_after(stamps: &[u64]) -> Vec<(u64, u64)> {
+        let mut doubts = Doubts::default();
+        let mut shard_time = Timestamp(100 * HOUR);
+        for stamp in stamps.iter().map(|hour| Timestamp(hour * HOUR)) {
+            doubts.on_entry(stamp, TimeDispute::default(), shard_time);
+            doubts.on_dates_overwritten(stamp);
+            shard_time = stamp;
+        }
+        doubts.periods().map(|(from, until)| (from.0 / HOUR, until.0 / HOUR)).collect()
+    }
+
+    #[test]
+    fn setback_is_watched_through_an_outage_and_a_smaller_setback() {
+        assert_eq!(periods_after(&[76, 96, 120]), [(76, 120)]);
+        let slowly: Vec<u64> = [40, 44, 40].into_iter().chain((41..90).step_by(2)).collect();
+        assert_eq!(periods_after(&[&slowly[..], &[150]].concat()), [(40, 150)]);
+    }
+
+    #[test]
+    fn idle_shard_gets_entries_during_a_dispute() {
+        let mut doubts = Doubts::default();
+        let dispute = TimeDispute { later_ms: 6000, ..TimeDispute::default() };
+        doubts.on_entry(Timestamp(HOUR), dispute, Timestamp(HOUR));
+        assert_eq!(doubts.next_entry(dispute), Some(Timestamp(HOUR + 1500)));
+    }
 
     #[test]
     fn periods_are_joined_only_if_they_overlap_or_are_too_many() {

@@ -80,7 +80,7 @@ impl State {
         let has_times = (self.commit_clock.0, self.earliest.0) != (0, 0) || has_size_or_doubt;
         let has_span = has_times || (self.open_bytes, self.changed_at.0) != (0, 0);
         let version = match has_span {
-            _ if !self.doubts.fits_format_5() => VERSION_WITH_ALL_DOUBTS,
+            _ if !self.doubts.is_one_period_at_most() => VERSION_WITH_ALL_DOUBTS,
             _ if has_size_or_doubt => VERSION_WITH_SIZE_AND_DOUBT,
             true => VERSION_WITH_SPAN,
             false => VERSION,
