@@ -222,12 +222,10 @@ impl Clocks {
         match &mut self.transition {
             Some(transition) if transition.before.is_near(basis) => self.transition = None,
             Some(transition) => transition.add(now, basis),
-            // Clocks that were ahead for long are corrected.
-            None if basis < before && self.former.is_some_and(|it| it.is_near(basis)) => {
-                self.former = None;
-            }
             None => {
-                let in_use = now.since(self.basis_since);
+                // Clocks that return to the time before a jump ahead were probably wrong all along.
+                let is_return = self.former.is_some_and(|it| it.is_near(basis));
+                let in_use = if is_return { Duration::ZERO } else { now.since(self.basis_since) };
                 self.transition = Some(Transition::new(now, before, basis, in_use));
             }
         }

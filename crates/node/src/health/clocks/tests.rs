@@ -184,12 +184,14 @@ fn step_back_is_accepted_later_the_longer_the_time_was_in_use() {
 }
 
 #[test]
-fn return_from_an_accepted_time_in_the_future_is_followed_at_once() {
+fn return_from_an_accepted_time_in_the_future_takes_the_shortest_transition() {
     let mut cluster = Cluster::started(3);
     cluster.shifts_ms.fill(DAY_MS);
     cluster.run(100 * SECOND);
     cluster.shifts_ms.fill(0);
     cluster.run(7 * SECOND);
+    cluster.expect(0, Some(DAY_MS));
+    cluster.run(60 * SECOND);
     cluster.expect(0, Some(0));
     assert!(cluster.reading(0).has_gone_back);
 }
