@@ -24,6 +24,7 @@ use super::{
 };
 
 const BATCH_BYTES: u64 = 1 << 20;
+const READ_ATTEMPTS: u32 = 3;
 /// Bytes that are copied between two checkpoints, at least.
 const CHECKPOINT_BYTES: u64 = 8 << 20;
 
@@ -89,13 +90,10 @@ pub fn salvage(
         if copied.contains(&replica.shard) {
             continue;
         }
-        match replica.reader(old)?.read(u64::MAX, |_, _, _| {}) {
-            Err(error) if error.is_damage() => {
-                lost.push(replica.mark_as_lost(new)?);
-                continue;
-            }
-            read => read?,
-        };
+        if !replica.is_readable(old)? {
+            lost.push(replica.mark_as_lost(new)?);
+            continue;
+        }
         // An interrupted run may have marked it as lost.
         clear(new, vec![shard_span(Tree::Meta, replica.shard)])?;
         bytes += copy(replica.reader(old)?, new)?;
@@ -156,6 +154,19 @@ impl StoredReplica {
         };
         let members = applied.outgoing.unwrap_or(applied.members);
         Ok(members.into_iter().map(|(node, role)| Member { node, role }).collect())
+    }
+
+    /// Reads all of its state. An I/O error that lasts counts as damage.
+    fn is_readable(&self, old: &dyn Engine) -> Result<bool, RecordsError> {
+        for _ in 0..READ_ATTEMPTS {
+            match self.reader(old)?.read(u64::MAX, |_, _, _| {}) {
+                Ok(_) => return Ok(true),
+                Err(error) if error.is_io_error() => {}
+                Err(error) if error.is_damage() => break,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(false)
     }
 
     /// Reads its state from the damaged engine (DAMAGE-6).

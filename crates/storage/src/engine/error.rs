@@ -1,6 +1,7 @@
 //! Why an operation or a scan of an engine failed.
 
 use bytes::Bytes;
+use rustix::io::Errno;
 
 use super::damage::DamagedValue;
 use super::tree::{KEY_BYTES_MAX, Pair};
@@ -57,6 +58,13 @@ impl EngineError {
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::DamagedValue(_))
+    }
+
+    /// Whether the device could not read a table. Such an error may pass.
+    #[must_use]
+    pub fn is_io_error(&self) -> bool {
+        let Self::Failed { during: "get" | "scan", source } = self else { return false };
+        source.downcast_ref().and_then(Errno::from_io_error) == Some(Errno::IO)
     }
 
     /// The key of a damaged value with its placeholder.

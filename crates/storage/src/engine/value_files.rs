@@ -104,6 +104,9 @@ impl ValueStore {
     }
 }
 
+/// The pause before a read is repeated after an I/O error.
+const IO_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+
 /// One file. Once it is retired, its last handle deletes it.
 pub(super) struct ValueFile {
     number: u64,
@@ -126,7 +129,13 @@ pub(super) fn with_retries<T>(
     for _ in 1..READ_ATTEMPTS {
         match read() {
             Ok(found) => return Ok(found),
-            Err(error) => before_retry(&error),
+            Err(error) => {
+                before_retry(&error);
+                // A device may fail for a moment, while other errors don't pass by waiting.
+                if Errno::from_io_error(&error) == Some(Errno::IO) {
+                    std::thread::sleep(IO_ERROR_PAUSE);
+                }
+            }
         }
     }
     read()

@@ -30,7 +30,6 @@ use atoll_storage::{
 };
 use atoll_transport::fatal::abort;
 use bytes::Bytes;
-use rustix::io::Errno;
 
 use super::damaged_engine::{self, ENGINE, PROVEN, SET_ASIDE, SUSPECT, unless_missing};
 use super::records_file::{RecordsFile, copy_of};
@@ -166,8 +165,7 @@ impl Guard {
 
     /// Counts an I/O error in a read of a table. Returns whether there were too many.
     fn is_lasting_io_error(&self, error: &EngineError, now: Instant) -> bool {
-        let EngineError::Failed { during: "get" | "scan", source } = error else { return false };
-        if source.downcast_ref().and_then(Errno::from_io_error) != Some(Errno::IO) {
+        if !error.is_io_error() {
             return false;
         }
         let mut times = lock(&self.io_errors);
@@ -322,6 +320,8 @@ impl ReadView for GuardedView {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
     use crate::driver::disk::damaged_engine::SALVAGED;
 
