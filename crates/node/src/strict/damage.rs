@@ -6,18 +6,18 @@
 //! | replica | what it does |
 //! |---|---|
 //! | the only one with data | It gives the value up when a command meets it. |
-//! | the sender of a first snapshot | It gives the value up for itself and for the receiver. |
+//! | the sender of a first snapshot | It gives the value up, and begins the snapshot again. |
 //! | beside a learner with data | It waits, since the learner would apply the entry differently. |
 //!
 //! It also waits after an error that is no damage, such as too many open files.
 
 use std::time::Duration;
 
-use atoll_base::{Feature, LogIndex, NodeId, injected_bug};
+use atoll_base::{Entry, Feature, LogIndex, NodeId, ShardId, Term, injected_bug};
 use atoll_raft::Role;
 use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::EngineError;
-use atoll_storage::engine::{DamagedValue, is_placeholder};
+use atoll_storage::engine::DamagedValue;
 
 use super::replica::{Replica, ReplicaState};
 use crate::error_text::text_of;
@@ -69,38 +69,45 @@ impl Replica {
         Ok(())
     }
 
-    /// Gives up the damaged values for which chunks to `to` have placeholders.
+    /// Gives up the damaged values that a snapshot for `to` has met. That snapshot must end, because
+    /// entries after it may have read the values. The next one has the placeholders.
     ///
     /// # Errors
-    /// Why the chunks must not be sent.
+    /// Why the snapshot ends, if it has met any such value.
     pub(crate) fn give_up_sent_values(
         &self,
         to: NodeId,
-        values: Vec<DamagedValue>,
+        values: &[DamagedValue],
         turn: &mut TurnContext,
     ) -> Result<(), String> {
         let Some(first) = values.first() else { return Ok(()) };
-        let progress = self.group.core().progress();
-        let has_state =
-            |node| progress.iter().any(|(id, it)| *id == node && it.matched > LogIndex::ZERO);
-        let mut others = self.data_peers().filter(|node| *node != to);
-        if !turn.format.has(Feature::DamagedValues) || others.any(has_state) {
-            return Err(format!("a value is damaged: {}", first.reason));
-        }
-        let mut lost = Vec::new();
-        for value in &values {
-            match turn.engine.get(value.tree, &value.key) {
-                Err(EngineError::DamagedValue(now)) if now.head.bytes == value.head.bytes => {
-                    lost.push(value);
-                }
-                Ok(Some(stored)) if is_placeholder(&stored) => {}
-                _ => return Err(format!("a value has changed since its error: {}", value.reason)),
-            }
-        }
-        for value in lost {
-            turn.applied.put(value.tree, value.key.clone(), value.placeholder());
+        let mut progress = self.group.core().progress().iter();
+        let has_state = progress.any(|(node, it)| *node == to && it.matched > LogIndex::ZERO);
+        let is_only_copy = !has_state && self.data_peers().all(|node| node == to);
+        for value in values.iter().filter(|_| turn.format.has(Feature::DamagedValues)) {
+            let stored = match turn.engine.get(value.tree, &value.key) {
+                Err(EngineError::DamagedValue(now)) if is_only_copy => now.placeholder(),
+                // The cache may still have the value, so writing it again repairs the damage.
+                Ok(Some(intact)) => intact,
+                _ => continue,
+            };
+            turn.applied.put(value.tree, value.key.clone(), stored);
             turn.wants_persist = true;
         }
-        Ok(())
+        Err(format!("a value is damaged: {}", first.reason))
+    }
+}
+
+/// Notes that a command was refused for a lost value. Whether it is refused depends on the disk, so
+/// the entry should not be applied again after a restart.
+pub(super) fn on_refusal(shard: ShardId, entry: &Entry, term: Term, turn: &mut TurnContext) {
+    turn.wants_persist = true;
+    if entry.term < term {
+        tracing::error!(
+            shard = shard.0,
+            index = entry.index.0,
+            "a write from before the restart needs a damaged value, and has no effect; it may \
+             have been acknowledged"
+        );
     }
 }

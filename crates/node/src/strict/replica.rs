@@ -16,6 +16,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
+use super::damage;
 use super::leases::Leases;
 use super::reads::Reads;
 use super::reservations::Reservations;
@@ -429,6 +430,8 @@ impl Replica {
         turn: &mut TurnContext,
     ) -> Result<(), MachineError> {
         let gives_up_values = self.may_give_up_values(turn);
+        let shard = self.shard();
+        let term = self.group.core().term();
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
         let recoveries = state_machine.applied_term().recoveries();
@@ -446,6 +449,10 @@ impl Replica {
                     return self.retry_apply(&error, turn);
                 }
                 applied => applied?,
+            }
+            if replies.iter().any(|it| matches!(it, Reply::Failed(it) if it.code == Code::Damaged))
+            {
+                damage::on_refusal(shard, entry, term, turn);
             }
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));

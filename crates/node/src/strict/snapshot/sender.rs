@@ -110,7 +110,7 @@ impl Replica {
             let damaged = out.reader.take_damaged_values();
             let silence_max = out.silence_max();
             let unused_for = turn.now.since(out.used_at);
-            match self.give_up_sent_values(from, damaged, turn).and(pulled) {
+            match self.give_up_sent_values(from, &damaged, turn).and(pulled) {
                 // The follower has returned late, and the log no longer continues the snapshot.
                 Ok(Some(_)) if is_useless => self.abort_outgoing(from, index, turn),
                 Ok(Some(chunks)) => {
