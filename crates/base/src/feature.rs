@@ -288,10 +288,10 @@ features! {
     V6 {
         /// A shard records all dates that wrong clocks have made unreliable.
         UnreliableDates = "records of unreliable dates",
-
-        /// A replica records a damaged value, and gets it from another replica.
-        DamagedValues = "repairs of single values",
-
+        /// The only copy of a shard stores a placeholder for a value that it has lost.
+        DamagedValues = "placeholders of lost values",
+        /// A compaction of all history also removes the large values that the last revision replaced.
+        CompactionOfLastChange = "compactions of the last change",
         /// A counter keeps a sum of zero, so that a delete finds all of its additions.
         ExactCounterDeletes = "exact deletes of counters",
 

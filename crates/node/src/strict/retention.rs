@@ -131,7 +131,7 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
         revision == state_machine.revision()
             && Some(state_machine.applied_term()) == self.led()
-            && turn.format.has(Feature::HistoryDrops)
+            && turn.format.has(Feature::CompactionOfLastChange)
             && self.leases.history.limit(revision.next(), turn.now) > revision
             && state_machine
                 .has_large_last_change(&*turn.engine.view(), LAST_CHANGE_BYTES_MAX)
