@@ -82,7 +82,7 @@ pub fn create_for(
         in_sync::set_minimum(&mut plan, set.min_in_sync);
     }
     let mut txn = match first {
-        Some(model) => super::replacement::with_witnesses_of(catalog, model, plan),
+        Some(model) => super::kept_members::with_witnesses_of(catalog, model, plan),
         None => plan.txn,
     };
     txn.compares.push(unchanged(&RecordKey::Keyspace(keyspace.into()), Some(parent.revision)));
