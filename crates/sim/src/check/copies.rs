@@ -116,7 +116,10 @@ impl Floors {
         }
         let is_removal = |it: &Move| it.from == Some(node) && it.to.is_none();
         let Some(open) = after.balance().move_of(id).filter(is_removal) else { return false };
-        let changes_role = |it: &Operation| matches!(it.goal, Goal::Members(of, _, MemberGoal::Add(Role::Learner | Role::Witness)) if of == node);
+        let changes_role = |it: &Operation| match it.goal {
+            Goal::Members(of, _, MemberGoal::Add(role)) => of == node && role != Role::Voter,
+            _ => false,
+        };
         let staying = Copies::of(new, |it| removals(before, id, it).next().is_none());
         let has_goal = after.replicas_wanted(new.keyspace).is_some_and(|it| staying.votes >= it);
         match open.reason {
