@@ -88,6 +88,11 @@ pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Runs seeds until the simulator has used each exemption of its checkers.
+pub(crate) fn reach_exemptions(root: &Path) -> Result<()> {
+    require(&mut cargo_test(root, "--test sim -- --ignored each_exemption_is_needed"))
+}
+
 pub(crate) fn build_benchmark(root: &Path) -> Result<()> {
     require(&mut cargo(root, &format!("build --quiet --profile test {TEST_BUILD} --bins")))
 }

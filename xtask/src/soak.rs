@@ -28,6 +28,7 @@ const SUITES: &[(Step, &str)] = &[
     (gate::CLIENTS, "clients"),
     (gate::SPARK, "spark"),
     (gate::DEFAULT_BUILD, "default-build"),
+    (gate::EXEMPTIONS, "exemptions"),
     (gate::AGING, "aging"),
     (gate::SIZE, "size"),
 ];

@@ -7,13 +7,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use atoll_sim::{Options, marks, run};
+use atoll_sim::{Options, Script, marks, run};
 
 const PREFIX: &str = "exempt: ";
-/// Seeds that have reached the rare exemptions. A change of the simulator or the product gives them
-/// other runs; the search then goes on with further seeds.
-const FIRST_SEEDS: &[u64] = &[];
-const FURTHER_SEEDS: u64 = 600;
+/// The search ends as soon as each exemption has been reached.
+const SEEDS_MAX: u64 = 3000;
 
 fn files(path: PathBuf) -> Vec<PathBuf> {
     match path.read_dir() {
@@ -50,6 +48,7 @@ fn each_exemption_quotes_the_manual() {
 }
 
 #[test]
+#[ignore = "runs hundreds of seeds: cargo x exemptions"]
 fn each_exemption_is_needed() {
     let mut unreached: BTreeSet<&str> =
         marks::ALL.iter().copied().filter(|mark| mark.starts_with(PREFIX)).collect();
@@ -61,7 +60,12 @@ fn each_exemption_is_needed() {
     for mark in of_subjects {
         unreached.remove(mark);
     }
-    for seed in FIRST_SEEDS.iter().copied().chain(0..FURTHER_SEEDS) {
+    // The test of a script requires that it reaches its marks.
+    for file in files(Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts")) {
+        let script = Script::read(&std::fs::read_to_string(file).unwrap()).unwrap();
+        unreached.retain(|mark| script.reach.iter().all(|it| it != mark));
+    }
+    for seed in 0..SEEDS_MAX {
         let outcome = run(&Options::new(seed));
         assert!(outcome.is_ok(), "{outcome}; replay: atoll sim --seed {seed}");
         unreached.retain(|mark| !outcome.marks.contains_key(mark));
@@ -69,8 +73,5 @@ fn each_exemption_is_needed() {
             return;
         }
     }
-    panic!(
-        "remove these exemptions, or find seeds that reach them with the example `seeds` and \
-         `mark=exempt`: {unreached:#?}"
-    );
+    panic!("remove these exemptions, or write scripts that reach them: {unreached:#?}");
 }

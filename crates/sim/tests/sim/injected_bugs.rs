@@ -4,11 +4,9 @@
 //! caught.
 #![cfg(feature = "injected-bugs")]
 
-mod disks;
-
-mod copies;
-
 mod clocks;
+mod copies;
+mod disks;
 
 use std::path::PathBuf;
 use std::sync::Arc;
