@@ -24,6 +24,8 @@ pub(super) struct TableSet {
     range: Range,
     /// Views from this number on can read the set.
     pub(super) first_seqno: SeqNo,
+    /// The library's number of this set.
+    pub(super) id: u64,
     pub(super) bytes: u64,
     pub(super) count: usize,
 }
@@ -35,7 +37,7 @@ impl TableSet {
         let version = tree.get_version_history_lock().latest_version();
         let first_seqno = visible_seqno.get();
         let bytes = tables.iter_tables().map(|table| table.metadata.file_size).sum();
-        let count = tables.table_count();
+        let (id, count) = (tables.id(), tables.table_count());
         // The library's memtables are always empty.
         let get: Get = Box::new(move |key, seqno| {
             let hash = Builder::get_hash(key);
@@ -52,7 +54,7 @@ impl TableSet {
             let found = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
             Box::new(found.map(|item| item.map(|it| (it.key.user_key, it.value))))
         });
-        Self { get, range, first_seqno, bytes, count }
+        Self { get, range, first_seqno, id, bytes, count }
     }
 
     /// The stored value of `key` for a view at `seqno`.

@@ -383,6 +383,7 @@ impl Tables {
         handle: &StoredTree,
         numbers: impl IntoIterator<Item = u64>,
     ) {
+        handle.publish();
         handle.values.retire(numbers, self.visible_seqno.get());
         handle.values.delete_unused(self.oldest_in_use());
     }

@@ -111,6 +111,9 @@ impl StoredTree {
     /// Lets readers use the newest tables, so that those which were replaced can be deleted.
     pub(super) fn publish(&self) {
         let _publishing = self.publishing.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.current_version().id() == self.published().id {
+            return;
+        }
         let newest = Arc::new(TableSet::newest(&self.tree, &self.visible_seqno));
         let mut published = self.published.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *published, newest);
