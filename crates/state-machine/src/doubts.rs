@@ -40,6 +40,8 @@ pub(crate) struct Doubts {
     disputed: Option<Behind>,
     /// The stamps have gone back.
     setback: Option<Behind>,
+    /// The largest of the setbacks before that one which may still be undone.
+    earlier_setback: Option<Behind>,
 }
 
 /// The suspicion that the stamps are behind the true time.
@@ -69,10 +71,12 @@ impl Doubts {
         {
             self.add((from, shard_time));
         }
-        let last_stamp = self.setback.map_or(shard_time, |it| it.last_stamp);
+        let last_stamp =
+            self.setback.or(self.earlier_setback).map_or(shard_time, |it| it.last_stamp);
         let disputed_from = Behind::follow(&mut self.disputed, stamp, dispute);
-        let setback_from = Behind::follow(&mut self.setback, stamp, dispute)
-            .filter(|_| !injected_bug!(OverwrittenDatesRead));
+        let setbacks = [&mut self.setback, &mut self.earlier_setback].into_iter();
+        let setback_from = setbacks.filter_map(|it| Behind::follow(it, stamp, dispute)).min();
+        let setback_from = setback_from.filter(|_| !injected_bug!(OverwrittenDatesRead));
         for from in disputed_from.into_iter().chain(setback_from) {
             self.add((from, stamp));
         }
@@ -85,10 +89,8 @@ impl Doubts {
         }
         let by_ms = last_stamp.0.saturating_sub(stamp.0);
         if by_ms > TIME_AHEAD_MAX_MS {
-            let from = self.setback.map_or(from, |earlier| earlier.from.min(from));
             let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
-            // An earlier setback may have been larger, and may still be undone.
-            let until = self.setback.map_or(until, |earlier| earlier.until.max(until));
+            self.earlier_setback = Behind::join(self.earlier_setback, self.setback);
             self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
         }
         setback_from
@@ -96,7 +98,8 @@ impl Doubts {
 
     /// Notes that a correction has given the changes after `from` an earlier date.
     pub(crate) fn on_dates_overwritten(&mut self, from: Timestamp) {
-        for behind in [&mut self.disputed, &mut self.setback].into_iter().flatten() {
+        let suspicions = [&mut self.disputed, &mut self.setback, &mut self.earlier_setback];
+        for behind in suspicions.into_iter().flatten() {
             behind.from = behind.from.min(from);
         }
     }
@@ -105,7 +108,7 @@ impl Doubts {
     pub(crate) fn next_entry(&self, dispute: TimeDispute) -> Option<Timestamp> {
         let is_decided = self.ahead_from.is_some() && dispute.earlier_ms == 0
             || self.disputed.is_some() && dispute.later_ms == 0;
-        let suspicions = self.setback.into_iter().chain(self.disputed);
+        let suspicions = self.behind().into_iter().flatten();
         let next =
             suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4))).min();
         if is_decided { Some(Timestamp(0)) } else { next }
@@ -118,7 +121,11 @@ impl Doubts {
 
     /// Whether later stamps may still show that dates are wrong.
     pub(crate) fn has_suspicion(&self) -> bool {
-        self.ahead_from.is_some() || self.disputed.is_some() || self.setback.is_some()
+        self.ahead_from.is_some() || self.behind().iter().any(Option::is_some)
+    }
+
+    fn behind(&self) -> [Option<Behind>; 3] {
+        [self.disputed, self.setback, self.earlier_setback]
     }
 
     pub(crate) fn periods(&self) -> impl Iterator<Item = Period> + use<> {
@@ -153,6 +160,7 @@ impl Doubts {
             |own: Option<Behind>, other| own.into_iter().chain(other).min_by_key(|it| it.from);
         self.disputed = earlier(self.disputed, right.disputed);
         self.setback = earlier(self.setback, right.setback);
+        self.earlier_setback = Behind::join(self.earlier_setback, right.earlier_setback);
     }
 
     fn store(&mut self, mut all: Vec<Period>) {
@@ -181,7 +189,7 @@ impl Doubts {
 
     pub(crate) fn encode_suspicions(&self, w: &mut Writer) {
         w.optional(self.ahead_from.map(|time| time.0), Writer::varint);
-        for behind in [self.disputed, self.setback] {
+        for behind in self.behind() {
             w.optional(behind, |w, it| {
                 w.varint(it.from.0).varint(it.last_stamp.0).varint(it.by_ms).varint(it.until.0)
             });
@@ -201,7 +209,7 @@ impl Doubts {
 
     pub(crate) fn decode_suspicions(&mut self, r: &mut Reader) -> Result<(), DecodeError> {
         self.ahead_from = r.optional("dates that may be ahead", Reader::varint)?.map(Timestamp);
-        for behind in [&mut self.disputed, &mut self.setback] {
+        for behind in [&mut self.disputed, &mut self.setback, &mut self.earlier_setback] {
             *behind = r.optional("dates that may be behind", |r, what| {
                 Ok(Behind {
                     from: Timestamp(r.varint(what)?),
@@ -216,6 +224,16 @@ impl Doubts {
 }
 
 impl Behind {
+    /// The larger of two suspicions, with the dates of both and for as long as either.
+    fn join(one: Option<Self>, other: Option<Self>) -> Option<Self> {
+        one.into_iter().chain(other).reduce(|one, other| Self {
+            from: one.from.min(other.from),
+            last_stamp: one.last_stamp.max(other.last_stamp),
+            by_ms: one.by_ms.max(other.by_ms),
+            until: one.until.max(other.until),
+        })
+    }
+
     /// Takes the next stamp. If that confirms the suspicion, returns its `from`.
     fn follow(
         suspicion: &mut Option<Self>,
@@ -260,6 +278,8 @@ mod tests {
     #[test]
     fn setback_is_watched_through_an_outage_and_a_smaller_setback() {
         assert_eq!(periods_after(&[76, 96, 120]), [(76, 120)]);
+        assert_eq!(periods_after(&[40, 44, 40, 44]), [(40, 44)]);
+        assert_eq!(periods_after(&[40, 44, 40, 44, 104]), [(40, 104)]);
         let slowly: Vec<u64> = [40, 44, 40].into_iter().chain((41..90).step_by(2)).collect();
         assert_eq!(periods_after(&[&slowly[..], &[150]].concat()), [(40, 150)]);
     }
