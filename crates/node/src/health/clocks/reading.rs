@@ -85,11 +85,14 @@ impl ClockReading {
         if !(first..=last).contains(&time) && time != Timestamp(0) {
             return Ok(());
         }
+        let advice = match first.min(time) {
+            Timestamp(0) => String::new(),
+            _ => format!(", or choose a time that is {} s earlier", (time.0 - first.0) / 1000 + 1),
+        };
         let text = format!(
             "the past can't be read at this time yet: node {node} has seen the clocks jump by {} s, \
-             and waits whether they return; try again later, or choose a time that is {} s earlier",
+             and waits whether they return; try again later{advice}",
             self.dispute.earlier_ms / 1000,
-            time.0.saturating_sub(first.0) / 1000 + 1
         );
         Err(Failure::new(Code::PreconditionFailed, text))
     }
