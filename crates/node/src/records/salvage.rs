@@ -58,6 +58,7 @@ pub struct LostReplica {
 
 /// Fills `new` from `old`. `copied` is empty for an empty `new`; after an interruption it is the
 /// set of the last checkpoint. The only copy of a shard is moved even if some values are damaged.
+/// `pause` is called before a replica is read again after an I/O error.
 ///
 /// # Errors
 /// When the replica records can't be read, or `new` or `checkpoint` fails.
@@ -65,6 +66,7 @@ pub fn salvage(
     old: &dyn Engine,
     new: &dyn Engine,
     mut copied: BTreeSet<ShardId>,
+    pause: &dyn Fn(),
     checkpoint: &Checkpoint<'_>,
 ) -> Result<Vec<LostReplica>, RecordsError> {
     copy(SpanReader::new(old.view(), vec![span(Tree::Meta, &[PREFIX], &[PREFIX + 1])]), new)?;
@@ -90,7 +92,7 @@ pub fn salvage(
         if copied.contains(&replica.shard) {
             continue;
         }
-        if !replica.is_readable(old)? {
+        if !replica.is_readable(old, pause)? {
             lost.push(replica.mark_as_lost(new)?);
             continue;
         }
@@ -157,11 +159,11 @@ impl StoredReplica {
     }
 
     /// Reads all of its state. An I/O error that lasts counts as damage.
-    fn is_readable(&self, old: &dyn Engine) -> Result<bool, RecordsError> {
+    fn is_readable(&self, old: &dyn Engine, pause: &dyn Fn()) -> Result<bool, RecordsError> {
         for _ in 0..READ_ATTEMPTS {
             match self.reader(old)?.read(u64::MAX, |_, _, _| {}) {
                 Ok(_) => return Ok(true),
-                Err(error) if error.is_io_error() => {}
+                Err(error) if error.is_io_error() => pause(),
                 Err(error) if error.is_damage() => break,
                 Err(error) => return Err(error.into()),
             }

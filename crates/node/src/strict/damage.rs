@@ -20,6 +20,7 @@ use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
 use super::replica::{Replica, ReplicaState};
+use super::snapshot::state::SnapshotSender;
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -69,32 +70,38 @@ impl Replica {
         Ok(())
     }
 
-    /// Gives up the damaged values that a snapshot for `to` has met. That snapshot must end, because
-    /// entries after it may have read the values. The next one has the placeholders.
+    /// Gives up the damaged values that a snapshot has met, so that the next one has placeholders.
     ///
     /// # Errors
-    /// Why the snapshot ends, if it has met any such value.
+    /// If a value must be kept, because another replica may have it.
     pub(crate) fn give_up_sent_values(
         &self,
-        to: NodeId,
         values: &[DamagedValue],
         turn: &mut TurnContext,
     ) -> Result<(), String> {
-        let Some(first) = values.first() else { return Ok(()) };
-        let mut progress = self.group.core().progress().iter();
-        let has_state = progress.any(|(node, it)| *node == to && it.matched > LogIndex::ZERO);
-        let is_only_copy = !has_state && self.data_peers().all(|node| node == to);
-        for value in values.iter().filter(|_| turn.format.has(Feature::DamagedValues)) {
+        let progress = self.group.core().progress();
+        let may_have_state = |node| {
+            progress.iter().any(|(id, it)| *id == node && it.matched > LogIndex::ZERO)
+                || self.outgoing.get(&node).is_some_and(SnapshotSender::may_be_installed)
+        };
+        for value in values {
+            let kept = || format!("a value is damaged: {}", value.reason);
+            if !turn.format.has(Feature::DamagedValues) {
+                return Err(kept());
+            }
             let stored = match turn.engine.get(value.tree, &value.key) {
-                Err(EngineError::DamagedValue(now)) if is_only_copy => now.placeholder(),
+                Err(EngineError::DamagedValue(now)) if !self.data_peers().any(may_have_state) => {
+                    now.placeholder()
+                }
                 // The cache may still have the value, so writing it again repairs the damage.
                 Ok(Some(intact)) => intact,
-                _ => continue,
+                Ok(None) => continue,
+                Err(_) => return Err(kept()),
             };
             turn.applied.put(value.tree, value.key.clone(), stored);
             turn.wants_persist = true;
         }
-        Err(format!("a value is damaged: {}", first.reason))
+        Ok(())
     }
 }
 

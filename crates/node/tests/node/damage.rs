@@ -165,6 +165,17 @@ fn new_replica_of_the_only_copy_has_lost_the_same_value() {
 }
 
 #[test]
+fn only_copy_fills_two_new_replicas_at_once() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.damage();
+    let other = NodeId((scene.node.0 + 1) % 3 + 1);
+    scene.cluster.change(|catalog| members::add(catalog, SHARD, other, Role::Learner));
+    for learner in [scene.add_learner(), other] {
+        scene.assert_equal(learner);
+    }
+}
+
+#[test]
 fn voter_beside_an_intact_learner_waits_until_it_can_read() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let learner = scene.add_learner();
@@ -181,7 +192,8 @@ fn rebuild_keeps_the_only_copy_without_its_damaged_value() {
         let scene = Scene::new(Protocol::Raft, replicas);
         let (tree, _) = scene.damage();
         let new = MemEngine::new();
-        let lost = salvage(&scene.engine(), &new, BTreeSet::new(), &|_, _, _| Ok(())).unwrap();
+        let lost =
+            salvage(&scene.engine(), &new, BTreeSet::new(), &|| {}, &|_, _, _| Ok(())).unwrap();
         assert_eq!(Vec::from_iter(lost.iter().map(|it| it.shard)), lost_shards);
         assert_eq!(new.get(tree, b"b").unwrap().is_some(), replicas == 1);
     }

@@ -59,6 +59,7 @@ impl Replica {
             used_at,
             announced_at,
             is_repeated,
+            has_damage: false,
         };
         self.outgoing.insert(to, outgoing);
         turn.sink.send(to, envelope);
@@ -108,9 +109,14 @@ impl Replica {
             let is_useless = out.window.sent_bytes == 0 && index.next() < self.group.first_index();
             let pulled = out.on_pull(chunk, turn.now);
             let damaged = out.reader.take_damaged_values();
+            out.has_damage |= !damaged.is_empty();
+            let pulled = match out.has_damage && out.window.has_sent_all() {
+                true => Err("it has damaged values, and begins again".to_owned()),
+                false => pulled,
+            };
             let silence_max = out.silence_max();
             let unused_for = turn.now.since(out.used_at);
-            match self.give_up_sent_values(from, &damaged, turn).and(pulled) {
+            match self.give_up_sent_values(&damaged, turn).and(pulled) {
                 // The follower has returned late, and the log no longer continues the snapshot.
                 Ok(Some(_)) if is_useless => self.abort_outgoing(from, index, turn),
                 Ok(Some(chunks)) => {

@@ -27,9 +27,16 @@ pub(crate) struct SnapshotSender {
     pub(crate) announced_at: Time,
     /// The log outgrew its budget during the snapshot before this one.
     pub(crate) is_repeated: bool,
+    /// It has met a damaged value, which entries after `index` may have read. So it must not be
+    /// installed. It goes on until its last chunk, to find all such values in one pass.
+    pub(crate) has_damage: bool,
 }
 
 impl SnapshotSender {
+    pub(crate) fn may_be_installed(&self) -> bool {
+        self.window.has_sent_all() && !self.has_damage
+    }
+
     /// How long the follower may send no pull. After the last chunk it installs the snapshot.
     pub(crate) fn silence_max(&self) -> Duration {
         log_hold::silence_max(if self.window.has_sent_all() { self.window.sent_bytes } else { 0 })

@@ -28,6 +28,8 @@ const LAST_COPY: &str = "LAST-COPY";
 const MEMTABLE_BYTES: u64 = 4 << 20;
 /// What its compactions leave to the flushes. A buffer may grow to four times its size.
 const FLUSH_SPACE_BYTES: u64 = 10 * MEMTABLE_BYTES;
+/// A device may fail for a moment, which must not cost a replica.
+const IO_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Makes the next start replace the engine in `folder` (DAMAGE-5).
 pub(crate) fn mark_damaged(folder: &Path, cause: &str) -> io::Result<()> {
@@ -128,7 +130,8 @@ fn move_replicas(
         ..options.clone()
     };
     let new = LsmEngine::open(&folder.join(SALVAGED), options)?;
-    records::salvage(old, &new, copied, &|copied, kept, moved| {
+    let pause = || std::thread::sleep(IO_ERROR_PAUSE);
+    records::salvage(old, &new, copied, &pause, &|copied, kept, moved| {
         let written = write_shards(&folder.join(SET_ASIDE), COPIED, copied.iter());
         written.map_err(|e| EngineError::Failed { during: "salvage", source: e.into() })?;
         // The copy may fit without that space.
