@@ -88,6 +88,7 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     for field in kind.fields() {
         let value = match (field.name(), field.kind()) {
+            ("range" | "ttl_ms", _) if kind.name() == "LeaderlessRequest" => continue,
             ("key" | "start" | "lock" | "name", Kind::Bytes) => Value::Bytes("k".into()),
             ("stream", Kind::Bytes) => Value::Bytes("s".into()),
             ("consumer", Kind::Bytes) => Value::Bytes("worker".into()),
@@ -99,7 +100,6 @@ fn sample_message(kind: &MessageDescriptor) -> DynamicMessage {
             }
             ("limit", Kind::Uint32) => Value::U32(1),
             ("versions_of", Kind::Bytes) => Value::Bytes("k".into()),
-            ("range", _) if kind.name() == "LeaderlessRequest" => continue,
             ("rev", Kind::Int64) => Value::I64(2),
             ("keyspace", _) if kind.name() == "LeaderlessRequest" => {
                 Value::String(LEADERLESS.into())
