@@ -208,6 +208,12 @@ impl Replica {
     fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
         let shard = self.descriptor.shard;
         let epoch = self.descriptor.epoch;
+        let core = self.group.core();
+        if request.epoch > epoch && !core.is_leader() {
+            // This node is behind, and may be cut off. After `StaleEpoch` the client would only
+            // refresh its map, and ask the same node again.
+            return Err(not_leader(shard, core.leader()));
+        }
         if request.epoch != Epoch::ZERO && request.epoch != epoch {
             let text = format!("shard {shard} is at epoch {epoch}, request has {}", request.epoch);
             return Err(Failure::new(Code::StaleEpoch, text));
@@ -216,13 +222,11 @@ impl Replica {
             &self.condition
         {
             let text = format!("this replica of shard {shard} serves nothing: {reason}");
-            let leader = self.group.core().leader();
-            return Err(Failure::new(Code::Damaged, text).with_leader(leader));
+            return Err(Failure::new(Code::Damaged, text).with_leader(core.leader()));
         }
         if let ReplicaState::Witness = self.condition {
             return Err(self.refuse_as_witness(turn.config.node));
         }
-        let core = self.group.core();
         let stale = matches!(
             &request.body,
             RequestBody::Get { consistency: Consistency::Stale { .. }, .. }

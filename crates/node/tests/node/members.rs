@@ -1,8 +1,8 @@
 //! Membership changes: join, promotion, removal, retirement and rejoining.
 
-use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId};
+use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Time};
 use atoll_cluster::plan::members;
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
 
@@ -414,4 +414,18 @@ fn replica_that_is_removed_while_it_waits_for_its_keys_is_never_created() {
         describe(&mut cluster, holder, 3, false);
         assert_eq!(cluster.has_replica(node, waiter), !is_removed);
     }
+}
+
+/// After `StaleEpoch`, a client with the newest map would ask the same node for ever.
+#[test]
+fn follower_with_an_older_epoch_names_the_leader() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let leader = cluster.leader(DATA);
+    cluster.run(SECOND);
+    let (origin, id, epoch, deadline) = (CallerId(1), u64::MAX, Epoch(99), Time::ZERO);
+    let body = RequestBody::Lock { lock: "a".into() };
+    let request = ShardRequest { origin, id, shard: DATA, epoch, deadline, body };
+    cluster.send(NodeId(leader.0 % 3 + 1), vec![request]);
+    let failure = cluster.answer(id).unwrap_err();
+    assert_eq!((failure.code, failure.leader), (Code::NotLeader, Some(leader)));
 }
