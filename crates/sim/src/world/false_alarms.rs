@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, ShardId, cov_mark};
+use atoll_node::RaftSettings;
 use atoll_replica::DiskState;
 
 use super::{SimNode, World};
@@ -19,6 +20,9 @@ use crate::faults::{Damage, Fault, Target};
 const SERVE_SYNCS: u32 = 40;
 /// How long a sync takes if all disks are slow.
 const EQUAL_SYNCS_MS: [u64; 6] = [150, 400, 700, 700, 1_500, 6_000];
+/// A follower stores one window of entries for each sync. The smallest simulated windows, which no
+/// server has, hold one entry, and with syncs of seconds a shard is then overloaded.
+const WINDOW_BYTES_MIN: usize = 4 << 10;
 /// A sync of a single slow disk takes at least this long, so that the node reports it.
 const SLOW_MIN: Duration = Duration::from_millis(110);
 
@@ -36,9 +40,8 @@ pub(super) struct FalseAlarm {
 
 impl World {
     pub(super) fn begin_false_alarm(&mut self) -> FalseAlarm {
-        let timeout = self.shell.settings.0.election_timeout_min;
         let nodes: Vec<NodeId> = self.nodes.iter().map(|it| it.id).collect();
-        let (node, sync_time) = slow_disks(&mut self.rng, &nodes, timeout);
+        let (node, sync_time) = slow_disks(&mut self.rng, &nodes, &self.shell.settings.0);
         self.fabric.trace_line(format_args!("false alarm: syncs of {sync_time:?} on {node:?}"));
         let alarm = FalseAlarm {
             node,
@@ -110,12 +113,15 @@ impl World {
 fn slow_disks(
     rng: &mut Rng,
     nodes: &[NodeId],
-    election_timeout: Duration,
+    settings: &RaftSettings,
 ) -> (Option<NodeId>, Duration) {
-    let slow_max = election_timeout * 3 / 2;
+    let slow_max = settings.election_timeout_min * 3 / 2;
     if slow_max > SLOW_MIN && rng.chance(1, 2) {
         let millis = rng.range(SLOW_MIN.as_millis() as u64, slow_max.as_millis() as u64 + 1);
         return (rng.pick(nodes).copied(), Duration::from_millis(millis));
     }
-    (None, Duration::from_millis(*rng.pick(&EQUAL_SYNCS_MS).expect("not empty")))
+    let window_bytes = settings.append_bytes_max.saturating_mul(settings.inflight_messages_max);
+    let choices =
+        if window_bytes < WINDOW_BYTES_MIN { &EQUAL_SYNCS_MS[..2] } else { &EQUAL_SYNCS_MS };
+    (None, Duration::from_millis(*rng.pick(choices).expect("not empty")))
 }

@@ -32,9 +32,13 @@ fn each_exemption_quotes_the_manual() {
         for (number, line) in lines.iter().enumerate() {
             let place = format!("{}:{}", file.display(), number + 1);
             if let Some((_, source)) = line.split_once("Allowed by ") {
+                // A quote may go on in the comment's next line.
+                let next = lines.get(number + 1).map_or("", |it| it.trim_start_matches([' ', '/']));
+                let source =
+                    if source.ends_with('"') { source } else { &format!("{source} {next}") };
                 let (page, quote) = source.split_once(": \"").expect("a page and a quote");
                 let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
-                let quote = quote.strip_suffix('"').expect("a quote on one line");
+                let quote = quote.strip_suffix('"').expect("a quote of one or two lines");
                 let page = words(&read(&root.join(page)));
                 assert!(page.contains(quote), "{place}: the page does not say that");
                 quotes += 1;
