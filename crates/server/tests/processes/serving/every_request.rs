@@ -194,6 +194,20 @@ impl Node {
         self.refusals() > before
     }
 
+    async fn follows(&self, rule: &str, request: &Request) -> bool {
+        match rule {
+            "record" => {
+                let before = self.records(request);
+                let _ = timeout(PATIENCE, self.is_denied(&request.sample, "root")).await;
+                self.records(request) > before
+            }
+            "refusal" => {
+                timeout(PATIENCE, self.is_denied(&request.sample, "guest")).await == Ok(true)
+            }
+            _ => self.is_limited(request).await,
+        }
+    }
+
     /// The request's sample, with a new lease or snapshot if it gets to a shard only with one.
     async fn prepare(&self, request: &Request) -> Sample {
         let channel = self.root.channel.clone();
@@ -291,9 +305,11 @@ async fn check_rules(is_chosen: impl Fn(&Request) -> bool) {
             if !node.is_limited(request).await {
                 fault("does not count against the rate quota");
             }
-        } else if applies("record") && request.name.starts_with('/') {
-            // The console records only requests to shards, and a refused call makes none.
-            node.is_denied(&request.sample, "root").await;
+        } else if applies("record")
+            && (request.name.starts_with('/') || request.name.ends_with("KeepAlive"))
+        {
+            // These record only requests to shards, and a refused call makes none.
+            let _ = timeout(PATIENCE, node.is_denied(&request.sample, "root")).await;
         }
         if applies("record") {
             // A record may be counted after the response has left.
@@ -333,18 +349,9 @@ async fn every_exemption_is_needed() {
         for request in &requests {
             let Some(name) = exemption(rule, request) else { continue };
             unused.remove(&(rule, name));
-            let is_followed = match rule {
-                "record" => {
-                    let before = node.records(request);
-                    let _ = timeout(PATIENCE, node.is_denied(&request.sample, "root")).await;
-                    node.records(request) > before
-                }
-                "refusal" => {
-                    timeout(PATIENCE, node.is_denied(&request.sample, "guest")).await == Ok(true)
-                }
-                _ => node.is_limited(request).await,
-            };
-            if is_followed {
+            // The counters also count what earlier requests have left running, so a new node decides.
+            if node.follows(rule, request).await && Node::start().await.follows(rule, request).await
+            {
                 faults.push(format!("{} follows the rule {rule}", request.name));
             }
         }
