@@ -1,7 +1,7 @@
 //! Fatal errors of a state machine. An invalid command gets a reply instead.
 
 use atoll_base::codec::DecodeError;
-use atoll_base::{LogIndex, ShardId};
+use atoll_base::{Code, Failure, LogIndex, Retry, ShardId};
 use atoll_storage::EngineError;
 
 /// A fatal error. The replica must be quarantined, unless the variant documents another remedy.
@@ -93,5 +93,17 @@ impl MachineError {
     pub fn is_failed_read(&self) -> bool {
         let Self::Engine { source, .. } = self else { return false };
         source.is_damage() || matches!(source, EngineError::Failed { .. })
+    }
+}
+
+/// The failure returned to a reader when the replica can't read its own data.
+pub(crate) fn damaged(error: &MachineError) -> Failure {
+    use std::error::Error;
+    let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
+    let failure = Failure::new(Code::Damaged, format!("{error}{cause}"));
+    match error {
+        // A node does not return this while another voter has the value.
+        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
+        _ => failure,
     }
 }

@@ -8,8 +8,9 @@ use atoll_base::{Failure, LeaseId};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
+use crate::error::damaged;
 use crate::keys::{borrowed, parse_attached_key};
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 
 impl StateMachine {
     /// Returns a key, lock or stream of a lease that is in none of `ranges`. Costs one seek per

@@ -12,13 +12,13 @@ use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
 use crate::effect::Effect;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::keys::{borrowed, parse_attached_key};
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
 use crate::lock::{LockTable, Step, Touched};
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
 
 impl<'a> ApplyBatch<'a> {

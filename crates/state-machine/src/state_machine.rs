@@ -12,13 +12,13 @@ use std::ops::Range;
 use atoll_api::{Expiries, KeyEnd, KeyRange, KeyValue, RangePage, RangeQuery};
 use atoll_base::codec::DecodeError;
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Retry, Revision, ShardId, Term, Timestamp};
+use atoll_base::{Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree};
 use bytes::Bytes;
 
 use crate::counters::Counters;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::expiry::ExpiryIndex;
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
@@ -379,17 +379,5 @@ impl Scope {
         tags: Range<u8>,
     ) -> impl Iterator<Item = Result<Pair, MachineError>> + use<'a> {
         self.scan(reads, Tree::Meta, &self.meta_span(tags))
-    }
-}
-
-/// The failure returned to a reader when the replica can't read its own data.
-pub(crate) fn damaged(error: &MachineError) -> Failure {
-    use std::error::Error;
-    let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
-    let failure = Failure::new(Code::Damaged, format!("{error}{cause}"));
-    match error {
-        // A node does not return this while another voter has the value.
-        MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
-        _ => failure,
     }
 }

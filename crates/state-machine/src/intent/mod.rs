@@ -52,13 +52,13 @@ use bytes::Bytes;
 pub(crate) use self::table::IntentTable;
 use self::table::{Committed, Intent};
 use crate::apply::ApplyBatch;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::session::Admission;
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 
 /// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
 /// which starts a new attempt: a retry with the same id would only get the stored refusal.

@@ -9,10 +9,10 @@ use bytes::Bytes;
 
 use super::read::read_newest;
 use super::{ChangeLog, Found, check_holds};
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::keys::{history_key, parse_history_key};
 use crate::overlay::Reads;
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 
 /// A page ends at this many versions or bytes.
 const PAGE_VERSIONS: usize = 100;

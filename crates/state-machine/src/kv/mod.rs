@@ -42,11 +42,10 @@ use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Feature, Retry, Revision};
 
 use crate::counters::FormatRules;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::keys::Scope;
 use crate::shape::Shape;
 use crate::state::State;
-use crate::state_machine::damaged;
 pub(crate) use budget::ENTRY_BYTES_MAX;
 pub(crate) use change::{Change, ChangeKind, ChangeLog, ChangeWriter, TxnTimes, is_segment_key};
 pub(crate) use read::{Found, read_at, read_current, read_expiring_range, read_version};

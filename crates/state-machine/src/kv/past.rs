@@ -36,9 +36,9 @@ use bytes::Bytes;
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch, Stop, refuse};
 use crate::doubts::TIME_AHEAD_MAX_MS;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::overlay::Reads;
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 
 /// A time that is further ahead of a leader's clock is in the future.
 pub(super) const FUTURE_MS: u64 = 60_000;
@@ -139,9 +139,11 @@ impl StateMachine {
         if let Some((from, until)) = self.period_in_doubt(time, wall) {
             let (before, after) =
                 ((time.0 - from.0).div_ceil(1000), (until.0 - time.0).div_ceil(1000));
+            let earlier =
+                if from.0 > 0 { format!("{before} s earlier or ") } else { String::new() };
             let text = format!(
                 "shard {} can't tell which changes came after the time: a wrong clock has dated \
-                 them; choose a time that is {before} s earlier or {after} s later",
+                 them; choose a time that is {earlier}{after} s later",
                 self.scope.shard
             );
             return Err(Failure::new(Code::PreconditionFailed, text));

@@ -7,9 +7,9 @@ use atoll_storage::{Direction, ReadView};
 use bytes::Bytes;
 
 use super::Found;
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::keys::{Scope, borrowed, history_key};
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 
 /// A key and the length of its value.
 pub struct KeySize {

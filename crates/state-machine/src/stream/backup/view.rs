@@ -12,10 +12,10 @@ use atoll_storage::engine::Pair;
 use atoll_storage::{Engine, ReadView, Tree};
 use bytes::Bytes;
 
-use crate::error::MachineError;
+use crate::error::{MachineError, damaged};
 use crate::keys::{self, Scope, Span};
 use crate::kv::{Stop, refuse};
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 use crate::stream::UNACKNOWLEDGED_MAX;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::jetstream::pull_read::pull_info;

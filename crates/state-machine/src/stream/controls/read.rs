@@ -9,8 +9,9 @@ use bytes::Bytes;
 
 use super::delivery_limits::{DeliveryLimits, NEVER};
 use super::schedule::{ScheduleState, message_for};
+use crate::error::damaged;
 use crate::kv::Stop;
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::messages::publish::{Encoded, check_extras, check_space};
 use crate::stream::records::lookup::Lookup;

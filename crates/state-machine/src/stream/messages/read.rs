@@ -10,10 +10,11 @@ use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
+use crate::error::damaged;
 use crate::keys::{Scope, borrowed};
 use crate::limits::ITEM_BYTES;
 use crate::overlay::with_placeholders;
-use crate::state_machine::{StateMachine, damaged};
+use crate::state_machine::StateMachine;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record;
 use crate::stream::records::stored::{
