@@ -47,6 +47,8 @@ pub struct LogProgress {
 
 #[derive(Debug)]
 pub(super) struct Disk {
+    /// The age of the peers' newest report, unless that is recent. They may have waited that long too.
+    pub(super) report_age: Duration,
     election_timeout: Duration,
     last: LogProgress,
     observed_at: Time,
@@ -68,6 +70,7 @@ pub(super) struct Disk {
 impl Disk {
     pub(super) fn new(election_timeout: Duration, now: Time) -> Self {
         Self {
+            report_age: Duration::ZERO,
             election_timeout,
             last: LogProgress::default(),
             observed_at: now,
@@ -96,7 +99,8 @@ impl Disk {
         let is_far_slower = |own: Duration, delay| {
             reference(own).is_some_and(|it| own / PEER_FACTOR >= it.saturating_add(delay))
         };
-        let is_hang = |time| time >= limit && is_far_slower(time, REPORT_DELAY);
+        let delay = REPORT_DELAY + self.report_age;
+        let is_hang = |time| time >= limit && is_far_slower(time, delay);
         // Both states last until a write ends in time.
         let is_waiting = !self.stalled.is_zero();
         self.is_overdue = is_overdue(self.stalled)

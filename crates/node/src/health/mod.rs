@@ -147,6 +147,8 @@ impl Monitor {
         let clocks = reachable()
             .map(|(node, peer)| (*node, peer.last.map(|(at, it)| PeerClock::of(at, it))));
         self.clocks.compare(now, seen, &clocks.collect::<Vec<_>>());
+        let ages = reachable().filter_map(|(_, peer)| peer.last).map(|(at, _)| now.since(at));
+        self.disk.report_age = ages.min().filter(|age| *age > REPORT_AGE_MAX).unwrap_or_default();
         self.disk.observe(now, seen.log, self.sync_times_of_peers(now));
         let own = NodeFaults {
             disk: self.disk.state(),
