@@ -20,7 +20,6 @@ use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
 use super::replica::{Replica, ReplicaState};
-use super::snapshot::state::SnapshotSender;
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -70,27 +69,33 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether a peer is known to need a snapshot, and can't have one. A silent peer may have data.
+    fn lacks_data(&self, peer: NodeId) -> bool {
+        let mut progress = self.group.core().progress().iter();
+        !progress.any(|(node, it)| *node == peer && it.matched > LogIndex::ZERO)
+            && self.outgoing.get(&peer).is_some_and(|it| !it.may_be_installed())
+    }
+
     /// Gives up the damaged values that a snapshot has met, so that the next one has placeholders.
     ///
     /// # Errors
     /// If a value must be kept, because another replica may have it.
     pub(crate) fn give_up_sent_values(
-        &self,
+        &mut self,
         values: &[DamagedValue],
         turn: &mut TurnContext,
     ) -> Result<(), String> {
-        let progress = self.group.core().progress();
-        let may_have_state = |node| {
-            progress.iter().any(|(id, it)| *id == node && it.matched > LogIndex::ZERO)
-                || self.outgoing.get(&node).is_some_and(SnapshotSender::may_be_installed)
-        };
         for value in values {
             let kept = || format!("a value is damaged: {}", value.reason);
             if !turn.format.has(Feature::DamagedValues) {
                 return Err(kept());
             }
             let stored = match turn.engine.get(value.tree, &value.key) {
-                Err(EngineError::DamagedValue(now)) if !self.data_peers().any(may_have_state) => {
+                Err(EngineError::DamagedValue(now))
+                    if self.data_peers().all(|it| self.lacks_data(it)) =>
+                {
+                    // Other snapshots may have read the value while it was intact.
+                    self.outgoing.values_mut().for_each(|it| it.has_damage = true);
                     now.placeholder()
                 }
                 // The cache may still have the value, so writing it again repairs the damage.

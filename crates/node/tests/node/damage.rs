@@ -176,6 +176,22 @@ fn only_copy_fills_two_new_replicas_at_once() {
 }
 
 #[test]
+fn value_is_kept_while_a_silent_learner_may_have_it() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    let intact = scene.add_learner();
+    scene.cluster.crash(intact);
+    scene.cluster.crash(scene.node);
+    scene.cluster.start(scene.node);
+    scene.cluster.run(2 * SECOND);
+    scene.damage();
+    let new = NodeId(intact.0 % 3 + 1);
+    scene.cluster.change(|catalog| members::add(catalog, SHARD, new, Role::Learner));
+    scene.cluster.run(5 * SECOND);
+    scene.engine().repair_values();
+    assert_eq!(scene.get("a"), Ok(()));
+}
+
+#[test]
 fn voter_beside_an_intact_learner_waits_until_it_can_read() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let learner = scene.add_learner();
