@@ -29,7 +29,8 @@ async fn start(nodes: usize, protocols: &[&str]) -> (Cluster, Client) {
     for &name in protocols {
         done(&cluster, &["keyspace", "create", name, "--protocol", name, "--shards=1"]).await;
         for number in 0..KEYS {
-            client.keyspace(name).put(format!("k{number}"), value(name, number)).await.unwrap();
+            let keyspace = client.keyspace(name);
+            keyspace.put(format!("k{number}"), value(name, number)).await.expect("a put");
         }
     }
     (cluster, client)
