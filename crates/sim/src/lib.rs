@@ -36,8 +36,6 @@ pub mod moment;
 pub mod network;
 pub mod options;
 pub mod queue;
-pub mod raft_steps;
-mod raft_text;
 mod regions;
 pub mod run;
 pub mod scale;
@@ -52,6 +50,7 @@ mod traffic;
 pub mod value;
 mod world;
 
+pub use atoll_raft_steps as raft_steps;
 pub use faults::FaultKind;
 pub use models::{cache, jobs, subjects, transactions};
 pub use options::Options;

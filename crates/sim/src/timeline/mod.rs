@@ -18,7 +18,7 @@ use crate::check::Violation;
 use crate::faults::{Fault, FaultKind, Planned};
 use crate::history::Stamp;
 use crate::network::Place;
-use crate::raft_text::Kind;
+use atoll_raft_steps::text::Kind;
 use text::{Quoted, shorten};
 use window::Window;
 

@@ -8,8 +8,8 @@ use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Command, Op};
 
 use crate::faults::{Damage, Direction, Fault, Reach};
-use crate::raft_text::{Kind, describe};
 use crate::value::decode_value;
+use atoll_raft_steps::text::{Kind, describe};
 
 const TEXT_BYTES_MAX: usize = 240;
 

@@ -7,6 +7,7 @@
 mod group;
 mod replica;
 mod table;
+pub mod text;
 
 use atoll_base::{LogIndex, NodeId};
 

@@ -4,17 +4,25 @@ use atoll_raft::Body;
 
 /// What a message is for. The timeline has a colour and a switch for each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// Votes, and the end of a transfer.
     Election,
+    /// Entries and their acknowledgements.
     Log,
+    /// Heartbeats and their responses.
     Heartbeat,
+    /// Snapshots and their responses.
     Snapshot,
+    /// Requests of clients and their responses.
     Client,
+    /// All other messages.
     Other,
 }
 
 impl Kind {
-    pub(crate) fn of(body: &Body) -> Self {
+    /// The kind of a message.
+    #[must_use]
+    pub fn of(body: &Body) -> Self {
         match body {
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
@@ -30,7 +38,8 @@ impl Kind {
 }
 
 /// The message's name and content. `3/t2` is the entry with index 3 and term 2.
-pub(crate) fn describe(body: &Body) -> String {
+#[must_use]
+pub fn describe(body: &Body) -> String {
     match body {
         Body::PreVote { last_index, last_term } => {
             format!("PreVote: my log ends with {last_index}/t{last_term}")

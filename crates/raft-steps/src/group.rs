@@ -7,7 +7,7 @@ use atoll_base::{LogIndex, NodeId, Time};
 use atoll_raft::{Body, Config, Input, Membership, Message, Output, RaftCore, validate_group};
 
 use super::replica::{Replica, Snapshot};
-use crate::raft_text::{Kind, describe};
+use crate::text::{Kind, describe};
 
 /// So long that only `elect` lets it pass.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
