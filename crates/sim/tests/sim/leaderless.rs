@@ -26,41 +26,49 @@ fn same_seed_gives_the_same_run() {
 }
 
 #[cfg(feature = "injected-bugs")]
-#[test]
-fn leaderless_checker_catches_injected_bugs() {
+mod injected {
     use atoll_base::injected_bug::InjectedBug as Bug;
 
-    let rows: &[&str] = &["replay", "convergence"];
-    let bugs: [(Bug, &[&str]); 12] = [
-        (Bug::CausalOrderIgnored, rows),
-        (Bug::CounterDeletedTwice, &["replay"]),
-        (Bug::SnapshotReplacesRows, rows),
-        (Bug::SnapshotRevivesRows, rows),
-        (Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"]),
-        (Bug::IncarnationKept, &["updates"]),
-        (Bug::SyncSkipped, &["quorum"]),
-        (Bug::ReadNotHeld, &["quorum"]),
-        (Bug::SessionIgnored, &["session"]),
-        (Bug::RetiredWithWrites, &["lost update"]),
-        (Bug::EpochsIgnored, &["quorum"]),
-        (Bug::EpochForgotten, &["epochs"]),
-    ];
-    let is_missed = |(bug, checkers): &(Bug, &[&str])| {
-        // Few seeds catch these bugs, so the search begins at one that has.
-        let first = match bug {
-            Bug::UpdateSentBeforeSync => 91,
-            Bug::IncarnationKept => 664,
-            Bug::RetiredWithWrites => 840,
-            _ => 0,
-        };
+    use super::run_leaderless;
+
+    /// Few seeds catch some bugs, so the search begins at `first`, which has.
+    fn is_caught(bug: Bug, checkers: &[&str], first: u64) {
         let mut failed = (first..1000)
             .chain(0..first)
-            .filter_map(|seed| Some((seed, run_leaderless(seed, Some(*bug)).err()?)));
+            .filter_map(|seed| Some((seed, run_leaderless(seed, Some(bug)).err()?)));
         let caught = failed.find(|(_, violation)| checkers.contains(&violation.checker));
-        println!("{bug:?}: {:?}", caught.as_ref().map(|(seed, it)| (seed, it.checker)));
-        caught.is_none()
-    };
-    assert_eq!(bugs.into_iter().filter(is_missed).collect::<Vec<_>>(), []);
+        let (seed, violation) = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
+        println!("{bug:?}: seed {seed}, {}", violation.checker);
+    }
+
+    #[test]
+    fn leaderless_checker_catches_injected_bugs() {
+        let rows: &[&str] = &["replay", "convergence"];
+        is_caught(Bug::CausalOrderIgnored, rows, 0);
+        is_caught(Bug::CounterDeletedTwice, &["replay"], 0);
+        is_caught(Bug::SnapshotReplacesRows, rows, 0);
+        is_caught(Bug::SnapshotRevivesRows, rows, 0);
+        is_caught(Bug::SyncSkipped, &["quorum"], 0);
+        is_caught(Bug::ReadNotHeld, &["quorum"], 0);
+        is_caught(Bug::SessionIgnored, &["session"], 0);
+        is_caught(Bug::EpochsIgnored, &["quorum"], 0);
+        is_caught(Bug::EpochForgotten, &["epochs"], 0);
+    }
+
+    #[test]
+    fn update_that_is_sent_before_its_sync_is_caught() {
+        is_caught(Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"], 91);
+    }
+
+    #[test]
+    fn kept_incarnation_is_caught() {
+        is_caught(Bug::IncarnationKept, &["updates"], 664);
+    }
+
+    #[test]
+    fn retirement_with_writes_is_caught() {
+        is_caught(Bug::RetiredWithWrites, &["lost update"], 840);
+    }
 }
 
 #[test]
