@@ -22,6 +22,7 @@ pub mod cut;
 pub mod effects;
 pub mod election;
 pub mod expiry;
+pub(crate) mod false_alarm;
 pub mod holding;
 pub mod importing;
 pub mod in_sync;

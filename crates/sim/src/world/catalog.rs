@@ -62,6 +62,7 @@ impl SimNode {
             self.give_all(|| Input::InSync(records.clone()), fabric);
         }
         if format != old_format {
+            self.format = self.format.max(format);
             self.give_all(|| Input::Format(format), fabric);
         }
         if !changed.is_empty() {

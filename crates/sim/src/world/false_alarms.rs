@@ -13,6 +13,7 @@ use atoll_replica::DiskState;
 
 use super::{SimNode, World};
 use crate::check::availability::Availability;
+use crate::check::false_alarm::FalseAlarm;
 use crate::check::{Violation, require};
 use crate::faults::{Damage, Fault, Target};
 
@@ -25,18 +26,6 @@ const EQUAL_SYNCS_MS: [u64; 6] = [150, 400, 700, 700, 1_500, 6_000];
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 /// A sync of a single slow disk takes at least this long, so that the node reports it.
 const SLOW_MIN: Duration = Duration::from_millis(110);
-
-/// The harmless condition, and the service that the cluster gave before it.
-#[derive(Clone, Debug)]
-pub(super) struct FalseAlarm {
-    /// The only node with a slow disk. Without one, all disks are equally slow.
-    node: Option<NodeId>,
-    sync_time: Duration,
-    /// The nodes that reported no fault of their disk.
-    healthy: BTreeSet<NodeId>,
-    /// The primary-backup shards that had a backup in sync.
-    with_backup: BTreeSet<ShardId>,
-}
 
 impl World {
     pub(super) fn begin_false_alarm(&mut self) -> FalseAlarm {

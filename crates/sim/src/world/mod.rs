@@ -40,6 +40,7 @@ use std::time::Duration;
 use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
 use crate::check::availability::Service;
+use crate::check::false_alarm::FalseAlarm;
 use crate::check::liveness::Liveness;
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
@@ -60,7 +61,6 @@ use crate::shape::{Shape, lane_settings};
 use crate::shell::Shell;
 use crate::trace::Trace;
 use agents::Agents;
-use false_alarms::FalseAlarm;
 use half_failures::Lasting;
 use inject::Wait;
 use node::SimNode;

@@ -49,6 +49,8 @@ pub(crate) struct SimNode {
     pub(crate) running: Option<Running>,
     pub(crate) paused_until: Time,
     pub(crate) disk_stall: Duration,
+    /// The cluster format that it has stored, which outlasts a restart.
+    pub(super) format: ClusterFormat,
     pub(super) is_disk_hanging: bool,
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
@@ -102,6 +104,7 @@ impl SimNode {
             running: None,
             paused_until: Time::ZERO,
             disk_stall: Duration::ZERO,
+            format: ClusterFormat::FIRST,
             is_disk_hanging: false,
             old_entry: None,
             is_damaged: false,
@@ -202,7 +205,11 @@ impl SimNode {
         // Without an operator the catalog is empty and names no format; the others need it at once.
         let shape = &shell.shape;
         if !shape.changes || shape.has_transfers || shape.reshapes || shape.has_pulls {
-            self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
+            self.format = ClusterFormat::NEWEST;
+        }
+        let format = self.format;
+        if format > ClusterFormat::FIRST {
+            self.give_all(|| Input::Format(format), fabric);
         }
         Ok(())
     }

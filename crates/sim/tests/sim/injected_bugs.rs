@@ -194,7 +194,8 @@ fn torn_records_taken_for_whole_ones_are_caught() {
     let checkers = ["integrity", "log durability", "log matching", "state machine safety"];
     // A torn record may also fail to decode.
     let of_nodes = ["assertions", "recovery", "error lines: replica is damaged"];
-    is_caught(InjectedBug::TornRecordTaken, &[&checkers[..], &of_nodes].concat());
+    let all = [&checkers[..], &of_nodes, &["leader completeness"]].concat();
+    is_caught(InjectedBug::TornRecordTaken, &all);
 }
 
 #[test]
