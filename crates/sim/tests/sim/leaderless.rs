@@ -48,26 +48,26 @@ mod injected {
         is_caught(Bug::CounterDeletedTwice, &["replay"], 0);
         is_caught(Bug::SnapshotReplacesRows, rows, 0);
         is_caught(Bug::SnapshotRevivesRows, rows, 0);
-        is_caught(Bug::SyncSkipped, &["quorum"], 0);
+        is_caught(Bug::SyncSkipped, &["quorum"], 62);
         is_caught(Bug::ReadNotHeld, &["quorum"], 0);
         is_caught(Bug::SessionIgnored, &["session"], 0);
         is_caught(Bug::EpochsIgnored, &["quorum"], 0);
-        is_caught(Bug::EpochForgotten, &["epochs"], 0);
+        is_caught(Bug::EpochForgotten, &["epochs"], 356);
     }
 
     #[test]
     fn update_that_is_sent_before_its_sync_is_caught() {
-        is_caught(Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"], 91);
+        is_caught(Bug::UpdateSentBeforeSync, &["updates", "lost update", "quorum"], 115);
     }
 
     #[test]
     fn kept_incarnation_is_caught() {
-        is_caught(Bug::IncarnationKept, &["updates"], 664);
+        is_caught(Bug::IncarnationKept, &["updates"], 666);
     }
 
     #[test]
     fn retirement_with_writes_is_caught() {
-        is_caught(Bug::RetiredWithWrites, &["lost update"], 840);
+        is_caught(Bug::RetiredWithWrites, &["lost update"], 866);
     }
 }
 
