@@ -122,7 +122,7 @@ impl ApplyBatch<'_> {
             EntryKind::Commands => {
                 let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
                 let mut batch = BatchReader::new(entry.payload.clone()).map_err(unreadable)?;
-                self.take_stamp(&batch);
+                self.kv.take_stamp(batch.stamp(), batch.dispute());
                 let (mut commands, cost_max) =
                     (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
                 loop {
@@ -201,15 +201,6 @@ impl ApplyBatch<'_> {
         state_machine.in_batch = false;
         let writes = kv.overlay.into_batch(kv.scope.keyspace);
         Ok(Applied { writes, events: kv.events, effects: self.effects, splits: self.splits })
-    }
-
-    fn take_stamp(&mut self, batch: &BatchReader) {
-        let was_disputed = self.kv.state.doubts.may_be_ahead();
-        self.kv.take_stamp(batch.stamp(), batch.dispute());
-        if was_disputed && !self.kv.state.doubts.may_be_ahead() {
-            // The stamps may have gone back, so delays may have to restart.
-            self.streams.check_all();
-        }
     }
 
     /// Applies a command unless its entry has used up its budget (BUDGET-2).

@@ -114,11 +114,6 @@ impl Doubts {
         if is_decided { Some(Timestamp(0)) } else { next }
     }
 
-    /// Whether the last stamp was the later of two possible times.
-    pub(crate) fn may_be_ahead(&self) -> bool {
-        self.ahead_from.is_some()
-    }
-
     /// Whether later stamps may still show that dates are wrong.
     pub(crate) fn has_suspicion(&self) -> bool {
         self.ahead_from.is_some() || self.behind().iter().any(Option::is_some)

@@ -102,7 +102,7 @@ pub(crate) fn damaged(error: &MachineError) -> Failure {
     let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
     let failure = Failure::new(Code::Damaged, format!("{error}{cause}"));
     match error {
-        // A node does not return this while another voter has the value.
+        // A node does not return this while it can fetch the value from another voter.
         MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
         _ => failure,
     }

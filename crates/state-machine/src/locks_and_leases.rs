@@ -372,7 +372,7 @@ impl StateMachine {
     /// the leader must propose an empty entry.
     #[must_use]
     pub fn stream_clock(&self) -> Timestamp {
-        self.streams.clock()
+        self.streams.clock().earliest
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
-use atoll_state_machine::stream::{NewSubjects, UNACKNOWLEDGED_MAX};
+use atoll_state_machine::stream::{NewSubjects, Now, UNACKNOWLEDGED_MAX};
 use atoll_state_machine::{
     ConsumerInfo, KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home,
 };
@@ -253,9 +253,10 @@ fn read(
         state_machine.check_serves(&stream_home(stream), &KeyEnd::Single)?;
     }
     let engine = turn.engine.as_ref();
+    let now = Now { earliest: turn.stream_time(), latest: turn.wall };
     if let StreamQuery::Pull { stream, query: PullQuery::Scan { select, unless, .. } } = query
         && let Some(seen) = unless
-        && state_machine.keeps_waiting(engine, (stream, select), (seen, turn.wall), new_subjects)?
+        && state_machine.keeps_waiting(engine, (stream, select), (seen, now), new_subjects)?
     {
         return Ok(StreamQueryResponse::Deliveries(Vec::new()));
     }
@@ -307,7 +308,7 @@ fn read(
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }
         StreamQuery::Pull { stream, query } => {
-            StreamQueryResponse::Pull(state_machine.pull_query(engine, stream, query, turn.wall)?)
+            StreamQueryResponse::Pull(state_machine.pull_query(engine, stream, query, now)?)
         }
         StreamQuery::Targets(subjects) => {
             StreamQueryResponse::Pull(PullResponse::Targets(state_machine.push_targets(subjects)?))

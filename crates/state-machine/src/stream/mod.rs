@@ -87,6 +87,7 @@ pub use atoll_api::stream_op::{
 
 pub use backup::view::StreamView;
 pub(crate) use consumers::backlog::is_backlog_key;
+pub use consumers::delay::Now;
 pub use controls::schedule::ScheduleState;
 pub use jetstream::pull_read::NewSubjects;
 pub(crate) use messages::stored_ids::is_id_key;

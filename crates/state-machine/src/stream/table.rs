@@ -13,6 +13,7 @@ use atoll_base::{Code, Failure, Feature, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
+use super::consumers::delay::Now;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};
@@ -51,8 +52,8 @@ pub(crate) struct StreamTable {
     pub(super) has_more_spent: bool,
     /// Whether the expiry of any stream is postponed.
     pub(super) has_postponed_expiry: bool,
-    /// The stamp of the last entry, by the rules of format 3. It only triggers checks.
-    pub(super) clock: Timestamp,
+    /// The times of the last entry, by the rules of format 3. They only trigger checks.
+    pub(super) now: Now,
 }
 
 pub(super) fn text(name: &[u8]) -> impl std::fmt::Display {

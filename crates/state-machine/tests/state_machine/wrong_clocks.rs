@@ -228,6 +228,25 @@ fn sleep_is_refused_only_if_a_change_got_a_date_from_before_it() {
 }
 
 #[test]
+fn restart_changes_nothing_when_only_the_latest_time_goes_back() {
+    let hashes = [false, true].map(|restarts| {
+        let mut shard = shard();
+        create_stream(&mut shard, None);
+        run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[publish(60_000)]);
+        for earlier_ms in [DAY, DAY / 2] {
+            let mut entry = shard.entry(NOW + earlier_ms + 4000, &[]);
+            entry.payload = TimeDispute { earlier_ms, later_ms: 0 }.add_to(entry.payload);
+            if restarts {
+                shard.reopen();
+            }
+            shard.apply(&[entry]);
+        }
+        shard.state_machine.state_hash(&shard.engine).unwrap()
+    });
+    assert_eq!(hashes[0], hashes[1]);
+}
+
+#[test]
 fn dispute_that_ends_without_a_jump_leaves_no_doubt() {
     let mut shard = shard();
     run(&mut shard, NOW + 3000, MAY_BE_BEHIND, &[put()]);

@@ -276,6 +276,7 @@ impl StreamState {
         let pull = PullState {
             options,
             active_at: step.clock,
+            earlier_ms: step.clock.0 - step.expiry_time.0,
             version,
             sequence,
             last_until,

@@ -7,7 +7,7 @@ use atoll_api::control_op::{ControlKind, SavedControl};
 use atoll_api::pull_query::{Described, PullInfo};
 use atoll_api::stream_view::{OFFSET_COST, ViewQuery, ViewResponse, consumer_cost, stream_cost};
 use atoll_api::{ConsumerInfo, KeyRange, Message, stream_home};
-use atoll_base::{Code, Failure, LogIndex, Timestamp};
+use atoll_base::{Code, Failure, LogIndex};
 use atoll_storage::engine::Pair;
 use atoll_storage::{Engine, ReadView, Tree};
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use crate::kv::{Stop, refuse};
 use crate::state_machine::StateMachine;
 use crate::stream::UNACKNOWLEDGED_MAX;
 use crate::stream::consumers::backlog::Backlog;
+use crate::stream::consumers::delay::Now;
 use crate::stream::jetstream::pull_read::pull_info;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
@@ -33,7 +34,7 @@ type ViewedConsumer = (ConsumerInfo, Option<PullInfo>);
 pub struct StreamView {
     scope: Scope,
     view: Box<dyn ReadView>,
-    clock: Timestamp,
+    clock: Now,
 }
 
 impl StateMachine {

@@ -10,10 +10,12 @@ use atoll_base::Timestamp;
 use crate::lock::Step;
 
 /// The times that an entry holds possible. A wait begins at the latest, and ends by the earliest.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Now {
-    pub(crate) earliest: Timestamp,
-    pub(crate) latest: Timestamp,
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Now {
+    /// Before the stamp only while the time is in a transition.
+    pub earliest: Timestamp,
+    /// The stamp.
+    pub latest: Timestamp,
 }
 
 /// The delay of one message.

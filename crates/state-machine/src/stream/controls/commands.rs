@@ -15,6 +15,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::stream::consumers::delay::Now;
 use crate::stream::jetstream::pull_state::is_selected;
 use crate::stream::records::lookup::Lookup;
 use crate::stream::state::StreamState;
@@ -110,7 +111,7 @@ impl StreamTable {
             Some(pull) if is_paused != was_paused => {
                 // This ends the scans that wait, and refuses claims from earlier ones.
                 pull.version = step.counters.next_serial();
-                stream.note_active(&id.name, step.clock);
+                stream.note_active(&id.name, Now::of(step));
                 let stream = id.stream.clone();
                 step.effects.push(Effect::Stream(StreamEffect::Changed { stream }));
                 self.note_age(&id.stream);

@@ -81,7 +81,7 @@ impl StateMachine {
     pub fn check_occurrence(&self, engine: &dyn Engine, id: &ControlId) -> Result<(), Failure> {
         let (stream, state) = (self.streams.live(&id.stream)?, self.streams.schedule(id)?);
         let message = message_for(&id.name, &state.schedule, "2000-01-01T00:00:00+00:00");
-        let stamp = self.streams.clock();
+        let stamp = self.streams.clock().latest;
         let bytes = Encoded::new(&message, stamp, stamp, stream.allows_ttl()).bytes.len();
         let view: &dyn ReadView = &*engine.view();
         let lookup = Lookup { scope: &self.scope, reads: &view, name: &id.stream };

@@ -25,6 +25,7 @@ use super::pull_state::{PullState, REPORTED};
 use super::search::check_filters;
 use super::subjects::Lookup;
 use crate::counters::FormatRules;
+use crate::doubts::LEADER_SKEW_MS;
 use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
@@ -77,7 +78,7 @@ impl StreamTable {
                     None => stream.create_consumer(names, options, start, step)?,
                     Some(version) => stream.update_consumer(names, options, version, step)?,
                 }
-                stream.note_active(&consumer, step.clock);
+                stream.note_active(&consumer, Now::of(step));
                 PullReply::Done
             }
             PullOp::Take { consumer, version, offsets, cursor } => {
@@ -93,7 +94,7 @@ impl StreamTable {
             }
             PullOp::Report { consumer, reported } => {
                 let stream = self.live_mut(name)?;
-                PullReply::UsedUp(stream.report((name, &consumer), &reported, step.clock)?)
+                PullReply::UsedUp(stream.report((name, &consumer), &reported, Now::of(step))?)
             }
         };
         self.removable.insert(name.clone());
@@ -273,10 +274,23 @@ impl StreamState {
     }
 
     /// Records a command of a pull consumer.
-    pub(crate) fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
-        if let Some(pull) = self.consumers.get_mut(consumer).and_then(|it| it.pull.as_mut()) {
-            pull.note_active(now);
-            self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
+    pub(crate) fn note_active(&mut self, consumer: &Bytes, now: Now) {
+        let Some(found) = self.consumers.get_mut(consumer) else { return };
+        let Some(pull) = &mut found.pull else { return };
+        let jump_ms = pull.note_active(now);
+        self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
+        if jump_ms <= LEADER_SKEW_MS {
+            return;
+        }
+        // A delay ends at a time of the clock, which may be right. `send` checks each one again.
+        let present = pull.time(now.latest);
+        let delayed = found.open().keys().filter_map(|offset| match found.sent(*offset)? {
+            (due, sequence, 0) if due > present => Some((*offset, due, sequence)),
+            _ => None,
+        });
+        for (offset, due, sequence) in delayed.collect::<Vec<_>>() {
+            let due = Timestamp(due.0.saturating_sub(jump_ms)).max(present);
+            found.replace(offset, Open::sent(due, sequence, 0));
         }
     }
 
@@ -321,7 +335,7 @@ impl StreamState {
                 format!("consumer {} is paused", text(names.1)),
             );
         }
-        self.note_active(names.1, step.clock);
+        self.note_active(names.1, Now::of(step));
         let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
         let (mut room, before) =
             (self.room(found, pull, now, step.counters.rules), (found.cursor, pull.sequence));
@@ -464,7 +478,7 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
-        self.note_active(names.1, step.clock);
+        self.note_active(names.1, Now::of(step));
         let (found, pull) = self.pull_consumer(names)?;
         let acked = verdicts.iter().filter(|(at, it)| *it == Verdict::Ack && *at < found.cursor);
         let last =

@@ -8,7 +8,7 @@ use atoll_api::pull_query::{
     Described, PullInfo, PullQuery, PullResponse, Scanned, Seen, Select, TARGETS_MAX, Target,
 };
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, Timestamp};
+use atoll_base::{Code, Failure};
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
@@ -21,6 +21,7 @@ use crate::kv::{Stop, check_size};
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::dead_letters::redriven_for;
+use crate::stream::consumers::delay::Now;
 use crate::stream::records::stored::{decode, decode_intact};
 use crate::stream::state::StreamState;
 
@@ -55,7 +56,7 @@ impl StateMachine {
         engine: &dyn Engine,
         name: &Bytes,
         query: &PullQuery,
-        now: Timestamp,
+        now: Now,
     ) -> Result<PullResponse, Failure> {
         let stream = self.streams.live(name)?;
         let view: &dyn ReadView = &*engine.view();
@@ -85,7 +86,7 @@ impl StateMachine {
         &self,
         engine: &dyn Engine,
         (name, select): (&Bytes, &Select),
-        (seen, now): (&mut Seen, Timestamp),
+        (seen, now): (&mut Seen, Now),
         new: &mut NewSubjects,
     ) -> Result<bool, Failure> {
         let stream = self.streams.live(name)?;
@@ -149,7 +150,7 @@ impl StateMachine {
     }
 }
 
-pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Option<PullInfo> {
+pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Now) -> Option<PullInfo> {
     let pull = found.pull.as_ref()?;
     let first = found.open().keys().next().and_then(|at| Some((found.sent(*at)?.1, *at)));
     let (sequence, offset) = first.unwrap_or((pull.sequence + 1, found.cursor));
@@ -161,7 +162,7 @@ pub(crate) fn pull_info(name: &Bytes, found: &Consumer, now: Timestamp) -> Optio
         sequence: pull.sequence,
         last_until: pull.last_until,
         floor: (sequence.saturating_sub(1), offset.saturating_sub(1)),
-        unacked: pull.pending(now) as u64,
+        unacked: pull.pending(pull.steady_stamp(now)) as u64,
         redelivered: found.open().values().filter(|open| open.failures > 1).count() as u64,
     })
 }
@@ -210,7 +211,7 @@ impl StreamState {
         }
     }
 
-    fn consumer_page(&self, from: &Bytes, limit: u64, now: Timestamp) -> PullResponse {
+    fn consumer_page(&self, from: &Bytes, limit: u64, now: Now) -> PullResponse {
         let all = self.consumers.range(from.clone()..);
         let all = all.filter_map(|(name, found)| pull_info(name, found, now));
         let mut bytes = 0;
@@ -252,13 +253,14 @@ impl StreamState {
         Ok(PullResponse::Subjects { counts, resume: None })
     }
 
-    fn seen(&self, name: &Bytes, select: &Select, now: Timestamp) -> Result<Seen, Failure> {
+    fn seen(&self, name: &Bytes, select: &Select, now: Now) -> Result<Seen, Failure> {
         let Select::Consumer(consumer) = select else {
             return Ok(Seen { next: self.next, ..Seen::default() });
         };
         let (found, pull) = self.pull_consumer((name, consumer))?;
         let (version, open) = (pull.version, found.open().len() as u64);
-        let next_due = pull.next_due(now).filter(|_| !self.controls.is_paused(consumer));
+        let next_due =
+            pull.next_due(pull.steady_stamp(now)).filter(|_| !self.controls.is_paused(consumer));
         Ok(Seen { next: self.next, version, open, next_due })
     }
 
@@ -284,10 +286,11 @@ impl StreamState {
         lookup: Lookup<'_>,
         select: &Select,
         (mut from, limit): (u64, u64),
-        (now, rules): (Timestamp, FormatRules),
+        (now, rules): (Now, FormatRules),
     ) -> Result<Scanned, Stop> {
         let mut space = Space { messages: limit.min(TAKEN_MAX as u64) as usize, bytes: 0 };
         let (mut due, mut fresh) = (Vec::new(), Vec::new());
+        let mut stamp = now.latest;
         let selection = match select {
             Select::Filters(filters) => {
                 check_filters(filters)?;
@@ -298,14 +301,15 @@ impl StreamState {
                 if self.controls.is_paused(consumer) {
                     space.messages = 0;
                 }
-                for offset in pull.due(now) {
+                stamp = pull.steady_stamp(now);
+                for offset in pull.due(stamp) {
                     let found = lookup.message(offset)?;
                     if !space.admits(&found) {
                         break;
                     }
                     due.push(message(lookup, found)?);
                 }
-                space.messages = space.messages.min(self.room(found, pull, now, rules));
+                space.messages = space.messages.min(self.room(found, pull, stamp, rules));
                 from = from.max(found.cursor);
                 let (filters, last_until) = (&pull.options.filters, pull.last_until);
                 Selection { consumer: Some(consumer), filters, last_until }
@@ -334,7 +338,7 @@ impl StreamState {
             more += 1;
         }
         let (seen, resume) = (self.seen(lookup.name, select, now)?, resume.unwrap_or(counted_to));
-        Ok(Scanned { seen, now, due, fresh, resume, more, counted_to })
+        Ok(Scanned { seen, now: stamp, due, fresh, resume, more, counted_to })
     }
 
     fn selects(

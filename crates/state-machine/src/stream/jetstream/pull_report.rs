@@ -15,6 +15,7 @@ use super::pull::{Names, check_count};
 use super::pull_state::REPORTED;
 use crate::kv::Stop;
 use crate::stream::consumers::consumer::Open;
+use crate::stream::consumers::delay::Now;
 use crate::stream::state::StreamState;
 
 impl StreamState {
@@ -23,10 +24,11 @@ impl StreamState {
         &mut self,
         names: Names<'_>,
         reported: &[u64],
-        now: Timestamp,
+        now: Now,
     ) -> Result<Vec<(u64, u64)>, Stop> {
         check_count("offsets", reported.len(), REPORTED_MAX)?;
         self.note_active(names.1, now);
+        let now = now.latest;
         let keeps_them = self.follows_consumers();
         for &offset in reported {
             let (found, pull) = self.pull_consumer(names)?;
@@ -53,12 +55,9 @@ impl StreamState {
     }
 
     /// Answers [`PullQuery::NextReport`](atoll_api::pull_query::PullQuery::NextReport).
-    pub(crate) fn next_report(
-        &self,
-        names: Names<'_>,
-        now: Timestamp,
-    ) -> Result<PullResponse, Stop> {
+    pub(crate) fn next_report(&self, names: Names<'_>, now: Now) -> Result<PullResponse, Stop> {
         let pull = self.pull_consumer(names)?.1;
+        let now = pull.steady_stamp(now);
         // If the clock has gone back, the command that follows corrects the lag.
         let left = |(due, _): (Timestamp, u64)| match now < pull.active_at {
             true => 0,

@@ -6,6 +6,9 @@ use atoll_api::pull_op::{PullOptions, matches};
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
+use crate::doubts::LEADER_SKEW_MS;
+use crate::stream::consumers::delay::Now;
+
 /// The due time of a message that stays open after it was reported as used up.
 pub(crate) const REPORTED: Timestamp = Timestamp(0);
 
@@ -21,9 +24,12 @@ pub(crate) struct PullState {
     pub(crate) last_until: u64,
     /// The stamp of its last command, or a later one at which an open message had not been due.
     pub(crate) active_at: Timestamp,
-    /// How far the clock has gone back between its commands, in all. Due times are stamps plus
-    /// this, so that a clock that was ahead makes no message wait for long.
-    pub(crate) lag_ms: u64,
+    /// How much earlier than `active_at` the true time may have been. Since format 6.
+    pub(crate) earlier_ms: u64,
+    /// Due times are stamps plus this. It grows when the clock goes back between two commands, so that
+    /// no message waits for long. From format 6 on it shrinks when the clock jumps ahead in a
+    /// transition, so that no wait ends early.
+    pub(crate) lag_ms: i64,
     /// Whether the consumer's record changed since the last flush.
     pub(crate) is_changed: bool,
     /// Open messages with deliveries left, by due time.
@@ -35,13 +41,37 @@ pub(crate) struct PullState {
 impl PullState {
     /// The time of a stamp on the scale of due times.
     pub(crate) fn time(&self, stamp: Timestamp) -> Timestamp {
-        Timestamp(stamp.0.saturating_add(self.lag_ms))
+        Timestamp(stamp.0.saturating_add_signed(self.lag_ms))
     }
 
-    /// Records a command.
-    pub(crate) fn note_active(&mut self, now: Timestamp) {
-        self.lag_ms = self.lag_ms.saturating_add(self.active_at.0.saturating_sub(now.0));
-        (self.active_at, self.is_changed) = (now, true);
+    /// The inverse of [`Self::time`].
+    fn stamp(&self, time: Timestamp) -> Timestamp {
+        Timestamp(time.0.saturating_sub_signed(self.lag_ms))
+    }
+
+    /// The stamp that `now` would have without the jumps since the last command. Of the earliest and
+    /// the latest time, the one that has advanced less counts, unless it has jumped back.
+    pub(crate) fn steady_stamp(&self, now: Now) -> Timestamp {
+        if self.earlier_ms == 0 && now.earliest == now.latest {
+            return now.latest;
+        }
+        let before = self.active_at.0;
+        let steps = [(before, now.latest), (before.saturating_sub(self.earlier_ms), now.earliest)];
+        let steady =
+            steps.into_iter().filter(|(from, to)| from.saturating_sub(to.0) <= LEADER_SKEW_MS);
+        let elapsed = steady.map(|(from, to)| to.0.saturating_sub(from)).min();
+        elapsed.map_or(now.latest, |ms| Timestamp(before.saturating_add(ms)))
+    }
+
+    /// Records a command. Returns how far its stamp has jumped ahead.
+    pub(crate) fn note_active(&mut self, now: Now) -> u64 {
+        let steady = self.steady_stamp(now).max(self.active_at);
+        let behind_ms = steady.0.checked_signed_diff(now.latest.0).unwrap_or_default();
+        self.lag_ms = self.lag_ms.saturating_add(behind_ms);
+        self.active_at = now.latest;
+        self.earlier_ms = now.latest.0 - now.earliest.0;
+        self.is_changed = true;
+        now.latest.0.saturating_sub(steady.0)
     }
 
     /// The messages that a scan offers. If the clock has gone back, the first one is among them:
@@ -90,7 +120,7 @@ impl PullState {
     pub(crate) fn next_due(&self, now: Timestamp) -> Option<Timestamp> {
         let due = self.waiting.first().map(|(due, _)| *due);
         let next = due.into_iter().chain(self.last_waits(now).next()).min()?;
-        Some(Timestamp(next.0.saturating_sub(self.lag_ms)))
+        Some(self.stamp(next))
     }
 
     /// Counts the waits of its open messages as activity, up to `now`.
@@ -99,9 +129,9 @@ impl PullState {
     /// when a message is removed: replicas would notice that at different times.
     pub(crate) fn note_waits(&mut self, now: Timestamp) {
         let last = self.waiting.last().max(self.exhausted.last());
-        let end = last.map(|(due, _)| Timestamp(due.0.saturating_sub(self.lag_ms)).min(now));
+        let end = last.map(|(due, _)| self.stamp(*due).min(now));
         if let Some(end) = end.filter(|end| *end > self.active_at) {
-            self.note_active(end);
+            (self.active_at, self.is_changed) = (end, true);
         }
     }
 

@@ -98,9 +98,9 @@ impl StreamTable {
         self.ages.first().map(|(at, _)| *at)
     }
 
-    /// The expiry time of the last entry, by the rules of format 3.
-    pub(crate) fn clock(&self) -> Timestamp {
-        self.clock
+    /// The times of the last entry, by the rules of format 3.
+    pub(crate) fn clock(&self) -> Now {
+        self.now
     }
 
     pub(crate) fn has_max_age(&self, name: &Bytes) -> bool {
@@ -123,11 +123,14 @@ impl StreamTable {
         if self.streams.is_empty() {
             return Ok(());
         }
-        if step.counters.rules.has(Feature::EntryTime)
-            && std::mem::replace(&mut self.clock, step.expiry_time) > step.expiry_time
-        {
-            // The clock went back, so delays may have to restart.
-            self.check_all();
+        if step.counters.rules.has(Feature::EntryTime) {
+            let now = Now::of(step);
+            let before = std::mem::replace(&mut self.now, now);
+            // Delays may have to restart. A replica that has just started checks all streams, so the
+            // others must not miss any.
+            if now.earliest < before.earliest || now.latest < before.latest {
+                self.check_all();
+            }
         }
         self.move_spent(step)?;
         let mut budget = REMOVED_PER_ENTRY + std::mem::take(&mut self.handled);

@@ -30,6 +30,8 @@ const VERSION_EXTENDED: u8 = 2;
 const VERSION_WITH_EXTRAS: u8 = 3;
 const VERSION_PULL_CONSUMER: u8 = 2;
 const VERSION_CONSUMER_WITH_BACKLOG: u8 = 3;
+/// A pull consumer that has had a command in a transition of the time. Since format 6.
+const VERSION_PULL_CONSUMER_AFTER_JUMP: u8 = 4;
 const VERSION_REPORTING_WORKER: u8 = 2;
 
 const READY: u8 = 0;
@@ -242,7 +244,9 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
 
 pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u8(match consumer.pull {
+    let is_after_jump = |pull: &PullState| pull.lag_ms < 0 || pull.earlier_ms > 0;
+    w.u8(match &consumer.pull {
+        Some(pull) if is_after_jump(pull) => VERSION_PULL_CONSUMER_AFTER_JUMP,
         Some(_) => VERSION_PULL_CONSUMER,
         None if consumer.backlog.count() > 0 => VERSION_CONSUMER_WITH_BACKLOG,
         None => VERSION,
@@ -251,7 +255,10 @@ pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
     w.varint(consumer.cursor).varint(consumer.lost).varint(consumer.failures);
     if let Some(pull) = &consumer.pull {
         w.varint(pull.version).varint(pull.sequence).varint(pull.last_until);
-        pull.options.encode(w.varint(pull.active_at.0).varint(pull.lag_ms));
+        pull.options.encode(w.varint(pull.active_at.0).varint(pull.lag_ms.unsigned_abs()));
+        if is_after_jump(pull) {
+            w.u8(u8::from(pull.lag_ms < 0)).varint(pull.earlier_ms);
+        }
     } else if consumer.backlog.count() > 0 {
         consumer.backlog.encode(&mut w);
     }
@@ -261,7 +268,7 @@ pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
 pub(crate) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
     let version = r.u8("consumer version")?;
-    if !(VERSION..=VERSION_CONSUMER_WITH_BACKLOG).contains(&version) {
+    if !(VERSION..=VERSION_PULL_CONSUMER_AFTER_JUMP).contains(&version) {
         return Err(unknown("consumer version", version));
     }
     let by_key = r.bool("consumer flags")?;
@@ -271,16 +278,23 @@ pub(crate) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     (consumer.lost, consumer.failures) = (r.varint("lost")?, r.varint("failures")?);
     if version == VERSION_CONSUMER_WITH_BACKLOG {
         consumer.backlog = Backlog::decode(&mut r)?;
-    } else if version == VERSION_PULL_CONSUMER {
-        consumer.pull = Some(Box::new(PullState {
+    } else if version != VERSION {
+        let mut pull = PullState {
             version: r.varint("version")?,
             sequence: r.varint("sequence")?,
             last_until: r.varint("end of the last messages")?,
             active_at: Timestamp(r.varint("last activity")?),
-            lag_ms: r.varint("lag")?,
+            lag_ms: i64::try_from(r.varint("lag")?).unwrap_or(i64::MAX),
             options: PullOptions::decode(&mut r)?,
             ..PullState::default()
-        }));
+        };
+        if version == VERSION_PULL_CONSUMER_AFTER_JUMP {
+            if r.bool("sign of the lag")? {
+                pull.lag_ms = -pull.lag_ms;
+            }
+            pull.earlier_ms = r.varint("dispute of the last command")?;
+        }
+        consumer.pull = Some(Box::new(pull));
     }
     r.finish("consumer")?;
     Ok(consumer)

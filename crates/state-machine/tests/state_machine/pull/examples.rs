@@ -308,6 +308,35 @@ fn a_clock_that_was_ahead_makes_no_message_wait_for_long() {
 }
 
 #[test]
+fn no_wait_ends_early_when_most_clocks_jump_ahead() {
+    const DAY: u64 = 86_400_000;
+    for clocks_return in [true, false] {
+        let mut shard = with_extras(Extras::default());
+        shard.publish(vec![message("a"), message("b")]);
+        shard.put("c", acked(), FIRST).unwrap();
+        assert_eq!(shard.fetch("c", 9), [1, 2]);
+        shard.now += DAY;
+        shard.earlier_ms = DAY;
+        assert_eq!(shard.scan("c", 9).due, []);
+        shard.settle("c", &[(2, Verdict::Nak { delay_ms: 500 })]);
+        shard.replica.reopen();
+        shard.advance(99);
+        assert_eq!(shard.fetch("c", 9), []);
+        shard.advance(1);
+        assert_eq!(shard.fetch("c", 9), [1]);
+        shard.settle("c", &[(1, Verdict::Ack)]);
+        shard.now -= if clocks_return { DAY } else { 0 };
+        shard.earlier_ms = 0;
+        shard.advance(399);
+        let page = shard.scan("c", 9);
+        assert_eq!((page.due.len(), page.seen.next_due.unwrap().0), (0, page.now.0 + 1));
+        assert_eq!(shard.fetch("c", 9), []);
+        shard.advance(1);
+        assert_eq!(shard.fetch("c", 9), [2]);
+    }
+}
+
+#[test]
 fn a_long_subject_never_becomes_a_key() {
     let mut shard = with_extras(Extras::default());
     let (mut one, long) = (message("a"), Bytes::from(vec![b'a'; 70_000]));

@@ -6,9 +6,10 @@ use atoll_state_machine::pull_op::{
     Conditional, Extras, PullOp, PullOptions, PullReply, Rejected, Sent, Start, Verdict,
 };
 use atoll_state_machine::pull_query::{Described, PullQuery, PullResponse, Scanned, Select};
+use atoll_state_machine::stream::Now;
 use atoll_state_machine::{
     Command, LoadData, LoadOp, MachineLimits, Message, NewMessage, Op, Reply, StreamOp,
-    StreamOptions,
+    StreamOptions, TimeDispute,
 };
 use bytes::Bytes;
 
@@ -19,6 +20,8 @@ pub(crate) const STREAM: Bytes = Bytes::from_static(b"s");
 pub(crate) struct Shard {
     pub(crate) replica: Replica,
     pub(crate) now: u64,
+    /// How much earlier than `now` the true time may be.
+    pub(crate) earlier_ms: u64,
 }
 
 pub(crate) fn message(subject: &'static str) -> Conditional {
@@ -32,7 +35,8 @@ pub(crate) fn offsets(messages: &[Message]) -> Vec<u64> {
 
 impl Shard {
     pub(crate) fn empty() -> Self {
-        let mut shard = Self { replica: Replica::new(MachineLimits::default()), now: 1000 };
+        let mut shard =
+            Self { replica: Replica::new(MachineLimits::default()), now: 1000, earlier_ms: 0 };
         shard.run(Op::UpgradeRules);
         shard
     }
@@ -45,7 +49,7 @@ impl Shard {
 
     /// Applies a command, and the empty entries that a leader would propose at once.
     pub(crate) fn run(&mut self, op: Op) -> Reply {
-        let reply = self.replica.run(self.now, Command::anonymous(op));
+        let reply = self.apply(&[Command::anonymous(op)]).remove(0);
         self.advance(0);
         reply
     }
@@ -53,11 +57,18 @@ impl Shard {
     /// Lets time pass, cleans up and checks the replica.
     pub(crate) fn advance(&mut self, ms: u64) {
         self.now += ms;
-        let replica = &mut self.replica;
-        while replica.state_machine.next_stream_cleaning().is_some_and(|at| at.0 <= self.now) {
-            replica.apply(&[replica.entry(self.now, &[])]);
+        let earliest = self.now - self.earlier_ms;
+        while self.replica.state_machine.next_stream_cleaning().is_some_and(|at| at.0 <= earliest) {
+            self.apply(&[]);
         }
-        replica.state_machine.check(&replica.engine).unwrap();
+        self.replica.state_machine.check(&self.replica.engine).unwrap();
+    }
+
+    fn apply(&mut self, commands: &[Command]) -> Vec<Reply> {
+        let mut entry = self.replica.entry(self.now, commands);
+        let dispute = TimeDispute { earlier_ms: self.earlier_ms, later_ms: 0 };
+        entry.payload = dispute.add_to(entry.payload);
+        self.replica.apply(&[entry]).0
     }
 
     pub(crate) fn pull(&mut self, op: PullOp) -> Result<PullReply, Code> {
@@ -70,7 +81,9 @@ impl Shard {
 
     pub(crate) fn query(&self, query: PullQuery) -> Result<PullResponse, Code> {
         let Replica { state_machine, engine, .. } = &self.replica;
-        state_machine.pull_query(engine, &STREAM, &query, Timestamp(self.now)).map_err(|it| it.code)
+        let now =
+            Now { earliest: Timestamp(self.now - self.earlier_ms), latest: Timestamp(self.now) };
+        state_machine.pull_query(engine, &STREAM, &query, now).map_err(|it| it.code)
     }
 
     pub(crate) fn describe(&self) -> Described {

@@ -19,7 +19,7 @@ fn with_markers(marker_ttl_seconds: u64) -> Extras {
 
 /// Lets time pass on the shard and on a copy that has restarted. Returns the offsets that are left.
 fn after(shard: &mut Shard, ms: u64) -> Vec<u64> {
-    let mut restarted = Shard { replica: shard.replica.installed(), now: shard.now };
+    let mut restarted = Shard { replica: shard.replica.installed(), now: shard.now, earlier_ms: 0 };
     shard.now += ms;
     while shard.replica.state_machine.next_stream_cleaning().is_some_and(|at| at.0 <= shard.now) {
         let entry = [shard.replica.entry(shard.now, &[])];
