@@ -77,7 +77,7 @@ impl LeaderlessOp {
             | RequestBody::ValidTokens => Err("locks"),
             RequestBody::Stream(_) | RequestBody::StreamView(_) => Err("streams"),
             RequestBody::Transfer(_) => Err("leaders"),
-            RequestBody::Members(_) | RequestBody::Retire { .. } | RequestBody::Status => {
+            RequestBody::Members(_) | RequestBody::Retire(_) | RequestBody::Status => {
                 Err("changes of members")
             }
         }

@@ -188,7 +188,7 @@ impl RequestBody {
             | Self::Report
             | Self::Transfer(_)
             | Self::Members(_)
-            | Self::Retire { .. }
+            | Self::Retire(_)
             | Self::ValidTokens
             | Self::AwaitResolved => It::internal(RequestRight::Root),
         }

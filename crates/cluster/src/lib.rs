@@ -58,8 +58,8 @@ pub use leaderless::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 pub use request::{
-    CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LaneAddress, LeaseStatus,
-    ReplicaStatus, RequestBody, ResponseBody, ShardRequest, ShardResponse, WATCH_CREDIT,
-    WatchEvents, WatchSpec,
+    CallerId, ConfirmedMembers, Consistency, FollowerStatus, Include, KeepAliveResponse,
+    LaneAddress, LeaseStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest,
+    ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
 };
 pub use stream::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};

@@ -166,15 +166,10 @@ pub enum RequestBody {
     /// descriptor, and refuses the request if that has other members. An empty list stands for the
     /// descriptor's members.
     Members(Vec<Member>),
-    /// Orders a node to delete its replica. It does so only if the descriptor of this or a later
-    /// epoch excludes the node, and no known configuration after `index` includes it: absence alone
-    /// never deletes (T15).
-    Retire {
-        /// The epoch whose descriptor leaves the node out.
-        epoch: Epoch,
-        /// The entry of the committed configuration that leaves the node out.
-        index: LogIndex,
-    },
+    /// Orders a node that these members leave out to delete its replica. It does so only if its own
+    /// descriptor excludes it too, and no later configuration may include it: absence alone never
+    /// deletes (T15).
+    Retire(ConfirmedMembers),
     /// Describes this node's replica.
     Status,
     /// Whether these conditions hold, all at one moment, as a linearizable read.
@@ -406,12 +401,7 @@ pub enum ResponseBody {
     /// The leadership transfer has started; the status shows when it is complete.
     Transferred,
     /// The requested membership is committed and not joint.
-    Members {
-        /// The epoch of the descriptor that names them.
-        epoch: Epoch,
-        /// The index of its log entry.
-        index: LogIndex,
-    },
+    Members(ConfirmedMembers),
     /// The replica is deleted, or was not there.
     Retired,
     /// The replica's state.
@@ -552,4 +542,16 @@ pub struct FollowerStatus {
     pub matched: LogIndex,
     /// `probe`, `replicate` or `snapshot`.
     pub state: &'static str,
+}
+
+/// Identifies the members that a group has committed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct ConfirmedMembers {
+    /// The epoch of the descriptor that names them.
+    pub epoch: Epoch,
+    /// The index of their log entry.
+    pub index: LogIndex,
+    /// The term of the last committed entry. No configuration of an earlier term can follow them.
+    /// Nodes of version 0.3 and earlier send 0.
+    pub term: Term,
 }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, LogIndex, ShardId};
+use atoll_base::{Code, Epoch, Failure, ShardId};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::operation::{Goal, Operation};
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan::members;
 use atoll_cluster::report::has_silent_nodes;
-use atoll_cluster::request::ResponseBody;
+use atoll_cluster::request::{ConfirmedMembers, ResponseBody};
 use bytes::Bytes;
 
 use super::pass::{Query, Request, Response};
@@ -58,7 +58,7 @@ impl Action {
         Ok(match self {
             Self::Commit(txn) => ActionStep::Commit(txn.clone()),
             Self::Change { shard, epoch, txn } => {
-                confirmed_index(*shard, *epoch, responses)?;
+                confirmed(*shard, *epoch, responses)?;
                 ActionStep::Commit(txn.clone())
             }
             &Self::Undo { shard, epoch, .. } => {
@@ -66,8 +66,8 @@ impl Action {
                 txn.map_or(ActionStep::Skip, ActionStep::Commit)
             }
             &Self::Retire { shard, epoch, node } => {
-                let index = confirmed_index(shard, epoch, responses)?;
-                ActionStep::Send((shard, Some(node), Query::Retire(epoch, index)))
+                let members = confirmed(shard, epoch, responses)?;
+                ActionStep::Send((shard, Some(node), Query::Retire(members)))
             }
             Self::Split { shard, at } => {
                 let keyspace = keyspace_of(catalog, shard)?;
@@ -87,11 +87,15 @@ impl Action {
     }
 }
 
-/// The index of the entry in which the group has committed the members of `epoch`.
-fn confirmed_index(id: ShardId, epoch: Epoch, responses: &[Response]) -> Result<LogIndex, Failure> {
+/// The group's confirmation of the members of `epoch`.
+fn confirmed(
+    id: ShardId,
+    epoch: Epoch,
+    responses: &[Response],
+) -> Result<ConfirmedMembers, Failure> {
     match responses {
-        [Ok(ResponseBody::Members { epoch: found, index })] if *found == epoch => Ok(*index),
-        [Ok(ResponseBody::Members { epoch: found, .. })] => {
+        [Ok(ResponseBody::Members(members))] if members.epoch == epoch => Ok(*members),
+        [Ok(ResponseBody::Members(ConfirmedMembers { epoch: found, .. }))] => {
             let text = format!("shard {id} is at epoch {found}, the plan has epoch {epoch}");
             Err(Failure::new(Code::StaleEpoch, text))
         }

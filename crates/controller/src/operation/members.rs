@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Feature, NodeId, Role, ShardId, injected_bug};
+use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
@@ -179,9 +180,10 @@ impl Pass<'_> {
         if goal == MemberGoal::Lead {
             return Ok(());
         }
-        let (id, index) = (shard.shard, self.await_members(shard)?);
+        let id = shard.shard;
+        let members = self.await_members(shard)?;
         if goal == MemberGoal::Remove {
-            return self.retire(shard, node, index);
+            return self.retire(shard, node, members);
         }
         // A leader of an older build gives a witness its vote before the witness can use it.
         if goal == MemberGoal::Add(Role::Witness) {
@@ -204,7 +206,7 @@ impl Pass<'_> {
         Ok(self.waited("dead") >= NODE_TIMEOUT)
     }
 
-    fn await_members(&self, shard: &Descriptor) -> Planned<LogIndex> {
+    fn await_members(&self, shard: &Descriptor) -> Planned<ConfirmedMembers> {
         self.confirm(shard)?.map_err(|text| wait(shard.shard, text))
     }
 
@@ -218,9 +220,14 @@ impl Pass<'_> {
     }
 
     /// Has the node delete its replica. Failure is reported only as progress.
-    fn retire(&mut self, shard: &Descriptor, node: NodeId, index: LogIndex) -> Planned<()> {
+    fn retire(
+        &mut self,
+        shard: &Descriptor,
+        node: NodeId,
+        members: ConfirmedMembers,
+    ) -> Planned<()> {
         let id = shard.shard;
-        let response = self.ask((id, Some(node), Query::Retire(shard.epoch, index)))?;
+        let response = self.ask((id, Some(node), Query::Retire(members)))?;
         let Err(failure) = response.clone() else {
             self.memory.is_down = false;
             return Ok(());

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Role, ShardId, Time};
+use atoll_base::{Code, Failure, LeaseId, NodeId, Role, ShardId, Time};
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::catalog::balance::Move;
 use atoll_cluster::catalog::operation::{Goal, Operation};
 use atoll_cluster::descriptor::Descriptor;
 use atoll_cluster::plan;
-use atoll_cluster::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::request::{ConfirmedMembers, Include, ReplicaStatus, RequestBody, ResponseBody};
 
 use crate::balance::COPIES_PER_NODE_MAX;
 
@@ -36,7 +36,7 @@ pub enum Query {
     /// The group's confirmation of its members.
     Members,
     /// The deletion of a replica.
-    Retire(Epoch, LogIndex),
+    Retire(ConfirmedMembers),
     /// A page of lease ids.
     Leases(Option<LeaseId>),
     /// One lease.
@@ -51,7 +51,7 @@ impl Query {
             Self::Status => RequestBody::Status,
             Self::Report => RequestBody::Report,
             Self::Members => RequestBody::Members(Vec::new()),
-            Self::Retire(epoch, index) => RequestBody::Retire { epoch, index },
+            Self::Retire(members) => RequestBody::Retire(members),
             Self::Leases(after) => RequestBody::Leases { after, limit: LEASES_PER_PAGE },
             Self::Lease(id) => RequestBody::Lease { id, keys: Include::No },
         }
@@ -123,11 +123,10 @@ impl Pass<'_> {
         Ok(statuses.collect())
     }
 
-    /// The index of the entry in which the group has committed the descriptor's members, or what
-    /// the group waits for.
-    pub(super) fn confirm(&self, shard: &Descriptor) -> Planned<Result<LogIndex, String>> {
+    /// The group's confirmation of the descriptor's members, or what the group waits for.
+    pub(super) fn confirm(&self, shard: &Descriptor) -> Planned<Result<ConfirmedMembers, String>> {
         match self.ask((shard.shard, None, Query::Members))? {
-            Ok(ResponseBody::Members { epoch, index }) if *epoch == shard.epoch => Ok(Ok(*index)),
+            Ok(ResponseBody::Members(it)) if it.epoch == shard.epoch => Ok(Ok(*it)),
             Ok(_) => Ok(Err(format!("waits for its leader to be at epoch {}", shard.epoch))),
             Err(it) if matches!(it.code, Code::Unauthenticated | Code::PermissionDenied) => {
                 Err(it.clone().into())

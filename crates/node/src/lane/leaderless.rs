@@ -1,7 +1,7 @@
 //! Passes a lane's inputs to its leaderless replicas.
 
-use atoll_base::{LogIndex, ShardId};
-use atoll_cluster::Descriptor;
+use atoll_base::ShardId;
+use atoll_cluster::{ConfirmedMembers, Descriptor};
 
 use crate::lane::Lane;
 use crate::leaderless::open::Phase;
@@ -38,7 +38,7 @@ impl Lane {
             records::put_replica_tombstone(&mut self.turn.applied, shard, epoch);
             // Responds when the replica tombstone is persisted.
             replica.retire_requests.into_iter().for_each(|request| {
-                self.retire(shard, request, epoch, LogIndex::ZERO);
+                self.retire(shard, request, ConfirmedMembers { epoch, ..Default::default() });
             });
         }
     }

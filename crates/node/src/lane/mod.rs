@@ -375,8 +375,8 @@ impl Lane {
             self.leaderless.on_request(request, &mut self.turn);
             return;
         }
-        if let RequestBody::Retire { epoch, index } = request.body {
-            self.retire(shard, caller, epoch, index);
+        if let RequestBody::Retire(members) = request.body {
+            self.retire(shard, caller, members);
             return;
         }
         let mut request = Some(request);

@@ -6,7 +6,8 @@
 //!
 //! * the local descriptor has at least the request's epoch and omits this node, and
 //! * the local log has no later configuration that includes this node. Otherwise the node was added
-//!   again, and the group relies on its acknowledgements.
+//!   again, and the group relies on its acknowledgements. A configuration that a former leader has
+//!   failed to commit does not count.
 //!
 //! A replica tombstone then blocks all descriptors up to that epoch, including the bootstrap
 //! descriptor. It is persisted *before* the log drops the shard. Otherwise the node could restart
@@ -14,8 +15,8 @@
 //! Until the log has dropped the shard, a restart may reopen the replica, with or without its data,
 //! and the request must be repeated. So the response waits for that log write too.
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, LogWriteId, ShardId};
-use atoll_cluster::{Catalog, Descriptor, ResponseBody};
+use atoll_base::{Code, Epoch, Failure, LogWriteId, ShardId};
+use atoll_cluster::{Catalog, ConfirmedMembers, Descriptor, ResponseBody};
 use atoll_state_machine::SnapshotWriter;
 use atoll_storage::WriteBatch;
 
@@ -35,9 +36,9 @@ impl Lane {
         &mut self,
         shard: ShardId,
         caller: PendingRequest,
-        epoch: Epoch,
-        index: LogIndex,
+        members: ConfirmedMembers,
     ) {
+        let epoch = members.epoch;
         if let Some(retiring) = self.retirements.in_progress.get_mut(&shard) {
             retiring.callers.push(caller);
             return;
@@ -51,14 +52,14 @@ impl Lane {
         let left = match self.replicas.get(&shard) {
             // There is no replica, but a tombstone must block delayed older descriptors.
             None => Ok(epoch),
-            Some(it) => self.check_retirement(shard, epoch, index).map(|()| it.descriptor.epoch),
+            Some(it) => self.check_retirement(shard, members).map(|()| it.descriptor.epoch),
         };
         let tombstone = match left.and_then(|left| self.tombstone(shard, left)) {
             Ok(tombstone) => tombstone,
             Err(failure) => return self.turn.refuse(caller, failure),
         };
         records::put_replica_tombstone(&mut self.turn.applied, shard, tombstone);
-        let retirement = PendingRetirement { shard, caller, epoch, index, tombstone };
+        let retirement = PendingRetirement { shard, caller, members, tombstone };
         self.maintenance.after_persist().pending_retirements.push(retirement);
     }
 
@@ -78,7 +79,7 @@ impl Lane {
 
     /// Starts the deletion once the tombstone is persisted, if the request is still valid.
     pub(crate) fn retire_persisted(&mut self, retirement: PendingRetirement) {
-        let PendingRetirement { shard, caller, epoch, index, .. } = retirement;
+        let PendingRetirement { shard, caller, members, .. } = retirement;
         if let Some(retiring) = self.retirements.in_progress.get_mut(&shard) {
             retiring.callers.push(caller);
             return;
@@ -87,7 +88,7 @@ impl Lane {
             self.turn.answer(caller, ResponseBody::Retired);
             return;
         }
-        if let Err(failure) = self.check_retirement(shard, epoch, index) {
+        if let Err(failure) = self.check_retirement(shard, members) {
             atoll_base::cov_mark!("a replica was added again before its deletion");
             return self.turn.refuse(caller, failure);
         }
@@ -101,12 +102,8 @@ impl Lane {
         }
     }
 
-    fn check_retirement(
-        &self,
-        shard: ShardId,
-        epoch: Epoch,
-        index: LogIndex,
-    ) -> Result<(), Failure> {
+    fn check_retirement(&self, shard: ShardId, members: ConfirmedMembers) -> Result<(), Failure> {
+        let ConfirmedMembers { epoch, index, term } = members;
         let node = self.turn.config.node;
         let replica = &self.replicas[&shard];
         check_removed(&replica.descriptor, node, epoch).inspect_err(|it| match it.code {
@@ -117,7 +114,9 @@ impl Lane {
         })?;
         let core = replica.group.core();
         let at = core.membership_index();
-        if core.membership().contains(node) && at > index || core.is_leader() {
+        let is_abandoned = core.term_at(core.last_index()).is_some_and(|last| last < term);
+        let is_added_again = core.membership().contains(node) && at > index && !is_abandoned;
+        if is_added_again || core.is_leader() {
             atoll_base::cov_mark!("a retire request found a later configuration");
             let text = format!(
                 "node {node} is in the configuration of shard {shard} at entry {at}, \

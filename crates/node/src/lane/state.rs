@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use atoll_base::{Epoch, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId, Time};
+use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::Descriptor;
 use atoll_state_machine::SnapshotWriter;
 
@@ -211,8 +212,7 @@ pub(crate) struct Retiring {
 pub(crate) struct PendingRetirement {
     pub(crate) shard: ShardId,
     pub(crate) caller: PendingRequest,
-    pub(crate) epoch: Epoch,
-    pub(crate) index: LogIndex,
+    pub(crate) members: ConfirmedMembers,
     /// The tombstone's epoch.
     pub(crate) tombstone: Epoch,
 }

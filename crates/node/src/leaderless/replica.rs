@@ -79,7 +79,7 @@ impl Replica {
                 let status = self.status(turn);
                 return turn.answer_status(pending, status);
             }
-            RequestBody::Retire { epoch, .. } => self.retire(pending, epoch, turn),
+            RequestBody::Retire(members) => self.retire(pending, members.epoch, turn),
             RequestBody::Members(_) => {
                 let epoch = request.epoch.max(self.descriptor.epoch);
                 self.running(turn).and_then(|running| running.await_members(pending, epoch, turn))

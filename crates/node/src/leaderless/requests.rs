@@ -19,11 +19,11 @@
 use std::time::Duration;
 
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, LogIndex, NodeId, Retry, VersionVector, injected_bug,
+    Code, Epoch, Failure, Feature, Happened, NodeId, Retry, VersionVector, injected_bug,
 };
 use atoll_cluster::{
-    AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
-    ResponseBody,
+    AnswerForm, ConfirmedMembers, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse,
+    LeaderlessResult, ResponseBody,
 };
 use atoll_replica::SyncState;
 use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite};
@@ -200,7 +200,8 @@ impl Running {
                     && is_synced
                     && self.group.change_waits_for(turn.now).is_none() =>
             {
-                Ok(Next::Respond(ResponseBody::Members { epoch, index: LogIndex::ZERO }))
+                let members = ConfirmedMembers { epoch, ..ConfirmedMembers::default() };
+                Ok(Next::Respond(ResponseBody::Members(members)))
             }
             stage => Ok(Next::Wait(stage)),
         }
@@ -415,7 +416,7 @@ fn replaces_all(write: &Write) -> bool {
 fn damaged(error: &MachineError) -> Failure {
     let failure = Failure::new(Code::Damaged, text_of(error));
     match error {
-        // A node does not return this while another voter has the value.
+        // A node does not return this while it can fetch the value from another voter.
         MachineError::DamagedValue { .. } => Failure { retry: Retry::Never, ..failure },
         _ => failure,
     }

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 
 use atoll_base::{Code, Failure, Feature, LogIndex, NodeId};
 use atoll_cluster::report::with_silent_nodes;
-use atoll_cluster::{Descriptor, ResponseBody};
+use atoll_cluster::{ConfirmedMembers, Descriptor, ResponseBody};
 use atoll_raft::{Input, Member, Membership, ProposalOutcome, RaftCore, Role, SendState};
 use atoll_state_machine::BatchWriter;
 
@@ -143,9 +143,14 @@ impl Replica {
     fn settle_members(&mut self, turn: &mut TurnContext) {
         self.members.is_settled = true;
         self.members.waits_for.clear();
-        let (epoch, index) = (self.descriptor.epoch, self.group.core().membership_index());
+        let core = self.group.core();
+        let members = ConfirmedMembers {
+            epoch: self.descriptor.epoch,
+            index: core.membership_index(),
+            term: core.term_at(core.commit()).unwrap_or_default(),
+        };
         for caller in std::mem::take(&mut self.members.callers) {
-            turn.answer(caller, ResponseBody::Members { epoch, index });
+            turn.answer(caller, ResponseBody::Members(members));
         }
     }
 

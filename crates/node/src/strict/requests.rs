@@ -141,7 +141,7 @@ impl Replica {
                 Err(failure) => turn.refuse(caller, failure),
             },
             // The lane handles this, because the response outlives the replica.
-            RequestBody::Retire { .. } => {}
+            RequestBody::Retire(_) => {}
             RequestBody::Status
             | RequestBody::WatchCredit { .. }
             | RequestBody::Report
@@ -209,14 +209,17 @@ impl Replica {
         let shard = self.descriptor.shard;
         let epoch = self.descriptor.epoch;
         let core = self.group.core();
-        if request.epoch > epoch && !core.is_leader() {
-            // This node is behind, and may be cut off. After `StaleEpoch` the client would only
-            // refresh its map, and ask the same node again.
-            return Err(not_leader(shard, core.leader()));
-        }
         if request.epoch != Epoch::ZERO && request.epoch != epoch {
+            let node = turn.config.node;
             let text = format!("shard {shard} is at epoch {epoch}, request has {}", request.epoch);
-            return Err(Failure::new(Code::StaleEpoch, text));
+            // After `StaleEpoch` a client refreshes its map, and asks the same node again. That does
+            // not help if this node is behind or cut off, which a primary may not even notice.
+            let is_cut_off = core.leader().is_none() && self.is_member(node);
+            return Err(match core.leader().filter(|leader| *leader != node) {
+                _ if request.epoch < epoch && !is_cut_off => Failure::new(Code::StaleEpoch, text),
+                Some(leader) => not_leader(shard, Some(leader)),
+                None => Failure::new(Code::NoLeader, format!("on node {node}, {text}")),
+            });
         }
         if let ReplicaState::Rebuilding { reason } | ReplicaState::Quarantined { reason } =
             &self.condition

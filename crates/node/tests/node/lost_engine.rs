@@ -160,8 +160,8 @@ fn removed_initial_member_does_not_return_with_an_empty_log() {
     for shard in [DATA, ShardId::SYSTEM] {
         cluster.settle(shard);
         cluster.change(|catalog| plan::members::remove(catalog, shard, THREE));
-        let (epoch, index) = cluster.settle(shard);
-        cluster.ask(THREE, shard, RequestBody::Retire { epoch, index }).unwrap();
+        let confirmed = cluster.settle(shard);
+        cluster.ask(THREE, shard, RequestBody::Retire(confirmed)).unwrap();
     }
     cluster.cut.insert(THREE);
     lose_engine(&mut cluster, THREE);

@@ -1,8 +1,8 @@
 //! Membership changes: join, promotion, removal, retirement and rejoining.
 
-use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Time};
+use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time};
 use atoll_cluster::plan::members;
-use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest};
+use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
 
@@ -18,16 +18,15 @@ fn add(cluster: &mut Cluster, shard: ShardId, node: NodeId) {
     cluster.settle(shard);
 }
 
-/// Removes `node`, and returns the epoch and index of the committed configuration.
-fn remove(cluster: &mut Cluster, shard: ShardId, node: NodeId) -> (Epoch, LogIndex) {
+/// Removes `node`, and returns the group's confirmation.
+fn remove(cluster: &mut Cluster, shard: ShardId, node: NodeId) -> ConfirmedMembers {
     cluster.settle(shard);
     cluster.change(|c| members::remove(c, shard, node));
     cluster.settle(shard)
 }
 
-fn retire(cluster: &mut Cluster, shard: ShardId, node: NodeId, at: (Epoch, LogIndex)) {
-    let (epoch, index) = at;
-    let answer = cluster.ask(node, shard, RequestBody::Retire { epoch, index });
+fn retire(cluster: &mut Cluster, shard: ShardId, node: NodeId, confirmed: ConfirmedMembers) {
+    let answer = cluster.ask(node, shard, RequestBody::Retire(confirmed));
     assert!(matches!(answer, Ok(ResponseBody::Retired)), "{answer:?}");
     assert!(!cluster.has_replica(node, shard));
 }
@@ -57,7 +56,7 @@ fn a_fourth_node_joins_catches_up_and_votes() {
     assert_eq!(cluster.status(FOUR, DATA).state, "learner");
     assert_eq!(voters(&mut cluster, DATA), [1, 2, 3]);
     cluster.change(|c| members::promote(c, DATA, FOUR));
-    let (epoch, _) = cluster.settle(DATA);
+    let epoch = cluster.settle(DATA).epoch;
     assert_eq!(epoch, Epoch(3));
     assert_eq!(voters(&mut cluster, DATA), [1, 2, 3, 4]);
     cluster.put(DATA, "after", "v");
@@ -77,11 +76,11 @@ fn every_step_can_be_repeated() {
         add(&mut cluster, DATA, FOUR);
     }
     assert_eq!(cluster.descriptor(DATA).epoch, Epoch(3));
-    let mut at = (Epoch::ZERO, LogIndex::ZERO);
+    let mut at = ConfirmedMembers::default();
     for _ in 0..3 {
         at = remove(&mut cluster, DATA, FOUR);
     }
-    assert_eq!((cluster.descriptor(DATA).epoch, at.0), (Epoch(4), Epoch(4)));
+    assert_eq!((cluster.descriptor(DATA).epoch, at.epoch), (Epoch(4), Epoch(4)));
     for _ in 0..3 {
         retire(&mut cluster, DATA, FOUR, at);
     }
@@ -175,20 +174,44 @@ fn retire_is_refused_for_a_possible_voter() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     cluster.join(4);
     add(&mut cluster, DATA, FOUR);
-    let (epoch, index) = cluster.settle(DATA);
-    let order = RequestBody::Retire { epoch, index };
+    let confirmed = cluster.settle(DATA);
+    let order = RequestBody::Retire(confirmed);
     let failure = cluster.ask(FOUR, DATA, order).unwrap_err();
     assert_eq!(failure.code, Code::PreconditionFailed, "a member: {failure}");
-    let later = RequestBody::Retire { epoch: Epoch(99), index };
+    let later = RequestBody::Retire(ConfirmedMembers { epoch: Epoch(99), ..confirmed });
     let failure = cluster.ask(FOUR, DATA, later).unwrap_err();
     assert_eq!(failure.code, Code::StaleEpoch, "it knows of no such epoch: {failure}");
     // The node is removed and added again before the retire request arrives.
-    let (epoch, index) = remove(&mut cluster, DATA, FOUR);
+    let confirmed = remove(&mut cluster, DATA, FOUR);
     add(&mut cluster, DATA, FOUR);
-    let failure = cluster.ask(FOUR, DATA, RequestBody::Retire { epoch, index }).unwrap_err();
+    let failure = cluster.ask(FOUR, DATA, RequestBody::Retire(confirmed)).unwrap_err();
     assert_eq!(failure.code, Code::PreconditionFailed, "a member again: {failure}");
     cluster.put(DATA, "k", "v");
     cluster.assert_equal(DATA);
+}
+
+#[test]
+fn learner_whose_addition_was_never_committed_retires() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.join(4);
+    cluster.put(DATA, "k", "v");
+    cluster.settle(DATA);
+    let leader = cluster.leader(DATA);
+    let followers = others(&mut cluster, DATA);
+    // Only the leader and the learner get the configuration that adds it.
+    cluster.loses = Box::new(move |from, to, message| {
+        message.shard == DATA && from == leader && followers.contains(&to)
+    });
+    cluster.change(|c| members::add(c, DATA, FOUR, Role::Learner));
+    cluster.run(SECOND * 2 / 5);
+    assert!(cluster.status(FOUR, DATA).members.iter().any(|it| it.node == FOUR));
+    cluster.loses = Box::new(move |from, _, message| message.shard == DATA && from == leader);
+    cluster.change(|c| members::remove(c, DATA, FOUR));
+    cluster.run(5 * SECOND);
+    let confirmed = cluster.settle(DATA);
+    let without_term = RequestBody::Retire(ConfirmedMembers { term: Term::ZERO, ..confirmed });
+    assert_eq!(cluster.ask(FOUR, DATA, without_term).unwrap_err().code, Code::PreconditionFailed);
+    retire(&mut cluster, DATA, FOUR, confirmed);
 }
 
 #[test]
@@ -292,9 +315,9 @@ fn retired_replica_is_never_bootstrapped_again() {
     cluster.join(4);
     add(&mut cluster, DATA, FOUR);
     let node = others(&mut cluster, DATA)[0];
-    let (epoch, index) = remove(&mut cluster, DATA, node);
+    let confirmed = remove(&mut cluster, DATA, node);
     for rounds in 1..8 {
-        cluster.call(node, DATA, RequestBody::Retire { epoch, index });
+        cluster.call(node, DATA, RequestBody::Retire(confirmed));
         for _ in 0..rounds {
             cluster.round();
         }
@@ -306,7 +329,7 @@ fn retired_replica_is_never_bootstrapped_again() {
         }
     }
     cluster.run(SECOND);
-    retire(&mut cluster, DATA, node, (epoch, index));
+    retire(&mut cluster, DATA, node, confirmed);
 }
 
 #[test]
@@ -316,10 +339,10 @@ fn retirement_is_acknowledged_only_when_durable() {
     cluster.join(4);
     add(&mut cluster, DATA, FOUR);
     let node = others(&mut cluster, DATA)[0];
-    let (epoch, index) = remove(&mut cluster, DATA, node);
+    let confirmed = remove(&mut cluster, DATA, node);
     cluster.run(SECOND);
     cluster.stalled.insert(node);
-    let call = cluster.call(node, DATA, RequestBody::Retire { epoch, index });
+    let call = cluster.call(node, DATA, RequestBody::Retire(confirmed));
     cluster.run(20 * SECOND);
     assert!(cluster.take_answers().iter().all(|answer| answer.id != call));
     // After a power loss the replica is still in the log.
@@ -328,16 +351,16 @@ fn retirement_is_acknowledged_only_when_durable() {
     cluster.start(node);
     assert!(cluster.has_replica(node, DATA));
     cluster.run(SECOND);
-    retire(&mut cluster, DATA, node, (epoch, index));
+    retire(&mut cluster, DATA, node, confirmed);
 }
 
 #[test]
 fn retire_before_descriptor_leaves_no_state() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     cluster.join(4);
-    let (_, index) = cluster.settle(DATA);
-    let epoch = Epoch(cluster.descriptor(DATA).epoch.0 + 2);
-    let answer = cluster.ask(FOUR, DATA, RequestBody::Retire { epoch, index });
+    let mut confirmed = cluster.settle(DATA);
+    confirmed.epoch.0 += 2;
+    let answer = cluster.ask(FOUR, DATA, RequestBody::Retire(confirmed));
     assert!(matches!(answer, Ok(ResponseBody::Retired)), "{answer:?}");
     cluster.change(|c| members::add(c, DATA, FOUR, Role::Learner));
     cluster.run(SECOND);
@@ -351,13 +374,13 @@ fn old_retire_does_not_weaken_a_tombstone() {
         cluster.join(4);
         add(&mut cluster, DATA, FOUR);
         let member = cluster.descriptor(DATA);
-        let (epoch, index) = remove(&mut cluster, DATA, FOUR);
+        let confirmed = remove(&mut cluster, DATA, FOUR);
         cluster.run(SECOND);
-        let order = cluster.call(FOUR, DATA, RequestBody::Retire { epoch, index });
+        let order = cluster.call(FOUR, DATA, RequestBody::Retire(confirmed));
         if !is_at_once {
             cluster.answer(order).unwrap();
         }
-        let old = RequestBody::Retire { epoch: Epoch(1), index };
+        let old = RequestBody::Retire(ConfirmedMembers { epoch: Epoch(1), ..confirmed });
         assert!(matches!(cluster.ask(FOUR, DATA, old), Ok(ResponseBody::Retired)));
         cluster.crash(FOUR);
         cluster.start(FOUR);
@@ -384,11 +407,11 @@ fn leader_with_old_descriptor_keeps_removed_member_out() {
     cluster.ask_leader(DATA, &RequestBody::Transfer(behind)).unwrap();
     cluster.run(SECOND / 10);
     let status = cluster.status(behind, DATA);
-    assert_eq!((status.state, status.epoch.next()), ("leader", removed.0));
+    assert_eq!((status.state, status.epoch.next()), ("leader", removed.epoch));
     assert!(status.members.iter().all(|m| m.node != FOUR), "{status:?}");
     cluster.loses = Box::new(|_, _, _| false);
     cluster.run(SECOND);
-    assert_eq!(cluster.settle(DATA), removed, "no configuration followed the removal");
+    assert_eq!(cluster.settle(DATA).index, removed.index, "no configuration followed the removal");
     retire(&mut cluster, DATA, FOUR, removed);
 }
 
@@ -409,7 +432,8 @@ fn replica_that_is_removed_while_it_waits_for_its_keys_is_never_created() {
         assert!(cluster.has_replica(node, holder) && !cluster.has_replica(node, waiter));
         describe(&mut cluster, waiter, 4, !is_removed);
         describe(&mut cluster, holder, 3, false);
-        let retire = RequestBody::Retire { epoch: Epoch(3), index: LogIndex(1) };
+        let retire =
+            RequestBody::Retire(ConfirmedMembers { epoch: Epoch(3), ..Default::default() });
         cluster.ask(node, holder, retire).unwrap();
         describe(&mut cluster, holder, 3, false);
         assert_eq!(cluster.has_replica(node, waiter), !is_removed);
@@ -418,14 +442,24 @@ fn replica_that_is_removed_while_it_waits_for_its_keys_is_never_created() {
 
 /// After `StaleEpoch`, a client with the newest map would ask the same node for ever.
 #[test]
-fn follower_with_an_older_epoch_names_the_leader() {
+fn node_that_is_behind_or_cut_off_sends_the_client_to_another() {
     let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.join(4);
+    add(&mut cluster, DATA, FOUR);
     let leader = cluster.leader(DATA);
+    let follower = others(&mut cluster, DATA)[0];
     cluster.run(SECOND);
-    let (origin, id, epoch, deadline) = (CallerId(1), u64::MAX, Epoch(99), Time::ZERO);
-    let body = RequestBody::Lock { lock: "a".into() };
-    let request = ShardRequest { origin, id, shard: DATA, epoch, deadline, body };
-    cluster.send(NodeId(leader.0 % 3 + 1), vec![request]);
-    let failure = cluster.answer(id).unwrap_err();
-    assert_eq!((failure.code, failure.leader), (Code::NotLeader, Some(leader)));
+    let refusal = |cluster: &mut Cluster, node, epoch| {
+        let (origin, id, deadline) = (CallerId(1), u64::MAX, Time::ZERO);
+        let body = RequestBody::Lock { lock: "a".into() };
+        cluster.send(node, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
+        let failure = cluster.answer(id).unwrap_err();
+        (failure.code, failure.leader)
+    };
+    assert_eq!(refusal(&mut cluster, follower, Epoch(99)), (Code::NotLeader, Some(leader)));
+    assert_eq!(refusal(&mut cluster, leader, Epoch(99)), (Code::NoLeader, None));
+    assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::StaleEpoch, None));
+    cluster.cut.insert(follower);
+    cluster.run(5 * SECOND);
+    assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::NoLeader, None));
 }

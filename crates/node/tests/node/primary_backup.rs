@@ -179,8 +179,8 @@ fn shard_moves_to_other_nodes() {
     let (mut cluster, [primary, backup, first, second, _]) = start(2, 1);
     for (old, new) in [(primary, first), (backup, second)] {
         replace(&mut cluster, old, new);
-        let (epoch, index) = cluster.settle(SHARD);
-        let retired = cluster.ask(old, SHARD, RequestBody::Retire { epoch, index });
+        let confirmed = cluster.settle(SHARD);
+        let retired = cluster.ask(old, SHARD, RequestBody::Retire(confirmed));
         assert!(matches!(retired, Ok(ResponseBody::Retired)), "{retired:?}");
     }
     assert_in_sync(&mut cluster, &[first, second]);

@@ -392,8 +392,8 @@ fn witness_votes_after_split_and_merge() {
     let mut cluster = with_keys();
     let witness = NodeId(3);
     cluster.change(|c| plan::members::remove(c, DATA, witness));
-    let (epoch, index) = cluster.settle(DATA);
-    cluster.ask(witness, DATA, RequestBody::Retire { epoch, index }).unwrap();
+    let confirmed = cluster.settle(DATA);
+    cluster.ask(witness, DATA, RequestBody::Retire(confirmed)).unwrap();
     cluster.change(|c| plan::members::add(c, DATA, witness, Role::Witness));
     cluster.settle(DATA);
     cluster.run(2 * SECOND);

@@ -211,8 +211,8 @@ fn removed_witness_rejoins_in_any_role() {
 fn a_witness_that_is_removed_leaves_nothing_behind() {
     let mut cluster = two_and_a_witness(Maintenance::default());
     cluster.change(|c| members::remove(c, DATA, WITNESS));
-    let (epoch, index) = cluster.settle(DATA);
-    let answer = cluster.ask(WITNESS, DATA, RequestBody::Retire { epoch, index });
+    let confirmed = cluster.settle(DATA);
+    let answer = cluster.ask(WITNESS, DATA, RequestBody::Retire(confirmed));
     assert!(matches!(answer, Ok(ResponseBody::Retired)), "{answer:?}");
     cluster.crash(WITNESS);
     cluster.start(WITNESS);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_api::{IntentReply, LockReply, Reply};
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term};
-use atoll_cluster::{FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
+use atoll_cluster::{ConfirmedMembers, FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_wire::v1 as pb;
 
 use super::encoded;
@@ -83,8 +83,8 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::Scrub(step) => Body::Scrub(super::scrub::encode_response(step)),
         ResponseBody::Report(report) => Body::Report(super::report::encode(report)),
         ResponseBody::Transferred => Body::Transfer(pb::TransferResponse {}),
-        ResponseBody::Members { epoch, index } => {
-            Body::Members(pb::MembersResponse { epoch: epoch.0, index: index.0 })
+        ResponseBody::Members(ConfirmedMembers { epoch, index, term }) => {
+            Body::Members(pb::MembersResponse { epoch: epoch.0, index: index.0, term: term.0 })
         }
         ResponseBody::Retired => Body::Retire(pb::RetireResponse {}),
         ResponseBody::Status(status) => Body::Status(encode_status(status)),
@@ -153,9 +153,11 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         Body::Scrub(step) => ResponseBody::Scrub(super::scrub::decode_response(step)?),
         Body::Report(report) => ResponseBody::Report(super::report::decode(report)),
         Body::Transfer(pb::TransferResponse {}) => ResponseBody::Transferred,
-        Body::Members(members) => {
-            ResponseBody::Members { epoch: Epoch(members.epoch), index: LogIndex(members.index) }
-        }
+        Body::Members(members) => ResponseBody::Members(ConfirmedMembers {
+            epoch: Epoch(members.epoch),
+            index: LogIndex(members.index),
+            term: Term(members.term),
+        }),
         Body::Retire(pb::RetireResponse {}) => ResponseBody::Retired,
         Body::LeaseCopy(copy) => ResponseBody::Command(decode_copy_granted(copy)),
         Body::LeaseGrant(granted) => ResponseBody::Command(decode_granted(&granted)),

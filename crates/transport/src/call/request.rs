@@ -6,9 +6,9 @@ use atoll_api::{
     Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op, Proposer,
 };
 use atoll_base::{
-    Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Time,
+    Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Term, Time,
 };
-use atoll_cluster::{CallerId, RequestBody, ShardRequest};
+use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ShardRequest};
 use atoll_wire::v1 as pb;
 
 use super::expiry::{decode_put_op, encode_expiry};
@@ -97,9 +97,11 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         ),
         Body::Scrub(step) => RequestBody::Scrub(super::scrub::decode_request(step)?),
         Body::Report(pb::ReportRequest {}) => RequestBody::Report,
-        Body::Retire(retire) => {
-            RequestBody::Retire { epoch: Epoch(retire.epoch), index: LogIndex(retire.index) }
-        }
+        Body::Retire(retire) => RequestBody::Retire(ConfirmedMembers {
+            epoch: Epoch(retire.epoch),
+            index: LogIndex(retire.index),
+            term: Term(retire.term),
+        }),
         Body::Status(pb::StatusRequest {}) => RequestBody::Status,
         Body::LeaseGrant(grant) => command(grant.id, Op::Lease(decode_lease_grant(&grant))),
         Body::LeaseCopy(copy) => command(copy.id, Op::Lease(decode_grant_copy(copy))),
@@ -265,8 +267,8 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         }),
         RequestBody::Scrub(step) => Body::Scrub(super::scrub::encode_request(step)),
         RequestBody::Report => Body::Report(pb::ReportRequest {}),
-        RequestBody::Retire { epoch, index } => {
-            Body::Retire(pb::RetireRequest { epoch: epoch.0, index: index.0 })
+        RequestBody::Retire(ConfirmedMembers { epoch, index, term }) => {
+            Body::Retire(pb::RetireRequest { epoch: epoch.0, index: index.0, term: term.0 })
         }
         RequestBody::Status => Body::Status(pb::StatusRequest {}),
         RequestBody::Check { compares } => encode_check(compares),

@@ -8,8 +8,9 @@ use atoll_base::{
 };
 use atoll_cluster::reservation::{Reservation, ReservedKeys, Seniority};
 use atoll_cluster::{
-    CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, ReplicaStatus,
-    RequestBody, ResponseBody, ShardRequest, ShardResponse, WatchEvents, WatchSpec,
+    CallerId, ConfirmedMembers, Consistency, FollowerStatus, Include, KeepAliveResponse,
+    LeaseStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, ShardResponse,
+    WatchEvents, WatchSpec,
 };
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
@@ -104,7 +105,11 @@ fn bodies() -> Vec<RequestBody> {
         }),
         RequestBody::CancelWatch { watch: 4 },
         RequestBody::Transfer(NodeId(3)),
-        RequestBody::Retire { epoch: Epoch(3), index: LogIndex(8) },
+        RequestBody::Retire(ConfirmedMembers {
+            epoch: Epoch(3),
+            index: LogIndex(8),
+            term: Term(2),
+        }),
         RequestBody::Members(vec![
             Member { node: NodeId(1), role: Role::Voter },
             Member { node: NodeId(2), role: Role::Learner },
@@ -391,7 +396,11 @@ fn answers() -> Vec<ResponseBody> {
         ResponseBody::WatchCompacted { compacted: Revision(4) },
         ResponseBody::WatchCancelled,
         ResponseBody::Transferred,
-        ResponseBody::Members { epoch: Epoch(4), index: LogIndex(9) },
+        ResponseBody::Members(ConfirmedMembers {
+            epoch: Epoch(4),
+            index: LogIndex(9),
+            term: Term(2),
+        }),
         ResponseBody::Retired,
         ResponseBody::Status(status()),
         ResponseBody::Checked(true),

@@ -24,8 +24,8 @@ use atoll_cluster::plan::region::set_region;
 use atoll_cluster::plan::{BootstrapNode, bootstrap};
 use atoll_cluster::report::{LaneReport, ReplicaReport};
 use atoll_cluster::{
-    CallerId, Catalog, Consistency, Descriptor, Include, ReplicaStatus, RequestBody, ResponseBody,
-    ShardRequest, ShardResponse, WatchEvents, WatchSpec,
+    CallerId, Catalog, ConfirmedMembers, Consistency, Descriptor, Include, ReplicaStatus,
+    RequestBody, ResponseBody, ShardRequest, ShardResponse, WatchEvents, WatchSpec,
 };
 use atoll_state_machine::{
     Applied, BatchWriter, Command, Event, KeyEnd, KeyRange, LockReply, MachineLimits, Op, Poll,
@@ -506,10 +506,10 @@ impl State {
                 shard.leader = to;
                 Ok(ResponseBody::Transferred)
             }
-            RequestBody::Members(_) => Ok(ResponseBody::Members {
+            RequestBody::Members(_) => Ok(ResponseBody::Members(ConfirmedMembers {
                 epoch: shard.descriptor.epoch,
-                index: atoll_base::LogIndex(1),
-            }),
+                ..ConfirmedMembers::default()
+            })),
             RequestBody::Status => Ok(ResponseBody::Status(ReplicaStatus {
                 node,
                 shard: state_machine.shard(),

@@ -4,7 +4,7 @@ use atoll_api::TxnStep;
 use atoll_base::{Code, LogIndex};
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation::{self, *};
-use atoll_cluster::{ReplicaStatus, ResponseBody};
+use atoll_cluster::{ConfirmedMembers, ReplicaStatus, ResponseBody};
 
 use super::*;
 use crate::operation::*;
@@ -46,7 +46,7 @@ impl Model {
                 return Err(Failure::new(Code::Unreachable, "down"));
             }
             Query::Members if is_settled => {
-                ResponseBody::Members { epoch: d.epoch, index: LogIndex(1) }
+                ResponseBody::Members(ConfirmedMembers { epoch: d.epoch, ..Default::default() })
             }
             Query::Status if self.has_data(node, shard) => {
                 let state =

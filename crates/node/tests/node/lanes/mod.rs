@@ -16,8 +16,8 @@ use atoll_base::{
 use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::plan::{self, BootstrapNode};
 use atoll_cluster::{
-    CallerId, Catalog, Consistency, Descriptor, ReplicaStatus, RequestBody, ResponseBody,
-    ShardRequest, ShardResponse,
+    CallerId, Catalog, ConfirmedMembers, Consistency, Descriptor, ReplicaStatus, RequestBody,
+    ResponseBody, ShardRequest, ShardResponse,
 };
 use atoll_node::{Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output, RaftSettings};
 use atoll_raft::Role;
@@ -420,9 +420,9 @@ impl Cluster {
     }
 
     /// Waits until the group matches its descriptor.
-    pub fn settle(&mut self, shard: ShardId) -> (Epoch, atoll_base::LogIndex) {
+    pub fn settle(&mut self, shard: ShardId) -> ConfirmedMembers {
         match self.ask_leader(shard, &RequestBody::Members(Vec::new())).unwrap() {
-            ResponseBody::Members { epoch, index } => (epoch, index),
+            ResponseBody::Members(members) => members,
             other => panic!("members answered {other:?}"),
         }
     }
