@@ -30,6 +30,11 @@ impl Round<'_> {
                 && self.give_up_change(shard)
             {
                 let (shard, epoch) = (shard.shard, shard.epoch);
+                // The target of a move becomes a learner again, and then counts (BALANCE-3).
+                let target = self.view.catalog.balance().move_of(shard).and_then(|it| it.to);
+                if let Some(target) = target.and_then(|to| self.view.nodes.get_mut(&to)) {
+                    target.copies += 1;
+                }
                 self.actions.push(Action::Undo { shard, epoch, leader });
             }
         }
