@@ -54,10 +54,10 @@ impl RaftCore {
     }
 
     /// Whether the disk of `node` is among the slow ones, and a sync takes it so long that it counts
-    /// as failed.
+    /// as failed. An old verdict does not count against a disk while the others are as slow.
     #[must_use]
     pub fn has_hanging_disk(&self, node: NodeId) -> bool {
-        self.has_slow_disk(node) && self.sync_time(node) > self.failure_timeout()
+        self.has_slow_disk(node) && self.sync_time(node) > self.failure_timeout() + self.disk_wait()
     }
 
     pub(crate) fn has_slow_disk(&self, node: NodeId) -> bool {

@@ -168,7 +168,7 @@ impl Clocks {
         };
         let is_wrong = majority.is_some_and(|time| time != own);
         if self.was_confirmed {
-            self.follow(now, wanted, &confirmed);
+            self.follow(now, wanted, &confirmed, &all);
             self.trust.follow(now, trust);
             self.is_wrong.follow(now, is_wrong);
         } else {
@@ -187,12 +187,16 @@ impl Clocks {
     }
 
     /// Moves the basis to `wanted`, and begins and ends transitions.
-    fn follow(&mut self, now: Time, wanted: Offset, confirmed: &[Offset]) {
+    fn follow(&mut self, now: Time, wanted: Offset, confirmed: &[Offset], all: &[Offset]) {
         let latest = self.latest();
         let is_earlier = wanted < self.basis && !wanted.agrees_with(self.basis);
         if self.must_go_back.follow(now, is_earlier) || !is_earlier {
             self.must_go_back = Steady::new(false);
             let before = std::mem::replace(&mut self.basis, wanted);
+            // A clock that has jumped twice may still be ahead of those that have followed it once.
+            if wanted.is_ahead_of(before) && !all.iter().any(|clock| clock.is_ahead_of(wanted)) {
+                self.dispute = None;
+            }
             if !wanted.is_near(before) {
                 self.on_jump(now, before);
             }
@@ -216,9 +220,6 @@ impl Clocks {
         let basis = self.basis;
         let by_ms = basis.0.saturating_sub(before.0);
         tracing::warn!(by_ms, "the majority of clocks has jumped");
-        if basis > before {
-            self.dispute = None;
-        }
         match &mut self.transition {
             Some(transition) if transition.before.is_near(basis) => self.transition = None,
             Some(transition) => transition.add(now, basis),
@@ -297,6 +298,10 @@ impl Clocks {
 
     pub(super) fn trust(&self) -> TimeTrust {
         self.trust.get()
+    }
+
+    pub(super) fn is_in_transition(&self) -> bool {
+        self.transition.is_some()
     }
 
     pub(super) fn is_wrong(&self) -> bool {

@@ -47,7 +47,7 @@ pub struct LogProgress {
 
 #[derive(Debug)]
 pub(super) struct Disk {
-    /// The age of the peers' newest report, unless that is recent. They may have waited that long too.
+    /// How late the peers' reports may be, unless one is current. They may have waited that long too.
     pub(super) report_age: Duration,
     election_timeout: Duration,
     last: LogProgress,

@@ -51,6 +51,8 @@ pub struct Health {
     pub faults: BTreeMap<NodeId, NodeFaults>,
     /// How far this node's time can be trusted.
     pub time: TimeTrust,
+    /// Whether the time is in a transition. When that ends, even idle replicas may have work.
+    pub is_in_transition: bool,
     /// The backlogs of the engines of peers, in percent. A peer that is down, or whose disk has a
     /// fault, is left out: writers don't wait for it.
     pub backlogs: BTreeMap<NodeId, u8>,
@@ -104,6 +106,19 @@ struct Peer {
     is_up: bool,
     /// Its last vitals, and when they arrived. Builds before format 5 send none.
     last: Option<(Time, Vitals)>,
+    /// The time between its last two reports. It takes as long to learn that it should try its disk.
+    interval: Duration,
+}
+
+impl Peer {
+    fn is_recent(&self, now: Time) -> bool {
+        self.last.is_some_and(|(at, _)| now.since(at) <= REPORT_AGE_MAX)
+    }
+
+    /// Whether it reports often, as a peer does that shares a shard with this node.
+    fn is_current(&self, now: Time) -> bool {
+        self.is_recent(now) && self.interval <= REPORT_AGE_MAX
+    }
 }
 
 impl Monitor {
@@ -130,7 +145,9 @@ impl Monitor {
 
     /// Takes the vitals of a peer. Returns whether to call [`Self::observe`] at once.
     pub fn on_vitals(&mut self, now: Time, from: NodeId, vitals: Vitals) -> bool {
-        let before = self.peers.entry(from).or_default().last.replace((now, vitals));
+        let peer = self.peers.entry(from).or_default();
+        let before = peer.last.replace((now, vitals));
+        peer.interval = before.map_or(Duration::ZERO, |(at, _)| now.since(at));
         let has_become_slow = |it: Vitals| it.sync_time < SLOW_MIN && vitals.sync_time >= SLOW_MIN;
         before.is_none_or(|(_, it)| it.faults != vitals.faults || has_become_slow(it))
     }
@@ -147,8 +164,10 @@ impl Monitor {
         let clocks = reachable()
             .map(|(node, peer)| (*node, peer.last.map(|(at, it)| PeerClock::of(at, it))));
         self.clocks.compare(now, seen, &clocks.collect::<Vec<_>>());
-        let ages = reachable().filter_map(|(_, peer)| peer.last).map(|(at, _)| now.since(at));
-        self.disk.report_age = ages.min().filter(|age| *age > REPORT_AGE_MAX).unwrap_or_default();
+        let ages =
+            reachable().filter_map(|(_, peer)| Some(now.since(peer.last?.0) + peer.interval));
+        let has_current = reachable().any(|(_, peer)| peer.is_current(now));
+        self.disk.report_age = ages.max().filter(|_| !has_current).unwrap_or_default();
         self.disk.observe(now, seen.log, self.sync_times_of_peers(now));
         let own = NodeFaults {
             disk: self.disk.state(),
@@ -172,18 +191,25 @@ impl Monitor {
             reports().filter(|(_, it)| it.backlog > 0 && it.faults.disk == DiskState::Healthy);
         let backlogs = lagging.map(|(node, it)| (node, it.backlog)).collect();
         let is_write_overdue = self.disk.is_overdue();
-        let health =
-            Health { faults, time: self.clocks.trust(), backlogs, sync_times, is_write_overdue };
+        let health = Health {
+            faults,
+            time: self.clocks.trust(),
+            is_in_transition: self.clocks.is_in_transition(),
+            backlogs,
+            sync_times,
+            is_write_overdue,
+        };
         std::mem::replace(&mut self.health, health) != self.health
     }
 
     /// The sync times of the reachable peers. Peers that share no shard with this node report seldom,
-    /// and count only if no report is recent.
+    /// and count only if no other has reported lately.
     fn sync_times_of_peers(&self, now: Time) -> Vec<Duration> {
-        let reports = self.peers.values().filter(|peer| peer.is_up).filter_map(|peer| peer.last);
-        let is_recent = |(at, _): &(Time, Vitals)| now.since(*at) <= REPORT_AGE_MAX;
-        let has_recent = reports.clone().any(|it| is_recent(&it));
-        reports.filter(|it| !has_recent || is_recent(it)).map(|(_, it)| it.sync_time).collect()
+        let peers = self.peers.values().filter(|peer| peer.is_up);
+        let rank = |peer: &Peer| (peer.is_current(now), peer.is_recent(now));
+        let best = peers.clone().map(rank).max();
+        let counted = peers.filter(|peer| Some(rank(peer)) == best);
+        counted.filter_map(|peer| Some(peer.last?.1.sync_time)).collect()
     }
 
     /// A sync time as [`Health::sync_times`] has it.

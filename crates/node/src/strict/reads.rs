@@ -432,6 +432,12 @@ impl Reads {
                 );
                 (Err(Failure::new(Code::PreconditionFailed, text)), 0)
             }
+            ReadOp::Revision { as_of: Some(_), .. } if turn.health.time == TimeTrust::Pending => {
+                let node = turn.config.node;
+                let text =
+                    format!("read of the past refused for now: node {node} has heard no clock yet");
+                (Err(Failure::new(Code::Overloaded, text)), 0)
+            }
             ReadOp::Revision { range, as_of: Some(time), .. } => {
                 let read = |()| state_machine.revisions_as_of(engine, &range, (time, turn.wall));
                 let found = turn.clock.check_past(time, turn.config.node).and_then(read);

@@ -34,8 +34,8 @@ impl Replica {
             self.retention.wake_at =
                 Time::earliest([holds_end, dates, history_expiry, marks, correction]);
             self.collect_history(turn);
-        } else {
-            self.retention.ahead_since = None;
+        } else if is_open {
+            self.correct_time(turn);
         }
     }
 

@@ -50,7 +50,8 @@ impl Replica {
         next.is_some_and(|at| at <= turn.wall)
     }
 
-    /// Proposes the next step of a correction if one is due. Returns when to look again.
+    /// Proposes the next step of a correction if one is due. Returns when to look again. Followers
+    /// count the wait too, or frequent changes of the leader would postpone the correction for ever.
     pub(crate) fn correct_time(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let ahead_since = self.retention.ahead_since.take();
         let ahead_ms = self.time_ahead_ms(turn)?;
@@ -64,6 +65,9 @@ impl Replica {
             tracing::warn!(shard = self.shard().0, ahead_ms, "the shard's time is in the future");
         }
         let due = self.retention.ahead_since.insert(ahead_since.unwrap_or(turn.now)).after(wait);
+        if !self.leads() {
+            return None;
+        }
         if due <= turn.now && !self.is_pending(self.retention.correction_proposed) {
             atoll_base::cov_mark!("a leader corrected the time of its shard");
             let op = Op::History(HistoryOp::CorrectTime);
