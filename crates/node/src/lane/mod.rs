@@ -329,6 +329,7 @@ impl Lane {
                 body => body,
             };
             self.guarded(shard, |replica, turn| {
+                replica.peer_epoch = replica.peer_epoch.max(epoch);
                 if epoch > replica.descriptor.epoch {
                     // The newer descriptor will arrive from the catalog. Terms and log matching
                     // keep consensus safe meanwhile.

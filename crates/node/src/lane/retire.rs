@@ -4,7 +4,8 @@
 //! group may still count this replica. The replica stops serving and waits for a retire request,
 //! which is sent after the leader confirms that the removal is committed. It is accepted only if
 //!
-//! * the local descriptor has at least the request's epoch and omits this node, and
+//! * the local descriptor has at least the request's epoch and omits this node,
+//! * no peer has sent it a later epoch than that. A new witness gets the log before its log names it. And
 //! * the local log has no later configuration that includes this node. Otherwise the node was added
 //!   again, and the group relies on its acknowledgements. A configuration that a former leader has
 //!   failed to commit does not count.
@@ -112,6 +113,13 @@ impl Lane {
             }
             _ => atoll_base::cov_mark!("a retire request reached a member"),
         })?;
+        let (known, peer_epoch) = (replica.descriptor.epoch, replica.peer_epoch);
+        if peer_epoch > known {
+            let text = format!(
+                "shard {shard} is at epoch {known} on node {node}, a peer has {peer_epoch}"
+            );
+            return Err(Failure::new(Code::StaleEpoch, text));
+        }
         let core = replica.group.core();
         let at = core.membership_index();
         let is_abandoned = core.term_at(core.last_index()).is_some_and(|last| last < term);

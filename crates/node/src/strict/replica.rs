@@ -106,6 +106,8 @@ pub(crate) struct Replica {
     pub(super) read_retry_at: Option<Time>,
     /// The commit index at that pause. Keep-alives may wait until it is applied.
     pub(crate) paused_through: LogIndex,
+    /// The newest epoch in a message of another replica.
+    pub(crate) peer_epoch: Epoch,
     /// The current term, while this replica is the leader.
     led: Option<Term>,
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
@@ -156,6 +158,7 @@ impl Replica {
             watches,
             reservations: Reservations::default(),
             leader_contact: LeaderContact::default(),
+            peer_epoch: Epoch::ZERO,
             leases: Leases::default(),
             key_expiry: KeyExpiry::default(),
             retention: Retention::default(),

@@ -4,7 +4,8 @@ use atoll_base::{Code, Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time}
 use atoll_cluster::plan::members;
 use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ResponseBody, ShardRequest};
 use atoll_node::Maintenance;
-use atoll_raft::Role;
+use atoll_raft::{Body, Role};
+use atoll_replica::PeerBody;
 
 use crate::lanes::{Cluster, DATA, SECOND};
 
@@ -199,14 +200,17 @@ fn learner_whose_addition_was_never_committed_retires() {
     let leader = cluster.leader(DATA);
     let followers = others(&mut cluster, DATA);
     // Only the leader and the learner get the configuration that adds it.
-    cluster.loses = Box::new(move |from, to, message| {
-        message.shard == DATA && from == leader && followers.contains(&to)
+    cluster.loses = Box::new(move |_, to, message| {
+        let is_append =
+            matches!(&message.body, PeerBody::Raft(it) if matches!(it.body, Body::Append { .. }));
+        is_append && message.shard == DATA && followers.contains(&to)
     });
     cluster.change(|c| members::add(c, DATA, FOUR, Role::Learner));
-    cluster.run(SECOND * 2 / 5);
+    cluster.run(SECOND);
     assert!(cluster.status(FOUR, DATA).members.iter().any(|it| it.node == FOUR));
-    cluster.loses = Box::new(move |from, _, message| message.shard == DATA && from == leader);
     cluster.change(|c| members::remove(c, DATA, FOUR));
+    cluster.run(SECOND);
+    cluster.loses = Box::new(move |from, _, message| message.shard == DATA && from == leader);
     cluster.run(5 * SECOND);
     let confirmed = cluster.settle(DATA);
     let without_term = RequestBody::Retire(ConfirmedMembers { term: Term::ZERO, ..confirmed });
