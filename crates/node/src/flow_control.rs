@@ -83,6 +83,10 @@ impl FlowControl {
         self.backlog.percent()
     }
 
+    pub(crate) fn has_stalled_keyspace(&self) -> bool {
+        self.backlog.has_stalled_keyspace
+    }
+
     /// Whether large writes to the engine should wait for a later turn.
     pub(crate) fn is_paused(&self, now: Time) -> bool {
         self.paused_since(now).is_some()

@@ -24,8 +24,9 @@ use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
 pub use copy::RecordsCopy;
+pub(crate) use salvage::shard_of_key;
 pub(crate) use salvage::shard_span;
-pub use salvage::{Checkpoint, LostReplica, has_other_voter, salvage};
+pub use salvage::{Checkpoint, LostReplica, salvage};
 
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, ShardId, Time, Timestamp,
+    ClusterFormat, Code, Failure, Feature, KeyspaceId, NodeId, Retry, ShardId, Time, Timestamp,
     injected_bug,
 };
 use atoll_cluster::report::WAITING_FOR_DISK;
@@ -184,6 +184,23 @@ impl TurnContext {
     pub(crate) fn check_disk(&self) -> Result<(), Failure> {
         let text = || format!("the disk of node {} hangs", self.config.node);
         if self.is_disk_hanging() { Err(Failure::new(Code::NotLeader, text())) } else { Ok(()) }
+    }
+
+    /// Refuses a change of a keyspace that the engine can no longer compact, so that the others go on.
+    pub(crate) fn check_not_stalled(&self, descriptor: &Descriptor) -> Result<(), Failure> {
+        let Descriptor { shard, keyspace, .. } = *descriptor;
+        if !self.flows.has_stalled_keyspace()
+            || shard == ShardId::SYSTEM
+            || !self.engine.stalled_keyspaces().contains(&keyspace)
+        {
+            return Ok(());
+        }
+        let text = format!(
+            "write refused: the keyspace of shard {shard} has a damaged table on node {}, and can't \
+             be compacted; save what can be read, then drop and restore the keyspace",
+            self.config.node
+        );
+        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
     }
 
     /// Refuses a request, with the advice to retry, while this node switches to the catalog's format.

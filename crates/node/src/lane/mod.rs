@@ -3,6 +3,7 @@
 mod admission;
 mod bootstrap;
 pub mod catalog;
+pub(crate) mod damaged_shards;
 mod full_disks;
 pub(crate) mod inspect;
 mod keyspace_drops;

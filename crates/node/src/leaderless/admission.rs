@@ -50,6 +50,7 @@ pub(super) fn admit(
     match request.op.plain() {
         LeaderlessOp::Among(..) => {}
         LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
+            turn.check_not_stalled(descriptor)?;
             writes.iter().try_for_each(|write| check_write(descriptor, write, turn))?;
             let (count, count_max) = (writes.len() as u64, turn.config.limits.txn_parts_max);
             limit("request", "writes", count, count_max, "txn_ops_max")?;

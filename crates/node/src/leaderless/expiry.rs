@@ -14,7 +14,6 @@ const STAGGER_MS: u64 = 2000;
 impl Running {
     /// Appends an update if one is due. Runs after the turn's engine write.
     pub(super) fn delete_expired(&mut self, turn: &mut TurnContext) -> Result<(), String> {
-        self.expiry.wake_at = None;
         let id = self.group.id();
         let is_pending = |(number, _)| !self.store.state().has.has(id, number);
         let knows_time = turn.health.time.is_trusted();

@@ -36,6 +36,7 @@ pub(crate) use open::create_initial;
 use crate::error_text::panic_text;
 use crate::log_hold::LogHold;
 use crate::partners::Partners;
+use crate::rebuild_source::Source;
 use crate::turn::TurnContext;
 use open::Phase;
 use replica::Replica;
@@ -196,6 +197,22 @@ impl LeaderlessReplicas {
 
     pub(crate) fn statuses(&self, turn: &TurnContext) -> impl Iterator<Item = ReplicaStatus> {
         self.replicas.values().map(move |replica| replica.status(turn))
+    }
+
+    /// A rebuild discards the log too, so a source must have all that the replica has acknowledged.
+    pub(crate) fn rebuild_source(&self, shard: ShardId, turn: &TurnContext) -> Source {
+        let replica = self.replicas.get(&shard).filter(|it| it.descriptor.members.len() > 1);
+        let Some(Replica { descriptor, phase, .. }) = replica else { return Source::None };
+        let is_up = |node: NodeId| turn.peers.get(&node) != Some(&false);
+        let is_ready = match phase {
+            Phase::Running(running) => running.group.voters_up_to_date(turn.now).any(is_up),
+            // It hands nothing over any more.
+            Phase::Stopped(_) => {
+                descriptor.members.iter().any(|it| turn.peers.get(&it.node) == Some(&true))
+            }
+            _ => false,
+        };
+        if is_ready { Source::Ready } else { Source::Missing }
     }
 
     /// Why a replica has stopped, if it has.

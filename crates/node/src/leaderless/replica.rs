@@ -174,7 +174,7 @@ impl Replica {
 
     pub(crate) fn serve(&mut self, turn: &mut TurnContext) {
         if let Phase::Running(running) = &mut self.phase
-            && let Err(reason) = running.serve(turn)
+            && let Err(reason) = running.serve(&self.descriptor, turn)
         {
             self.stop(reason, turn);
         }

@@ -7,11 +7,12 @@ use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{Lifecycle, VersionState};
-use atoll_state_machine::{UpdatePlace, VersionStore};
+use atoll_state_machine::{MachineError, UpdatePlace, VersionStore};
 
 use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
 use crate::meter::Meter;
+use crate::rebuild_source::READ_RETRY_PAUSE;
 use crate::turn::TurnContext;
 
 /// The log retains this multiple of `log_keep_entries` for a lagging replica.
@@ -30,6 +31,8 @@ pub(crate) struct Running {
     pub(super) size: RowBytes,
     /// Since when the entries up to this index have pinned a segment.
     pub(super) pinned: Option<(Time, LogIndex)>,
+    /// When updates are applied again after a failed read.
+    read_retry_at: Time,
 }
 
 impl Running {
@@ -59,6 +62,7 @@ impl Running {
             meter: Meter::default(),
             size: RowBytes::default(),
             pinned: None,
+            read_retry_at: Time::ZERO,
         }
     }
 
@@ -87,20 +91,31 @@ impl Running {
         self.advance_snapshot(turn)?;
         let budget = turn.config.limits.apply_bytes_per_turn;
         let entries = self.group.log.to_apply(budget).map_err(|error| error.to_string())?;
-        if entries.is_empty() {
+        if entries.is_empty() || turn.now < self.read_retry_at {
             return Ok(());
         }
+        let mut own = Vec::new();
         let mut batch = self.store.begin(turn.engine.as_ref());
         for entry in &entries {
             let update = Update::decode(entry.payload.clone()).map_err(|e| e.to_string())?;
             let Update { origin, number, before, body } = update;
             let place = UpdatePlace { index: entry.index, origin, number, before: &before };
-            let replaced = batch.apply(place, body).map_err(|e| text_of(&e))?;
-            if origin == self.group.id() {
-                self.meter.writes += replaced.len() as u64;
-                self.meter.written_bytes += entry.payload.len() as u64;
-                self.requests.applied(number, replaced);
+            match batch.apply(place, body) {
+                Ok(replaced) if origin == self.group.id() => {
+                    own.push((number, replaced, entry.payload.len()));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    batch.abort();
+                    self.read_retry_at = retry_time(&error, turn)?;
+                    return Ok(());
+                }
             }
+        }
+        for (number, replaced, bytes) in own {
+            self.meter.writes += replaced.len() as u64;
+            self.meter.written_bytes += bytes as u64;
+            self.requests.applied(number, replaced);
         }
         let (writes, growth) = batch.finish_with_growth();
         self.size.changed += (writes.byte_size() as u64).max(growth.unsigned_abs());
@@ -112,10 +127,17 @@ impl Running {
         Ok(())
     }
 
-    pub(super) fn serve(&mut self, turn: &mut TurnContext) -> Result<(), String> {
+    pub(super) fn serve(
+        &mut self,
+        descriptor: &Descriptor,
+        turn: &mut TurnContext,
+    ) -> Result<(), String> {
         self.group.tick(turn.now, &mut turn.sink);
         self.record_sync(turn);
-        self.delete_expired(turn)?;
+        self.expiry.wake_at = None;
+        if turn.check_not_stalled(descriptor).is_ok() {
+            self.delete_expired(turn)?;
+        }
         self.serve_requests(turn);
         // Sends the probes of the rounds that requests have started.
         self.group.tick(turn.now, &mut turn.sink);
@@ -162,7 +184,7 @@ impl Running {
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
         Time::earliest([
-            self.group.log.has_durable().then_some(now),
+            self.group.log.has_durable().then_some(now.max(self.read_retry_at)),
             self.group.next_deadline(),
             self.requests.next_deadline(),
             self.expiry.wake_at,
@@ -191,4 +213,13 @@ impl Running {
             Lifecycle::Ready | Lifecycle::Retired => "learner",
         }
     }
+}
+
+/// When to repeat a step whose read has failed. Other errors stop the replica.
+pub(super) fn retry_time(error: &MachineError, turn: &TurnContext) -> Result<Time, String> {
+    if !error.is_failed_read() && !matches!(error, MachineError::DamagedValue { .. }) {
+        return Err(text_of(error));
+    }
+    tracing::debug!(error = text_of(error), "replica waits until it can read a value");
+    Ok(turn.now.after(READ_RETRY_PAUSE))
 }

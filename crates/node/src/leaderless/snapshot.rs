@@ -18,7 +18,7 @@ use atoll_state_machine::VersionStore;
 use atoll_state_machine::versions::{Area, RowChunk, VersionState};
 use bytes::Bytes;
 
-use super::running::Running;
+use super::running::{Running, retry_time};
 use super::state::{Fetch, Incoming, Outgoing, RowBytes, random};
 use crate::chunk_window::{EarlyChunks, PULL_INTERVAL, SendWindow, WindowChunk};
 use crate::error_text::text_of;
@@ -177,8 +177,14 @@ impl Running {
                 let chunks = if self.snapshots.write_at > now { CHUNKS_PER_PAUSE } else { 1 };
                 let (view, bytes_max) =
                     (turn.engine.view(), chunks * turn.config.limits.snapshot_chunk_bytes);
-                let merged = self.store.merge_some(view.as_ref(), bytes_max, &mut turn.applied);
-                if merged.map_err(|e| text_of(&e))? { Incoming::Merged } else { Incoming::Merging }
+                match self.store.merge_some(view.as_ref(), bytes_max, &mut turn.applied) {
+                    Ok(true) => Incoming::Merged,
+                    Ok(false) => Incoming::Merging,
+                    Err(error) => {
+                        self.snapshots.write_at = retry_time(&error, turn)?;
+                        Incoming::Merging
+                    }
+                }
             }
             Incoming::Fetching(_) | Incoming::Draining(..) | Incoming::Merged => return Ok(()),
         };

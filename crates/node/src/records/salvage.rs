@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use atoll_base::{NodeId, ShardId, injected_bug};
+use atoll_base::ShardId;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Member, Role};
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
@@ -110,24 +110,15 @@ pub fn salvage(
     Ok(lost)
 }
 
-/// Whether a voter besides `node` has the data of the shard that stores `key`. It may be down.
-///
-/// # Errors
-/// When the replica records can't be read.
-pub fn has_other_voter(
+/// The shard that stores `key`.
+pub(crate) fn shard_of_key(
     engine: &dyn Engine,
-    node: NodeId,
     tree: Tree,
     key: &[u8],
-) -> Result<bool, RecordsError> {
+) -> Result<Option<ShardId>, RecordsError> {
     let only = (tree, (Bound::Included(key), Bound::Included(key)));
     let has_key = |it: &StoredReplica| it.spans.iter().any(|span| overlap(&borrowed(span), &only));
-    let Some(replica) = stored_replicas(engine)?.into_iter().find(has_key) else {
-        return Ok(false);
-    };
-    let is_other_voter = |it: &Member| it.node != node && it.role == Role::Voter;
-    Ok(replica.members(engine)?.iter().any(is_other_voter)
-        && !injected_bug!(DamagedValueNotFetched))
+    Ok(stored_replicas(engine)?.into_iter().find(has_key).map(|it| it.shard))
 }
 
 fn stored_replicas(engine: &dyn Engine) -> Result<Vec<StoredReplica>, RecordsError> {

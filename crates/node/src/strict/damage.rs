@@ -1,30 +1,29 @@
 //! What a replica does when it can't read a value.
 //!
-//! If another voter has the shard, the driver replaces the replica before the error arrives here
-//! ([`has_other_voter`](crate::records::has_other_voter)). That leaves three cases:
+//! While another voter can rebuild the replica, the driver replaces it after the turn
+//! ([`DamagedShards`](crate::DamagedShards)). That leaves three cases:
 //!
 //! | replica | what it does |
 //! |---|---|
 //! | the only one with data | It gives the value up when a command meets it. |
-//! | the sender of a first snapshot | It gives the value up, and begins the snapshot again. |
-//! | beside a learner with data | It waits, since the learner would apply the entry differently. |
+//! | the sender of a snapshot, if no other member has data | It gives the value up, and begins the snapshot again. |
+//! | beside a learner with data, or a voter that is down or behind | It waits, since that replica would apply the entry differently. |
 //!
 //! It also waits after an error that is no damage, such as too many open files.
 
-use std::time::Duration;
-
 use atoll_base::{Entry, Feature, LogIndex, NodeId, ShardId, Term, injected_bug};
-use atoll_raft::Role;
+use atoll_raft::{Progress, Role, SendState};
 use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
 use super::replica::{Replica, ReplicaState};
 use crate::error_text::text_of;
+use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::turn::TurnContext;
 
-/// How soon an entry is applied again after a failed read.
-const READ_RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// An interim leader, which has no state, gives up within so many election timeouts.
+const INTERIM_TIMEOUTS_MAX: u32 = 5;
 
 impl Replica {
     /// The other members that hold data, or are about to.
@@ -34,6 +33,35 @@ impl Replica {
         let members = membership.members.iter().chain(membership.outgoing.iter().flatten());
         let with_data = members.filter(|(_, role)| **role != Role::Witness);
         with_data.map(|(node, _)| *node).filter(move |node| *node != core.id())
+    }
+
+    pub(crate) fn rebuild_source(&self, turn: &TurnContext) -> Source {
+        if self.has_intact_voter(turn) {
+            Source::Ready
+        } else if self.is_member(turn.config.node) && self.data_peers().next().is_some() {
+            Source::Missing
+        } else {
+            Source::None
+        }
+    }
+
+    /// Whether another voter is up that has the state, and needs no snapshot from this replica.
+    fn has_intact_voter(&self, turn: &TurnContext) -> bool {
+        let core = self.group.core();
+        let is_up = |node: NodeId| turn.peers.get(&node) != Some(&false);
+        if !core.is_leader() {
+            let interim_max = turn.config.raft.election_timeout_min * INTERIM_TIMEOUTS_MAX;
+            let has_state = turn.now.since(self.known_term.1) >= interim_max;
+            return has_state && core.leader().is_some_and(is_up);
+        }
+        core.progress().iter().any(|(node, it)| {
+            *node != core.id()
+                && is_up(*node)
+                && core.membership().can_lead(*node)
+                && !core.is_out_of_sync(*node)
+                && it.state == SendState::Replicate
+                && !(it.is_stateless || it.is_unconfirmed || it.recovery_target.is_some())
+        })
     }
 
     /// Whether commands may treat a damaged value as lost (DAMAGE-6).
@@ -71,8 +99,9 @@ impl Replica {
 
     /// Whether a peer is known to need a snapshot, and can't have one. A silent peer may have data.
     fn lacks_data(&self, peer: NodeId) -> bool {
+        let has_data = |it: &Progress| it.matched > LogIndex::ZERO && !it.is_stateless;
         let mut progress = self.group.core().progress().iter();
-        !progress.any(|(node, it)| *node == peer && it.matched > LogIndex::ZERO)
+        !progress.any(|(node, it)| *node == peer && has_data(it))
             && self.outgoing.get(&peer).is_some_and(|it| !it.may_be_installed())
     }
 

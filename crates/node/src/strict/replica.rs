@@ -108,6 +108,8 @@ pub(crate) struct Replica {
     pub(crate) paused_through: LogIndex,
     /// The newest epoch in a message of another replica.
     pub(crate) peer_epoch: Epoch,
+    /// The current term, and since when this replica knows it.
+    pub(crate) known_term: (Term, Time),
     /// The current term, while this replica is the leader.
     led: Option<Term>,
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
@@ -159,6 +161,7 @@ impl Replica {
             reservations: Reservations::default(),
             leader_contact: LeaderContact::default(),
             peer_epoch: Epoch::ZERO,
+            known_term: Default::default(),
             leases: Leases::default(),
             key_expiry: KeyExpiry::default(),
             retention: Retention::default(),
@@ -260,6 +263,9 @@ impl Replica {
         let core = self.group.core();
         let leads = (core.is_leader() && !core.is_interim()).then(|| core.term());
         let leader = core.leader();
+        if self.known_term.0 != core.term() {
+            self.known_term = (core.term(), turn.now);
+        }
         if leads != self.led {
             if self.led.is_some() {
                 self.writes.leadership_lost(leader, turn);
@@ -340,6 +346,7 @@ impl Replica {
             let text = format!("shard {shard} rejects an entry that it could not read: {error}");
             return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
         }
+        turn.check_not_stalled(&self.descriptor)?;
         if turn.health.time == TimeTrust::Pending {
             let text =
                 format!("shard {shard} rejects writes until its node has compared its clock");

@@ -43,7 +43,7 @@ impl Replica {
     pub(crate) fn announce_hold(&mut self, turn: &mut TurnContext) -> Result<LogIndex, Failure> {
         let noted = self.note_holds(true, turn);
         // A backup must begin even if the log takes no more entries.
-        if turn.disk_full.is_some() {
+        if turn.disk_full.is_some() || turn.check_not_stalled(&self.descriptor).is_err() {
             return Ok(LogIndex::ZERO);
         }
         let entry = noted.map(|()| self.retention.holds_noted)?;

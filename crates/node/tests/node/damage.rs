@@ -11,8 +11,8 @@ use atoll_cluster::plan::{KeyspaceSpec, members};
 use atoll_cluster::{
     Consistency, Copies, LeaderlessOp, LeaderlessRequest, Protocol, RequestBody, ResponseBody, plan,
 };
-use atoll_node::Maintenance;
-use atoll_node::records::{has_other_voter, salvage};
+use atoll_node::records::salvage;
+use atoll_node::{DamagedShards, Input, Maintenance, Output};
 use atoll_raft::Role;
 use atoll_state_machine::{Command, DeleteOp, KeyEnd, Op, PutOp, Replaces, Reply, Write};
 use atoll_storage::{Engine, MemEngine, Tree};
@@ -34,7 +34,11 @@ struct Scene {
 
 impl Scene {
     fn new(protocol: Protocol, replicas: u32) -> Self {
-        let mut cluster = Cluster::new(3, Maintenance::default());
+        Self::with_maintenance(protocol, replicas, Maintenance::default())
+    }
+
+    fn with_maintenance(protocol: Protocol, replicas: u32, maintenance: Maintenance) -> Self {
+        let mut cluster = Cluster::new(3, maintenance);
         let (replicas, shards) = (Some(replicas), protocol.is_hashed().then_some(1));
         let spec = KeyspaceSpec { protocol, replicas, shards, ..KeyspaceSpec::new("photos") };
         cluster.change(|catalog| Ok(Some(plan::create_keyspace(catalog, &spec)?.txn)));
@@ -63,6 +67,23 @@ impl Scene {
         let (key, _) = first.unwrap().unwrap();
         self.engine().damage_value(tree, &key);
         (tree, key)
+    }
+
+    /// Whether the node would restart after a read of this value.
+    fn can_fetch(&self, tree: Tree, key: &[u8]) -> bool {
+        self.engine().get(tree, key).unwrap_or_default();
+        let lane = &self.cluster.nodes[&self.node].lane;
+        DamagedShards::default().after_turn(lane, &mut Output::default()).is_some()
+    }
+
+    fn tell_liveness(&mut self, input: Input) {
+        self.cluster.nodes.get_mut(&self.node).unwrap().inputs.push(input);
+    }
+
+    /// The other members.
+    fn peers(&self) -> Vec<NodeId> {
+        let members = self.cluster.descriptor(SHARD).members;
+        members.iter().map(|it| it.node).filter(|node| *node != self.node).collect()
     }
 
     fn ask(&mut self, strict: RequestBody, op: LeaderlessOp) -> Result<ResponseBody, Failure> {
@@ -127,8 +148,73 @@ fn value_is_fetched_exactly_if_another_voter_has_it() {
     for (protocol, replicas) in alone.into_iter().chain(replicated) {
         let scene = Scene::new(protocol, replicas);
         let (tree, key) = scene.damage();
-        let is_fetched = has_other_voter(&scene.engine(), scene.node, tree, &key).unwrap();
+        let is_fetched = scene.can_fetch(tree, &key);
         assert_eq!(is_fetched, replicas > 1, "{protocol:?}");
+    }
+}
+
+#[test]
+fn replica_is_kept_until_another_voter_is_back() {
+    for protocol in [Protocol::PrimaryBackup, Protocol::Leaderless] {
+        let mut scene = Scene::new(protocol, 2);
+        let (tree, key) = scene.damage();
+        let peer = scene.peers()[0];
+        scene.cluster.crash(peer);
+        scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
+        scene.cluster.run(5 * SECOND);
+        assert!(!scene.can_fetch(tree, &key), "{protocol:?}");
+        scene.cluster.start(peer);
+        scene.tell_liveness(Input::PeerLiveness { node: peer, alive: true });
+        scene.cluster.run(10 * SECOND);
+        assert!(scene.can_fetch(tree, &key), "{protocol:?}");
+    }
+}
+
+#[test]
+fn value_is_kept_while_a_backup_that_is_behind_has_it() {
+    let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
+    let mut scene = Scene::with_maintenance(Protocol::PrimaryBackup, 2, maintenance);
+    let backup = scene.peers()[0];
+    scene.cluster.cut.insert(backup);
+    scene.cluster.run(10 * SECOND);
+    scene.put("c").unwrap();
+    scene.cluster.run(20 * SECOND);
+    let (tree, key) = scene.damage();
+    scene.cluster.cut.clear();
+    scene.cluster.run(10 * SECOND);
+    assert!(!scene.can_fetch(tree, &key));
+    assert_eq!(["a", "b", "c"].map(|key| scene.get(key)), [Err(Code::Damaged), Ok(()), Ok(())]);
+    scene.engine().repair_values();
+    scene.cluster.run(10 * SECOND);
+    scene.assert_equal(backup);
+    assert_eq!(scene.get("a"), Ok(()));
+}
+
+#[test]
+fn node_is_not_rebuilt_while_another_damaged_replica_is_needed() {
+    let mut scene = Scene::new(Protocol::Leaderless, 2);
+    scene.cluster.put(DATA, "k", &"v".repeat(2000));
+    scene.cluster.run(10 * SECOND);
+    let peer = scene.peers()[0];
+    let (tree, key) = scene.damage();
+    let other_tree = Tree::Current(scene.cluster.descriptor(DATA).keyspace);
+    scene.engine().damage_value(other_tree, b"k");
+    scene.cluster.crash(peer);
+    scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
+    scene.cluster.run(10 * SECOND);
+    assert!(scene.can_fetch(other_tree, b"k"));
+    scene.engine().get(tree, &key).unwrap_err();
+    assert!(!scene.can_fetch(other_tree, b"k"));
+}
+
+#[test]
+fn stalled_keyspace_takes_no_writes_while_others_do() {
+    for protocol in WITH_ONE_COPY {
+        let mut scene = Scene::new(protocol, 1);
+        scene.engine().stall_keyspace(scene.cluster.descriptor(SHARD).keyspace);
+        assert_eq!(scene.put("c").unwrap_err().code, Code::Damaged);
+        assert_eq!(scene.get("a"), Ok(()));
+        scene.cluster.put(DATA, "k", "v");
     }
 }
 
@@ -156,7 +242,7 @@ fn new_replica_of_the_only_copy_has_lost_the_same_value() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let (tree, key) = scene.damage();
     let learner = scene.add_learner();
-    assert!(!has_other_voter(&scene.engine(), scene.node, tree, &key).unwrap());
+    assert!(!scene.can_fetch(tree, &key));
     scene.assert_equal(learner);
     assert_eq!(scene.get("a"), Err(Code::Damaged));
     scene.put("a").unwrap();

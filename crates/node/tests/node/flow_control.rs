@@ -41,7 +41,7 @@ fn large_puts(count: usize) -> impl Iterator<Item = Op> {
 }
 
 fn set_backlog(cluster: &mut Cluster, node: NodeId, flushes: u8, compactions: u8) {
-    cluster.nodes[&node].engine.set_backlog(Backlog { flushes, compactions });
+    cluster.nodes[&node].engine.set_backlog(Backlog { flushes, compactions, ..Backlog::default() });
 }
 
 fn assert_served_at_once(cluster: &mut Cluster, shard: ShardId) {

@@ -376,6 +376,17 @@ impl LeaderlessGroup {
         self.log.truncate(persisted, &common, expired, sink)
     }
 
+    /// The other voters that respond, and have all updates that this replica has applied.
+    pub fn voters_up_to_date(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        let voters = self.peers.iter().filter(move |(node, peer)| {
+            self.members.voters.contains(node)
+                && peer.is_reachable(now)
+                && peer.sync != SyncState::Rebuilding
+                && peer.has.covers(&self.log.has)
+        });
+        voters.map(|(node, _)| *node)
+    }
+
     /// The first entry of the log that a peer lacks, as far as this replica knows.
     #[must_use]
     pub fn first_needed_by(&self, node: NodeId) -> Option<LogIndex> {

@@ -359,7 +359,7 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;
     let peers = if has_peers { Peers::Some } else { Peers::None };
-    let engine = GuardedEngine::open(config.node_id, path, &options, peers, identity.format)
+    let engine = GuardedEngine::open(path, &options, peers, identity.format)
         .map_err(|source| StartError::Engine { path: engine_path.display().to_string(), source })?;
     if is_log_lost {
         tracing::error!("the files of the log are missing; all replicas are rebuilt");
@@ -424,6 +424,8 @@ pub(super) fn ctx(
         marks_to_sweep: Default::default(),
         in_sync: Default::default(),
         engine,
+        data_folder: config.data.clone(),
+        damaged_shards: Default::default(),
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
         catalog: CatalogView::new(config.node_id, config.region.clone()),
         request_budget: Arc::new(RequestBudget::new(

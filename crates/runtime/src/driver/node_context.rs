@@ -63,6 +63,8 @@ pub struct NodeContext {
     pub(super) in_sync: InSyncRequests,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
+    pub(super) data_folder: std::path::PathBuf,
+    pub(super) damaged_shards: std::sync::Mutex<atoll_node::DamagedShards>,
     pub(crate) origins: ResponseRouter,
     /// The node's view of the catalog.
     pub catalog: CatalogView,

@@ -37,6 +37,8 @@ pub struct VersionBatch<'a> {
     rows: BTreeMap<Vec<u8>, Row>,
     /// The bytes that these rows had before, with their keys.
     old_bytes: u64,
+    /// The store's applied index and vector before the batch.
+    before: (LogIndex, VersionVector),
 }
 
 impl VersionStore {
@@ -47,7 +49,8 @@ impl VersionStore {
 
     /// Starts to apply updates to the rows of `view`, which must match this store's state.
     pub fn begin_on(&mut self, view: Box<dyn ReadView>) -> VersionBatch<'_> {
-        VersionBatch { view, rows: BTreeMap::new(), old_bytes: 0, store: self }
+        let before = (self.state.applied, self.state.has.clone());
+        VersionBatch { view, rows: BTreeMap::new(), old_bytes: 0, before, store: self }
     }
 }
 
@@ -55,7 +58,8 @@ impl VersionBatch<'_> {
     /// Applies an update. Returns for each of its writes how many keys or elements lost data.
     ///
     /// # Errors
-    /// Any error means that the replica can't continue: drop the batch and the store.
+    /// After a failed read, [abort](Self::abort) the batch. Any other error means that the replica
+    /// can't continue: drop the batch and the store.
     pub fn apply(&mut self, at: UpdatePlace<'_>, body: Bytes) -> Result<Vec<u64>, MachineError> {
         let (shard, index, applied) = (self.store.shard, at.index, self.store.state.applied);
         if index != applied.next() {
@@ -74,6 +78,11 @@ impl VersionBatch<'_> {
         state.has.advance(at.origin, at.number);
         state.stamp = state.stamp.max(stamp);
         Ok(changed)
+    }
+
+    /// Takes all updates of the batch back, so that they can be applied again.
+    pub fn abort(self) {
+        (self.store.state.applied, self.store.state.has) = self.before;
     }
 
     /// Returns the writes for the engine.

@@ -13,6 +13,9 @@ pub struct Backlog {
     pub flushes: u8,
     /// How many flushes wait for a compaction, in the tree that has the most.
     pub compactions: u8,
+    /// Whether there are [stalled keyspaces](super::Engine::stalled_keyspaces). Their flushes are not
+    /// counted above.
+    pub has_stalled_keyspace: bool,
 }
 
 impl Backlog {

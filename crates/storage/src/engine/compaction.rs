@@ -10,13 +10,15 @@
 //! Between the compactions it collects the garbage of value files (`engine::value_collector`).
 //!
 //! A damaged table ends the compactions of its tree only. Level 0 of that tree is still merged.
+//! If the damage is in level 0 itself, the tree is *stalled*, and its keyspace takes no more writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use atoll_base::KeyspaceId;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, KeyRange, Result, SeqNo, TableId};
 
@@ -59,6 +61,8 @@ const LIVE_PERCENT_AFTERWARDS: u64 = 25;
 pub(super) struct Compactions {
     state: Mutex<State>,
     changed: Condvar,
+    /// Whether `State::stalled` has any, for readers that must not wait for the lock.
+    has_stalled: AtomicBool,
 }
 
 #[derive(Default)]
@@ -76,6 +80,8 @@ struct State {
     failure: Option<EngineError>,
     /// The damage that has last ended the compactions of a tree.
     damage: Option<EngineError>,
+    /// The keyspaces with a stalled tree.
+    stalled: Vec<KeyspaceId>,
 }
 
 impl Compactions {
@@ -141,6 +147,21 @@ impl Compactions {
         self.state().damage.take()
     }
 
+    pub(super) fn has_stalled_keyspace(&self) -> bool {
+        self.has_stalled.load(Relaxed)
+    }
+
+    pub(super) fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
+        self.state().stalled.clone()
+    }
+
+    fn note_stalled(&self, progress: &BTreeMap<Tree, TreeProgress>) {
+        let trees = progress.iter().filter(|(_, it)| it.is_stalled);
+        let stalled: Vec<KeyspaceId> = trees.filter_map(|(tree, _)| tree.keyspace()).collect();
+        self.has_stalled.store(!stalled.is_empty(), Relaxed);
+        self.state().stalled = stalled;
+    }
+
     /// Waits for work or the idle interval. Returns false when the thread must end.
     fn wait(&self) -> bool {
         let mut state = self.state();
@@ -178,6 +199,8 @@ struct TreeProgress {
     values: ValueCollector,
     /// A compaction or a collection has met a damaged table.
     is_damaged: bool,
+    /// The merge of level 0 has met one too.
+    is_stalled: bool,
 }
 
 pub(super) struct Compactor<'a> {
@@ -222,6 +245,7 @@ impl Compactor<'_> {
                     Err(damage @ EngineError::Damaged { .. })
                         if handle.l0_run_count() < RUNS_MAX =>
                     {
+                        progress.is_stalled = progress.is_damaged;
                         progress.is_damaged = true;
                         compactions.state().damage = Some(damage);
                     }
@@ -229,6 +253,7 @@ impl Compactor<'_> {
                 }
                 self.tables.delete_unused_files(handle).map_err(failed)?;
             }
+            compactions.note_stalled(&progress);
             self.tables.measure_backlog();
             if requested > complete {
                 let is_full = !self.tables.space.has(0);

@@ -235,4 +235,13 @@ fn damaged_table_ends_the_compactions_of_its_tree_only() {
     assert!(engine.check_compactions().is_err_and(|error| error.is_damage()));
     flush(&engine, changes(9..10, Some(1)));
     assert_eq!(engine.get(other, b"k").unwrap().unwrap(), [7][..]);
+    assert_eq!(engine.stalled_keyspaces(), []);
+    for round in 0..20 {
+        flush(&engine, changes(0..8, Some(round)));
+    }
+    assert_eq!(engine.stalled_keyspaces(), [TREE.keyspace().unwrap()]);
+    assert_eq!(engine.backlog().percent(), 0, "other keyspaces are not slowed");
+    engine.drop_keyspace(TREE.keyspace().unwrap()).unwrap();
+    engine.defragment().unwrap();
+    assert!(!engine.backlog().has_stalled_keyspace);
 }

@@ -266,7 +266,8 @@ impl LsmStore {
             return Backlog::default();
         }
         let flushes = backlog::of_buffer(shared.memtables().active.bytes(), shared.memtable_bytes);
-        Backlog { flushes, compactions: shared.tables.backlog() }
+        let has_stalled_keyspace = shared.tables.compactions.has_stalled_keyspace();
+        Backlog { flushes, compactions: shared.tables.backlog(), has_stalled_keyspace }
     }
 
     pub(super) fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {

@@ -269,6 +269,10 @@ impl Engine for LsmEngine {
         self.store.backlog()
     }
 
+    fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
+        self.store.tables().compactions.stalled_keyspaces()
+    }
+
     fn separate_values(&self) {
         self.store.tables().separate_values();
     }

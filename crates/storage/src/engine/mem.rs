@@ -5,6 +5,7 @@
 //! version is dropped once a newer one is at or below every live view and the persisted number. The
 //! engine is deterministic: no clock, thread or unseeded choice.
 
+use std::cell::RefCell;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,8 +49,11 @@ struct State {
     /// Refuse writes, as a full disk does.
     is_full: bool,
     backlog: Backlog,
+    stalled_keyspace: Option<KeyspaceId>,
     /// Reads of these keys fail while they have these values.
     damaged: BTreeMap<(Tree, Bytes), Bytes>,
+    is_damage_hidden: bool,
+    failed_reads: RefCell<Vec<DamagedValue>>,
 }
 
 /// Ordered keys in memory. Clones share the data, as a reopened engine on the same disk would.
@@ -123,9 +127,40 @@ impl MemEngine {
         state.damaged.insert((tree, Bytes::copy_from_slice(key)), value);
     }
 
+    /// Damages the present value of each key that has a large one, as the loss of a value file does.
+    /// Returns whether there was any.
+    pub fn damage_large_values(&self) -> bool {
+        let state = &mut *self.lock();
+        for (tree, keys) in state.trees.iter().filter(|(tree, _)| **tree != Tree::Meta) {
+            for (key, versions) in keys {
+                if let Some(value) = visible(versions, state.newest).filter(|it| is_separable(it)) {
+                    state.damaged.insert((*tree, key.clone()), value.clone());
+                }
+            }
+        }
+        !state.damaged.is_empty()
+    }
+
+    /// Lets reads pass damaged values until [`Self::show_damage`], for a checker.
+    pub fn hide_damage(&self) {
+        self.lock().is_damage_hidden = true;
+    }
+
+    /// Ends [`Self::hide_damage`].
+    pub fn show_damage(&self) {
+        self.lock().is_damage_hidden = false;
+    }
+
     /// Lets the reads of all values succeed again.
     pub fn repair_values(&self) {
         self.lock().damaged.clear();
+    }
+
+    /// Makes this keyspace the only one of [`Engine::stalled_keyspaces`].
+    pub fn stall_keyspace(&self, keyspace: KeyspaceId) {
+        let mut state = self.lock();
+        state.stalled_keyspace = Some(keyspace);
+        state.backlog.has_stalled_keyspace = true;
     }
 
     /// Sets what [`Engine::backlog`] reports.
@@ -141,6 +176,14 @@ impl MemEngine {
 impl Engine for MemEngine {
     fn backlog(&self) -> Backlog {
         self.lock().backlog
+    }
+
+    fn take_failed_reads(&self) -> Vec<DamagedValue> {
+        self.lock().failed_reads.take()
+    }
+
+    fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
+        self.lock().stalled_keyspace.into_iter().collect()
     }
 
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -217,7 +260,7 @@ impl State {
     }
 
     fn check_intact(&self, tree: Tree, key: &[u8], value: &Bytes) -> Result<(), EngineError> {
-        if self.damaged.is_empty() {
+        if self.damaged.is_empty() || self.is_damage_hidden {
             return Ok(());
         }
         let key = Bytes::copy_from_slice(key);
@@ -226,7 +269,9 @@ impl State {
         }
         let head = Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() };
         let reason = "simulated damage".to_owned();
-        Err(EngineError::DamagedValue(Box::new(DamagedValue { tree, key, head, reason })))
+        let value = DamagedValue { tree, key, head, reason };
+        self.failed_reads.borrow_mut().push(value.clone());
+        Err(EngineError::DamagedValue(Box::new(value)))
     }
 
     fn apply(&mut self, op: EngineOp) {

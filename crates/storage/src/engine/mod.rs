@@ -195,6 +195,12 @@ pub trait Engine: Send + Sync {
         Backlog::default()
     }
 
+    /// The keyspaces whose flushes can't be merged, because one of them is damaged. They must get no
+    /// further writes: at a limit of unmerged flushes the whole engine fails.
+    fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
+        Vec::new()
+    }
+
     /// From now on, keeps large values apart from their keys. Builds before cluster format 5 can't
     /// read these.
     fn separate_values(&self) {}
@@ -222,6 +228,11 @@ pub trait Engine: Send + Sync {
     /// The damaged values that this run has met, and whose keys have not been written since. The
     /// list is bounded. It reads no value file.
     fn damaged_values(&self) -> Vec<DamagedValue> {
+        Vec::new()
+    }
+
+    /// Returns damaged values that reads have met since the last call; perhaps not all of many.
+    fn take_failed_reads(&self) -> Vec<DamagedValue> {
         Vec::new()
     }
 

@@ -331,7 +331,11 @@ impl Tables {
 
     /// Updates [`Self::backlog`]. Slower writers don't help compactions that lack disk space.
     pub(super) fn measure_backlog(&self) {
-        let runs = self.trees().values().map(|it| it.l0_run_count()).max();
+        let stalled = self.compactions.stalled_keyspaces();
+        let is_stalled = |tree: &Tree| tree.keyspace().is_some_and(|it| stalled.contains(&it));
+        let trees = self.trees();
+        let others = trees.iter().filter(|(tree, _)| !is_stalled(tree));
+        let runs = others.map(|(_, it)| it.l0_run_count()).max();
         let runs = runs.filter(|_| !self.compactions.is_space_requested());
         self.backlog.store(runs.map_or(0, backlog::of_runs), Relaxed);
     }

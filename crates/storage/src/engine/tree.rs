@@ -27,6 +27,15 @@ impl Tree {
     pub fn of_keyspace(keyspace: KeyspaceId) -> [Self; 3] {
         [Self::Current(keyspace), Self::History(keyspace), Self::Messages(keyspace)]
     }
+
+    /// The keyspace whose data it has.
+    #[must_use]
+    pub fn keyspace(self) -> Option<KeyspaceId> {
+        match self {
+            Self::Meta => None,
+            Self::Current(id) | Self::History(id) | Self::Messages(id) => Some(id),
+        }
+    }
 }
 
 /// A range of keys, as a scan takes it.

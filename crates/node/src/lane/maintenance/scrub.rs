@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Feature, KeyspaceId, ShardId};
+use atoll_base::{Code, Failure, Feature, ShardId};
 use atoll_cluster::Protocol;
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
 use atoll_state_machine::{BatchWriter, KeyRange, StateMachine, VersionStore};
-use atoll_storage::Tree;
 use atoll_storage::engine::Verified;
 
 use crate::error_text::text_of;
@@ -101,7 +100,7 @@ impl Lane {
             Some(Verified::Damaged(tree, file)) => {
                 tracing::error!(file, "a file of the engine is damaged");
                 scrubs.damaged_file = Some(file.clone());
-                ScrubResponse::Damaged(file, keyspace_of(tree))
+                ScrubResponse::Damaged(file, tree.keyspace())
             }
         };
         scrubs.files.insert(id, (self.turn.now.after(IDLE_MAX), files));
@@ -113,7 +112,7 @@ impl Lane {
         let Some(value) = engine.damaged_values().into_iter().nth(number) else {
             return Ok(ScrubResponse::Done);
         };
-        let keyspace = keyspace_of(value.tree);
+        let keyspace = value.tree.keyspace();
         let descriptors = records::descriptors(engine)
             .map_err(|error| Failure::new(Code::Internal, text_of(&error)))?;
         let mut of_keyspace = descriptors.iter().filter(|it| Some(it.keyspace) == keyspace);
@@ -177,13 +176,6 @@ impl Replica {
         self.size = None;
         self.state_lost("its state differs from that of the other replicas".to_owned(), turn);
         Ok(ScrubResponse::Done)
-    }
-}
-
-fn keyspace_of(tree: Tree) -> Option<KeyspaceId> {
-    match tree {
-        Tree::Meta => None,
-        Tree::Current(id) | Tree::History(id) | Tree::Messages(id) => Some(id),
     }
 }
 

@@ -3,7 +3,7 @@
 //! The engine's contents can be rebuilt from the log and the other replicas. Its files cannot be
 //! trusted after a checksum failure, and a damaged table stays damaged. Therefore:
 //!
-//! - **DAMAGE-1** The first read or write that detects damage writes the marker `ENGINE-SUSPECT`
+//! - **DAMAGE-1** The first read or write that detects a damaged table writes the marker `ENGINE-SUSPECT`
 //!   and restarts the process at once. No response uses the data.
 //! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
 //!   `engine.damaged` and replaced by one with the replicas that can still be read. The others
@@ -12,7 +12,8 @@
 //! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
 //!   found by a background thread) aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
-//!   running and keeps its engine. So does any node for a damaged value that no other voter has.
+//!   running and keeps its engine. So does any node for a damaged value, until its lanes decide on a
+//!   rebuild ([`atoll_node::DamagedShards`]).
 //! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
 //!   the check orders it to stop, write the marker and start again.
 
@@ -22,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Feature, KeyspaceId, NodeId};
-use atoll_node::records::{RecordsCopy, has_other_voter};
+use atoll_base::{ClusterFormat, Feature, KeyspaceId};
+use atoll_node::records::RecordsCopy;
 use atoll_storage::engine::{DamagedValue, FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
@@ -39,6 +40,9 @@ use crate::mutex::lock;
 const IO_ERRORS_MAX: usize = 3;
 const IO_ERRORS_WINDOW: Duration = Duration::from_secs(60);
 
+/// The damaged values that are kept until a lane's turn ends.
+const FAILED_READS_MAX: usize = 16;
+
 /// Whether the settings name other nodes. Members that were added later count too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Peers {
@@ -48,20 +52,19 @@ pub(crate) enum Peers {
 
 /// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
-    inner: Arc<LsmEngine>,
+    inner: LsmEngine,
     records: RecordsFile,
     guard: Arc<Guard>,
 }
 
 struct Guard {
-    node: NodeId,
-    engine: Arc<LsmEngine>,
     folder: PathBuf,
     has_peers: AtomicBool,
     /// When reads of tables have lately failed with an I/O error.
     io_errors: Mutex<Vec<Instant>>,
     /// The last damage of a table, on a node without peers.
     damaged_table: Mutex<Option<String>>,
+    failed_reads: Mutex<Vec<DamagedValue>>,
 }
 
 impl GuardedEngine {
@@ -70,7 +73,6 @@ impl GuardedEngine {
     /// # Errors
     /// If the engine cannot be opened. Damage is an error only on a node without peers.
     pub(crate) fn open(
-        node: NodeId,
         folder: &Path,
         options: &LsmOptions,
         peers: Peers,
@@ -96,22 +98,20 @@ impl GuardedEngine {
             }
             Err(error) => return Err(error),
         };
-        let inner = Arc::new(inner);
         let guard = Arc::new(Guard {
-            node,
-            engine: Arc::clone(&inner),
             folder: folder.to_owned(),
             has_peers: has_peers.into(),
             io_errors: Mutex::default(),
             damaged_table: Mutex::default(),
+            failed_reads: Mutex::default(),
         });
-        unless_missing(std::fs::remove_file(guard.note())).map_err(failed)?;
+        unless_missing(std::fs::remove_file(folder.join(SUSPECT))).map_err(failed)?;
         // Without the feature, a build that does not update the file may have run meanwhile.
-        if format.has(Feature::RecordsFile) && copy_of(&*inner)? == RecordsCopy::default() {
+        if format.has(Feature::RecordsFile) && copy_of(&inner)? == RecordsCopy::default() {
             inner.write(kept.map_err(failed)?.restore())?;
         }
         // The last run may have ended after it persisted the engine and before it wrote the file.
-        match records.persist(&*inner) {
+        match records.persist(&inner) {
             Ok(_) | Err(EngineError::DiskFull { .. }) => Ok(Self { inner, records, guard }),
             Err(error) => Err(error),
         }
@@ -139,18 +139,22 @@ fn open_checked(
 }
 
 impl Guard {
-    fn note(&self) -> PathBuf {
-        self.folder.join(SUSPECT)
-    }
-
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
     fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         let Err(error) = &result else { return result };
         let is_rebuilt = match error {
             EngineError::Poisoned { .. } => {
-                self.end("failed", &error.to_string(), "the log has what the engine lacks")
+                end(&self.folder, "failed", &error.to_string(), "the log has what the engine lacks")
             }
-            EngineError::DamagedValue(value) => self.has_other_copy(value),
+            EngineError::DamagedValue(value) => {
+                let mut failed_reads = lock(&self.failed_reads);
+                let is_new =
+                    failed_reads.iter().all(|it| it.key != value.key || it.tree != value.tree);
+                if is_new && failed_reads.len() < FAILED_READS_MAX {
+                    failed_reads.push(DamagedValue::clone(value));
+                }
+                false
+            }
             _ if error.is_damage() || self.is_lasting_io_error(error, Instant::now()) => {
                 *lock(&self.damaged_table) = Some(error.to_string());
                 self.has_peers.load(Relaxed)
@@ -158,7 +162,7 @@ impl Guard {
             _ => false,
         };
         if is_rebuilt {
-            self.end(PROVEN, &error.to_string(), "it will be rebuilt from the other nodes");
+            restart_for_rebuild(&self.folder, &error.to_string());
         }
         result
     }
@@ -176,29 +180,29 @@ impl Guard {
         times.push(now);
         false
     }
+}
 
-    fn has_other_copy(&self, value: &DamagedValue) -> bool {
-        self.has_peers.load(Relaxed)
-            && has_other_voter(&*self.engine, self.node, value.tree, &value.key).unwrap_or(true)
+/// Restarts the process at once, with a new engine that has the replicas which can still be read.
+pub(crate) fn restart_for_rebuild(folder: &Path, damage: &str) -> ! {
+    end(folder, PROVEN, damage, "it will be rebuilt from the other nodes")
+}
+
+fn end(folder: &Path, kind: &str, error: &str, what_then: &str) -> ! {
+    // A second thread would truncate the marker while the first ends the process.
+    static ENDING: Mutex<()> = Mutex::new(());
+    let _first = ENDING.lock();
+    // Without the marker, the next run detects the failure again.
+    let marked = std::fs::write(folder.join(SUSPECT), format!("{kind}: {error}\n"));
+    if kind == PROVEN && marked.is_ok() {
+        tracing::error!(error, "restarting to replace the damaged engine");
+        let error = crate::restart::restart();
+        tracing::error!(%error, "the restart failed");
     }
-
-    fn end(&self, kind: &str, error: &str, what_then: &str) -> ! {
-        // A second thread would truncate the marker while the first ends the process.
-        static ENDING: Mutex<()> = Mutex::new(());
-        let _first = ENDING.lock();
-        // Without the marker, the next run detects the failure again.
-        let marked = std::fs::write(self.note(), format!("{kind}: {error}\n"));
-        if kind == PROVEN && marked.is_ok() {
-            tracing::error!(error, "restarting to replace the damaged engine");
-            let error = crate::restart::restart();
-            tracing::error!(%error, "the restart failed");
-        }
-        abort(&format!(
-            "the engine in {} can't be trusted: {error}; this node stops rather than serve from \
+    abort(&format!(
+        "the engine in {} can't be trusted: {error}; this node stops rather than serve from \
              it; start it again: {what_then}",
-            self.folder.join(ENGINE).display()
-        ))
-    }
+        folder.join(ENGINE).display()
+    ))
 }
 
 impl Engine for GuardedEngine {
@@ -228,7 +232,7 @@ impl Engine for GuardedEngine {
     }
 
     fn persist(&self) -> Result<(), EngineError> {
-        let has_peers = self.guard.watch(self.records.persist(&*self.inner))?;
+        let has_peers = self.guard.watch(self.records.persist(&self.inner))?;
         self.guard.has_peers.fetch_or(has_peers, Relaxed);
         if let Err(error) = self.guard.watch(self.inner.check_compactions()) {
             tracing::error!(%error, "a keyspace is no longer compacted; save it and drop it");
@@ -254,6 +258,10 @@ impl Engine for GuardedEngine {
         self.inner.backlog()
     }
 
+    fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
+        self.inner.stalled_keyspaces()
+    }
+
     fn separate_values(&self) {
         self.inner.separate_values();
     }
@@ -277,6 +285,10 @@ impl Engine for GuardedEngine {
 
     fn damaged_values(&self) -> Vec<DamagedValue> {
         self.inner.damaged_values()
+    }
+
+    fn take_failed_reads(&self) -> Vec<DamagedValue> {
+        std::mem::take(&mut lock(&self.guard.failed_reads))
     }
 
     fn damaged_table(&self) -> Option<String> {
@@ -328,7 +340,7 @@ mod tests {
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
     fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
-        GuardedEngine::open(NodeId(1), folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
+        GuardedEngine::open(folder, &LsmOptions::default(), peers, ClusterFormat::NEWEST)
     }
 
     fn write_one(folder: &Path) {

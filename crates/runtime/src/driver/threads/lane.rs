@@ -13,6 +13,7 @@ use atoll_wire::v1::StageTimes;
 use super::running::Running;
 use super::stages::StageTimer;
 use super::traffic::TrafficLog;
+use crate::driver::disk::guarded::restart_for_rebuild;
 use crate::driver::metrics::node_metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::queues::mailbox::Taken;
@@ -79,6 +80,9 @@ impl Turns for LaneDriver {
             }
             lane.serve(output);
         });
+        if let Some(damage) = lock(&ctx.damaged_shards).after_turn(lane, output) {
+            restart_for_rebuild(&ctx.data_folder, &damage);
+        }
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();

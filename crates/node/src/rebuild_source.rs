@@ -1,0 +1,17 @@
+//! What a replica with a damaged value tells its lane (`lane::damaged_shards`).
+
+use std::time::Duration;
+
+/// How soon a replica applies its log again after a failed read.
+pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Whether a replica could be rebuilt from another node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Source {
+    /// Another voter is up, and has the state.
+    Ready,
+    /// The other members are down or behind.
+    Missing,
+    /// The shard has no other copy, or no replica here.
+    None,
+}
