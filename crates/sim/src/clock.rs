@@ -60,6 +60,8 @@ impl NodeClock {
     /// The monotonic clock starts again, as after a reboot.
     pub fn reboot(&mut self, now: Time, rng: &mut Rng) {
         self.booted = now;
+        // A machine that boots is awake, and has read its hardware clock.
+        self.step.0 = self.step.0.min(now);
         self.knows_time = false;
         self.start = rng.below(1 << 50);
     }

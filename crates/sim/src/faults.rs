@@ -190,6 +190,11 @@ pub enum Fault {
         /// The affected node.
         target: Target,
     },
+    /// The large values that a node has can't be read any more.
+    LostValues {
+        /// The affected node.
+        target: Target,
+    },
     /// All nodes lose power.
     Blackout,
     /// The node's process is paused.
@@ -451,6 +456,7 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
         }
         FaultKind::Storm => Fault::Storm,
         FaultKind::Crash => Fault::Crash { target, damage: Damage::None },
+        FaultKind::BitFlip if rng.chance(1, 3) => Fault::LostValues { target },
         FaultKind::BitFlip if rng.chance(1, 2) => Fault::Rot { target },
         FaultKind::BitFlip => Fault::Crash { target, damage: Damage::BitFlip },
         FaultKind::LostStretch => Fault::Crash { target, damage: Damage::LostStretch },
@@ -466,7 +472,7 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
         FaultKind::SyncFails => Fault::SyncFails { target },
         FaultKind::DiskHang => Fault::DiskHang { target },
         FaultKind::WrongMajority => {
-            let size = (rng.range(45_000, 90_000) << rng.below(12)) as i64;
+            let size = (rng.range(11_000, 22_000) << rng.below(14)) as i64;
             let by_ms = if rng.chance(1, 2) { size } else { -size };
             Fault::WrongMajority { by_ms, restarts: rng.chance(1, 4) }
         }

@@ -80,6 +80,7 @@ pub(crate) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
         Fault::Crash { damage: Damage::None, .. } => "power loss".into(),
         Fault::Crash { damage, .. } => format!("power loss with {damage:?}"),
         Fault::Rot { .. } => "a bit of the log flips".into(),
+        Fault::LostValues { .. } => "its large values are damaged".into(),
         Fault::Blackout => "power loss of all nodes".into(),
         Fault::Pause { .. } => "paused".into(),
         Fault::WallJump { by_ms, .. } => format!("wall clock jumps by {by_ms}ms"),

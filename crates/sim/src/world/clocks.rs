@@ -22,11 +22,15 @@ impl World {
     /// Whether the fault can begin beside the present state of the clocks.
     pub(super) fn can_set_clocks(&self, fault: &Fault) -> bool {
         let is_lasting = self.has_lasting_wrong_clock();
-        let is_waking = self.nodes.iter().any(|it| self.fabric.now() < it.clock.wakes_at());
+        let now = self.fabric.now();
+        let is_waking = self.nodes.iter().any(|it| now < it.clock.wakes_at());
+        // Clocks that are all wrong before a node has seen them right can't be told from right ones.
+        let is_behind = |it: &SimNode| it.reading(now).time.0 + ALIKE_MS < self.record.time.at(now);
+        let is_sleep_unseen = self.record.time.has_slept() && self.nodes.iter().any(is_behind);
         let is_busy = is_waking || self.record.time.is_majority_wrong;
         match fault {
             Fault::WrongClock { .. } => !is_lasting,
-            Fault::WrongMajority { .. } => !is_lasting && !is_busy,
+            Fault::WrongMajority { .. } => !is_lasting && !is_busy && !is_sleep_unseen,
             Fault::Sleep { .. } => !is_busy,
             _ => true,
         }

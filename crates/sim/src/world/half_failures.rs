@@ -62,7 +62,9 @@ impl World {
         let (due, blocked) = self.shards_that_must_serve();
         // A client reads the catalog from a node that it reaches.
         let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
-        let catalog = views.max_by_key(|it| it.revision()).cloned().unwrap_or_default();
+        let catalog = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
+        // If they have all restarted and no replica of the catalog is up, it keeps the map that it has.
+        let catalog = catalog.unwrap_or(&self.record.catalog).clone();
         let (agents, mut ctx) = self.ctx();
         let prober = agents.prober.as_mut().expect("a world with phases has a prober");
         prober.probe(&due, catalog, &mut ctx);

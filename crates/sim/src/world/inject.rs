@@ -154,6 +154,10 @@ impl World {
                 let node = self.resolve(target);
                 self.damage_log(node, Damage::BitFlip);
             }
+            Fault::LostValues { target } => {
+                let node = self.resolve(target);
+                self.damage_values(node);
+            }
             Fault::Blackout => self.black_out(extra),
             Fault::Pause { target } => {
                 let node = self.node(target);
@@ -310,7 +314,7 @@ impl World {
         }
     }
 
-    fn power_off(&mut self, node: NodeId, off: Duration) {
+    pub(super) fn power_off(&mut self, node: NodeId, off: Duration) {
         self.crash(index(node));
         let life = self.nodes[index(node)].life;
         self.fabric.queue.after(off, Event::Boot { node, life });

@@ -148,6 +148,10 @@ impl World {
                 let (agents, mut ctx) = self.ctx();
                 agents.leaderless_user.as_mut()?.read_all(&shard, &has, &mut ctx);
             }
+            // All that has expired during a jump is due at once, and must be deleted before the end.
+            Err(violation) if violation.checker == "expiry" && self.record.time.has_jumped() => {
+                return Some(violation.to_string());
+            }
             Err(violation) => self.record.note(Err(violation)),
         }
         Some(format!("shard {} is not read", shard.shard))

@@ -16,6 +16,7 @@
 mod agents;
 mod catalog;
 mod clocks;
+mod damaged_values;
 mod emptying;
 mod false_alarms;
 mod final_check;
@@ -150,8 +151,9 @@ impl World {
         let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
         shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
-        shape.has_false_alarm =
-            mix.has_half_failures && options.faults.contains(&FaultKind::DiskStall);
+        shape.has_false_alarm = mix.has_half_failures
+            && options.faults.contains(&FaultKind::DiskStall)
+            && false_alarms::tolerates_slow_disks(&settings.0);
         let scale =
             Scale { nodes: shape.all_nodes(), shards: shape.shards + 1, duration: shape.duration };
         let schedule = match script {
@@ -286,7 +288,8 @@ impl World {
         if line.contains("replica is quarantined") {
             return self.record.report("assertions", line.to_owned());
         }
-        let is_explained = line.contains("replica is damaged")
+        let is_explained = (line.contains("replica is damaged")
+            || line.contains("a value is damaged"))
             && self.last_active.is_some_and(|node| self.nodes[index(node)].is_damaged);
         if !is_explained {
             self.record.report("error lines", line.to_owned());
@@ -298,6 +301,9 @@ impl World {
         self.last_active = Some(node);
         let it = &mut self.nodes[index(node)];
         self.record.note(it.turn(lane, &mut self.fabric, &mut self.observer, &mut self.shell));
+        if std::mem::take(&mut it.must_rebuild) {
+            self.rebuild_engine(node);
+        }
         let unsettled = std::mem::take(&mut self.shell.unsettled);
         if let Some(trader) = self.agents.trader.as_mut().filter(|_| !unsettled.is_empty()) {
             trader.report(unsettled);

@@ -14,9 +14,8 @@ use atoll_base::{
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
-use atoll_node::{Input, Lane, LaneStart, Output};
+use atoll_node::{DamagedShards, Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
-use atoll_state_machine::CHILD_START;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
 use super::links::Links;
@@ -55,6 +54,10 @@ pub(crate) struct SimNode {
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_damaged: bool,
+    /// Set while its engine has damaged values.
+    pub(super) damaged_shards: Option<DamagedShards>,
+    /// Its last turn has met damaged values that other nodes can replace.
+    pub(super) must_rebuild: bool,
     /// The last engine that it has lost.
     pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
@@ -108,6 +111,8 @@ impl SimNode {
             is_disk_hanging: false,
             old_entry: None,
             is_damaged: false,
+            damaged_shards: None,
+            must_rebuild: false,
             lost_engine: None,
             has_lost_log: false,
             uninformed_until: Time::ZERO,
@@ -219,17 +224,7 @@ impl SimNode {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            // The log of a split's child begins after an entry that never existed.
-            let is_child = observer.catalog.live_shard(shard).is_some_and(|it| it.parent.is_some());
-            let first = lane.core(shard).map(|core| core.first_index());
-            let checked =
-                observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default());
-            if checked.is_err() && is_child && first == Some(CHILD_START.next()) {
-                // Allowed by docs/design/sharding.md: "A member that skips the split by a snapshot of the parent starts the child without state"
-                atoll_base::cov_mark!("exempt: the child of a split restarted without state");
-                continue;
-            }
-            checked?;
+            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
         }
         Ok(())
     }
@@ -244,6 +239,7 @@ impl SimNode {
         drop(running.lanes);
         self.disk.crash();
         self.engine.crash(&mut self.rng);
+        self.damaged_shards = self.damaged_shards.take().map(|_| DamagedShards::default());
         self.paused_until = Time::ZERO;
         for (origin, client) in running.clients {
             fabric.break_stream(Place::Client(client), Place::Node(self.id), origin);
@@ -326,7 +322,18 @@ impl SimNode {
         let inputs = it.inputs.len() as u64;
         self.turns += 1;
         let mut output = running.output.take().unwrap_or_default();
+        // Only the lanes meet the damage. The checkers compare what a rebuild would restore.
+        if self.damaged_shards.is_some() {
+            self.engine.show_damage();
+        }
         it.lane.turn(mono, wall, &mut it.inputs, &mut output);
+        if let Some(damaged) = &mut self.damaged_shards {
+            self.must_rebuild = damaged.after_turn(&it.lane, &mut output).is_some();
+            if self.must_rebuild {
+                return Ok(());
+            }
+            self.engine.hide_damage();
+        }
         it.busy_until = now.after(Duration::from_nanos(
             self.rng.range(1_000, u64::try_from(shell.shape.turn.as_nanos()).unwrap_or(2_000)),
         ));

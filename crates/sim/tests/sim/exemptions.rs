@@ -11,7 +11,7 @@ use atoll_sim::{Options, Script, marks, run};
 
 const PREFIX: &str = "exempt: ";
 /// The search ends as soon as each exemption has been reached.
-const SEEDS_MAX: u64 = 3000;
+const SEEDS_MAX: u64 = 10_000;
 
 fn files(path: PathBuf) -> Vec<PathBuf> {
     match path.read_dir() {

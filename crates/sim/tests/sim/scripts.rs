@@ -94,6 +94,7 @@ scripts! {
     transactions_during_splits,
     transactions_meet_reservations,
     transactions_with_late_commits,
+    values_damaged,
     voter_added_again_as_witness,
     votes_and_power_loss,
 }

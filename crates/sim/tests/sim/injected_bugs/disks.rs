@@ -1,4 +1,4 @@
-//! Safeguards against slow disks that do harm when their alarm is false.
+//! Safeguards against slow disks that do harm when their alarm is false, and damaged values.
 
 use super::*;
 
@@ -7,6 +7,11 @@ const SLOW_DISKS: [FaultKind; 2] = [FaultKind::DiskStall, FaultKind::DiskHang];
 #[test]
 fn removing_the_last_backup_for_its_slow_disk_is_caught() {
     is_caught_among(&SLOW_DISKS, InjectedBug::LastBackupRemoved, &["false alarm: shard"]);
+}
+
+#[test]
+fn damaged_value_that_is_not_fetched_is_caught() {
+    is_caught_by_script("values_damaged.txt", InjectedBug::DamagedValueNotFetched, &["liveness"]);
 }
 
 #[test]
