@@ -200,11 +200,15 @@ impl Team<'_> {
         let mut nats = Nats::connect(&self.nodes.addresses[0], "app").await;
         let body = "x".repeat(900_000);
         let stored = tokio::time::timeout(SHORT * 2, nats.store("A.large", "", &body)).await;
-        if stored.is_ok_and(|ack| ack["error"].is_null()) {
-            return Ok(());
+        match stored {
+            Ok(ack) if ack["error"].is_null() => return Ok(()),
+            Ok(ack) => return Err(Failure::new(Code::Overloaded, ack.to_string())),
+            Err(_) => {}
         }
+        // A node that only waits for the quota still reads the connection.
+        let is_read = tokio::time::timeout(SHORT, nats.subscribe("A.none", "none")).await.is_ok();
         self.hold(nats);
-        Err(Failure::new(Code::DeadlineExceeded, "slowed"))
+        Err(Failure::new(Code::DeadlineExceeded, if is_read { "late" } else { "slowed" }))
     }
 }
 

@@ -79,7 +79,7 @@ impl Nats {
     }
 
     /// Subscribes, and waits until all nodes know of it. Drops the messages that come meanwhile.
-    pub(super) async fn subscribe(&mut self, subject: &str, sid: &str) {
+    pub(crate) async fn subscribe(&mut self, subject: &str, sid: &str) {
         self.send(&format!("SUB {subject} {sid}\r\nPING")).await;
         while self.line().await.expect("a connection") != "PONG\r\n" {}
     }
