@@ -57,7 +57,17 @@ impl RaftCore {
     /// as failed. An old verdict does not count against a disk while the others are as slow.
     #[must_use]
     pub fn has_hanging_disk(&self, node: NodeId) -> bool {
-        self.has_slow_disk(node) && self.sync_time(node) > self.failure_timeout() + self.disk_wait()
+        self.has_slow_disk(node)
+            && self.sync_time(node) > self.failure_timeout() + self.step_time_without(node)
+    }
+
+    /// How long a step waits for the quickest disk among the other voters that are up.
+    fn step_time_without(&self, node: NodeId) -> Duration {
+        let membership = self.membership();
+        let mut others = membership.nodes();
+        others.retain(|it| *it != node && membership.is_voter(*it) && !self.down.contains(it));
+        let quickest = others.iter().map(|it| self.sync_time(*it)).min();
+        quickest.unwrap_or_default().saturating_mul(SYNCS_PER_STEP)
     }
 
     pub(crate) fn has_slow_disk(&self, node: NodeId) -> bool {

@@ -40,6 +40,9 @@ pub(crate) struct Handover {
     pub(crate) failures: u32,
     /// Until this time those voters must have the current commit index.
     pub(crate) strict_until: Time,
+    /// A target that has repeatedly not taken over although it had the whole log. Until that time, its
+    /// priority is no reason for another try.
+    pub(crate) declined_by: Option<NodeId>,
 }
 
 /// A leadership transfer in progress.

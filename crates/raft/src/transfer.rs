@@ -87,10 +87,13 @@ impl RaftCore {
         {
             transfer.deadline = t.now.after(self.config.heartbeat_interval);
         }
-        if let Some(Transfer { target, .. }) = self.transfer.take_if(|it| it.deadline <= t.now) {
+        if let Some(Transfer { target, sent_timeout_now, .. }) =
+            self.transfer.take_if(|it| it.deadline <= t.now)
+        {
             atoll_base::cov_mark!("a transfer of leadership took too long");
             self.counters.transfers_timed_out += 1;
-            self.handover.failed.insert(target);
+            let is_repeated = !self.handover.failed.insert(target);
+            self.handover.declined_by = (is_repeated && sent_timeout_now).then_some(target);
             // Each attempt refuses proposals for an election timeout.
             self.handover.failures = (self.handover.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
             let pause = self.config.election_timeout_min * (8 << self.handover.failures);
@@ -126,9 +129,13 @@ impl RaftCore {
         let recent_commit = self.recent_commit(t.now);
         let has_failed =
             |node| t.now < self.handover.strict_until && self.handover.failed.contains(node);
+        let has_fault = is_urgent || self.avoided.contains(&self.config.id);
+        let skipped =
+            self.handover.declined_by.as_ref().filter(|node| !has_fault && has_failed(*node));
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
             self.is_better_leader(*node)
+                && Some(node) != skipped
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)

@@ -56,6 +56,8 @@ pub(super) struct Disk {
     /// For how long no write has ended although one is waiting.
     stalled: Duration,
     syncs: VecDeque<Duration>,
+    /// Since when its syncs have been far slower than the peers have reported theirs.
+    slower_since: Option<Time>,
     is_slow: Steady<bool>,
     is_like_peers: Steady<bool>,
     state: DiskState,
@@ -77,6 +79,7 @@ impl Disk {
             busy_at: now,
             stalled: Duration::ZERO,
             syncs: VecDeque::new(),
+            slower_since: None,
             is_slow: Steady::new(false),
             is_like_peers: Steady::new(false),
             state: DiskState::Healthy,
@@ -108,7 +111,9 @@ impl Disk {
         let mut hangs = is_hang(self.stalled)
             || self.state == DiskState::Hanging && (is_waiting || is_hang(log.last_sync));
         let usual = self.usual_sync();
-        let is_slow = usual >= SLOW_MIN && is_far_slower(usual, Duration::ZERO);
+        let is_slower = usual >= SLOW_MIN && is_far_slower(usual, Duration::ZERO);
+        self.slower_since = is_slower.then(|| self.slower_since.unwrap_or(now));
+        let is_slow = self.slower_since.is_some_and(|at| now.since(at) >= self.report_age);
         if self.is_slow.follow(now, is_slow) || hangs {
             self.note_failure(now);
         }

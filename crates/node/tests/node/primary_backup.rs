@@ -139,6 +139,28 @@ fn shard_serves_without_the_catalog() {
 }
 
 #[test]
+fn transfer_keeps_the_primary_that_an_earlier_takeover_would_have_dropped() {
+    let (mut cluster, [primary, backup, ..]) = start(2, 1);
+    let tell_backup = |cluster: &mut Cluster, alive| {
+        let input = Input::PeerLiveness { node: primary, alive };
+        cluster.nodes.get_mut(&backup).unwrap().inputs.push(input);
+    };
+    // The backup's request reaches no catalog.
+    cluster.cut.insert(backup);
+    tell_backup(&mut cluster, false);
+    while cluster.status(backup, SHARD).state != "candidate" {
+        cluster.run(SECOND / 100);
+    }
+    cluster.cut.clear();
+    tell_backup(&mut cluster, true);
+    cluster.put(SHARD, "a", "2");
+    assert_in_sync(&mut cluster, &[primary, backup]);
+    cluster.ask(primary, SHARD, RequestBody::Transfer(backup)).unwrap();
+    let record = cluster.newest.in_sync(SHARD).unwrap();
+    assert_eq!((record.primary, record.nodes.len()), (Some(backup), 2));
+}
+
+#[test]
 fn shard_below_min_in_sync_stops_until_any_replica_returns() {
     let (mut cluster, [primary, first, second, ..]) = start(3, 2);
     cluster.crash(first);

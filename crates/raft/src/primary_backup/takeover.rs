@@ -32,11 +32,15 @@ impl RaftCore {
         let jitter = Duration::from_nanos(self.rng.below(min.as_nanos() as u64));
         let record = &self.primary_backup.record;
         let is_preferred = self.membership().priority(id) > 0 || record.nodes.len() == 1;
+        // A new primary may learn of its appointment only after two syncs of its disk.
+        let awaited = record.primary.filter(|it| !self.has_slow_disk(*it));
+        let sync_time = awaited.map(|it| self.sync_time(it).min(self.failure_timeout()));
+        let silence = min * TAKEOVER_TIMEOUTS + sync_time.unwrap_or_default() * 2 + jitter;
         match record.primary {
-            _ if self.leader.is_some() => min * TAKEOVER_TIMEOUTS + jitter,
+            _ if self.leader.is_some() => silence,
             Some(primary) if primary == id => Duration::ZERO,
             None if is_preferred => Duration::ZERO,
-            _ => min * TAKEOVER_TIMEOUTS + jitter,
+            _ => silence,
         }
     }
 
@@ -105,11 +109,6 @@ impl RaftCore {
     fn request_takeover(&mut self, t: &mut StepContext<'_>) {
         self.enter(t, CoreRole::Candidate);
         let state = &self.primary_backup;
-        if let Some(pending) = state.pending.as_ref().filter(|it| it.record.term > self.term) {
-            t.out.in_sync = Some(pending.record.clone());
-            return;
-        }
-        self.counters.campaigns += 1;
         let mut nodes = state.record.nodes.clone();
         let other_backups = nodes.len().saturating_sub(2);
         if let Some(old) = state.record.primary.filter(|it| *it != self.config.id)
@@ -119,6 +118,14 @@ impl RaftCore {
             cov_mark!("a backup requested to replace its primary");
             nodes.remove(&old);
         }
+        // A transfer must not repeat the request of an earlier takeover, which drops the primary.
+        if let Some(pending) = state.pending.as_ref().filter(|it| it.record.term > self.term)
+            && pending.record.nodes.is_superset(&nodes)
+        {
+            t.out.in_sync = Some(pending.record.clone());
+            return;
+        }
+        self.counters.campaigns += 1;
         self.request_record(t, self.term.max(state.record.term).next(), nodes);
     }
 
