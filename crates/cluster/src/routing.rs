@@ -16,6 +16,9 @@ use atoll_base::{Epoch, NodeId, Role};
 pub use leader_search::LeaderSearch;
 pub use proximity::{Avoided, Location, Proximity, as_follower_read, avoid_for};
 
+use leader_search::candidates;
+
+use crate::catalog::Catalog;
 use crate::descriptor::Descriptor;
 
 /// The target node and epoch of a request.
@@ -41,11 +44,10 @@ pub fn first_voter(descriptor: &Descriptor) -> Option<NodeId> {
     descriptor.members.iter().find(|m| m.role == Role::Voter).map(|m| m.node)
 }
 
-/// The voter after `node`, wrapping around; the first one if `node` is not a voter.
+/// The node to try after `node`, wrapping around; the first one if `node` is not among them.
 #[must_use]
-pub fn next_member(descriptor: &Descriptor, node: NodeId) -> Option<NodeId> {
-    let voters: Vec<NodeId> =
-        descriptor.members.iter().filter(|m| m.role == Role::Voter).map(|m| m.node).collect();
-    let place = voters.iter().position(|v| *v == node).map_or(0, |p| p + 1);
-    voters.get(place % voters.len().max(1)).copied()
+pub fn next_member(catalog: &Catalog, descriptor: &Descriptor, node: NodeId) -> Option<NodeId> {
+    let nodes = candidates(catalog, descriptor);
+    let place = nodes.iter().position(|it| *it == node).map_or(0, |p| p + 1);
+    nodes.get(place % nodes.len().max(1)).copied()
 }

@@ -430,7 +430,7 @@ impl Inner {
                 let next = order.iter().skip_while(|node| **node != route.node).nth(1);
                 next.or(order.first()).copied()
             }
-            None => routing::next_member(descriptor, route.node),
+            None => routing::next_member(&map.catalog, descriptor, route.node),
         }
     }
 }

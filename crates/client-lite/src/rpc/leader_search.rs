@@ -81,8 +81,10 @@ impl Inner {
     async fn search(&self, route: &Route) -> Option<NodeId> {
         let began = Instant::now();
         let now = || Time::ZERO.after(began.elapsed());
-        let mut search =
-            LeaderSearch::new(self.map.load().shard(route.shard).ok()?, route.node, now());
+        let mut search = {
+            let map = self.map.load();
+            LeaderSearch::new(&map.catalog, map.shard(route.shard).ok()?, route.node, now())
+        };
         let mut asked = FuturesUnordered::new();
         loop {
             let deadline = Instant::now() + LeaderSearch::TIMEOUT;

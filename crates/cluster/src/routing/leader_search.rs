@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_base::{Failure, NodeId, Time};
 
+use crate::catalog::Catalog;
 use crate::descriptor::{Descriptor, voters};
 use crate::request::ResponseBody;
 
@@ -26,8 +27,9 @@ impl LeaderSearch {
 
     /// Asks `silent` first: it usually still leads, and the request is a long poll.
     #[must_use]
-    pub fn new(descriptor: &Descriptor, silent: NodeId, now: Time) -> Self {
-        let others = voters(descriptor).map(|node| (node, now.after(Self::PAUSE)));
+    pub fn new(catalog: &Catalog, descriptor: &Descriptor, silent: NodeId, now: Time) -> Self {
+        let others =
+            candidates(catalog, descriptor).into_iter().map(|node| (node, now.after(Self::PAUSE)));
         let mut due: BTreeMap<_, _> = others.collect();
         due.insert(silent, now);
         Self { due }
@@ -54,4 +56,13 @@ impl LeaderSearch {
         self.due.insert(node, now.after(Self::PAUSE));
         matches!(response, Ok(ResponseBody::Status(it)) if it.state == "leader").then_some(node)
     }
+}
+
+/// The nodes that may serve a shard: its voters, and in a strict shard the source of a move. That node
+/// may still lead after the descriptor has dropped it.
+pub(super) fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<NodeId> {
+    let source = catalog.balance().move_of(descriptor.shard).and_then(|it| it.from);
+    let source =
+        source.filter(|it| !descriptor.protocol.is_hashed() && descriptor.role_of(*it).is_none());
+    voters(descriptor).chain(source).collect()
 }

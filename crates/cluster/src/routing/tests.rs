@@ -115,7 +115,7 @@ fn silent_voter_does_not_delay_the_search() {
     let shard = shard(&[1, 2, 4].map(|node| (node, Role::Voter)));
     let after = |pauses| Time::ZERO.after(LeaderSearch::PAUSE * pauses);
     let status = |state| Ok(ResponseBody::Status(ReplicaStatus { state, ..Default::default() }));
-    let mut search = LeaderSearch::new(&shard, NodeId(1), after(0));
+    let mut search = LeaderSearch::new(&catalog(), &shard, NodeId(1), after(0));
     assert_eq!(search.take_due(after(0)), [NodeId(1)]);
     assert_eq!(search.take_due(after(1)), [NodeId(2), NodeId(4)]);
     assert_eq!(search.on_response(NodeId(4), &status("candidate"), after(1)), None);

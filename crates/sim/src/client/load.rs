@@ -115,7 +115,7 @@ impl Load {
         let descriptor = ctx.record.catalog.live_shard(call.shard).expect("no shard is merged");
         let mut hint = self.leaders.get(&call.shard).copied();
         if let Some(silent) = call.sent_to.filter(|it| hint.is_none_or(|hint| hint == *it)) {
-            hint = routing::next_member(descriptor, silent);
+            hint = routing::next_member(&ctx.record.catalog, descriptor, silent);
         }
         let node = routing::route(descriptor, hint).expect("a shard has a voter").node;
         self.leaders.insert(call.shard, node);

@@ -258,7 +258,7 @@ impl Probe {
         let leader = match next.target {
             Target::Same => Some(node),
             Target::Node(leader) => Some(leader),
-            Target::Another => routing::next_member(&shard, node),
+            Target::Another => routing::next_member(&client.catalog, &shard, node),
             Target::Refreshed => {
                 client.split_off.extend(child);
                 None
@@ -283,7 +283,9 @@ impl Attempt {
             return;
         }
         let newest = client.catalog.live_shard(self.shard.shard).unwrap_or(&self.shard);
-        let search = self.search.get_or_insert_with(|| LeaderSearch::new(newest, self.node, now));
+        let search = self
+            .search
+            .get_or_insert_with(|| LeaderSearch::new(&client.catalog, newest, self.node, now));
         let is_late = |at: Time| now.since(at) >= LeaderSearch::TIMEOUT;
         for (_, (node, _)) in self.asked.extract_if(.., |_, (_, at)| is_late(*at)) {
             search.on_response(node, &Err(Failure::new(Code::DeadlineExceeded, "no status")), now);

@@ -2,6 +2,7 @@
 
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation;
+use atoll_cluster::routing::next_member;
 
 use super::operations::members as goal;
 use super::*;
@@ -44,6 +45,20 @@ impl Model {
             balance::start_move(c, &shard, Move { from, to, reason: MoveReason::Drain })
         });
     }
+}
+
+#[test]
+fn client_asks_the_source_of_a_move_that_the_descriptor_has_dropped() {
+    let (mut model, [id, _]) = two_shards(Protocol::Raft);
+    for node in [2, 3] {
+        model.run(&goal(node, Some(id), MemberGoal::Remove));
+    }
+    model.start_move(id, 1, 4);
+    let mut swapped = model.shard(id);
+    swapped.members.retain(|member| member.node == NodeId(4));
+    swapped.members[0].role = Role::Voter;
+    let next = |node| next_member(&model.catalog, &swapped, NodeId(node)).map(|it| it.0);
+    assert_eq!([4, 1].map(next), [Some(1), Some(4)]);
 }
 
 #[test]

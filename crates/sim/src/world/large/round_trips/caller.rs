@@ -181,7 +181,8 @@ impl Caller {
     ) -> Response {
         let id = self.send(node, shard, body, deadline.since(self.now()));
         let slow_at = self.now().after(LeaderSearch::SLOW_AFTER);
-        let mut search = LeaderSearch::new(self.shard(shard), node, slow_at);
+        let mut search =
+            LeaderSearch::new(self.cluster.catalog(), self.shard(shard), node, slow_at);
         let mut asked = Vec::new();
         while self.now() < deadline {
             if let Some(response) = self.take(id) {
@@ -231,7 +232,9 @@ impl Caller {
             let next = call.on_failure(failure, deadline.since(self.now()), &mut self.retries);
             let leader = match next.target {
                 Target::Node(leader) => Some(leader),
-                Target::Another => routing::next_member(self.shard(shard), node),
+                Target::Another => {
+                    routing::next_member(self.cluster.catalog(), self.shard(shard), node)
+                }
                 Target::Same | Target::Refreshed => None,
             };
             self.leaders.extend(leader.map(|leader| (shard, leader)));
