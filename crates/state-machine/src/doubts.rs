@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   stamps                               suspicion     the dates were wrong if the stamps
-//!   may be too late, says the leader     ahead         go back
+//!   may be too late, says the leader     ahead         go back, or jump ahead again
 //!   may be too early, says the leader    behind        step forward by that much
 //!   are far before the shard's time      behind        step forward by that much
 //! ```
@@ -65,7 +65,14 @@ impl Doubts {
         shard_time: Timestamp,
     ) -> Option<Timestamp> {
         if dispute.earlier_ms > 0 {
-            self.ahead_from.get_or_insert(Timestamp(stamp.0.saturating_sub(dispute.earlier_ms)));
+            let earliest = Timestamp(stamp.0.saturating_sub(dispute.earlier_ms));
+            // After a second jump ahead, no stamp will show whether the first one was right.
+            if let Some(from) = self.ahead_from.filter(|from| *from <= earliest)
+                && stamp.0.saturating_sub(shard_time.0) > earliest.0 - from.0 + LEADER_SKEW_MS
+            {
+                self.add((from, shard_time));
+            }
+            self.ahead_from.get_or_insert(earliest);
         } else if let Some(from) = self.ahead_from.take()
             && shard_time.0.saturating_sub(stamp.0) > LEADER_SKEW_MS
         {
@@ -89,11 +96,16 @@ impl Doubts {
         }
         let by_ms = last_stamp.0.saturating_sub(stamp.0);
         if by_ms > TIME_AHEAD_MAX_MS {
-            let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
-            self.earlier_setback = Behind::join(self.earlier_setback, self.setback);
-            self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
+            self.watch_setback(from, stamp, by_ms);
         }
         setback_from
+    }
+
+    /// Suspects that `stamp` is so far behind, and that the dates after `from` are wrong therefore.
+    pub(crate) fn watch_setback(&mut self, from: Timestamp, stamp: Timestamp, by_ms: u64) {
+        let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
+        self.earlier_setback = Behind::join(self.earlier_setback, self.setback);
+        self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
     }
 
     /// Notes that a correction has given the changes after `from` an earlier date.
@@ -105,13 +117,19 @@ impl Doubts {
     }
 
     /// When the leader must propose an entry, given the dispute that the entry would have.
-    pub(crate) fn next_entry(&self, dispute: TimeDispute) -> Option<Timestamp> {
+    pub(crate) fn next_entry(
+        &self,
+        dispute: TimeDispute,
+        shard_time: Timestamp,
+    ) -> Option<Timestamp> {
         let is_decided = self.ahead_from.is_some() && dispute.earlier_ms == 0
             || self.disputed.is_some() && dispute.later_ms == 0;
         let suspicions = self.behind().into_iter().flatten();
-        let next =
-            suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4))).min();
-        if is_decided { Some(Timestamp(0)) } else { next }
+        let next = suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4)));
+        // A pause between two entries would hide that the stamps have gone back.
+        let while_ahead =
+            self.ahead_from.map(|_| Timestamp(shard_time.0.saturating_add(LEADER_SKEW_MS / 2)));
+        if is_decided { Some(Timestamp(0)) } else { next.chain(while_ahead).min() }
     }
 
     /// Whether later stamps may still show that dates are wrong.
@@ -284,7 +302,7 @@ mod tests {
         let mut doubts = Doubts::default();
         let dispute = TimeDispute { later_ms: 6000, ..TimeDispute::default() };
         doubts.on_entry(Timestamp(HOUR), dispute, Timestamp(HOUR));
-        assert_eq!(doubts.next_entry(dispute), Some(Timestamp(HOUR + 1500)));
+        assert_eq!(doubts.next_entry(dispute, Timestamp(HOUR)), Some(Timestamp(HOUR + 1500)));
     }
 
     #[test]

@@ -240,7 +240,8 @@ impl Clocks {
         if is_own && !all.iter().any(|clock| clock.is_near(self.basis)) {
             dispute.until = now.after(DISPUTE);
         }
-        if dispute.until <= now || is_own && own.agrees_with(self.basis) {
+        let is_latest = !all.iter().any(|clock| clock.is_ahead_of(self.basis));
+        if dispute.until <= now || is_own && own.agrees_with(self.basis) && is_latest {
             self.dispute = None;
         }
     }

@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use atoll_base::{
-    Code, Epoch, Failure, Feature, Happened, NodeId, Retry, VersionVector, injected_bug,
+    Code, Epoch, Failure, Feature, Happened, NodeId, Retry, Timestamp, VersionVector, injected_bug,
 };
 use atoll_cluster::{
     AnswerForm, ConfirmedMembers, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse,
@@ -33,6 +33,7 @@ use super::admission::REQUEST_BYTES_MAX;
 use super::running::Running;
 use super::state::{Caller, Stage, WriteProgress};
 use crate::error_text::text_of;
+use crate::health::TimeTrust;
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
@@ -351,8 +352,24 @@ impl Running {
             let text = "read refused: the lane is busy with large reads";
             return Err(Failure::new(Code::Overloaded, text));
         }
+        let result = self.read_at(op, turn.clock.earliest(), turn)?;
+        if turn.health.time == TimeTrust::Pending
+            && result != self.read_at(op, Timestamp(0), turn)?
+        {
+            let text = "read refused for now: a value may have expired, and the node has heard no clock yet";
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        Ok(LeaderlessResponse { result, seen: self.group.log.has().clone() })
+    }
+
+    /// Leaves out the versions that have expired by `now`.
+    fn read_at(
+        &self,
+        op: &LeaderlessOp,
+        now: Timestamp,
+        turn: &mut TurnContext,
+    ) -> Result<LeaderlessResult, Failure> {
         let (store, engine, mut visited) = (&self.store, turn.engine.as_ref(), 0);
-        let now = turn.clock.earliest();
         let result = match op {
             LeaderlessOp::Versions { key } => store
                 .get(engine, key)
@@ -380,7 +397,7 @@ impl Running {
         };
         let result = result.map_err(|error| damaged(&error))?;
         turn.bytes_read += result.size().max(visited);
-        Ok(LeaderlessResponse { result, seen: self.group.log.has().clone() })
+        Ok(result)
     }
 
     /// Makes updates of the queued writes, of about `entry_bytes_max` each.

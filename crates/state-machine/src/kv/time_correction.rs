@@ -109,6 +109,13 @@ impl KvBatch<'_> {
             *budget = budget.saturating_sub(changes.len() + RECORD_COST);
             records.push(changes);
         }
+        let dates = records.iter().flatten().map(|change| change.times.applied);
+        let end = (*budget > 0).then(|| self.state.time());
+        let last_good = date_before_jump(dates.chain(end), now, self.state.time());
+        if let Some(date) = last_good.filter(|_| self.counters.rules.has(Feature::UnreliableDates))
+        {
+            self.state.doubts.watch_setback(now, now, (date.0 - now.0).max(TIME_AHEAD_MAX_MS));
+        }
         for mut changes in records {
             for change in changes.iter_mut().filter(|it| it.times.applied > now) {
                 let ChangeTimes { committed, open_since, .. } = change.times;
@@ -123,12 +130,26 @@ impl KvBatch<'_> {
     }
 }
 
+/// The first of the dates after `now` that is followed by a gap of a quarter of the correction. The
+/// clocks may have jumped ahead there, and too far back since. They would then return only to that date.
+fn date_before_jump(
+    dates: impl Iterator<Item = Timestamp> + Clone,
+    now: Timestamp,
+    wrong: Timestamp,
+) -> Option<Timestamp> {
+    let gap_min = wrong.0.saturating_sub(now.0) / 4;
+    let mut pairs = dates.clone().zip(dates.skip(1));
+    pairs
+        .find(|(date, next)| *date > now && next.0.saturating_sub(date.0) > gap_min)
+        .map(|(date, _)| date)
+}
+
 impl StateMachine {
     /// When the leader must propose an entry, so that the shard can judge its dates. `dispute` is what
     /// that entry would have.
     #[must_use]
     pub fn next_date_check(&self, dispute: TimeDispute) -> Option<Timestamp> {
-        self.state.doubts.next_entry(dispute)
+        self.state.doubts.next_entry(dispute, self.state.time())
     }
 
     /// Whether later entries may still show that dates are wrong.

@@ -187,6 +187,38 @@ fn changes_under_a_clock_that_was_behind_without_a_correction_are_refused() {
 }
 
 #[test]
+fn dates_that_a_clock_has_overwritten_on_its_way_back_from_the_future_are_refused() {
+    let mut shard = shard();
+    shard.succeed(NOW + 20 * DAY, put());
+    shard.succeed(NOW - DAY, CORRECT);
+    shard.succeed(NOW + 20_000, put());
+    let ask = |time| revision_as_of(&shard, time, NOW + 30_000);
+    assert_eq!([NOW + 1000, NOW + 20_000].map(ask), [REFUSED, Ok(5)]);
+}
+
+#[test]
+fn dates_between_two_jumps_ahead_are_refused() {
+    let mut shard = shard();
+    run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[put()]);
+    run(&mut shard, NOW + 2 * DAY + 9000, TimeDispute { earlier_ms: 2 * DAY, later_ms: 0 }, &[]);
+    let ask = |time| revision_as_of(&shard, time, NOW + 3 * DAY);
+    assert_eq!([NOW + 2500, NOW + 8000, NOW + 2 * DAY].map(ask), [Ok(3), REFUSED, Ok(4)]);
+}
+
+#[test]
+fn idle_shard_notices_that_its_dates_were_a_little_ahead() {
+    let mut shard = shard();
+    let ahead = TimeDispute { earlier_ms: 15_000, later_ms: 0 };
+    run(&mut shard, NOW + 18_000, ahead, &[put()]);
+    while let Some(at) = shard.state_machine.next_date_check(ahead).filter(|at| at.0 < NOW + 55_000)
+    {
+        run(&mut shard, at.0, ahead, &[]);
+    }
+    run(&mut shard, NOW + 40_000, TimeDispute::default(), &[]);
+    assert_eq!(revision_as_of(&shard, NOW + 10_000, NOW + DAY), REFUSED);
+}
+
+#[test]
 fn times_after_a_right_correction_stay_readable() {
     let mut shard = shard();
     shard.succeed(NOW + DAY, put());

@@ -16,11 +16,19 @@ pub struct TrustedTime {
     pub(super) earliest: Offset,
     /// The node's own clock at the comparison.
     pub(super) own: Offset,
-    /// The first of the times whose changes may have later dates, and the clock that shows the last.
-    pub(super) misdated: Option<(Timestamp, Offset)>,
+    pub(super) misdated: Option<Misdated>,
     pub(super) later_ms: u64,
     pub(super) has_just_jumped: bool,
     pub(super) has_gone_back: bool,
+}
+
+/// The times whose changes may have later dates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Misdated {
+    pub(super) first: Timestamp,
+    /// They end with the times that the clocks have jumped over, or with the present by `clock`.
+    pub(super) skipped_until: Timestamp,
+    pub(super) clock: Offset,
 }
 
 /// The time of one moment, and how far the true time may be from it.
@@ -59,7 +67,7 @@ impl TrustedTime {
         ClockReading {
             time: self.read(now, wall),
             dispute: TimeDispute { earlier_ms: self.latest.ms_after(self.earliest), later_ms },
-            misdated: self.misdated.map(|(first, clock)| (first, last(clock))),
+            misdated: self.misdated.map(|it| (it.first, last(it.clock).max(it.skipped_until))),
             has_just_jumped: self.has_just_jumped || is_new_jump,
             has_gone_back: self.has_gone_back,
         }

@@ -89,9 +89,22 @@ fn nothing_begins_at_the_time_before_a_sleep() {
         cluster.run(STEP);
         cluster.expect(0, Some(DAY_MS));
         assert!(!cluster.reading(0).has_just_jumped);
+        assert!(cluster.reading(0).check_past(cluster.wall(DAY_MS / 2), NodeId(0)).is_err());
         cluster.run(61 * SECOND);
         cluster.expect(DAY_MS, Some(DAY_MS));
     }
+}
+
+#[test]
+fn dispute_outlasts_a_majority_while_a_clock_is_further_ahead() {
+    let mut cluster = Cluster::started(3);
+    for (node, shift_ms) in [2 * DAY_MS, DAY_MS, DAY_MS].into_iter().enumerate() {
+        cluster.shifts_ms[node] = shift_ms;
+        cluster.run(SECOND);
+        cluster.expect(0, None);
+    }
+    cluster.run(5 * SECOND);
+    cluster.expect(0, Some(DAY_MS));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_base::{Time, Timestamp};
 
-use super::reading::Offset;
+use super::reading::{Misdated, Offset};
 
 const LENGTH_MIN: Duration = Duration::from_secs(60);
 const LENGTH_MAX: Duration = Duration::from_secs(3600);
@@ -60,10 +60,13 @@ impl Transition {
         self.until = self.until.max(now.after(LENGTH_MIN));
     }
 
-    /// Changes get the latest time. Returns the first of the times at which they may really have
-    /// happened, and the clock that shows the last one.
-    pub(super) fn misdated(&self) -> (Timestamp, Offset) {
+    /// Changes get the latest time. Returns the times at which they may really have happened.
+    pub(super) fn misdated(&self) -> Misdated {
         let first = Timestamp(self.earliest.at(self.began).0.saturating_sub(self.lead_ms));
-        (first, if self.has_jumped_again { self.latest } else { self.earliest })
+        // A node that slept or was down sees two jumps ahead as one, and the truth may lie between.
+        let skipped_until =
+            if self.latest > self.before { self.latest.at(self.began) } else { first };
+        let clock = if self.has_jumped_again { self.latest } else { self.earliest };
+        Misdated { first, skipped_until, clock }
     }
 }
