@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Feature, LeaseId, NodeId, Rng, ShardId, injected_bug};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, Feature, LeaseId, NodeId, Rng, ShardId, injected_bug,
+};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_cluster::{
     Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
@@ -62,6 +64,7 @@ impl Replica {
             return self.leases.lock_waiters.credit(caller.origin, watch, turn);
         }
         if let Err(failure) = self.admit(&request, turn) {
+            let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, &failure);
             turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
@@ -69,6 +72,18 @@ impl Replica {
         }
         self.load.on_request(&request.body);
         self.dispatch(caller, request.body, turn);
+    }
+
+    /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.
+    fn retryable_if_format_lags(&self, failure: Failure, turn: &TurnContext) -> Failure {
+        let newest = ClusterFormat::NEWEST;
+        let lags = turn.format < newest
+            && self.state_machine().is_some_and(|it| it.rules_to_propose(newest).is_none());
+        if !lags || failure.code != Code::PreconditionFailed {
+            return failure;
+        }
+        let text = format!("node {} has yet to learn of cluster format {newest}", turn.config.node);
+        Failure::new(Code::Overloaded, text)
     }
 
     fn dispatch(&mut self, caller: PendingRequest, body: RequestBody, turn: &mut TurnContext) {

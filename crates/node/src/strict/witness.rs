@@ -45,6 +45,8 @@ impl Replica {
             self.descriptor.role_of(node) == Some(Role::Voter)
                 && core.membership().role(node) == Some(Role::Learner)
         };
+        // It may have been removed and added again as a witness, and then gets only heartbeats.
+        serves &= self.peer_epoch <= self.descriptor.epoch.next();
         core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && !is_promoted())
     }
 
