@@ -1,15 +1,37 @@
 //! Replays leaderless replicas and merges them, since each may have writes that the others lack.
 
+use std::ops::Bound;
+
 use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::versions::{Area, Lifecycle, RowChunk};
 use atoll_state_machine::{MachineLimits, UpdatePlace, VersionStore};
-use atoll_storage::WriteBatch;
+use atoll_storage::engine::is_placeholder;
+use atoll_storage::{Direction, Tree, WriteBatch};
 use bytes::Bytes;
 
 use super::{BATCH_BYTES, Cause, NodeData, OfflineCluster, Stored};
+use crate::error_text::text_of;
 
 impl OfflineCluster {
+    /// Adds what only damaged leaderless replicas have. Call it once, after all nodes were added.
+    /// Returns what was lost.
+    pub fn merge_damaged_replicas(&mut self) -> Vec<String> {
+        let mut lost = Vec::new();
+        for (descriptor, replica) in std::mem::take(&mut self.damaged) {
+            let shard = descriptor.shard;
+            let Some(merged) = self.leaderless.get_mut(&shard).filter(|it| it.has_updates()) else {
+                self.leaderless.insert(shard, replica);
+                continue;
+            };
+            if let Err(cause) = merged.merge_damaged(&replica, &descriptor, &mut lost) {
+                let cause = text_of(cause.as_ref());
+                lost.push(format!("writes on a damaged replica of shard {shard}: {cause}"));
+            }
+        }
+        lost
+    }
+
     pub(super) fn add_leaderless(
         &mut self,
         descriptor: &Descriptor,
@@ -25,16 +47,17 @@ impl OfflineCluster {
         let mut replica = Stored { state, engine };
         replica.finish_merge()?;
         let replayed = replica.replay(descriptor, data);
-        // A replica with damaged rows is kept only until there is an intact one.
-        if let Err(error) = replica.state.digest(&*replica.engine) {
-            self.leaderless.entry(*shard).or_insert(replica);
-            return Err(error.into());
+        if is_ready && (replayed.is_ok() || replica.has_updates()) {
+            self.caught_up.insert(*shard);
+        }
+        let damaged_rows = replica.damaged_rows(descriptor);
+        if !damaged_rows.as_ref().is_ok_and(Vec::is_empty) {
+            self.damaged.push((descriptor.clone(), replica));
+            return Err(format!("it has damaged values: {}", damaged_rows?.len()).into());
         }
         match self.leaderless.get_mut(shard) {
-            Some(merged) if merged.state.digest(&*merged.engine).is_ok() => {
-                merged.merge(&replica)?
-            }
-            _ => drop(self.leaderless.insert(*shard, replica)),
+            Some(merged) => merged.merge(&replica)?,
+            None => drop(self.leaderless.insert(*shard, replica)),
         }
         replayed?;
         if !is_ready {
@@ -65,10 +88,71 @@ impl Stored<VersionStore> {
         }
     }
 
+    /// Merges two replicas of which both may have damaged values.
+    fn merge_damaged(
+        &mut self,
+        other: &Self,
+        descriptor: &Descriptor,
+        lost: &mut Vec<String>,
+    ) -> Result<(), Cause> {
+        self.replace_damaged_rows(other, descriptor, lost)?;
+        if !self.covers(other) {
+            other.replace_damaged_rows(self, descriptor, lost)?;
+        }
+        self.merge(other)
+    }
+
+    /// Takes each damaged row from `source`, or deletes it if `source` can't supply it.
+    fn replace_damaged_rows(
+        &self,
+        source: &Self,
+        descriptor: &Descriptor,
+        lost: &mut Vec<String>,
+    ) -> Result<(), Cause> {
+        let tree = Tree::Current(descriptor.keyspace);
+        for key in self.damaged_rows(descriptor)? {
+            let found = source.engine.get(tree, &key).ok();
+            let intact = found.filter(|row| !row.as_deref().is_some_and(is_placeholder));
+            if intact.is_none() || !source.covers(self) {
+                let name = VersionStore::name_of_row(&key);
+                let shard = descriptor.shard;
+                lost.push(format!("of shard {shard}: the newest value of {name} is damaged"));
+            }
+            let mut batch = WriteBatch::new();
+            batch.set(tree, key, intact.flatten());
+            self.engine.write(batch)?;
+        }
+        Ok(())
+    }
+
+    /// The engine keys of the rows that are damaged or placeholders. Reads the whole shard.
+    fn damaged_rows(&self, descriptor: &Descriptor) -> Result<Vec<Bytes>, Cause> {
+        let from = descriptor.shard.0.to_be_bytes();
+        let to = [&from[..], &[u8::MAX]].concat();
+        let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
+        let view = self.engine.view();
+        let mut keys = Vec::new();
+        for pair in view.scan(Tree::Current(descriptor.keyspace), range, Direction::Forward) {
+            let (key, row) = pair.or_else(|error| error.into_placeholder())?;
+            if is_placeholder(&row) {
+                keys.push(key);
+            }
+        }
+        Ok(keys)
+    }
+
+    fn has_updates(&self) -> bool {
+        self.state.state().has != Default::default()
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        self.state.state().has.covers(&other.state.state().has)
+    }
+
     /// Merges another replica as a snapshot from it would be.
     fn merge(&mut self, other: &Self) -> Result<(), Cause> {
         let theirs = other.state.state();
-        if self.state.state().has.covers(&theirs.has) {
+        if self.covers(other) {
             return Ok(());
         }
         self.write_chunks(self, Area::Staged, |chunk, batch| {

@@ -13,7 +13,7 @@ mod strict;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_base::{Entry, KeyspaceId, LogIndex, NodeId, ShardId};
@@ -50,6 +50,10 @@ pub struct OfflineCluster {
     pub descriptors: BTreeMap<KeyspaceId, BTreeMap<ShardId, Descriptor>>,
     /// What could not be read or decided.
     pub warnings: Vec<String>,
+    /// The leaderless shards of which a replica was read that was neither joining nor rebuilding.
+    pub caught_up: BTreeSet<ShardId>,
+    /// Damaged leaderless replicas, which are merged after the intact ones.
+    damaged: Vec<(Descriptor, Stored<VersionStore>)>,
 }
 
 /// The storage of one node.

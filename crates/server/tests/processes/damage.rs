@@ -1,6 +1,7 @@
 //! Bit flips in the log and the engine are detected, logged, never served, and repaired from peers.
 
 mod check;
+mod lost_values;
 mod values;
 
 use std::collections::BTreeMap;

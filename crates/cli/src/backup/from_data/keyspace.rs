@@ -112,6 +112,12 @@ impl<'a> KeyspaceWriter<'a> {
             let count = all - shards.len();
             self.missing.push(format!("{count} of {all} shards of {name}: no folder has them"));
         }
+        for shard in info.shards.iter().map(|it| it.shard) {
+            if stores.contains_key(&shard) && !self.cluster.caught_up.contains(&shard) {
+                let cause = "its replicas had not caught up, or can't be read";
+                self.missing.push(format!("keys of shard {shard} of {name}: {cause}"));
+            }
+        }
         for (range, list) in
             saved.ranges.iter_mut().zip([None, Some(counters as List), Some(elements)])
         {

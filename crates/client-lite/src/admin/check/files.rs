@@ -37,6 +37,21 @@ impl ClusterCheck {
         Ok(())
     }
 
+    /// Reports the placeholders of lost values, which pass checksums and comparisons. A node knows
+    /// them once its replicas were read.
+    pub(super) async fn check_lost_values(&mut self) -> Result<(), Failure> {
+        let mut nodes: Vec<NodeId> = self.client.known_nodes().iter().map(|it| it.id).collect();
+        nodes.retain(|node| self.unreadable.iter().all(|(reported, _)| reported != node));
+        for (node, response) in self.ask(LANE, nodes, ScrubRequest::DamagedValue(0)).await? {
+            if matches!(response, Ok(ScrubResponse::Damaged(..))) {
+                // No key is named, since the report is recorded for other users too.
+                let text = "it has lost values; write or delete the keys that atoll doctor names";
+                self.report.add(CheckOutcome::Damaged, (None, Some(node)), text.to_owned());
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the first finding of each node that has one.
     async fn verify(&mut self, mut nodes: BTreeSet<NodeId>) -> Result<Findings, Failure> {
         self.unreadable.retain(|(node, _)| !nodes.contains(node));

@@ -118,6 +118,9 @@ impl ClusterCheck {
             for keyspace in catalog.keyspaces() {
                 self.check_range(keyspace.id, atoll_api::KeyRange::ALL).await?;
             }
+            if catalog.format().has(Feature::DamagedValues) {
+                self.check_lost_values().await?;
+            }
         }
         self.record().await;
         Ok(self.report)

@@ -1,0 +1,72 @@
+//! Commands do not report success when a value is lost.
+
+use std::time::Duration;
+
+use atoll_base::Rng;
+use atoll_client::Copies;
+
+use crate::damage::{flip, places};
+use crate::harness::{Cluster, done, eventually};
+
+const LONG: Duration = Duration::from_secs(90);
+
+/// Stored as it is, since it does not compress.
+fn large_value() -> String {
+    let mut rng = Rng::new(1);
+    (0..4000).map(|_| char::from(b'0' + rng.below(64) as u8)).collect()
+}
+
+async fn stop_and_damage(cluster: &mut Cluster, node: usize) {
+    cluster.stop_node(node).await;
+    let mut found = places(&cluster.data(node).join("engine"), &large_value()[500..540]);
+    found.retain(|(path, _)| path.parent().is_some_and(|it| it.ends_with("values")));
+    let (path, at) = found.pop().expect("a value file has it");
+    flip(&path, at);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rescue_keeps_the_keys_that_only_a_damaged_leaderless_replica_has() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    done(&cluster, &["keyspace", "create", "z", "--protocol=leaderless", "--shards=1"]).await;
+    client.keyspace("z").copies(Copies::All).put("old", "v").await.unwrap();
+    cluster.stop_node(1).await;
+    let keyspace = client.keyspace("z").copies(Copies::Quorum);
+    keyspace.put("large", large_value()).await.unwrap();
+    keyspace.put("new", "v").await.unwrap();
+    stop_and_damage(&mut cluster, 2).await;
+    for order in [[1, 2], [2, 1]] {
+        let rescued = cluster.folder().join(format!("rescued-{}", order[0])).display().to_string();
+        let data = order.map(|node| format!("--from-data={}", cluster.data(node).display()));
+        let (code, said) = cluster.run(&["backup", "create", &rescued, &data[0], &data[1]]).await;
+        assert_eq!(code, 6, "{said}");
+        assert!(said.contains("key \"large\" is damaged"), "{said}");
+        assert!(said.contains("z: 2 keys"), "{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_reports_a_placeholder_until_its_key_is_written() {
+    let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
+    let client = cluster.client(LONG).await;
+    client.keyspace("default").put("large", large_value()).await.unwrap();
+    stop_and_damage(&mut cluster, 1).await;
+    cluster.start_node(1);
+    cluster.node_ready(1).await;
+    // The snapshot for a new replica makes the loss permanent.
+    cluster.join_node(&client).await;
+    done(&cluster, &["cluster", "add", "2"]).await;
+    // A node notes placeholders only in its tables, and flushes when it stops.
+    cluster.stop_node(2).await;
+    cluster.start_node(2);
+    cluster.node_ready(2).await;
+    let (code, said) = cluster.run(&["cluster", "check", "--no-repair"]).await;
+    assert_eq!(code, 3, "{said}");
+    assert!(said.contains("node 2 is damaged: it has lost values"), "{said}");
+    client.keyspace("default").put("large", "fresh").await.unwrap();
+    eventually("the finding ends", LONG, async || {
+        let (_, said) = cluster.run(&["cluster", "check", "--no-repair"]).await;
+        if said.contains("lost values") { Err(said) } else { Ok(()) }
+    })
+    .await;
+}
