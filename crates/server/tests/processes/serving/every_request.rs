@@ -1,8 +1,7 @@
 //! No way into a node skips a rule. Each gRPC method of the schema with its JSON routes, each call of
 //! JetStream and each route of the HTTP port is described, is refused to a user without rights, has a
 //! record, and counts against a rate quota. `exemptions.txt` lists the exceptions, each with the
-//! sentence of the manual that allows it, and each must name a request.
-//! Those from refusals and records must also be needed.
+//! sentence of the manual that allows it, and every one of them must be needed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -205,8 +204,7 @@ impl Node {
             "refusal" => {
                 timeout(PATIENCE, self.is_denied(&request.sample, "guest")).await == Ok(true)
             }
-            // The count of refusals includes the node's own requests, so it proves nothing here.
-            _ => false,
+            _ => self.is_limited(request).await,
         }
     }
 
