@@ -10,6 +10,8 @@ pub(crate) const READ_RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) enum Source {
     /// Another voter is up, and has the state.
     Ready,
+    /// Other voters can take the updates that they lack from the log of this leaderless replica.
+    CatchingUp,
     /// The other members are down or behind.
     Missing,
     /// The shard has no other copy, or no replica here.

@@ -24,7 +24,7 @@ use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
 pub use copy::RecordsCopy;
-pub(crate) use salvage::shard_of_key;
+pub(crate) use salvage::damage_by_shard;
 pub(crate) use salvage::shard_span;
 pub use salvage::{Checkpoint, LostReplica, salvage};
 

@@ -50,6 +50,15 @@ pub enum PeerBody {
     Leaderless(ExchangeMessage),
     /// The sender's disk is full. Repeated while that lasts. Since format 3.
     DiskFull,
+    /// Asks for a value that the sender can't read. Since format 6.
+    ValueRequest {
+        /// Which of the keyspace's trees has it, as an index into `Tree::of_keyspace`.
+        tree: u32,
+        /// Its key in the engine.
+        key: Bytes,
+    },
+    /// What the sender has under a requested key. The receiver recognizes it by its checksum.
+    ValueReply(Bytes),
     /// Requests a chunk of the snapshot that ends at `(index, term)`.
     SnapshotPull {
         /// The snapshot's last entry.

@@ -8,14 +8,41 @@
 //!   state. Elsewhere it is an error, and the entry is not applied.
 
 use atoll_storage::Tree;
+use atoll_storage::engine::DamagedValue;
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::keys::parse_history_key;
+use crate::keys::{history_key, parse_history_key};
+use crate::kv::Found;
 use crate::state_machine::StateMachine;
 use crate::stream::parse_message_key;
 
+/// What a watch or a leaderless delete does with a damaged value that it could go on without.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnDamage {
+    /// It goes on, because the value is lost.
+    Skip,
+    /// It returns the engine's error, because another replica has the value.
+    Fail,
+}
+
 impl StateMachine {
+    /// Where a replica that is ahead or behind may have this version of a key: a write moves the
+    /// same bytes into the history.
+    #[must_use]
+    pub fn other_place_of(value: &DamagedValue) -> Option<(Tree, Bytes)> {
+        match value.tree {
+            Tree::Current(keyspace) => {
+                let revision = Found::decode(value.placeholder()).ok()??.record.mod_revision;
+                Some((Tree::History(keyspace), history_key(&value.key, revision).into()))
+            }
+            Tree::History(keyspace) => {
+                Some((Tree::Current(keyspace), parse_history_key(&value.key)?.0))
+            }
+            Tree::Messages(_) | Tree::Meta => None,
+        }
+    }
+
     /// Tells an operator what a shard stores under this key of the engine.
     #[must_use]
     pub fn name_of_record(tree: Tree, engine_key: &Bytes) -> String {

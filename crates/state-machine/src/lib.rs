@@ -59,6 +59,7 @@ pub mod watch;
 pub use atoll_api::*;
 
 pub use apply::{Applied, ApplyBatch};
+pub use damage::OnDamage;
 pub use doubts::TIME_AHEAD_MAX_MS;
 pub use effect::{Effect, LeaveReason, StreamEffect};
 pub use error::MachineError;

@@ -123,6 +123,19 @@ impl Reads for &dyn ReadView {
     }
 }
 
+/// A view that returns the error of a damaged value.
+pub(crate) struct IntactReads<'v>(pub(crate) &'v dyn ReadView);
+
+impl Reads for IntactReads<'_> {
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(tree, key)
+    }
+
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        self.0.scan(tree, range, direction)
+    }
+}
+
 /// A view whose scans may cut values short after their header, for reads that return no value.
 /// Replicas differ in what they cut, so no command may read it.
 pub(crate) struct HeadReads<'v>(pub(crate) &'v dyn ReadView);

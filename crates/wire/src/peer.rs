@@ -80,6 +80,8 @@ pub fn encode(message: PeerMessage) -> pb::PeerMessage {
         PeerBody::Raft(raft) => Wire::Raft(encode_raft(raft)),
         PeerBody::Leaderless(message) => Wire::Leaderless(encode_leaderless(message)),
         PeerBody::DiskFull => Wire::DiskFull(true),
+        PeerBody::ValueRequest { tree, key } => Wire::ValueRequest(pb::ValueRequest { tree, key }),
+        PeerBody::ValueReply(value) => Wire::ValueReply(value),
         PeerBody::SnapshotPull { index, term, chunk } => {
             Wire::SnapshotPull(pb::SnapshotPull { index: index.0, term: term.0, chunk })
         }
@@ -109,6 +111,8 @@ pub fn decode(message: pb::PeerMessage) -> Result<PeerMessage, WireError> {
         Wire::Raft(raft) => PeerBody::Raft(decode_raft(shard, raft)?),
         Wire::Leaderless(message) => PeerBody::Leaderless(decode_leaderless(shard, message)?),
         Wire::DiskFull(_) => PeerBody::DiskFull,
+        Wire::ValueRequest(pb::ValueRequest { tree, key }) => PeerBody::ValueRequest { tree, key },
+        Wire::ValueReply(value) => PeerBody::ValueReply(value),
         Wire::SnapshotPull(pull) => PeerBody::SnapshotPull {
             index: LogIndex(pull.index),
             term: Term(pull.term),
@@ -137,7 +141,8 @@ pub fn size_hint(message: &PeerMessage) -> usize {
         PeerBody::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
             entries.iter().map(Entry::cost).sum()
         }
-        PeerBody::SnapshotChunk { data, .. } => data.len(),
+        PeerBody::SnapshotChunk { data, .. } | PeerBody::ValueReply(data) => data.len(),
+        PeerBody::ValueRequest { key, .. } => key.len(),
         PeerBody::Leaderless(message) => message.cost(),
         PeerBody::Raft(_) | PeerBody::DiskFull | PeerBody::SnapshotPull { .. } => 0,
     };

@@ -1,4 +1,5 @@
-//! Decides when a node that has met damaged values restarts to rebuild their replicas.
+//! Follows the damaged values that a node has met. It asks other replicas for them (`value_repair`),
+//! and decides on a restart that rebuilds their replicas if that does not help.
 //!
 //! A rebuild discards each replica with a damaged value, unless that is the only copy of its shard.
 //!
@@ -6,52 +7,135 @@
 //!   then they keep their other values.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use atoll_base::{Code, Retry, ShardId, injected_bug};
+use atoll_base::{Code, Retry, ShardId, Time, injected_bug};
+use atoll_storage::Engine;
+use atoll_storage::engine::{DAMAGED_VALUES_MAX, DamagedValue};
 
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
-use crate::records;
+use crate::records::damage_by_shard;
+
+/// After this long without a failed read, the engine is asked whether a shard's damage is still there.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between two requests for the values of a shard.
+const REQUEST_PAUSE: Duration = Duration::from_millis(100);
+/// Damage that lasts this long has too many values to fetch one by one, or no member has the same bytes.
+const FETCH_WAIT: Duration = Duration::from_secs(3);
+/// A check reads all replicas at once, and two damaged ones must not discard each other. So nodes
+/// restart this far apart, by their ids, and the second sees that the first is gone.
+const STAGGER: Duration = Duration::from_millis(500);
+const STAGGER_PLACES: u64 = 8;
 
 /// The shards of a node in which a read has met a damaged value. All lanes share it.
 #[derive(Default, Debug)]
 pub struct DamagedShards {
-    /// With the first damage in each, and its source as of the last turn of its lane.
-    shards: BTreeMap<ShardId, (String, Source)>,
+    shards: BTreeMap<ShardId, DamagedShard>,
+    /// Since when there have been any, and all with a source.
+    since: Option<Time>,
+    /// Set when all sources are ready, and cleared when one is missing.
+    restart_at: Option<Time>,
+    /// The engine has met more damaged values than it lists.
+    has_overflowed: bool,
+}
+
+#[derive(Debug)]
+struct DamagedShard {
+    reason: String,
+    confirmed_at: Time,
+    /// The values to ask the other members for, and the earliest time for that.
+    wanted: Vec<DamagedValue>,
+    request_at: Time,
+    /// As of the last turn of the shard's lane.
+    source: Source,
 }
 
 impl DamagedShards {
     /// Call this after each turn, before its output leaves. Returns the damage if the node must
     /// restart and rebuild its engine now. While it waits, clients are told to repeat what has failed.
-    pub fn after_turn(&mut self, lane: &Lane, output: &mut Output) -> Option<String> {
-        let engine = &*lane.turn.engine;
-        for value in engine.take_failed_reads() {
-            if let Ok(Some(shard)) = records::shard_of_key(engine, value.tree, &value.key) {
-                self.shards.entry(shard).or_insert((value.reason, Source::Missing));
+    pub fn after_turn(&mut self, lane: &mut Lane, output: &mut Output) -> Option<String> {
+        let now = lane.turn.now;
+        self.note_failed_reads(&*lane.turn.engine, now);
+        self.forget_repaired(&*lane.turn.engine, now);
+        for (shard, it) in self.shards.iter_mut().filter(|(shard, _)| lane.owns(**shard)) {
+            it.source = lane.source_of(*shard);
+            if !it.wanted.is_empty() && it.request_at <= now {
+                it.request_at = now.after(REQUEST_PAUSE);
+                lane.request_values(*shard, &std::mem::take(&mut it.wanted), output);
             }
         }
-        self.shards.retain(|shard, (_, source)| {
-            *source = lane.source_of(*shard).unwrap_or(*source);
-            *source != Source::None
-        });
-        let (_, (reason, _)) = self.shards.first_key_value()?;
+        self.shards.retain(|_, it| it.source != Source::None);
+        let restart_at = self.restart_at.take();
+        let since = self.since.take().unwrap_or(now);
+        let first = self.shards.values().next();
+        lane.damage_check_at = first.map(|_| now.after(READ_RETRY_PAUSE));
+        let reason = &first?.reason;
         let failures = output.answers.iter_mut().filter_map(|it| it.body.as_mut().err());
         for failure in failures.filter(|it| it.code == Code::Damaged) {
             failure.retry = Retry::After(READ_RETRY_PAUSE);
         }
-        let is_safe = self.shards.values().all(|(_, source)| *source == Source::Ready);
-        (is_safe && !injected_bug!(DamagedValueNotFetched))
-            .then(|| format!("a value is damaged: {reason}"))
+        let lacks_source = self.shards.values().any(|it| it.source == Source::Missing);
+        self.since = (!lacks_source).then_some(since);
+        if lacks_source || now.since(since) < FETCH_WAIT || injected_bug!(DamagedValueNotFetched) {
+            return None;
+        }
+        for shard in self.shards.keys() {
+            lane.leaderless.redirect_writes(*shard, now);
+        }
+        let is_ready = self.shards.values().all(|it| it.source == Source::Ready);
+        let place = (lane.turn.config.node.0 % STAGGER_PLACES) as u32;
+        self.restart_at = restart_at.or(is_ready.then(|| now.after(STAGGER * place)));
+        if let Some(at) = self.restart_at.filter(|at| now < *at) {
+            lane.damage_check_at = Time::earliest([lane.damage_check_at, Some(at)]);
+            return None;
+        }
+        is_ready.then(|| format!("a value is damaged: {reason}"))
+    }
+
+    fn note_failed_reads(&mut self, engine: &dyn Engine, now: Time) {
+        let found = damage_by_shard(engine, engine.take_failed_reads());
+        for (shard, values) in found.unwrap_or_default() {
+            let damaged = self.shards.entry(shard).or_insert_with(|| DamagedShard {
+                reason: values[0].reason.clone(),
+                confirmed_at: now,
+                wanted: Vec::new(),
+                request_at: now,
+                source: Source::Missing,
+            });
+            damaged.confirmed_at = now;
+            damaged.wanted = values;
+        }
+    }
+
+    /// Forgets the shards whose damaged values have all been replaced. It reads none of the values.
+    fn forget_repaired(&mut self, engine: &dyn Engine, now: Time) {
+        let is_recent = |it: &DamagedShard| now.since(it.confirmed_at) < CONFIRM_INTERVAL;
+        if self.shards.values().all(is_recent) {
+            return;
+        }
+        let mut values = engine.damaged_values();
+        self.has_overflowed |= values.len() >= DAMAGED_VALUES_MAX;
+        values.retain(|value| value.checksum.is_some());
+        let Ok(mut left) = damage_by_shard(engine, values) else { return };
+        self.shards.retain(|shard, it| {
+            if is_recent(it) {
+                return true;
+            }
+            it.confirmed_at = now;
+            it.wanted = left.remove(shard).unwrap_or_default();
+            !it.wanted.is_empty() || self.has_overflowed
+        });
     }
 }
 
 impl Lane {
-    /// `None` if the shard belongs to another lane.
-    fn source_of(&self, shard: ShardId) -> Option<Source> {
-        self.owns(shard).then(|| match self.replicas.get(&shard) {
+    fn source_of(&self, shard: ShardId) -> Source {
+        match self.replicas.get(&shard) {
             Some(replica) => replica.rebuild_source(&self.turn),
             None => self.leaderless.rebuild_source(shard, &self.turn),
-        })
+        }
     }
 }

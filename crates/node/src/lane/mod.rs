@@ -17,6 +17,7 @@ mod retire;
 mod split;
 mod state;
 mod stopped_log;
+mod value_repair;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -83,6 +84,8 @@ pub struct Lane {
     in_flight: VecDeque<InFlight>,
     last_ticket: LogWriteId,
     work_left: bool,
+    /// When [`DamagedShards`](crate::DamagedShards) needs another turn.
+    damage_check_at: Option<Time>,
 }
 
 impl Lane {
@@ -122,6 +125,7 @@ impl Lane {
             in_flight: VecDeque::new(),
             last_ticket: LogWriteId::ZERO,
             work_left: true,
+            damage_check_at: None,
         }
     }
 
@@ -241,6 +245,7 @@ impl Lane {
             self.leaderless.next_deadline(),
             self.reporting.next_deadline(),
             self.full_disks.update_at,
+            self.damage_check_at,
             self.turn.flows.next_deadline(),
             self.turn.scrubs.next_deadline(),
             self.turn.stream_views.next_deadline(),
@@ -327,6 +332,14 @@ impl Lane {
                     self.full_disks.on_announcement(from, self.turn.now);
                     continue;
                 }
+                PeerBody::ValueRequest { tree, key } => {
+                    self.on_value_request(from, shard, tree, &key);
+                    continue;
+                }
+                PeerBody::ValueReply(value) => {
+                    self.on_value_reply(shard, &value);
+                    continue;
+                }
                 body => body,
             };
             self.guarded(shard, |replica, turn| {
@@ -343,7 +356,10 @@ impl Lane {
                     PeerBody::Raft(message) => {
                         tracing::warn!(from = from.0, claimed = message.from.0, "forged sender");
                     }
-                    PeerBody::Leaderless(_) | PeerBody::DiskFull => {}
+                    PeerBody::Leaderless(_)
+                    | PeerBody::DiskFull
+                    | PeerBody::ValueRequest { .. }
+                    | PeerBody::ValueReply(_) => {}
                     PeerBody::SnapshotPull { index, term, chunk } => {
                         replica.on_snapshot_pull(from, index, term, chunk, turn);
                     }

@@ -118,6 +118,19 @@ fn other_replicas(descriptor: &Descriptor, turn: &TurnContext) -> impl Iterator<
     nodes().skip_while(move |node| *node != own).chain(nodes()).filter(move |node| *node != own)
 }
 
+/// Refuses a write to a replica with a damaged value, if another replica can take it.
+pub(super) fn redirect_from_damage(
+    descriptor: &Descriptor,
+    turn: &TurnContext,
+) -> Result<(), Failure> {
+    let Some(next) = other_replicas(descriptor, turn).find(|node| can_write(*node, turn)) else {
+        return Ok(());
+    };
+    let (shard, node) = (descriptor.shard, turn.config.node);
+    let text = format!("the replica of shard {shard} on node {node} has a damaged value");
+    Err(Failure::new(Code::NotLeader, text).with_leader(Some(next)))
+}
+
 /// Whether another node is up, and its disk does not hang.
 fn can_write(node: NodeId, turn: &TurnContext) -> bool {
     turn.peers.get(&node) != Some(&false) && turn.health.of(node).disk != DiskState::Hanging

@@ -2,10 +2,11 @@
 //! before that, so this only frees space.
 
 use atoll_base::Timestamp;
-use atoll_state_machine::WritesWriter;
+use atoll_state_machine::{OnDamage, WritesWriter};
 
 use super::running::Running;
 use crate::error_text::text_of;
+use crate::rebuild_source::READ_RETRY_PAUSE;
 use crate::turn::{BATCH_PAUSE, TurnContext, wake_for};
 
 /// Each voter waits this much longer than the one before it, so that usually one writes the delete.
@@ -31,7 +32,14 @@ impl Running {
         {
             self.expiry.paused_until = turn.now.after(BATCH_PAUSE);
             let deletes = self.store.expired(turn.engine.view().as_ref(), until);
-            let deletes = deletes.map_err(|error| text_of(&error))?;
+            let mut deletes = deletes.map_err(|error| text_of(&error))?;
+            if self.on_damage() == OnDamage::Fail && !deletes.is_empty() {
+                // The delete of a damaged row would hold up all later updates.
+                deletes.retain(|delete| self.store.get(&*turn.engine, delete.key()).is_ok());
+                if deletes.is_empty() {
+                    self.expiry.paused_until = turn.now.after(READ_RETRY_PAUSE);
+                }
+            }
             if !deletes.is_empty() {
                 let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
                 deletes.iter().for_each(|delete| writer.push(delete));

@@ -36,7 +36,7 @@ pub(crate) use open::create_initial;
 use crate::error_text::panic_text;
 use crate::log_hold::LogHold;
 use crate::partners::Partners;
-use crate::rebuild_source::Source;
+use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::turn::TurnContext;
 use open::Phase;
 use replica::Replica;
@@ -199,20 +199,32 @@ impl LeaderlessReplicas {
         self.replicas.values().map(move |replica| replica.status(turn))
     }
 
-    /// A rebuild discards the log too, so a source must have all that the replica has acknowledged.
+    /// A rebuild discards the log too, so the sources must have all that the replica has acknowledged.
     pub(crate) fn rebuild_source(&self, shard: ShardId, turn: &TurnContext) -> Source {
         let replica = self.replicas.get(&shard).filter(|it| it.descriptor.members.len() > 1);
         let Some(Replica { descriptor, phase, .. }) = replica else { return Source::None };
-        let is_up = |node: NodeId| turn.peers.get(&node) != Some(&false);
-        let is_ready = match phase {
-            Phase::Running(running) => running.group.voters_up_to_date(turn.now).any(is_up),
+        let is_up = |node: NodeId| turn.peers.get(&node) == Some(&true);
+        match phase {
+            Phase::Running(running) => match running.updates_of_sources(turn) {
+                Some(all) if all.covers(running.group.log.has()) => Source::Ready,
+                Some(_) => Source::CatchingUp,
+                None => Source::Missing,
+            },
             // It hands nothing over any more.
-            Phase::Stopped(_) => {
-                descriptor.members.iter().any(|it| turn.peers.get(&it.node) == Some(&true))
+            Phase::Stopped(_) if descriptor.members.iter().any(|it| is_up(it.node)) => {
+                Source::Ready
             }
-            _ => false,
-        };
-        if is_ready { Source::Ready } else { Source::Missing }
+            _ => Source::Missing,
+        }
+    }
+
+    /// Sends a replica's writers elsewhere for a moment. Beside steady writes its peers would never
+    /// have all its updates.
+    pub(crate) fn redirect_writes(&mut self, shard: ShardId, now: Time) {
+        if let Some(Replica { phase: Phase::Running(running), .. }) = self.replicas.get_mut(&shard)
+        {
+            running.redirects_until = now.after(READ_RETRY_PAUSE);
+        }
     }
 
     /// Why a replica has stopped, if it has.

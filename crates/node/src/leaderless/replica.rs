@@ -17,7 +17,7 @@ use atoll_state_machine::versions::{Area, Lifecycle};
 use atoll_storage::{LogRecord, RecoveredShard};
 use bytes::Bytes;
 
-use super::admission::admit;
+use super::admission::{admit, redirect_from_damage};
 use super::open::{Phase, empty_store, first_phase};
 use super::running::Running;
 use super::snapshot::discard_some;
@@ -85,6 +85,9 @@ impl Replica {
                 self.running(turn).and_then(|running| running.await_members(pending, epoch, turn))
             }
             body => admit(&self.descriptor, body, turn).and_then(|(request, form)| {
+                if request.op.is_write() && self.running(turn)?.waits_for_repair(turn.now) {
+                    redirect_from_damage(&self.descriptor, turn)?;
+                }
                 self.running(turn)?.on_request(pending, request, form, turn)
             }),
         };

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time};
+use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time, VersionVector};
 use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{Lifecycle, VersionState};
-use atoll_state_machine::{MachineError, UpdatePlace, VersionStore};
+use atoll_state_machine::{MachineError, OnDamage, UpdatePlace, VersionStore};
 
 use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
@@ -33,6 +33,8 @@ pub(crate) struct Running {
     pub(super) pinned: Option<(Time, LogIndex)>,
     /// When updates are applied again after a failed read.
     read_retry_at: Time,
+    /// Until when it takes no writes, because it is about to be rebuilt.
+    pub(super) redirects_until: Time,
 }
 
 impl Running {
@@ -63,6 +65,7 @@ impl Running {
             size: RowBytes::default(),
             pinned: None,
             read_retry_at: Time::ZERO,
+            redirects_until: Time::ZERO,
         }
     }
 
@@ -95,7 +98,9 @@ impl Running {
             return Ok(());
         }
         let mut own = Vec::new();
+        let on_damage = self.on_damage();
         let mut batch = self.store.begin(turn.engine.as_ref());
+        batch.on_damage = on_damage;
         for entry in &entries {
             let update = Update::decode(entry.payload.clone()).map_err(|e| e.to_string())?;
             let Update { origin, number, before, body } = update;
@@ -125,6 +130,28 @@ impl Running {
         turn.applied.append(writes);
         self.group.applied(turn.now, entries, &mut turn.sink);
         Ok(())
+    }
+
+    /// Its rows must stay equal to those of other voters.
+    pub(super) fn on_damage(&self) -> OnDamage {
+        let is_alone = self.group.members().voters == [self.group.id().node];
+        if is_alone { OnDamage::Skip } else { OnDamage::Fail }
+    }
+
+    /// Whether a damaged value keeps it from taking writes.
+    pub(super) fn waits_for_repair(&self, now: Time) -> bool {
+        now < self.redirects_until.max(self.read_retry_at)
+    }
+
+    /// The updates of the other voters, if this replica could be rebuilt now. That needs all of them.
+    pub(super) fn updates_of_sources(&self, turn: &TurnContext) -> Option<VersionVector> {
+        let mut all = None;
+        for node in self.group.members().voters.iter().filter(|it| **it != turn.config.node) {
+            let has = self.group.updates_within_log(*node, turn.now);
+            let has = has.filter(|_| turn.peers.get(node) != Some(&false))?;
+            all.get_or_insert(VersionVector::EMPTY).merge(has);
+        }
+        all
     }
 
     pub(super) fn serve(

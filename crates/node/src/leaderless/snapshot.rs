@@ -157,7 +157,12 @@ impl Running {
             }
         }
         self.snapshots.incoming = match &mut self.snapshots.incoming {
-            Incoming::Idle => self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching),
+            Incoming::Idle => self.begin_incoming(turn),
+            Incoming::Verifying(_) if now < self.snapshots.write_at => return Ok(()),
+            Incoming::Verifying(after) => {
+                let after = after.clone();
+                self.verify_rows(after, turn)?
+            }
             Incoming::Fetching(fetch) if fetch.expires <= now => {
                 let timeouts = self.snapshots.timeouts + u32::from(fetch.expires > Time::ZERO);
                 self.snapshots.timeouts = DOUBLINGS_MAX.min(timeouts);
@@ -189,6 +194,27 @@ impl Running {
             Incoming::Fetching(_) | Incoming::Draining(..) | Incoming::Merged => return Ok(()),
         };
         Ok(())
+    }
+
+    fn begin_incoming(&self, turn: &TurnContext) -> Incoming {
+        let is_behind = self.group.snapshot_sources(turn.now).next().is_some();
+        if is_behind && turn.disk_full.is_none() && self.updates_of_sources(turn).is_none() {
+            return Incoming::Verifying(Bytes::new());
+        }
+        self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching)
+    }
+
+    fn verify_rows(&mut self, after: Bytes, turn: &TurnContext) -> Result<Incoming, String> {
+        let bytes_max = turn.config.limits.snapshot_chunk_bytes;
+        let rows = self.store.chunk(turn.engine.view().as_ref(), Area::Current, &after, bytes_max);
+        Ok(match rows.map(|rows| rows.cursor()) {
+            Ok(Some(next)) => Incoming::Verifying(next),
+            Ok(None) => self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching),
+            Err(error) => {
+                self.snapshots.write_at = retry_time(&error, turn)?;
+                Incoming::Verifying(after)
+            }
+        })
     }
 
     fn begin_fetch(&self, turn: &TurnContext) -> Option<Fetch> {
@@ -225,7 +251,7 @@ impl Running {
         let incoming = match &self.snapshots.incoming {
             Incoming::Fetching(fetch) => Some(fetch.pull_at),
             Incoming::Discarding(_) => Some(now),
-            Incoming::Merging => Some(now.max(self.snapshots.write_at)),
+            Incoming::Verifying(_) | Incoming::Merging => Some(now.max(self.snapshots.write_at)),
             Incoming::Draining(..) => self.group.log.is_applied().then_some(now),
             Incoming::Idle | Incoming::Merged => None,
         };

@@ -128,6 +128,9 @@ pub(super) struct Snapshots {
 
 pub(crate) enum Incoming {
     Idle,
+    /// Reads its own rows after this name. A merge can't pass a damaged row, and takes no write that
+    /// could replace it. So a replica that nobody could rebuild looks for such rows first.
+    Verifying(Bytes),
     Fetching(Fetch),
     /// Deletes the staged rows after this name.
     Discarding(Bytes),

@@ -6,7 +6,7 @@
 //! The caller frees the old files of copied replicas as the copy proceeds, so that it also fits on
 //! a disk that is more than half full.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use atoll_base::ShardId;
@@ -14,7 +14,7 @@ use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Member, Role};
 use atoll_state_machine::snapshot::{SpanReader, TreeSpan};
 use atoll_state_machine::{SnapshotWriter, StateMachine};
-use atoll_storage::engine::{KeyRange, is_empty_range};
+use atoll_storage::engine::{DamagedValue, KeyRange, is_empty_range};
 use atoll_storage::{Engine, EngineError, Tree, WriteBatch};
 use bytes::Bytes;
 
@@ -110,15 +110,19 @@ pub fn salvage(
     Ok(lost)
 }
 
-/// The shard that stores `key`.
-pub(crate) fn shard_of_key(
+/// Groups values by the shards that store them.
+pub(crate) fn damage_by_shard(
     engine: &dyn Engine,
-    tree: Tree,
-    key: &[u8],
-) -> Result<Option<ShardId>, RecordsError> {
-    let only = (tree, (Bound::Included(key), Bound::Included(key)));
-    let has_key = |it: &StoredReplica| it.spans.iter().any(|span| overlap(&borrowed(span), &only));
-    Ok(stored_replicas(engine)?.into_iter().find(has_key).map(|it| it.shard))
+    values: Vec<DamagedValue>,
+) -> Result<BTreeMap<ShardId, Vec<DamagedValue>>, RecordsError> {
+    let replicas = if values.is_empty() { Vec::new() } else { stored_replicas(engine)? };
+    let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+    for value in values {
+        if let Some(replica) = replicas.iter().find(|it| it.stores(&value)) {
+            by_shard.entry(replica.shard).or_default().push(value);
+        }
+    }
+    Ok(by_shard)
 }
 
 fn stored_replicas(engine: &dyn Engine) -> Result<Vec<StoredReplica>, RecordsError> {
@@ -138,6 +142,11 @@ fn stored_replicas(engine: &dyn Engine) -> Result<Vec<StoredReplica>, RecordsErr
 }
 
 impl StoredReplica {
+    fn stores(&self, value: &DamagedValue) -> bool {
+        let key = Bound::Included(&value.key[..]);
+        self.spans.iter().any(|span| overlap(&borrowed(span), &(value.tree, (key, key))))
+    }
+
     /// The members of its applied configuration. A descriptor may name a voter that has no data yet.
     fn members(&self, engine: &dyn Engine) -> Result<Vec<Member>, RecordsError> {
         let applied = membership(engine, self.shard)?.or(initial(engine, self.shard)?);

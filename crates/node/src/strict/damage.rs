@@ -1,6 +1,6 @@
 //! What a replica does when it can't read a value.
 //!
-//! While another voter can rebuild the replica, the driver replaces it after the turn
+//! Its lane fetches the value from another member, or else has the replica rebuilt from a voter
 //! ([`DamagedShards`](crate::DamagedShards)). That leaves three cases:
 //!
 //! | replica | what it does |
@@ -9,9 +9,10 @@
 //! | the sender of a snapshot, if no other member has data | It gives the value up, and begins the snapshot again. |
 //! | beside a learner with data, or a voter that is down or behind | It waits, since that replica would apply the entry differently. |
 //!
-//! It also waits after an error that is no damage, such as too many open files.
+//! It also waits after an error that is no damage, such as too many open files. A leader that waits
+//! hands its leadership over.
 
-use atoll_base::{Entry, Feature, LogIndex, NodeId, ShardId, Term, injected_bug};
+use atoll_base::{Entry, Feature, NodeId, ShardId, Term, Time, injected_bug};
 use atoll_raft::{Progress, Role, SendState};
 use atoll_state_machine::{MachineError, StateMachine};
 use atoll_storage::EngineError;
@@ -27,7 +28,7 @@ const INTERIM_TIMEOUTS_MAX: u32 = 5;
 
 impl Replica {
     /// The other members that hold data, or are about to.
-    fn data_peers(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn data_peers(&self) -> impl Iterator<Item = NodeId> {
         let core = self.group.core();
         let membership = core.membership();
         let members = membership.members.iter().chain(membership.outgoing.iter().flatten());
@@ -97,11 +98,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether a peer is known to need a snapshot, and can't have one. A silent peer may have data.
+    /// Ends the pause after a failed read.
+    pub(crate) fn on_value_repaired(&mut self, now: Time) {
+        self.read_retry_at = self.read_retry_at.map(|_| now);
+    }
+
+    /// Whether a peer has lost its data or never had any. One that is silent or behind may have it.
     fn lacks_data(&self, peer: NodeId) -> bool {
-        let has_data = |it: &Progress| it.matched > LogIndex::ZERO && !it.is_stateless;
+        let has_said_so = |it: &Progress| it.is_stateless || it.recovery_target.is_some();
         let mut progress = self.group.core().progress().iter();
-        !progress.any(|(node, it)| *node == peer && has_data(it))
+        progress.any(|(node, it)| *node == peer && has_said_so(it))
             && self.outgoing.get(&peer).is_some_and(|it| !it.may_be_installed())
     }
 

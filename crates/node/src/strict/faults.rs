@@ -19,6 +19,9 @@ impl Replica {
         let mut avoided = self.full_members.clone();
         avoided.extend(nodes_with(|it| it.has_wrong_clock || it.is_out_of_connections));
         let core = self.group.core();
+        if self.read_retry_at.is_some() {
+            avoided.insert(core.id());
+        }
         // A leader that is being removed hands over to any voter that stays, also to one with a
         // fault. That one must not hand back, or the removal would never end.
         let is_leaving = |node: &NodeId| self.descriptor.role_of(*node) != Some(Role::Voter);

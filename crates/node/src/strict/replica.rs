@@ -11,8 +11,8 @@ use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
-    Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, Op,
-    Reply, StateMachine, TxnResult,
+    Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, OnDamage,
+    Op, Reply, StateMachine, TxnResult,
 };
 use bytes::Bytes;
 
@@ -409,6 +409,7 @@ impl Replica {
         if entries.is_empty() {
             return false;
         }
+        let has_waited = self.read_retry_at.is_some();
         if is_witness {
             self.read_retry_at = None;
             self.witness_entries(&entries, turn);
@@ -418,6 +419,9 @@ impl Replica {
         } else if let Err(e) = self.apply_entries(&entries, absorbed.is_some(), turn) {
             self.damaged(format!("committed entries can't be applied: {e}"), turn);
             return false;
+        }
+        if self.read_retry_at.is_some() != has_waited {
+            self.follow_faults(turn);
         }
         if self.read_retry_at.is_some() {
             self.apply_at = self.read_retry_at;
@@ -554,12 +558,10 @@ impl Replica {
             self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
         let has_reads = self.reads.serve(self.applied, state_machine, &mut self.leases, turn)
             || self.leases.deliveries.has_more();
-        match self.watches.serve(state_machine, turn) {
+        let has_copies = self.data_peers().next().is_some();
+        let on_damage = if has_copies { OnDamage::Fail } else { OnDamage::Skip };
+        match self.watches.serve(state_machine, on_damage, turn) {
             Ok(more) => more || has_released || has_reads || self.can_validate(),
-            Err(e) if e.is_failed_read() => {
-                self.watches.end_all(turn);
-                true
-            }
             Err(e) => {
                 self.damaged(format!("history can't be read: {e}"), turn);
                 false

@@ -35,7 +35,10 @@ const INTENT_BYTES_MAX: u64 = 64 << 20;
 
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
-        if self.rejects_quiesce(&message, turn) {
+        // A replica that waits for a value could not serve as the leader.
+        let declines_transfer =
+            self.read_retry_at.is_some() && matches!(message.body, atoll_raft::Body::TimeoutNow);
+        if declines_transfer || self.rejects_quiesce(&message, turn) {
             return;
         }
         self.discard_if_superseded(&message, turn);

@@ -13,8 +13,8 @@ use atoll_base::{Code, Failure, Retry, Revision, Time};
 use atoll_cluster::{CallerId, Include, ResponseBody, WATCH_CREDIT, WatchEvents, WatchSpec};
 use atoll_state_machine::watch::{PollLimits, WatchLimits};
 use atoll_state_machine::{
-    Event, EventKind, KeyEnd, KeyRange, MachineError, Poll, StateMachine, WatchEnd, WatchHub,
-    WatchId, WatchRequest,
+    Event, EventKind, KeyEnd, KeyRange, MachineError, OnDamage, Poll, StateMachine, WatchEnd,
+    WatchHub, WatchId, WatchRequest,
 };
 use bytes::Bytes;
 
@@ -229,8 +229,10 @@ impl Watches {
     pub(crate) fn serve(
         &mut self,
         state_machine: &StateMachine,
+        on_damage: OnDamage,
         turn: &mut TurnContext,
     ) -> Result<bool, MachineError> {
+        self.hub.on_damage = on_damage;
         let held = std::mem::take(&mut self.held);
         self.hub.feed(held, state_machine.revision());
         if self.watchers.is_empty() {
@@ -274,7 +276,14 @@ impl Watches {
             return Ok(());
         }
         let engine = turn.engine.clone();
-        match self.hub.poll(id, state_machine, engine.as_ref(), PollLimits::default())? {
+        let polled = self.hub.poll(id, state_machine, engine.as_ref(), PollLimits::default());
+        if polled.as_ref().is_err_and(MachineError::is_failed_read) {
+            let text = "the watch needs a value that this replica can't read now";
+            turn.refuse(watcher.caller, Failure::new(Code::Damaged, text));
+            self.forget(id);
+            return Ok(());
+        }
+        match polled? {
             Poll::Batch(mut batch) => {
                 if watcher.values == Include::No {
                     batch.events.iter_mut().for_each(drop_value);

@@ -6,15 +6,19 @@ use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 
 use atoll_base::injected_bug::{InjectedBug, inject};
-use atoll_base::{Code, Direction, Failure, NodeId, ShardId, VersionVector};
+use atoll_base::{Code, Direction, Failure, NodeId, ShardId, Time, VersionVector};
 use atoll_cluster::plan::{KeyspaceSpec, members};
 use atoll_cluster::{
-    Consistency, Copies, LeaderlessOp, LeaderlessRequest, Protocol, RequestBody, ResponseBody, plan,
+    Consistency, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
+    Protocol, RequestBody, ResponseBody, plan,
 };
 use atoll_node::records::salvage;
-use atoll_node::{DamagedShards, Input, Maintenance, Output};
+use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, DeleteOp, KeyEnd, Op, PutOp, Replaces, Reply, Write};
+use atoll_replica::PeerBody;
+use atoll_state_machine::{
+    Command, DeleteOp, Expiry, KeyEnd, Op, PutOp, Replaces, Reply, VersionId, Write,
+};
 use atoll_storage::{Engine, MemEngine, Tree};
 use bytes::Bytes;
 
@@ -24,7 +28,7 @@ const SHARD: ShardId = ShardId(3);
 /// A primary-backup keyspace has two replicas at least.
 const WITH_ONE_COPY: [Protocol; 2] = [Protocol::Raft, Protocol::Leaderless];
 
-/// A shard with large values under the keys `a` and `b`.
+/// A shard with large values under the keys `a` and `b`. At first its replicas can fetch no single values.
 struct Scene {
     cluster: Cluster,
     protocol: Protocol,
@@ -39,6 +43,7 @@ impl Scene {
 
     fn with_maintenance(protocol: Protocol, replicas: u32, maintenance: Maintenance) -> Self {
         let mut cluster = Cluster::new(3, maintenance);
+        cluster.loses = Box::new(|_, _, message| matches!(message.body, PeerBody::ValueReply(_)));
         let (replicas, shards) = (Some(replicas), protocol.is_hashed().then_some(1));
         let spec = KeyspaceSpec { protocol, replicas, shards, ..KeyspaceSpec::new("photos") };
         cluster.change(|catalog| Ok(Some(plan::create_keyspace(catalog, &spec)?.txn)));
@@ -61,19 +66,33 @@ impl Scene {
 
     /// Damages the first value, and returns where it is.
     fn damage(&self) -> (Tree, Bytes) {
+        self.damage_nth(0)
+    }
+
+    fn damage_nth(&self, place: usize) -> (Tree, Bytes) {
         let tree = Tree::Current(self.cluster.descriptor(SHARD).keyspace);
         let view = self.engine().view();
-        let first = view.scan(tree, (Unbounded, Unbounded), Direction::Forward).next();
-        let (key, _) = first.unwrap().unwrap();
+        let found = view.scan(tree, (Unbounded, Unbounded), Direction::Forward).nth(place);
+        let (key, _) = found.unwrap().unwrap();
         self.engine().damage_value(tree, &key);
         (tree, key)
     }
 
     /// Whether the node would restart after a read of this value.
-    fn can_fetch(&self, tree: Tree, key: &[u8]) -> bool {
+    fn restarts(&mut self, tree: Tree, key: &[u8]) -> bool {
+        self.read(tree, key);
+        self.cluster.run(10 * SECOND);
+        self.take_rebuild().is_some()
+    }
+
+    /// Reads a value as a turn of the lane does.
+    fn read(&mut self, tree: Tree, key: &[u8]) {
         self.engine().get(tree, key).unwrap_or_default();
-        let lane = &self.cluster.nodes[&self.node].lane;
-        DamagedShards::default().after_turn(lane, &mut Output::default()).is_some()
+        self.cluster.call(self.node, SHARD, RequestBody::Status);
+    }
+
+    fn take_rebuild(&mut self) -> Option<Time> {
+        self.cluster.nodes.get_mut(&self.node).unwrap().rebuild_at.take()
     }
 
     fn tell_liveness(&mut self, input: Input) {
@@ -104,6 +123,16 @@ impl Scene {
         let consistency = Consistency::Linearizable;
         let get = RequestBody::Get { key: key.into(), at: None, consistency };
         self.ask(get, LeaderlessOp::Versions { key: key.into() }).map(drop).map_err(|it| it.code)
+    }
+
+    fn versions(&mut self, key: &'static str) -> Vec<VersionId> {
+        match self.ask(RequestBody::Status, LeaderlessOp::Versions { key: key.into() }) {
+            Ok(ResponseBody::Leaderless(LeaderlessResponse {
+                result: LeaderlessResult::Versions(versions),
+                ..
+            })) => versions.iter().map(|version| version.id).collect(),
+            other => panic!("{other:?}"),
+        }
     }
 
     fn add_learner(&mut self) -> NodeId {
@@ -142,15 +171,48 @@ fn only_copy_overwrites_and_deletes_a_damaged_value() {
 }
 
 #[test]
-fn value_is_fetched_exactly_if_another_voter_has_it() {
+fn replica_is_rebuilt_exactly_if_it_has_another_voter() {
     let alone = WITH_ONE_COPY.map(|protocol| (protocol, 1));
     let replicated = [(Protocol::Raft, 3), (Protocol::PrimaryBackup, 2), (Protocol::Leaderless, 3)];
     for (protocol, replicas) in alone.into_iter().chain(replicated) {
-        let scene = Scene::new(protocol, replicas);
+        let mut scene = Scene::new(protocol, replicas);
         let (tree, key) = scene.damage();
-        let is_fetched = scene.can_fetch(tree, &key);
-        assert_eq!(is_fetched, replicas > 1, "{protocol:?}");
+        let is_rebuilt = scene.restarts(tree, &key);
+        assert_eq!(is_rebuilt, replicas > 1, "{protocol:?}");
     }
+}
+
+#[test]
+fn replicas_with_different_damage_repair_each_other() {
+    for (protocol, replicas) in
+        [(Protocol::Raft, 3), (Protocol::PrimaryBackup, 2), (Protocol::Leaderless, 3)]
+    {
+        let mut scene = Scene::new(protocol, replicas);
+        scene.cluster.loses = Box::new(|_, _, _| false);
+        let peers = scene.peers();
+        scene.cluster.cut.extend(peers.get(1));
+        let mut damaged = Vec::new();
+        for (place, node) in [scene.node, peers[0]].into_iter().enumerate() {
+            scene.node = node;
+            damaged.push((node, scene.damage_nth(place)));
+        }
+        for (node, (tree, key)) in damaged {
+            scene.node = node;
+            assert!(!scene.restarts(tree, &key), "{protocol:?}");
+            assert!(scene.engine().get(tree, &key).unwrap().is_some());
+        }
+    }
+}
+
+#[test]
+fn write_gets_the_damaged_value_from_the_history_of_a_peer() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    let learner = scene.add_learner();
+    scene.damage();
+    scene.put("a").unwrap_err();
+    scene.cluster.loses = Box::new(|_, _, _| false);
+    scene.put("b").unwrap();
+    scene.assert_equal(learner);
 }
 
 #[test]
@@ -162,11 +224,11 @@ fn replica_is_kept_until_another_voter_is_back() {
         scene.cluster.crash(peer);
         scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
         scene.cluster.run(5 * SECOND);
-        assert!(!scene.can_fetch(tree, &key), "{protocol:?}");
+        assert!(!scene.restarts(tree, &key), "{protocol:?}");
         scene.cluster.start(peer);
         scene.tell_liveness(Input::PeerLiveness { node: peer, alive: true });
         scene.cluster.run(10 * SECOND);
-        assert!(scene.can_fetch(tree, &key), "{protocol:?}");
+        assert!(scene.restarts(tree, &key), "{protocol:?}");
     }
 }
 
@@ -179,10 +241,14 @@ fn value_is_kept_while_a_backup_that_is_behind_has_it() {
     scene.cluster.run(10 * SECOND);
     scene.put("c").unwrap();
     scene.cluster.run(20 * SECOND);
+    // In a new term the primary does not know how far the backup has come.
+    scene.cluster.crash(scene.node);
+    scene.cluster.start(scene.node);
+    scene.cluster.run(10 * SECOND);
     let (tree, key) = scene.damage();
     scene.cluster.cut.clear();
     scene.cluster.run(10 * SECOND);
-    assert!(!scene.can_fetch(tree, &key));
+    assert!(!scene.restarts(tree, &key));
     assert_eq!(["a", "b", "c"].map(|key| scene.get(key)), [Err(Code::Damaged), Ok(()), Ok(())]);
     scene.engine().repair_values();
     scene.cluster.run(10 * SECOND);
@@ -202,9 +268,117 @@ fn node_is_not_rebuilt_while_another_damaged_replica_is_needed() {
     scene.cluster.crash(peer);
     scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
     scene.cluster.run(10 * SECOND);
-    assert!(scene.can_fetch(other_tree, b"k"));
+    assert!(scene.restarts(other_tree, b"k"));
     scene.engine().get(tree, &key).unwrap_err();
-    assert!(!scene.can_fetch(other_tree, b"k"));
+    assert!(!scene.restarts(other_tree, b"k"));
+}
+
+#[test]
+fn replicas_that_meet_damage_together_do_not_restart_together() {
+    for protocol in [Protocol::PrimaryBackup, Protocol::Leaderless] {
+        let mut scene = Scene::new(protocol, 2);
+        scene.cluster.run(10 * SECOND);
+        let nodes = [scene.node, scene.peers()[0]];
+        for node in nodes {
+            scene.node = node;
+            let (tree, key) = scene.damage();
+            scene.read(tree, &key);
+        }
+        scene.cluster.run(10 * SECOND);
+        let [first, second] = nodes.map(|node| scene.cluster.nodes[&node].rebuild_at.unwrap());
+        assert!(first.max(second).since(first.min(second)) >= SECOND / 2, "{protocol:?}");
+    }
+}
+
+#[test]
+fn damage_that_is_overwritten_causes_no_rebuild() {
+    let mut scene = Scene::new(Protocol::Leaderless, 2);
+    let peer = scene.peers()[0];
+    scene.cluster.crash(peer);
+    scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
+    let (tree, key) = scene.damage();
+    assert!(!scene.restarts(tree, &key));
+    scene.put("a").unwrap();
+    scene.cluster.run(2 * SECOND);
+    scene.cluster.start(peer);
+    scene.tell_liveness(Input::PeerLiveness { node: peer, alive: true });
+    assert!(!scene.restarts(tree, &key));
+}
+
+#[test]
+fn expiry_of_a_damaged_row_holds_up_no_write() {
+    let mut scene = Scene::new(Protocol::Leaderless, 2);
+    let peer = scene.peers()[0];
+    scene.cluster.crash(peer);
+    scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
+    let put = Write::Put { key: "a".into(), value: vec![7; 2000].into(), replaces: Replaces::All };
+    let expiring = LeaderlessOp::ExpiringWrite(vec![put], Expiry::After(2000));
+    scene.ask(RequestBody::Status, expiring).unwrap();
+    scene.damage();
+    scene.cluster.run(10 * SECOND);
+    scene.put("b").unwrap();
+}
+
+#[test]
+fn leader_that_waits_for_a_value_hands_over() {
+    for protocol in [Protocol::Raft, Protocol::PrimaryBackup] {
+        let mut scene = Scene::new(protocol, 3);
+        scene.damage();
+        scene.put("a").unwrap_err();
+        scene.cluster.run(2 * SECOND);
+        scene.node = scene.cluster.leader(SHARD);
+        let term = scene.cluster.status(scene.node, SHARD).term;
+        scene.cluster.run(10 * SECOND);
+        assert_eq!(scene.cluster.status(scene.node, SHARD).term, term, "it does not hand back");
+        assert_eq!(scene.get("a"), Ok(()), "{protocol:?}");
+    }
+}
+
+#[test]
+fn leaderless_replica_sends_writers_away_before_its_rebuild() {
+    let mut scene = Scene::new(Protocol::Leaderless, 3);
+    let (tree, key) = scene.damage();
+    assert!(scene.restarts(tree, &key));
+    assert_eq!(scene.get("b"), Ok(()));
+    assert_eq!(scene.put("b").unwrap_err().code, Code::NotLeader);
+}
+
+#[test]
+fn leaderless_replica_does_not_skip_the_delete_of_a_damaged_version() {
+    let mut scene = Scene::new(Protocol::Leaderless, 2);
+    let damaged = scene.node;
+    let replaces = Replaces::These(scene.versions("a"));
+    scene.damage();
+    scene.node = scene.peers()[0];
+    let delete = Write::Delete { key: "a".into(), end: KeyEnd::Single, replaces };
+    scene.ask(RequestBody::Status, LeaderlessOp::Write(vec![delete])).unwrap();
+    scene.cluster.run(2 * SECOND);
+    scene.node = damaged;
+    scene.engine().repair_values();
+    scene.cluster.run(2 * SECOND);
+    assert_eq!(scene.versions("a"), []);
+}
+
+#[test]
+fn damaged_row_can_be_overwritten_while_both_sides_need_a_snapshot() {
+    let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
+    let mut scene = Scene::with_maintenance(Protocol::Leaderless, 2, maintenance);
+    let sides = [(scene.peers()[0], "c"), (scene.node, "d")];
+    scene.cluster.cut.insert(scene.node);
+    for (node, key) in sides.repeat(3) {
+        scene.node = node;
+        scene.put(key).unwrap();
+        scene.cluster.run(20 * SECOND);
+    }
+    let (tree, key) = scene.damage();
+    scene.cluster.cut.clear();
+    assert!(!scene.restarts(tree, &key));
+    scene.put("a").unwrap();
+    scene.cluster.run(60 * SECOND);
+    for (node, _) in sides {
+        scene.node = node;
+        assert_eq!(["a", "b", "c", "d"].map(|key| scene.versions(key).len()), [1; 4]);
+    }
 }
 
 #[test]
@@ -225,7 +399,7 @@ fn injected_bugs_are_noticed() {
             InjectedBug::DamagedValueStopsReplica,
             only_copy_overwrites_and_deletes_a_damaged_value as fn(),
         ),
-        (InjectedBug::DamagedValueNotFetched, value_is_fetched_exactly_if_another_voter_has_it),
+        (InjectedBug::DamagedValueNotFetched, replica_is_rebuilt_exactly_if_it_has_another_voter),
     ];
     for (bug, test) in tests {
         inject(Some(bug));
@@ -242,7 +416,7 @@ fn new_replica_of_the_only_copy_has_lost_the_same_value() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let (tree, key) = scene.damage();
     let learner = scene.add_learner();
-    assert!(!scene.can_fetch(tree, &key));
+    assert!(!scene.restarts(tree, &key));
     scene.assert_equal(learner);
     assert_eq!(scene.get("a"), Err(Code::Damaged));
     scene.put("a").unwrap();

@@ -376,15 +376,12 @@ impl LeaderlessGroup {
         self.log.truncate(persisted, &common, expired, sink)
     }
 
-    /// The other voters that respond, and have all updates that this replica has applied.
-    pub fn voters_up_to_date(&self, now: Time) -> impl Iterator<Item = NodeId> {
-        let voters = self.peers.iter().filter(move |(node, peer)| {
-            self.members.voters.contains(node)
-                && peer.is_reachable(now)
-                && peer.sync != SyncState::Rebuilding
-                && peer.has.covers(&self.log.has)
-        });
-        voters.map(|(node, _)| *node)
+    /// The updates of a peer, if it responds and needs no snapshot from this replica.
+    #[must_use]
+    pub fn updates_within_log(&self, node: NodeId, now: Time) -> Option<&VersionVector> {
+        let peer = self.peers.get(&node)?;
+        let is_working = peer.is_reachable(now) && peer.sync != SyncState::Rebuilding;
+        (is_working && peer.has.covers(&self.log.truncated)).then_some(&peer.has)
     }
 
     /// The first entry of the log that a peer lacks, as far as this replica knows.

@@ -26,6 +26,8 @@ pub(crate) fn peer_message(message: &PeerMessage) -> (Kind, String) {
             (Kind::Snapshot, format!("SnapshotChunk: chunk {chunk} of {index}/t{term}"))
         }
         PeerBody::DiskFull => (Kind::Other, "DiskFull".to_owned()),
+        PeerBody::ValueRequest { .. } => (Kind::Other, "ValueRequest".to_owned()),
+        PeerBody::ValueReply(_) => (Kind::Other, "ValueReply".to_owned()),
     }
 }
 

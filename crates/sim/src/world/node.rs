@@ -328,7 +328,7 @@ impl SimNode {
         }
         it.lane.turn(mono, wall, &mut it.inputs, &mut output);
         if let Some(damaged) = &mut self.damaged_shards {
-            self.must_rebuild = damaged.after_turn(&it.lane, &mut output).is_some();
+            self.must_rebuild = damaged.after_turn(&mut it.lane, &mut output).is_some();
             if self.must_rebuild {
                 return Ok(());
             }

@@ -15,6 +15,10 @@ pub(super) fn is_notable(message: &PeerMessage) -> bool {
                 | Body::Vote { .. }
         ),
         PeerBody::Leaderless(_) => false,
-        PeerBody::DiskFull | PeerBody::SnapshotPull { .. } | PeerBody::SnapshotChunk { .. } => true,
+        PeerBody::DiskFull
+        | PeerBody::ValueRequest { .. }
+        | PeerBody::ValueReply(_)
+        | PeerBody::SnapshotPull { .. }
+        | PeerBody::SnapshotChunk { .. } => true,
     }
 }

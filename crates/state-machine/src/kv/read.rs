@@ -36,7 +36,7 @@ impl Found {
         Self::decode(bytes).map_err(|e| scope.record("history", e))
     }
 
-    fn decode(bytes: Bytes) -> Result<Option<Self>, DecodeError> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Option<Self>, DecodeError> {
         let mut encoded = known_part(bytes.clone());
         if encoded.len() < bytes.len() {
             let mut padded = encoded.to_vec();

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::row::Row;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds, counter, split_element};
+use crate::damage::OnDamage;
 use crate::error::MachineError;
 use crate::overlay::{or_placeholder, with_placeholders};
 
@@ -31,6 +32,8 @@ pub struct UpdatePlace<'a> {
 
 /// Updates that are being applied together.
 pub struct VersionBatch<'a> {
+    /// What a delete of single versions does with a damaged row.
+    pub on_damage: OnDamage,
     store: &'a mut VersionStore,
     view: Box<dyn ReadView>,
     /// The changed rows, by engine key.
@@ -50,7 +53,14 @@ impl VersionStore {
     /// Starts to apply updates to the rows of `view`, which must match this store's state.
     pub fn begin_on(&mut self, view: Box<dyn ReadView>) -> VersionBatch<'_> {
         let before = (self.state.applied, self.state.has.clone());
-        VersionBatch { view, rows: BTreeMap::new(), old_bytes: 0, before, store: self }
+        VersionBatch {
+            on_damage: OnDamage::Skip,
+            view,
+            rows: BTreeMap::new(),
+            old_bytes: 0,
+            before,
+            store: self,
+        }
     }
 }
 
@@ -144,12 +154,13 @@ impl VersionBatch<'_> {
                     self.delete_sets(&key, &end, is_older, &mut deleted)?;
                     self.reset_counters(collections, &version, &mut deleted)?;
                 }
+                let may_skip = replaces != Replaces::All && self.on_damage == OnDamage::Skip;
                 for key in self.keys(Kind::Value, &key, &end)? {
                     let matches = |old: &VersionId| is_replaced(old, &replaces);
                     let is_lost = self.is_lost(&key)?;
                     let removed = if is_lost && replaces_row(self.store, &replaces) {
                         self.drop_lost_row(&key)?
-                    } else if is_lost && replaces != Replaces::All {
+                    } else if is_lost && may_skip {
                         // A version has expired. Reads would skip it, so the row can stay.
                         self.unindex_lost_row(&key, matches).map(|()| 0)?
                     } else {

@@ -7,14 +7,16 @@ use atoll_api::query::overlap;
 use atoll_api::{Event, EventKind, KeyEnd};
 use atoll_base::Retry;
 use atoll_base::{Code, Failure, Revision, injected_bug};
-use atoll_storage::{Engine, ReadView};
+use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::index::WatchIndex;
 use super::ring::{EventRing, Previous};
+use crate::damage::OnDamage;
 use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::kv::{Change, ChangeKind, check_covers, read_version};
+use crate::overlay::{IntactReads, Reads};
 use crate::state_machine::StateMachine;
 
 /// Identifies a watcher within a hub; chosen by its owner.
@@ -128,6 +130,8 @@ struct Watcher {
 /// The watchers of one shard, their shared event ring, and the queue of those with pending events.
 #[derive(Debug)]
 pub struct WatchHub {
+    /// What a poll does with a damaged value of the history.
+    pub on_damage: OnDamage,
     limits: WatchLimits,
     /// The last revision fed to the hub.
     through: Revision,
@@ -145,6 +149,7 @@ impl WatchHub {
     pub fn new(through: Revision, limits: WatchLimits) -> Self {
         let ring = EventRing::new(through.next());
         Self {
+            on_damage: OnDamage::Skip,
             limits,
             through,
             ring,
@@ -389,7 +394,11 @@ impl WatchHub {
                 break;
             }
             let revision = change.revision;
-            match event_of(change, request, scope, view) {
+            let event = match self.on_damage {
+                OnDamage::Skip => event_of(change, request, scope, &view),
+                OnDamage::Fail => event_of(change, request, scope, &IntactReads(view)),
+            };
+            match event {
                 Ok(Some(event)) => delivery.push(event),
                 Ok(None) => {}
                 Err(MachineError::DamagedValue { .. }) => return Ok(Some(revision)),
@@ -411,14 +420,14 @@ fn event_of(
     change: Change,
     request: &WatchRequest,
     scope: &Scope,
-    view: &dyn ReadView,
+    reads: &impl Reads,
 ) -> Result<Option<Event>, MachineError> {
     let Change { revision, kind, previous, key, .. } = change;
     if !request.end.contains(&request.start, &key) {
         return Ok(None);
     }
     let version = |revision| {
-        read_version(&view, scope, &key, revision)?.ok_or_else(|| {
+        read_version(reads, scope, &key, revision)?.ok_or_else(|| {
             scope.inconsistent(format!("version {revision} of a changed key is missing"))
         })
     };

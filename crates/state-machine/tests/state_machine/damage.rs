@@ -6,7 +6,8 @@ use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Timestamp};
 use atoll_state_machine::increment::Increment;
 use atoll_state_machine::{
     Command, Compare, CompareTarget, DeleteOp, Event, Expiry, KeyEnd, LeaseOp, MachineLimits,
-    NewMessage, Op, PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, TxnOp, TxnStep,
+    NewMessage, OnDamage, Op, Poll, PollLimits, PutOp, RangeQuery, Relation, Reply, StreamOp,
+    StreamOptions, TxnOp, TxnStep, WatchHub, WatchId, WatchLimits, WatchRequest,
 };
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
@@ -124,6 +125,21 @@ fn replica_with_peers_does_not_apply_what_it_can_not_read() {
     let entry = replica.entry(2, &[Command::anonymous(Op::Put(put("b")))]);
     let mut batch = replica.state_machine.begin(&replica.engine);
     assert!(batch.apply(&entry, &mut Vec::new()).unwrap_err().is_failed_read());
+}
+
+#[test]
+fn watch_passes_a_damaged_value_only_if_it_is_lost() {
+    let replica = damaged();
+    let poll = |on_damage| {
+        let mut hub = WatchHub::new(replica.state_machine.revision(), WatchLimits::default());
+        hub.on_damage = on_damage;
+        let from = Some(Revision(replica.state_machine.revision().0 - 1));
+        let request = WatchRequest { start: "b".into(), from, ..WatchRequest::default() };
+        hub.register(WatchId(1), request, &replica.state_machine).unwrap();
+        hub.poll(WatchId(1), &replica.state_machine, &replica.engine, PollLimits::default())
+    };
+    assert!(matches!(poll(OnDamage::Skip), Ok(Poll::Ended(_))));
+    assert!(poll(OnDamage::Fail).unwrap_err().is_failed_read());
 }
 
 #[test]

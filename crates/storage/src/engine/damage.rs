@@ -7,10 +7,14 @@
 //! same against every limit. The engine never makes one by itself, since the error may pass or
 //! another replica may have the value. The format is in `docs/formats/engine.md`.
 
+use atoll_base::checksum::crc32c;
 use bytes::Bytes;
 
 use super::head::{HEAD_BYTES, Head};
 use super::tree::Tree;
+
+/// The most damaged values that an engine remembers.
+pub const DAMAGED_VALUES_MAX: usize = 256;
 
 /// No record of over 57 bytes begins with it, as with the prefix of a reference (ENGINE-7).
 const PREFIX: &[u8; 8] = b"\x80\0ATOLLX";
@@ -25,6 +29,8 @@ pub struct DamagedValue {
     pub key: Bytes,
     /// What is left of it.
     pub head: Head,
+    /// The CRC32C that it had in its file, where it may have been compressed. A placeholder has none.
+    pub checksum: Option<u32>,
     /// The file and the error.
     pub reason: String,
 }
@@ -36,8 +42,18 @@ impl DamagedValue {
             tree,
             key: Bytes::copy_from_slice(key),
             head: Head::whole(stored.clone()),
+            checksum: None,
             reason: "it was lost with the only copy of its shard".to_owned(),
         })
+    }
+
+    /// Whether `copy` has the bytes that this value had.
+    #[must_use]
+    pub fn is_same_as(&self, copy: &[u8]) -> bool {
+        let has_checksum = |stored: &[u8]| self.checksum == Some(crc32c(stored));
+        copy.len() == self.head.value_len
+            && copy.starts_with(&self.head.bytes)
+            && (has_checksum(copy) || has_checksum(&lz4_flex::compress(copy)))
     }
 
     /// The placeholder for this value. It is the same on every replica.
@@ -68,9 +84,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn copy_is_recognized_by_its_checksum_with_or_without_compression() {
+        let value = vec![9; 2000];
+        let other = [&value[1..], &[0]].concat();
+        for stored in [value.clone(), lz4_flex::compress(&value)] {
+            let damaged = DamagedValue {
+                tree: Tree::Meta,
+                key: "k".into(),
+                head: Head { bytes: Bytes::from_static(&[9; HEAD_BYTES]), value_len: 2000 },
+                checksum: Some(crc32c(&stored)),
+                reason: String::new(),
+            };
+            assert_eq!([&value, &other].map(|copy| damaged.is_same_as(copy)), [true, false]);
+        }
+    }
+
+    #[test]
     fn placeholder_has_golden_bytes() {
         let head = Head { bytes: Bytes::from_static(&[9; HEAD_BYTES]), value_len: 60 };
-        let value = DamagedValue { tree: Tree::Meta, key: "k".into(), head, reason: String::new() };
+        let value = DamagedValue {
+            tree: Tree::Meta,
+            key: "k".into(),
+            head,
+            checksum: None,
+            reason: String::new(),
+        };
         let placeholder = value.placeholder();
         assert_eq!(placeholder, [&b"\x80\0ATOLLX"[..], &[9; HEAD_BYTES], &[0; 3]].concat());
         assert_eq!(known_part(placeholder), value.head.bytes);

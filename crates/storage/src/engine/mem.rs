@@ -10,6 +10,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use atoll_base::checksum::crc32c;
 use atoll_base::{Direction, KeyspaceId, Rng};
 use bytes::Bytes;
 
@@ -178,6 +179,15 @@ impl Engine for MemEngine {
         self.lock().backlog
     }
 
+    fn damaged_values(&self) -> Vec<DamagedValue> {
+        let state = self.lock();
+        let present = state.damaged.iter().filter(|((tree, key), value)| {
+            let versions = state.trees.get(tree).and_then(|keys| keys.get(key));
+            versions.and_then(|it| visible(it, state.newest)) == Some(value)
+        });
+        present.map(|((tree, key), value)| damaged_value(*tree, key.clone(), value)).collect()
+    }
+
     fn take_failed_reads(&self) -> Vec<DamagedValue> {
         self.lock().failed_reads.take()
     }
@@ -248,6 +258,17 @@ impl Engine for MemEngine {
     }
 }
 
+fn damaged_value(tree: Tree, key: Bytes, value: &Bytes) -> DamagedValue {
+    let head = Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() };
+    DamagedValue {
+        tree,
+        key,
+        head,
+        checksum: Some(crc32c(value)),
+        reason: "simulated damage".to_owned(),
+    }
+}
+
 impl State {
     fn get(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Option<Bytes> {
         visible(self.trees.get(&tree)?.get(key)?, at).cloned()
@@ -267,16 +288,19 @@ impl State {
         if self.damaged.get(&(tree, key.clone())) != Some(value) {
             return Ok(());
         }
-        let head = Head { bytes: value.slice(..HEAD_BYTES), value_len: value.len() };
-        let reason = "simulated damage".to_owned();
-        let value = DamagedValue { tree, key, head, reason };
+        let value = damaged_value(tree, key, value);
         self.failed_reads.borrow_mut().push(value.clone());
         Err(EngineError::DamagedValue(Box::new(value)))
     }
 
     fn apply(&mut self, op: EngineOp) {
         match op {
-            EngineOp::Put { tree, key, value } => self.set(tree, key, Some(value)),
+            EngineOp::Put { tree, key, value } => {
+                // Writing a damaged value again repairs it.
+                self.damaged
+                    .retain(|place, old| place.0 != tree || place.1 != key || *old != value);
+                self.set(tree, key, Some(value));
+            }
             EngineOp::Delete { tree, key } => self.set(tree, key, None),
             EngineOp::DeleteRange { tree, from, to } => {
                 let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);

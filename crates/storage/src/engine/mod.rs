@@ -72,7 +72,7 @@ use bytes::Bytes;
 pub use atoll_base::Direction;
 pub use backlog::Backlog;
 pub use batch::{EngineOp, WriteBatch};
-pub use damage::{DamagedValue, is_placeholder, known_part};
+pub use damage::{DAMAGED_VALUES_MAX, DamagedValue, is_placeholder, known_part};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
 pub use head::{HEAD_BYTES, Head, HeadScan};

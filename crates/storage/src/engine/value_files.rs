@@ -27,7 +27,7 @@ use quick_cache::unsync::{Cache, DefaultLifecycle};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::damage::{DamagedValue, is_placeholder};
+use super::damage::{DAMAGED_VALUES_MAX, DamagedValue, is_placeholder};
 use super::error::EngineError;
 use super::head::{HEAD_BYTES, Head};
 use super::lsm_errors::{io_error, is_damage};
@@ -44,8 +44,6 @@ const UNFINISHED: &str = "unfinished";
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// A value counts as damaged after so many failed reads in a row.
 pub(super) const READ_ATTEMPTS: usize = 3;
-/// The most damaged values that an engine remembers.
-const DAMAGED_VALUES_MAX: usize = 256;
 
 /// Whether a flush puts this value into a value file.
 pub(super) fn is_separable(value: &[u8]) -> bool {
@@ -87,9 +85,11 @@ impl ValueStore {
     fn note_damaged(&self, value: &DamagedValue, reference: Option<&Reference>) {
         let mut damaged = self.damaged();
         let place = (value.tree, value.key.clone());
-        if damaged.len() < DAMAGED_VALUES_MAX || damaged.contains_key(&place) {
-            damaged.insert(place, (value.clone(), reference.cloned()));
+        // Only a listed value can be fetched from a peer, so the one that is needed now gets a place.
+        if damaged.len() >= DAMAGED_VALUES_MAX && !damaged.contains_key(&place) {
+            damaged.pop_last();
         }
+        damaged.insert(place, (value.clone(), reference.cloned()));
     }
 
     /// Notes a value if it is a placeholder. Those in the history need no repair.
@@ -268,7 +268,8 @@ impl FileSet {
     fn damaged(&self, key: &[u8], reference: &Reference, reason: String) -> EngineError {
         let head = Head { bytes: reference.head.clone(), value_len: reference.len as usize };
         let key = Bytes::copy_from_slice(key);
-        let value = DamagedValue { tree: self.tree, key, head, reason };
+        let value =
+            DamagedValue { tree: self.tree, key, head, checksum: Some(reference.checksum), reason };
         self.store.note_damaged(&value, Some(reference));
         EngineError::DamagedValue(Box::new(value))
     }

@@ -19,7 +19,9 @@ use atoll_cluster::{
     CallerId, Catalog, ConfirmedMembers, Consistency, Descriptor, ReplicaStatus, RequestBody,
     ResponseBody, ShardRequest, ShardResponse,
 };
-use atoll_node::{Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output, RaftSettings};
+use atoll_node::{
+    DamagedShards, Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output, RaftSettings,
+};
 use atoll_raft::Role;
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp};
 use atoll_storage::log::{LogOptions, LogWriter};
@@ -39,6 +41,9 @@ pub struct Node {
     pub is_up: bool,
     /// How often its lane had the engine persisted.
     pub persists: usize,
+    damaged_shards: DamagedShards,
+    /// When a server would have restarted for a damaged value.
+    pub rebuild_at: Option<Time>,
     view: Catalog,
 }
 
@@ -141,7 +146,19 @@ impl Cluster {
         };
         let lane = Lane::open(config, self.now, start).unwrap();
         let (inputs, view) = (Vec::new(), Catalog::new());
-        let node = Node { id, lane, log, disk, engine, inputs, is_up: true, persists: 0, view };
+        let node = Node {
+            id,
+            lane,
+            log,
+            disk,
+            engine,
+            inputs,
+            is_up: true,
+            persists: 0,
+            damaged_shards: DamagedShards::default(),
+            rebuild_at: None,
+            view,
+        };
         self.nodes.insert(id, node);
     }
 
@@ -190,6 +207,9 @@ impl Cluster {
             let mut output = Output::default();
             let wall = Timestamp(self.now.0 / 1_000_000 + self.clock_ahead_ms);
             node.lane.turn(self.now, wall, &mut node.inputs, &mut output);
+            if node.damaged_shards.after_turn(&mut node.lane, &mut output).is_some() {
+                node.rebuild_at.get_or_insert(self.now);
+            }
             self.answers.append(&mut output.answers);
             mail.extend(output.messages.into_iter().map(|(to, m)| (id, to, m)));
             if let Some(write) = output.write.filter(|_| !self.stalled.contains(&id)) {

@@ -123,11 +123,15 @@ async fn read_gets_a_damaged_value_from_an_intact_replica() {
             let found = client.keyspace(name).get("k1").await.unwrap().unwrap();
             assert_eq!(found.value, value(name, 1));
             let said = cluster.node(node).said();
-            if said.contains("is damaged and was set aside") { Ok(()) } else { Err(said) }
+            if said.contains("was fetched from a peer") { Ok(()) } else { Err(said) }
         })
         .await;
+        for number in 0..KEYS {
+            let found = client.keyspace(name).get(format!("k{number}")).await.unwrap().unwrap();
+            assert_eq!(found.value, value(name, number));
+        }
         eventually("all replicas are equal", LONG, async || {
-            let report = client.check_cluster().no_repair().run().await.map_err(|it| it.message)?;
+            let report = client.check_cluster().run().await.map_err(|it| it.message)?;
             if report.findings.is_empty() { Ok(()) } else { Err(format!("{report:?}")) }
         })
         .await;
