@@ -27,8 +27,12 @@ pub struct NodeClock {
     step: (Time, i64),
     /// Whether other clocks have confirmed the right time to the node since it booted.
     pub(crate) knows_time: bool,
-    /// Whether the node has ever used a wrong time before it knew the right one.
+    /// Whether the node has ever used a wrong time before it could know the right one.
     pub(crate) was_misled: bool,
+    /// Whether the node's time has been behind ever since the last sleep.
+    pub(crate) has_missed_sleep: bool,
+    /// When the node last found no majority of clocks.
+    pub(crate) in_doubt_at: Option<Time>,
 }
 
 impl NodeClock {
@@ -45,6 +49,8 @@ impl NodeClock {
             step: (Time::ZERO, 0),
             knows_time: false,
             was_misled: false,
+            has_missed_sleep: false,
+            in_doubt_at: None,
         }
     }
 
@@ -85,6 +91,7 @@ impl NodeClock {
     /// True time passes without virtual time. The wall clock steps to the right time at `wakes_at`.
     pub fn sleep(&mut self, ms: i64, wakes_at: Time) {
         self.slept_ms += ms;
+        self.has_missed_sleep = true;
         self.step = (wakes_at, ms);
     }
 
@@ -98,6 +105,11 @@ impl NodeClock {
     #[must_use]
     pub fn true_time(&self, now: Time) -> Timestamp {
         Timestamp((EPOCH_MS + self.slept_ms) as u64 + now.0 / 1_000_000)
+    }
+
+    /// Whether a clock without a fault may show `wall` at virtual time `now`.
+    pub(crate) fn is_right(&self, wall: Timestamp, now: Time) -> bool {
+        wall.0.abs_diff(self.true_time(now).0) <= OFFSET_MAX_MS
     }
 
     /// The node's monotonic clock at virtual time `now`.

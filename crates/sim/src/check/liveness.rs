@@ -10,6 +10,9 @@ use atoll_base::{ShardId, Time};
 
 use super::Violation;
 
+/// The virtual time allowed for each phase after the faults end.
+pub(crate) const LIVENESS_BOUND: Duration = Duration::from_secs(30);
+
 /// Which shards have served requests since the cluster healed.
 #[derive(Clone, Debug)]
 pub struct Liveness {

@@ -3,9 +3,11 @@
 //! Source: HEALTH-4 and docs/design/clocks.md. Clients report what they find at once. The world judges
 //! that at its next inspection, when it knows whether a node has had no way to know the time.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Revision, Time, cov_mark};
+use bytes::Bytes;
 
 use super::Violation;
 use crate::clock::NodeClock;
@@ -34,6 +36,8 @@ pub(crate) struct TrueTime {
     was_majority_behind: bool,
     /// Whether a node has taken a wrong time when it started.
     pub(crate) is_unknown: bool,
+    /// Until this true time, wrong clocks have kept a node from learning of its sleep.
+    pub(crate) woke_wrong_until_ms: u64,
     pub(crate) has_restarts: bool,
     /// When a node last found no majority of clocks.
     pub(crate) in_doubt_at: Option<Time>,
@@ -41,6 +45,8 @@ pub(crate) struct TrueTime {
     pub(crate) is_awaited: bool,
     /// When the last write with a TTL was sent that has succeeded.
     pub(crate) ttl_written_at: Time,
+    /// When each leaderless value with a TTL was sent, and that TTL.
+    pub(crate) leaderless_ttls: BTreeMap<Bytes, (Moment, u64)>,
     findings: Vec<Finding>,
 }
 
@@ -64,8 +70,8 @@ pub(crate) struct Moment {
 
 #[derive(Debug)]
 enum Finding {
-    /// Something has ended early or got a wrong date.
-    Mistimed(Violation),
+    /// What was sent at this moment has ended early or got a wrong date.
+    Mistimed(Moment, Violation),
     /// A read of the past was refused at this virtual time. With whether the time that it asked for lies
     /// after the last write before the first change of a clock.
     Refused(Time, bool, Violation),
@@ -123,7 +129,7 @@ impl TrueTime {
         let early_ms = (sent.ms + length_ms).saturating_sub(end_ms);
         if early_ms > skew_ms && !sent.excuses(early_ms - skew_ms) {
             let text = format!("{what} of {length_ms} ms ends {early_ms} ms early (HEALTH-4)");
-            self.findings.push(Finding::Mistimed(Violation::new("true time", text)));
+            self.findings.push(Finding::Mistimed(sent, Violation::new("true time", text)));
         }
     }
 
@@ -151,7 +157,7 @@ impl TrueTime {
             if acknowledged.is_before_faults && !self.is_majority_wrong {
                 return Err(violation);
             }
-            self.findings.push(Finding::Mistimed(violation));
+            self.findings.push(Finding::Mistimed(*sent, violation));
             break;
         }
         Ok(())
@@ -172,8 +178,12 @@ impl TrueTime {
         for finding in std::mem::take(&mut self.findings) {
             match finding {
                 // Allowed by docs/design/clocks.md: "A node that starts while its own clock or most clocks are wrong, and hears no node that knows better, believes them"
-                Finding::Mistimed(_) if self.is_unknown => {
+                Finding::Mistimed(..) if self.is_unknown => {
                     cov_mark!("exempt: a node that started with a wrong time mistimed something");
+                }
+                // Allowed by docs/design/clocks.md: "If its own clock or most clocks are first set to a wrong time, it can't know how long it has slept"
+                Finding::Mistimed(sent, _) if sent.ms <= self.woke_wrong_until_ms => {
+                    cov_mark!("exempt: a node woke with wrong clocks");
                 }
                 // Allowed by docs/undo.md: "The nodes' clocks differ by over 2 s."
                 Finding::Refused(at, ..)
@@ -191,7 +201,7 @@ impl TrueTime {
                 {
                     cov_mark!("exempt: a time before a jump of most clocks was refused");
                 }
-                Finding::Mistimed(violation) | Finding::Refused(.., violation) => {
+                Finding::Mistimed(_, violation) | Finding::Refused(.., violation) => {
                     return Err(violation);
                 }
             }

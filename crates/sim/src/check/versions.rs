@@ -42,6 +42,8 @@ pub struct Versions {
     /// What any completed request has written or read.
     acknowledged: VersionVector,
     digests: BTreeMap<Bytes, u64>,
+    /// Values with the time at which they expire, or with none if a read has just found them expired.
+    pub(crate) ttl_ends: Vec<(Bytes, Option<Timestamp>)>,
 }
 
 impl Versions {
@@ -62,6 +64,11 @@ impl Versions {
             })?;
             let update = Recorded { before, stamp, writes, times, collections };
             self.check_deletes(&update)?;
+            for (write, time) in update.writes.iter().zip(&update.times) {
+                if let (Write::Put { value, .. }, Some(_)) = (write, time) {
+                    self.ttl_ends.push((value.clone(), *time));
+                }
+            }
             self.updates.insert((origin, number), update);
         }
         if node != origin.node {
@@ -195,15 +202,17 @@ impl Versions {
     }
 
     fn check_read(
-        &self,
+        &mut self,
         op: &LeaderlessOp,
         response: &LeaderlessResponse,
         clock: &RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
-        let all = self.writes_in(&response.seen);
+        let all = || self.writes_in(&response.seen);
+        let mut expired = Vec::new();
         let is_equal = match (op, &response.result) {
             (LeaderlessOp::Versions { key }, LeaderlessResult::Versions(found)) => {
-                let mut wanted = versions_of(key, all);
+                let mut wanted = versions_of(key, all());
+                expired.extend(wanted.iter().filter(|it| !found.contains(it)).cloned());
                 wanted.retain(|version| {
                     let VersionId { origin, number, part } = version.id;
                     let now = if found.contains(version) { clock.start() } else { clock.end() };
@@ -213,13 +222,14 @@ impl Versions {
                 *found == wanted
             }
             (LeaderlessOp::Counters(_), LeaderlessResult::Counters(page)) => {
-                page.items == counters(all)
+                page.items == counters(all())
             }
             (LeaderlessOp::Elements(_), LeaderlessResult::Elements(page)) => {
-                page.items == elements(all)
+                page.items == elements(all())
             }
             _ => false,
         };
+        self.ttl_ends.extend(expired.into_iter().map(|version| (version.value, None)));
         require(is_equal, "replay", || format!("LEADERLESS-5: {op:?} returned {response:?}"))
     }
 }

@@ -12,6 +12,7 @@ use super::agent::Caller;
 use super::jobs::{self, Job, Scan, Then, bank};
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
+use crate::check::liveness::LIVENESS_BOUND;
 use crate::history::{Call, Found, KeyNumber, OperationNumber, Return};
 use crate::value::{COUNTERS_FROM, KEYS_END};
 
@@ -235,6 +236,8 @@ impl Client {
         let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
         if page.more.is_some() {
             let body = jobs::page(shard, page.more, Some(revision), self.rng.range(1, 8));
+            // Nobody repeats the final scan, so each page gets the time of the first.
+            let timeout = if scan.then == Then::Close { LIVENESS_BOUND } else { timeout };
             let retrying = RetryingCall::new(shard, body, timeout);
             self.requests.start_call(slot, Job::Scan(scan), retrying, ctx);
             return;

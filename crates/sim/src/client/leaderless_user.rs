@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Rng, VersionVector};
+use atoll_base::{NodeId, Rng, Time, VersionVector};
 use atoll_cluster::{
     Copies, Descriptor, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
@@ -17,6 +17,7 @@ use super::ClientContext;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
+use crate::check::true_time::TrueTime;
 use crate::mix::Focus;
 pub(crate) use crate::shape::LEADERLESS;
 
@@ -29,6 +30,8 @@ const KEYS: [&str; 8] = ["a", "a\0", "ab", "b", "c", "d", "e", "f"];
 pub(crate) struct LeaderlessUser {
     requests: RequestSlots<LeaderlessOp>,
     rng: Rng,
+    /// Values are padded to this length.
+    value_bytes: usize,
     session: VersionVector,
     /// The versions last read of each key.
     contexts: BTreeMap<Bytes, Vec<VersionId>>,
@@ -37,11 +40,12 @@ pub(crate) struct LeaderlessUser {
 }
 
 impl LeaderlessUser {
-    pub(crate) fn new(number: u32, focus: Focus, mut rng: Rng) -> Self {
+    pub(crate) fn new(number: u32, focus: Focus, value_bytes: usize, mut rng: Rng) -> Self {
         let slots = if focus == Focus::Leaderless { 16 } else { 4 };
         Self {
             requests: RequestSlots::new(number, slots, rng.fork()),
             rng,
+            value_bytes,
             session: VersionVector::EMPTY,
             contexts: BTreeMap::new(),
             final_reads: None,
@@ -87,7 +91,8 @@ impl LeaderlessUser {
                 let node = [None, member, Some(any)][self.rng.below(3) as usize];
                 let mut request = self.next_request();
                 if ctx.shell.shape.has_expiry {
-                    Self::add_expiry(&mut request.op, &mut self.rng);
+                    let now = ctx.fabric.now();
+                    Self::add_expiry(&mut request.op, &mut self.rng, &mut ctx.record.time, now);
                 }
                 (node, request, Duration::from_millis(self.rng.range(1, PAUSE_MS)))
             }
@@ -117,13 +122,21 @@ impl LeaderlessUser {
     }
 
     /// Gives a TTL to some of the requests that have only puts.
-    fn add_expiry(op: &mut LeaderlessOp, rng: &mut Rng) {
+    fn add_expiry(op: &mut LeaderlessOp, rng: &mut Rng, time: &mut TrueTime, now: Time) {
         if let LeaderlessOp::Write(writes) = op
             && writes.iter().all(|write| matches!(write, Write::Put { .. }))
             && rng.chance(3, 4)
         {
-            *op =
-                LeaderlessOp::ExpiringWrite(std::mem::take(writes), Expiry::After(rng.below(3000)));
+            let drawn = rng.below(3000);
+            // Only a TTL beyond the skew of clocks can be seen to end early.
+            let ttl_ms = if drawn.is_multiple_of(4) { drawn * 1000 } else { drawn };
+            let sent = time.moment(now);
+            for write in &*writes {
+                if let Write::Put { value, .. } = write {
+                    time.leaderless_ttls.insert(value.clone(), (sent, ttl_ms));
+                }
+            }
+            *op = LeaderlessOp::ExpiringWrite(std::mem::take(writes), Expiry::After(ttl_ms));
         }
     }
 
@@ -138,7 +151,10 @@ impl LeaderlessUser {
             3..6 => Write::Add { key, amount: i128::from(rng.below(7)) - 3 },
             6..8 => Write::Insert { key, element },
             8..10 => Write::Remove { key, element },
-            _ => Write::Put { key, value: rng.next_u64().to_string().into(), replaces },
+            _ => {
+                let value = format!("{:1$}", rng.next_u64(), self.value_bytes).into();
+                Write::Put { key, value, replaces }
+            }
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{Rng, ShardId};
+use atoll_base::{Code, Rng, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
@@ -383,6 +383,7 @@ impl StreamUsers {
 
     fn failed(&mut self, slot: usize, (at, job): (usize, Job), end: &End) {
         let refused = matches!(end, End::Refused(_));
+        let is_gone = matches!(end, End::Refused(it) if matches!(it.code, Code::PreconditionFailed | Code::NotFound));
         match job {
             Job::Publish(numbers) if refused => {
                 for number in numbers {
@@ -393,8 +394,8 @@ impl StreamUsers {
                 self.seen[at].published[number].1 = Outcome::Refused
             }
             Job::Ack(number) if refused => self.seen[at].acknowledged[number].2 = Outcome::Refused,
-            // An idle worker has taken the message.
-            Job::Report(WorkerState::Reserving(_)) if refused => {
+            // An idle worker has taken the message. The library skips it only after these codes too.
+            Job::Report(WorkerState::Reserving(_)) if is_gone => {
                 self.members[slot].has.pop_front();
             }
             // The lease may have ended: the worker joins again.

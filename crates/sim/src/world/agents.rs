@@ -24,6 +24,7 @@ use crate::client::trader::Trader;
 use crate::client::watcher::SimWatcher;
 use crate::client::worker::StreamUsers;
 use crate::client::{Client, ClientContext};
+use crate::faults::Fault;
 use crate::script::Script;
 use crate::shell::Shell;
 use crate::value::KEYS_END;
@@ -67,8 +68,12 @@ impl Agents {
         let trader = shape
             .has_transfers
             .then(|| Trader::new(number(), Group::all(shape, shards), rng.fork()));
+        // Only large values can be damaged, and a script sees to it that they have other copies.
+        let mut faults = script.iter().flat_map(|it| &it.faults);
+        let loses_values = faults.any(|it| matches!(it.fault, Fault::LostValues { .. }));
+        let value_bytes = if loses_values { shape.padding_max as usize } else { 0 };
         let leaderless_user = (shell.mix.leaderless)
-            .map(|_| LeaderlessUser::new(number(), shell.mix.focus, rng.fork()));
+            .map(|_| LeaderlessUser::new(number(), shell.mix.focus, value_bytes, rng.fork()));
         let users = 0..if shape.reshapes { USERS } else { 0 };
         let mut others: Vec<Box<dyn Agent>> = Vec::new();
         for user in users.clone() {

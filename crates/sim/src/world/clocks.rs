@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, cov_mark};
-use atoll_node::health::TimeTrust;
 use atoll_state_machine::TIME_AHEAD_MAX_MS;
 
 use super::{LIVENESS_BOUND, Phase, SimNode, World};
@@ -24,13 +23,10 @@ impl World {
         let is_lasting = self.has_lasting_wrong_clock();
         let now = self.fabric.now();
         let is_waking = self.nodes.iter().any(|it| now < it.clock.wakes_at());
-        // Clocks that are all wrong before a node has seen them right can't be told from right ones.
-        let is_behind = |it: &SimNode| it.reading(now).time.0 + ALIKE_MS < self.record.time.at(now);
-        let is_sleep_unseen = self.record.time.has_slept() && self.nodes.iter().any(is_behind);
         let is_busy = is_waking || self.record.time.is_majority_wrong;
         match fault {
             Fault::WrongClock { .. } => !is_lasting,
-            Fault::WrongMajority { .. } => !is_lasting && !is_busy && !is_sleep_unseen,
+            Fault::WrongMajority { .. } => !is_lasting && !is_busy,
             Fault::Sleep { .. } => !is_busy,
             _ => true,
         }
@@ -90,18 +86,32 @@ impl World {
         let shared = errors.iter().copied().filter(|error| *error != 0).find(is_shared);
         let small = errors.iter().map(|it| it.unsigned_abs()).filter(|it| *it <= ALIKE_MS).max();
         self.record.time.on_clocks_set(self.fabric.now(), shared, small.unwrap_or(0));
+        self.note_wrong_wake();
+    }
+
+    /// Notes whether wrong clocks keep a node from learning the time after the last sleep.
+    fn note_wrong_wake(&mut self) {
+        let now = self.fabric.now();
+        let time = &mut self.record.time;
+        for node in &mut self.nodes {
+            node.clock.has_missed_sleep &= node.reading(now).time.0 + ALIKE_MS < time.at(now);
+            if node.clock.has_missed_sleep && (time.is_majority_wrong || node.clock.error_ms() < 0)
+            {
+                time.woke_wrong_until_ms = time.at(now) + ALIKE_MS;
+            }
+        }
     }
 
     /// Judges what the clients have found since the last inspection, and the times of the shards.
     pub(super) fn check_times(&mut self) -> Result<(), Violation> {
         let now = self.fabric.now();
         self.note_unheard_sleep();
+        self.note_wrong_wake();
         let time = &mut self.record.time;
         time.is_unknown |= self.nodes.iter().any(|it| it.clock.was_misled);
         time.has_restarts = self.crashes > 0;
-        if self.nodes.iter().any(|it| it.time_trust() == Some(TimeTrust::InDoubt)) {
-            time.in_doubt_at = Some(now);
-        }
+        self.nodes.iter_mut().for_each(|it| it.note_doubt(now));
+        time.in_doubt_at = self.nodes.iter().filter_map(|it| it.clock.in_doubt_at).max();
         time.judge()?;
         self.allow_for_recovery();
         let Some(ahead) = self.shard_ahead(AHEAD_MAX_MS) else { return Ok(()) };

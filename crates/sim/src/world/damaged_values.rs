@@ -18,7 +18,6 @@ impl World {
             let it = &mut self.nodes[index(node)];
             if it.engine.damage_large_values() {
                 it.engine.hide_damage();
-                it.is_damaged = true;
                 it.damaged_shards.get_or_insert_with(DamagedShards::default);
             }
         }
@@ -36,6 +35,5 @@ impl World {
         old.repair_values();
         it.lost_engine = Some(old);
         it.damaged_shards = None;
-        self.observer.leaderless.lost_updates(node);
     }
 }

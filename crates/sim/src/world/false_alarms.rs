@@ -22,7 +22,7 @@ const SERVE_SYNCS: u32 = 40;
 /// How long a sync takes if all disks are slow.
 const EQUAL_SYNCS_MS: [u64; 6] = [150, 400, 700, 700, 1_500, 6_000];
 /// A follower stores one window of entries for each sync. The smallest simulated windows, which no
-/// server has, hold one entry, and any slow disk then overloads the catalog.
+/// server has, hold one entry, and with syncs of seconds a shard is then overloaded.
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 /// A sync of a single slow disk takes at least this long, so that the node reports it.
 const SLOW_MIN: Duration = Duration::from_millis(110);
@@ -109,10 +109,8 @@ fn slow_disks(
         let millis = rng.range(SLOW_MIN.as_millis() as u64, slow_max.as_millis() as u64 + 1);
         return (rng.pick(nodes).copied(), Duration::from_millis(millis));
     }
-    (None, Duration::from_millis(*rng.pick(&EQUAL_SYNCS_MS).expect("not empty")))
-}
-
-/// Whether slow disks are harmless with these settings.
-pub(super) fn tolerates_slow_disks(settings: &RaftSettings) -> bool {
-    settings.append_bytes_max.saturating_mul(settings.inflight_messages_max) >= WINDOW_BYTES_MIN
+    let window_bytes = settings.append_bytes_max.saturating_mul(settings.inflight_messages_max);
+    let choices =
+        if window_bytes < WINDOW_BYTES_MIN { &EQUAL_SYNCS_MS[..2] } else { &EQUAL_SYNCS_MS };
+    (None, Duration::from_millis(*rng.pick(choices).expect("not empty")))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::{NodeId, Role, ShardId, cov_mark};
-use atoll_cluster::{Descriptor, Merge, Protocol, ReplicaStatus};
+use atoll_cluster::{Catalog, Descriptor, Merge, Protocol, ReplicaStatus};
 use atoll_node::Lane;
 
 use super::{SimNode, World, index};
@@ -59,12 +59,12 @@ impl World {
     /// Probes the shards that must serve. Returns whether they have done so for long enough.
     pub(super) fn has_served_throughout(&mut self) -> Result<bool, Violation> {
         let now = self.fabric.now();
-        let (due, blocked) = self.shards_that_must_serve();
         // A client reads the catalog from a node that it reaches.
         let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
         let catalog = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
-        // If they have all restarted and no replica of the catalog is up, it keeps the map that it has.
+        // If they have all restarted and no replica of the catalog is up, it has the last catalog.
         let catalog = catalog.unwrap_or(&self.record.catalog).clone();
+        let (due, blocked) = self.shards_that_must_serve(&catalog);
         let (agents, mut ctx) = self.ctx();
         let prober = agents.prober.as_mut().expect("a world with phases has a prober");
         prober.probe(&due, catalog, &mut ctx);
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Also describes one of these shards whose leader waits for the failed node without a reason.
-    fn shards_that_must_serve(&self) -> (Vec<Descriptor>, Option<String>) {
+    fn shards_that_must_serve(&self, client_map: &Catalog) -> (Vec<Descriptor>, Option<String>) {
         let failed = self.failed_node();
         let (catalog, checker) = (&self.observer.catalog, &self.observer.availability);
         let lanes = || self.working_nodes().flat_map(SimNode::lanes);
@@ -104,12 +104,26 @@ impl World {
         };
         let has_catalog = checker.must_serve(&group(ShardId::SYSTEM, true));
         let statuses: Vec<ReplicaStatus> = lanes().flat_map(Lane::statuses).collect();
+        let has_other_epoch = |shard: ShardId| {
+            let known = client_map.live_shard(shard).map(|it| it.epoch);
+            let leaders =
+                statuses.iter().filter(|it| it.shard == shard && it.leader == Some(it.node));
+            leaders.max_by_key(|it| it.term).is_some_and(|it| Some(it.epoch) != known)
+        };
         let must_serve = |shard: &&Descriptor| match shard.protocol {
             Protocol::Leaderless => statuses.iter().any(|it| can_serve_alone(it, shard)),
             _ if has_catalog => checker.must_serve(&group(shard.shard, true)),
-            _ if matches!(shard.merge, Some(Merge::Closing { .. } | Merge::Absorbing { .. })) => {
+            // The nodes that work may not have learned of the end of a merge.
+            _ if is_merging(shard)
+                || client_map.live_shard(shard.shard).is_some_and(is_merging) =>
+            {
                 // Allowed by docs/design/sharding.md: "the keys of a closed shard stay unavailable"
                 cov_mark!("exempt: a merge waits for the catalog");
+                false
+            }
+            _ if has_other_epoch(shard.shard) => {
+                // Allowed by docs/design/sharding.md: "If the client or the leader has missed the shard's last change, the request fails until the catalog is back"
+                cov_mark!("exempt: a change of a shard can't be learned without the catalog");
                 false
             }
             Protocol::Raft => checker.must_serve(&group(shard.shard, false)),
@@ -123,6 +137,10 @@ impl World {
         let blocked = blocked.map(|it| format!("shard {} waits for {}", it.shard, it.waits_for));
         (due, blocked)
     }
+}
+
+fn is_merging(shard: &Descriptor) -> bool {
+    matches!(shard.merge, Some(Merge::Closing { .. } | Merge::Absorbing { .. }))
 }
 
 /// Whether this is a replica of the leaderless shard that has its data, and is a voter.

@@ -32,6 +32,18 @@ impl SimNode {
 
     /// Submits a transaction to this node's replica of the catalog, and ignores the response.
     pub(super) fn propose_in_sync(&mut self, txn: TxnOp, fabric: &mut Fabric) {
+        // A server has one request in flight for all its shards, so few repetitions reach a slow catalog.
+        let core = self.lanes().find_map(|lane| lane.core(ShardId::SYSTEM));
+        let log =
+            core.filter(|it| it.is_leader()).map(|it| (it.term(), it.commit(), it.last_index()));
+        if let Some((term, commit, last)) = log {
+            self.in_sync_pending
+                .retain(|(_, of, index)| *of == term && commit < last && commit < *index);
+            if self.in_sync_pending.iter().any(|(pending, ..)| *pending == txn) {
+                return;
+            }
+            self.in_sync_pending.push((txn.clone(), term, last.next()));
+        }
         let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
         self.request(ShardId::SYSTEM, body, fabric);
     }

@@ -333,7 +333,10 @@ impl World {
     pub(super) fn may_damage(&self, node: NodeId) -> bool {
         let is_fixed = self.shell.mix.focus == Focus::Leaderless;
         let is_free = |node| is_fixed && self.shell.initial_descriptors(node).is_empty();
-        let damaged = self.nodes.iter().filter(|it| it.is_damaged || it.lost_engine.is_some());
+        let damaged = self
+            .nodes
+            .iter()
+            .filter(|it| it.is_damaged || it.lost_engine.is_some() || it.damaged_shards.is_some());
         let others = damaged.filter(|it| it.id != node && !is_free(it.id));
         is_free(node) || others.count() < self.damaged_max
     }

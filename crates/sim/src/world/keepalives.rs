@@ -57,6 +57,7 @@ impl SimNode {
         };
         let local = self.clock.monotonic(now);
         let is_news = vitals.is_some_and(|it| running.monitor.on_vitals(local, from, it));
+        running.heard_clocks.extend(vitals.map(|it| (from, (now, it.wall))));
         let changes = running.links.on_packet(from, keepalive, now);
         self.on_liveness(from, changes, fabric);
         if is_news || !changes.is_empty() {
@@ -88,6 +89,13 @@ impl SimNode {
             self.give_all(|| Input::Health(health.clone()), fabric);
         }
         self.note_first_time(now);
+        self.note_doubt(now);
+    }
+
+    pub(super) fn note_doubt(&mut self, now: Time) {
+        if self.time_trust() == Some(TimeTrust::InDoubt) {
+            self.clock.in_doubt_at = Some(now);
+        }
     }
 
     /// Notes whether the first time that the node takes after its start is right.
@@ -100,7 +108,16 @@ impl SimNode {
         let is_right = possible.contains(&self.clock.true_time(now).0);
         let Some(trust) = self.time_trust().filter(|it| *it != TimeTrust::Pending) else { return };
         self.clock.knows_time = is_right && trust.is_trusted();
-        self.clock.was_misled |= !is_right;
+        self.clock.was_misled |= !is_right && !self.hears_right_majority(now);
+    }
+
+    /// Whether most clocks that the node hears are right, so that a wrong time has no excuse.
+    fn hears_right_majority(&self, now: Time) -> bool {
+        let Some(running) = &self.running else { return false };
+        let heard = running.heard_clocks.iter().filter(|(node, _)| running.links.is_alive(**node));
+        let clocks = heard.map(|(_, clock)| *clock).chain([(now, self.clock.wall(now))]);
+        let right = clocks.clone().filter(|(at, wall)| self.clock.is_right(*wall, *at));
+        2 * right.count() > clocks.count()
     }
 
     /// The times that the node holds possible.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, Timestamp, VersionVector};
+use atoll_base::{NodeId, VersionVector};
 use atoll_cluster::{Descriptor, ReplicaStatus};
 use atoll_node::Input;
 use atoll_raft::Role;
@@ -20,8 +20,8 @@ use crate::network::Place;
 
 /// Inspections without a message, after which the replicas count as idle.
 const QUIET_INSPECTIONS: u64 = 20;
-/// How long the deletion of an expired version may take.
-const EXPIRY_MS: u64 = 2_000;
+/// The deletion of an expired version may take so many inspections.
+const EXPIRY_INSPECTIONS: usize = 20;
 
 impl World {
     /// Compares the rows of the running replicas, and returns their version vectors.
@@ -36,6 +36,19 @@ impl World {
             vectors.push(has);
         }
         Ok(vectors)
+    }
+
+    /// Notes the time of each node, and passes the ends of TTLs to the checker of the true time.
+    pub(super) fn follow_leaderless_expiry(&mut self) {
+        let now = self.fabric.now();
+        let observer = &mut self.observer.leaderless;
+        observer.recent_times.truncate(EXPIRY_INSPECTIONS);
+        observer.recent_times.push_front(self.nodes.iter().map(|it| it.time(now)).collect());
+        let time = &mut self.record.time;
+        for (value, end) in observer.checker.ttl_ends.drain(..) {
+            let Some(&(sent, ttl_ms)) = time.leaderless_ttls.get(&value) else { continue };
+            time.check_end("a leaderless TTL", sent, ttl_ms, end.map_or(time.at(now), |it| it.0));
+        }
     }
 
     /// May keep a node from learning that it was removed from the shard.
@@ -148,10 +161,6 @@ impl World {
                 let (agents, mut ctx) = self.ctx();
                 agents.leaderless_user.as_mut()?.read_all(&shard, &has, &mut ctx);
             }
-            // All that has expired during a jump is due at once, and must be deleted before the end.
-            Err(violation) if violation.checker == "expiry" && self.record.time.has_jumped() => {
-                return Some(violation.to_string());
-            }
             Err(violation) => self.record.note(Err(violation)),
         }
         Some(format!("shard {} is not read", shard.shard))
@@ -167,8 +176,9 @@ impl World {
         checker.converged(&has)?;
         let voters = shard.members.iter().filter(|m| m.role == Role::Voter);
         let first = voters.map(|m| m.node).min().expect("a shard has voters");
-        let wall = self.nodes[index(first)].time(self.fabric.now());
-        checker.expired(&has, Timestamp(wall.0.saturating_sub(EXPIRY_MS)))?;
+        // The node's time may have jumped since then.
+        let times = self.observer.leaderless.recent_times.iter().map(|all| all[index(first)]);
+        checker.expired(&has, times.min().unwrap_or_default())?;
         Ok(has)
     }
 

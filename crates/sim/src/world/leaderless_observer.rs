@@ -3,7 +3,7 @@
 //! Requests are observed where a node receives and answers them. That is stricter than the view of
 //! a client, and covers every attempt of a retried call.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use atoll_base::{Epoch, NodeId, ShardId, Timestamp, VersionVector};
 use atoll_cluster::{
@@ -34,6 +34,8 @@ pub(crate) struct LeaderlessObserver {
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// Inspections since a replica sent a message.
     pub(super) quiet_inspections: u64,
+    /// The times of all nodes at each of the last inspections.
+    pub(super) recent_times: VecDeque<Vec<Timestamp>>,
     pending: BTreeMap<NodeId, BTreeMap<(CallerId, u64), Pending>>,
     /// The updates that each replica has shown to others.
     pub(super) shown: BTreeMap<NodeId, VersionVector>,

@@ -44,6 +44,10 @@ impl Links {
         self.peers[node.0 as usize].is_partner
     }
 
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        self.peers[node.0 as usize].is_alive
+    }
+
     pub(super) fn partners(&self) -> usize {
         self.peers.iter().filter(|peer| peer.is_partner).count()
     }

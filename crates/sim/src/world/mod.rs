@@ -42,7 +42,7 @@ use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
 use crate::check::availability::Service;
 use crate::check::false_alarm::FalseAlarm;
-use crate::check::liveness::Liveness;
+use crate::check::liveness::{LIVENESS_BOUND, Liveness};
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
 use crate::check::{Violation, require, splits};
@@ -67,8 +67,6 @@ use inject::Wait;
 use node::SimNode;
 use observer::Observer;
 
-/// The virtual time allowed for each phase after the faults end.
-const LIVENESS_BOUND: Duration = Duration::from_secs(30);
 /// The interval between inspections of all nodes.
 const INSPECT_INTERVAL: Duration = Duration::from_millis(100);
 /// Inspections between two comparisons of replica states.
@@ -151,9 +149,8 @@ impl World {
         let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
         shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
-        shape.has_false_alarm = mix.has_half_failures
-            && options.faults.contains(&FaultKind::DiskStall)
-            && false_alarms::tolerates_slow_disks(&settings.0);
+        shape.has_false_alarm =
+            mix.has_half_failures && options.faults.contains(&FaultKind::DiskStall);
         let scale =
             Scale { nodes: shape.all_nodes(), shards: shape.shards + 1, duration: shape.duration };
         let schedule = match script {
@@ -288,9 +285,12 @@ impl World {
         if line.contains("replica is quarantined") {
             return self.record.report("assertions", line.to_owned());
         }
-        let is_explained = (line.contains("replica is damaged")
-            || line.contains("a value is damaged"))
-            && self.last_active.is_some_and(|node| self.nodes[index(node)].is_damaged);
+        let is_explained = self.last_active.is_some_and(|node| {
+            let it = &self.nodes[index(node)];
+            let had_damaged_values = it.damaged_shards.is_some() || it.lost_engine.is_some();
+            line.contains("replica is damaged") && it.is_damaged
+                || line.contains("a value is damaged") && had_damaged_values
+        });
         if !is_explained {
             self.record.report("error lines", line.to_owned());
         }

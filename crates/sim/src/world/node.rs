@@ -10,19 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
+    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, LogIndex, NodeId, Rng, ShardId, Term,
+    Time, Timestamp,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
 use atoll_node::{DamagedShards, Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
+use atoll_state_machine::TxnOp;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
 use super::links::Links;
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
-use crate::check::{Violation, require};
+use crate::check::{Violation, cut, require};
 use crate::clock::NodeClock;
 use crate::fabric::{Event, Fabric, Life, Packet};
 use crate::mix::Focus;
@@ -58,6 +60,8 @@ pub(crate) struct SimNode {
     pub(super) damaged_shards: Option<DamagedShards>,
     /// Its last turn has met damaged values that other nodes can replace.
     pub(super) must_rebuild: bool,
+    /// The changes of in-sync records that it has proposed, with their terms and indexes.
+    pub(super) in_sync_pending: Vec<(TxnOp, Term, LogIndex)>,
     /// The last engine that it has lost.
     pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
@@ -76,6 +80,8 @@ pub(crate) struct Running {
     write_began: Time,
     pub(super) links: Links,
     pub(super) monitor: Monitor,
+    /// When the last wall time of each peer has arrived, and that time.
+    pub(super) heard_clocks: BTreeMap<NodeId, (Time, Timestamp)>,
     clients: BTreeMap<CallerId, u32>,
     disk_full: bool,
     /// Reused between turns.
@@ -113,6 +119,7 @@ impl SimNode {
             is_damaged: false,
             damaged_shards: None,
             must_rebuild: false,
+            in_sync_pending: Vec::new(),
             lost_engine: None,
             has_lost_log: false,
             uninformed_until: Time::ZERO,
@@ -179,7 +186,7 @@ impl SimNode {
             if shell.mix.is_busy {
                 lane.assume_busy();
             }
-            self.check_log_gaps(&lane, observer)?;
+            self.check_log_gaps(&lane)?;
             lanes.push(SimLane {
                 lane,
                 inputs: Vec::new(),
@@ -197,6 +204,7 @@ impl SimNode {
             write_began: fabric.now(),
             links: Links::new(self.id, shell.shape.all_nodes()),
             monitor,
+            heard_clocks: BTreeMap::new(),
             clients: BTreeMap::new(),
             disk_full: false,
             output: None,
@@ -220,11 +228,11 @@ impl SimNode {
     }
 
     /// On an undamaged disk there must be no gap between the engine and the log.
-    fn check_log_gaps(&self, lane: &Lane, observer: &Observer) -> Result<(), Violation> {
+    fn check_log_gaps(&self, lane: &Lane) -> Result<(), Violation> {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            cut::check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
         }
         Ok(())
     }

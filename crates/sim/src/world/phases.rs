@@ -102,6 +102,7 @@ impl World {
         })?;
         let now = self.fabric.now();
         self.check_expectations()?;
+        self.follow_leaderless_expiry();
         self.check_times()?;
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
