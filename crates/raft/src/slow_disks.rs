@@ -1,6 +1,6 @@
 //! What the driver reports about the disks of the members, and how the core allows for them.
 //!
-//! Heartbeats need no disk, so a failed leader is noticed after an election timeout whatever the
+//! Heartbeats need no disk, so a failed Raft leader is noticed after an election timeout whatever the
 //! disks do. But a vote, a transfer of leadership and a backup's acknowledgement wait for syncs. If
 //! the group can't do without slow disks, the timeouts of these steps grow with the time of a sync.
 
