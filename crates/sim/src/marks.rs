@@ -203,6 +203,7 @@ pub const ALL: &[&str] = &[
     "exempt: a pause was not checked after a command with an unknown outcome",
     "exempt: a rate was checked only until most clocks jumped",
     "exempt: a record was stored again by an import",
+    "exempt: a replica that was being deleted has a gap",
     "exempt: a schedule may have gone to other times",
     "exempt: a schedule may wait after nodes believed a wrong time",
     "exempt: a shard gave up a vote beyond its goal",

@@ -37,6 +37,8 @@ impl Replica {
         let node = turn.config.node;
         let mut serves =
             matches!(self.condition, ReplicaState::Serving(_)) && !turn.is_disk_hanging();
+        // It may have been removed and added again as a witness, and then gets only heartbeats.
+        serves &= self.peer_epoch <= self.descriptor.epoch.next();
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
         }
@@ -45,8 +47,6 @@ impl Replica {
             self.descriptor.role_of(node) == Some(Role::Voter)
                 && core.membership().role(node) == Some(Role::Learner)
         };
-        // It may have been removed and added again as a witness, and then gets only heartbeats.
-        serves &= self.peer_epoch <= self.descriptor.epoch.next();
         core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && !is_promoted())
     }
 

@@ -1,18 +1,47 @@
 //! On an undamaged disk, no log starts after the engine's persisted index.
 //!
-//! Source: Raft thesis 5.1 (entries are discarded once a durable snapshot covers them).
+//! Source: Raft thesis 5.1 (entries are discarded once a durable snapshot covers them). A replica
+//! that was being deleted is exempt: the engine may drop its data before the log's removal record
+//! is durable. It restarts with only its log and is retired again.
+
+use std::collections::BTreeSet;
 
 use atoll_base::{NodeId, ShardId};
 
-use super::{Violation, require};
+use super::Violation;
 
-/// Checks the `trouble` that `node` reports for `shard` at startup.
-///
-/// # Errors
-/// When its log was cut above what its engine keeps.
-pub fn check(node: NodeId, shard: ShardId, trouble: &str) -> Result<(), Violation> {
-    let has_gap = trouble.contains("its log begins after");
-    require(!has_gap, "log cut", || format!("shard {shard} node {node}: {trouble}"))
+/// The replicas that are being deleted.
+#[derive(Default, Debug)]
+pub struct Cuts {
+    leaving: BTreeSet<(NodeId, ShardId)>,
+}
+
+impl Cuts {
+    /// `node` issued the log record that removes its replica of `shard`.
+    pub fn leaves(&mut self, node: NodeId, shard: ShardId) {
+        self.leaving.insert((node, shard));
+    }
+
+    /// The removal is durable, or a snapshot has rebuilt the replica.
+    pub fn is_settled(&mut self, node: NodeId, shard: ShardId) {
+        self.leaving.remove(&(node, shard));
+    }
+
+    /// Checks the `trouble` that `node` reports for `shard` at startup.
+    ///
+    /// # Errors
+    /// When its log was cut above what its engine keeps.
+    pub fn check(&self, node: NodeId, shard: ShardId, trouble: &str) -> Result<(), Violation> {
+        if !trouble.contains("its log begins after") {
+            return Ok(());
+        }
+        if self.leaving.contains(&(node, shard)) {
+            // Allowed by docs/design/membership.md: "may restart without its data, and is deleted again"
+            atoll_base::cov_mark!("exempt: a replica that was being deleted has a gap");
+            return Ok(());
+        }
+        Err(Violation::new("log cut", format!("shard {shard} node {node}: {trouble}")))
+    }
 }
 
 #[cfg(test)]
@@ -23,7 +52,19 @@ mod tests {
 
     #[test]
     fn a_log_that_begins_after_its_engine_ends_is_caught() {
-        assert_eq!(check(NodeId(1), ShardId(2), "its disk is full"), Ok(()));
-        assert!(check(NodeId(1), ShardId(2), GAP).is_err());
+        let cuts = Cuts::default();
+        assert_eq!(cuts.check(NodeId(1), ShardId(2), "its disk is full"), Ok(()));
+        assert!(cuts.check(NodeId(1), ShardId(2), GAP).is_err());
+    }
+
+    #[test]
+    fn only_retiring_replica_may_lose_data() {
+        let mut cuts = Cuts::default();
+        cuts.leaves(NodeId(1), ShardId(2));
+        assert_eq!(cuts.check(NodeId(1), ShardId(2), GAP), Ok(()));
+        assert!(cuts.check(NodeId(2), ShardId(2), GAP).is_err());
+        assert!(cuts.check(NodeId(1), ShardId(3), GAP).is_err());
+        cuts.is_settled(NodeId(1), ShardId(2));
+        assert!(cuts.check(NodeId(1), ShardId(2), GAP).is_err());
     }
 }

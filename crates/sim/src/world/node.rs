@@ -24,7 +24,7 @@ use super::links::Links;
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
-use crate::check::{Violation, cut, require};
+use crate::check::{Violation, require};
 use crate::clock::NodeClock;
 use crate::fabric::{Event, Fabric, Life, Packet};
 use crate::mix::Focus;
@@ -186,7 +186,7 @@ impl SimNode {
             if shell.mix.is_busy {
                 lane.assume_busy();
             }
-            self.check_log_gaps(&lane)?;
+            self.check_log_gaps(&lane, observer)?;
             lanes.push(SimLane {
                 lane,
                 inputs: Vec::new(),
@@ -228,11 +228,11 @@ impl SimNode {
     }
 
     /// On an undamaged disk there must be no gap between the engine and the log.
-    fn check_log_gaps(&self, lane: &Lane) -> Result<(), Violation> {
+    fn check_log_gaps(&self, lane: &Lane, observer: &Observer) -> Result<(), Violation> {
         for (shard, ..) in
             lane.conditions().filter(|_| !self.is_damaged && self.lost_engine.is_none())
         {
-            cut::check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
+            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
         }
         Ok(())
     }

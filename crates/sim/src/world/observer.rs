@@ -14,6 +14,7 @@ use atoll_storage::{LogRecord, Recovered, StartReason, StoredLogLoss};
 use super::leaderless_observer::LeaderlessObserver;
 use crate::check::availability::Availability;
 use crate::check::bounds::Bounds;
+use crate::check::cut::Cuts;
 use crate::check::election::Elections;
 use crate::check::in_sync::InSyncSets;
 use crate::check::logs::{Kept, Logs, Stage};
@@ -37,6 +38,7 @@ pub(crate) struct Observer {
     pub(super) expectations: Expectations,
     pub(crate) machines: Machines,
     pub(crate) bounds: Bounds,
+    pub(crate) cuts: Cuts,
     pub(crate) leaderless: LeaderlessObserver,
     /// The newest catalog that any replica has applied.
     pub(super) catalog: Catalog,
@@ -192,11 +194,18 @@ impl Observer {
                         StartReason::Snapshot => Kept::Nothing,
                     };
                     self.logs.start(stage, node, *shard, *first, kept);
+                    if stage == Stage::Durable && kept == Kept::Nothing {
+                        self.cuts.is_settled(node, *shard);
+                    }
                 }
                 LogRecord::ShardRemoved { shard } => {
                     self.logs.remove(stage, node, *shard);
-                    if stage == Stage::Durable {
-                        self.gone(node, *shard);
+                    match stage {
+                        Stage::Issued => self.cuts.leaves(node, *shard),
+                        Stage::Durable => {
+                            self.cuts.is_settled(node, *shard);
+                            self.gone(node, *shard);
+                        }
                     }
                 }
                 LogRecord::HardState { shard, state } => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Time, Timestamp};
+use atoll_base::{Time, Timestamp, injected_bug};
 
 use super::reading::{Misdated, Offset};
 
@@ -64,8 +64,8 @@ impl Transition {
     pub(super) fn misdated(&self) -> Misdated {
         let first = Timestamp(self.earliest.at(self.began).0.saturating_sub(self.lead_ms));
         // A node that slept or was down sees two jumps ahead as one, and the truth may lie between.
-        let skipped_until =
-            if self.latest > self.before { self.latest.at(self.began) } else { first };
+        let is_ahead = self.latest > self.before && !injected_bug!(OverwrittenDatesRead);
+        let skipped_until = if is_ahead { self.latest.at(self.began) } else { first };
         let clock = if self.has_jumped_again { self.latest } else { self.earliest };
         Misdated { first, skipped_until, clock }
     }
