@@ -296,7 +296,9 @@ async fn check_rules(is_chosen: impl Fn(&Request) -> bool) {
         }
         let records = node.records(request);
         if applies("refusal") || applies("record") {
-            let is_denied = timeout(LONG, node.is_denied(&request.sample, "guest")).await;
+            // A reply to flow control is not refused, and gets no response either.
+            let wait = if applies("refusal") { LONG } else { PATIENCE };
+            let is_denied = timeout(wait, node.is_denied(&request.sample, "guest")).await;
             if applies("refusal") && is_denied != Ok(true) {
                 fault("is not refused to a user without rights");
             }
