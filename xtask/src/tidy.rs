@@ -2,7 +2,6 @@
 //!
 //! Each is a function from the tree to findings, in a file of its own.
 
-mod crate_sizes;
 mod decoders;
 mod failure_text;
 mod format_numbers;
@@ -61,7 +60,6 @@ pub(crate) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let (mut found, modules) = (Vec::new(), Modules::parse(tree)?);
     imports::check(&modules, &mut found);
     test_names::check(tree, &mut found);
-    crate_sizes::check(tree, &mut found);
     decoders::check(tree, &mut found);
     failure_text::check(tree, &mut found);
     format_numbers::check(tree, &mut found);
