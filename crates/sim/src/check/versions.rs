@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use atoll_base::{ReplicaId, Timestamp, VersionVector, injected_bug};
+use atoll_base::{ReplicaId, Timestamp, VersionVector};
 use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 use atoll_replica::leaderless::Update;
-use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, read_writes};
+use atoll_state_machine::versions::{DeletedCollections, read_writes};
 use atoll_state_machine::{Version, VersionId, Write};
 use bytes::Bytes;
 
@@ -42,8 +42,6 @@ pub struct Versions {
     /// What any completed request has written or read.
     acknowledged: VersionVector,
     digests: BTreeMap<Bytes, u64>,
-    /// Counters with an addition of a format before 6, which stores no sum of zero.
-    old_counters: BTreeSet<Bytes>,
     /// Values with the time at which they expire, or with none if a read has just found them expired.
     pub(crate) ttl_ends: Vec<(Bytes, Option<Timestamp>)>,
 }
@@ -57,9 +55,6 @@ impl Versions {
         let broken = |error| Violation::new("updates", format!("{error}"));
         let Update { origin, number, before, body } = Update::decode(payload).map_err(broken)?;
         let (stamp, writes) = read_writes(body).map_err(broken)?;
-        let is_old = |it: &&LoggedWrite| matches!(it.write, Write::Add { .. }) && !it.keeps_zero;
-        let old = writes.iter().filter(is_old).filter(|_| !injected_bug!(CounterDeletedTwice));
-        self.old_counters.extend(old.map(|it| it.write.key().clone()));
         let (writes, times, collections): (Vec<_>, Vec<_>, Vec<_>) =
             writes.into_iter().map(|it| (it.write, it.expires_at, it.collections)).collect();
         let is_same = |old: &Recorded| (old.stamp, &old.writes) == (stamp, &writes);
@@ -190,9 +185,7 @@ impl Versions {
             let is_missed = |key: &Bytes| {
                 write.end().contains(write.key(), key) && listed.iter().all(|it| it.0 != *key)
             };
-            let mut stored = additions(self.writes_in(observed));
-            stored.retain(|(key, sum)| *sum != 0 || !self.old_counters.contains(key));
-            let misses_one = stored.iter().any(|it| is_missed(&it.0));
+            let misses_one = additions(self.writes_in(observed)).iter().any(|it| is_missed(&it.0));
             require(update.before.covers(observed) && !misses_one, "replay", || {
                 format!("LEADERLESS-5: {write:?} after {:?} has {collections:?}", update.before)
             })?;

@@ -29,7 +29,7 @@ impl SimNode {
     ) {
         let Some(running) = self.running.as_mut().filter(|_| !events.is_empty()) else { return };
         // The view may already be newer, from a remote catalog.
-        let (known, format) = (running.view.revision(), running.view.format());
+        let known = running.view.revision();
         let mut changed: BTreeMap<ShardId, Descriptor> = BTreeMap::new();
         for event in events.iter().filter(|event| event.revision > known) {
             match running.view.apply(event) {
@@ -37,7 +37,7 @@ impl SimNode {
                 Err(error) => fabric.trace_line(format_args!("n{} catalog: {error}", self.id)),
             }
         }
-        self.notify_lanes((known, format), changed.into_values().collect(), fabric, shell);
+        self.notify_lanes(known, changed.into_values().collect(), fabric, shell);
     }
 
     /// Shards that were split off here, and replicas that hold fewer keys now.
@@ -47,10 +47,10 @@ impl SimNode {
         self.give_all(|| Input::Catalog(described.clone()), fabric);
     }
 
-    /// Passes on what has changed since the view had this revision and format.
+    /// Passes on what has changed since the view had this revision.
     fn notify_lanes(
         &mut self,
-        (known, old_format): (Revision, ClusterFormat),
+        known: Revision,
         changed: Vec<Descriptor>,
         fabric: &mut Fabric,
         shell: &mut Shell,
@@ -61,13 +61,18 @@ impl SimNode {
             fabric.trace_line(format_args!("n{} receives {records:?}", self.id));
             self.give_all(|| Input::InSync(records.clone()), fabric);
         }
-        if format != old_format {
-            self.format = self.format.max(format);
-            self.give_all(|| Input::Format(format), fabric);
-        }
+        self.learn_format(format, fabric);
         if !changed.is_empty() {
             shell.on_descriptors(&changed);
             self.give_all(|| Input::Catalog(changed.clone()), fabric);
+        }
+    }
+
+    /// Stores the format if it is newer, and passes it on.
+    pub(super) fn learn_format(&mut self, format: ClusterFormat, fabric: &mut Fabric) {
+        if self.running.is_some() && format > self.format {
+            self.format = format;
+            self.give_all(|| Input::Format(format), fabric);
         }
     }
 
@@ -118,11 +123,11 @@ impl SimNode {
             }
             Packet::Catalog(catalog) if catalog.revision() > running.view.revision() => {
                 let changed = catalog.changed_descriptors(&running.view).cloned().collect();
-                let before = (running.view.revision(), running.view.format());
+                let before = running.view.revision();
                 running.view = Catalog::clone(&catalog);
                 self.notify_lanes(before, changed, fabric, shell);
             }
-            Packet::InSync(txn) => self.propose_in_sync(*txn, fabric),
+            Packet::InSync(txn) => self.propose_in_sync(*txn, fabric, shell),
             _ => {}
         }
     }

@@ -99,6 +99,7 @@ impl World {
         let (is_on, now) = (self.may_inject(FaultKind::Partition), self.fabric.now());
         for node in self.nodes.iter_mut().filter(|it| is_on && it.uninformed_until <= now) {
             if self.rng.chance(1, 4) {
+                node.learn_format(self.observer.catalog.format(), &mut self.fabric);
                 node.give_all(|| Input::Catalog(vec![shard.clone()]), &mut self.fabric);
             }
         }

@@ -60,8 +60,7 @@ pub(crate) struct SimNode {
     pub(super) damaged_shards: Option<DamagedShards>,
     /// Its last turn has met damaged values that other nodes can replace.
     pub(super) must_rebuild: bool,
-    /// The changes of in-sync records that it has proposed, with their terms and indexes.
-    pub(super) in_sync_pending: Vec<(TxnOp, Term, LogIndex)>,
+    pub(super) in_sync_pending: Vec<Proposed>,
     /// The last engine that it has lost.
     pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
@@ -70,6 +69,14 @@ pub(crate) struct SimNode {
     pub(super) uninformed_until: Time,
     pub(crate) turns: u64,
     pub(super) rng: Rng,
+}
+
+/// A change of in-sync records that a node has proposed as the catalog's leader.
+pub(super) struct Proposed {
+    pub(super) txn: TxnOp,
+    pub(super) term: Term,
+    pub(super) index: LogIndex,
+    pub(super) at: Time,
 }
 
 /// The volatile state of a node.
