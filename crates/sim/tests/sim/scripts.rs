@@ -57,6 +57,7 @@ scripts! {
     automatic_splits_and_merges,
     backup_lost_during_a_split,
     damaged_catalog_voter_removed,
+    deletion_outruns_the_log,
     drain_primary_backup,
     drain_with_crashes,
     engines_lost_on_a_majority,
