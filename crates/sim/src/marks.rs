@@ -243,6 +243,7 @@ pub const ALL: &[&str] = &[
     "the log overtook a snapshot while it was installed",
     "the log was cut beyond a snapshot while it was installed",
     "the planners were replaced",
+    "values without another copy were damaged",
     "what a failed write left was scrubbed",
 ];
 

@@ -7,7 +7,7 @@ use atoll_base::{NodeId, cov_mark};
 use atoll_node::DamagedShards;
 use atoll_node::records::salvage;
 
-use super::{World, index};
+use super::{SimNode, World, index};
 
 const RESTART_TIME: Duration = Duration::from_millis(100);
 
@@ -15,11 +15,16 @@ impl World {
     /// The damage outlasts the faults. Only a rebuild or a write of the key ends it.
     pub(super) fn damage_values(&mut self, node: NodeId) {
         if self.may_damage(node) && self.damaged_max > 0 {
-            let it = &mut self.nodes[index(node)];
-            if it.engine.damage_large_values() {
-                it.engine.hide_damage();
-                it.damaged_shards.get_or_insert_with(DamagedShards::default);
-            }
+            self.nodes[index(node)].damage_values();
+        }
+    }
+
+    /// Before all data is deleted, the only node of a cluster loses its large values for good.
+    pub(super) fn damage_only_copies(&mut self) {
+        if let [only] = &mut self.nodes[..]
+            && only.damage_values()
+        {
+            cov_mark!("values without another copy were damaged");
         }
     }
 
@@ -35,5 +40,17 @@ impl World {
         old.repair_values();
         it.lost_engine = Some(old);
         it.damaged_shards = None;
+    }
+}
+
+impl SimNode {
+    /// Returns whether it had any large value.
+    fn damage_values(&mut self) -> bool {
+        let has_damage = self.engine.damage_large_values();
+        if has_damage {
+            self.engine.hide_damage();
+            self.damaged_shards.get_or_insert_with(DamagedShards::default);
+        }
+        has_damage
     }
 }

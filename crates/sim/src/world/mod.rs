@@ -38,6 +38,7 @@ mod sampling;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_base::injected_bug::InjectedBug;
 use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
 use crate::check::availability::Service;
@@ -147,7 +148,8 @@ impl World {
         let script = options.script.as_deref();
         // Runs that must catch an injected bug save the time.
         let is_plain = options.injected_bug.is_none() && options.shell_bug.is_none();
-        shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4);
+        shape.empties = is_plain && script.is_none() && options.seed.is_multiple_of(4)
+            || options.injected_bug == Some(InjectedBug::DamagedValueStopsReplica);
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
         shape.has_false_alarm =
             mix.has_half_failures && options.faults.contains(&FaultKind::DiskStall);

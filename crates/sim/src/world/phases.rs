@@ -178,6 +178,7 @@ impl World {
     fn enter_last_phase(&mut self) {
         let has_limits = self.observer.catalog.format().has(Feature::HistoryLimits);
         if self.shell.shape.empties && has_limits {
+            self.damage_only_copies();
             self.enter(Phase::Emptying);
         } else if self.shell.shape.has_false_alarm {
             self.phase = Phase::FalseAlarm(self.begin_false_alarm());

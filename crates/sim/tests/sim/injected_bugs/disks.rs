@@ -15,6 +15,12 @@ fn damaged_value_that_is_not_fetched_is_caught() {
 }
 
 #[test]
+fn only_copy_that_stops_at_a_damaged_value_is_caught() {
+    let options = Options { nodes: Some(1), ..Options::new(0) };
+    is_caught_with(options, InjectedBug::DamagedValueStopsReplica, &["size"]);
+}
+
+#[test]
 fn verdict_on_equally_slow_disks_is_caught() {
     is_caught_among(&SLOW_DISKS, InjectedBug::EqualDisksJudged, &["false alarm: node"]);
 }
