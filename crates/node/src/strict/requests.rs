@@ -33,6 +33,10 @@ use crate::turn::TurnContext;
 /// A shard whose intents have this many bytes prepares no further transaction.
 const INTENT_BYTES_MAX: u64 = 64 << 20;
 
+/// The formats whose rules every shard records before it applies one of their commands.
+const FORMATS_WITH_RULES: [ClusterFormat; 3] =
+    [ClusterFormat::V4, ClusterFormat::V5, ClusterFormat::V6];
+
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
         // A replica that waits for a value could not serve as the leader.
@@ -79,13 +83,16 @@ impl Replica {
 
     /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.
     fn retryable_if_format_lags(&self, failure: Failure, turn: &TurnContext) -> Failure {
-        let newest = ClusterFormat::NEWEST;
-        let lags = turn.format < newest
-            && self.state_machine().is_some_and(|it| it.rules_to_propose(newest).is_none());
+        let Some(state_machine) = self.state_machine() else { return failure };
+        // An entry that is yet to be applied may bring the rules of a later format.
+        let may_have_rules = |format: ClusterFormat| {
+            state_machine.rules_to_propose(format).is_none() || self.has_inherited_entries()
+        };
+        let lags = FORMATS_WITH_RULES.into_iter().any(|it| turn.format < it && may_have_rules(it));
         if !lags || failure.code != Code::PreconditionFailed {
             return failure;
         }
-        let text = format!("node {} has yet to learn of cluster format {newest}", turn.config.node);
+        let text = format!("node {} may not know the cluster's format yet", turn.config.node);
         Failure::new(Code::Overloaded, text)
     }
 

@@ -130,7 +130,7 @@ impl Replica {
 
     /// Whether entries of an earlier leader are yet to be applied. One of them may be a split that
     /// this replica's descriptor does not show yet.
-    fn has_inherited_entries(&self) -> bool {
+    pub(super) fn has_inherited_entries(&self) -> bool {
         let core = self.group.core();
         self.applied < core.last_index()
             && core.term_at(self.applied.next()).is_some_and(|term| term < core.term())
