@@ -184,7 +184,6 @@ pub const ALL: &[&str] = &[
     "damage in the log was laid to whose records it hit",
     "exempt: a call waits for a merge",
     "exempt: a cancelled addition kept its voter",
-    "exempt: a change of a shard can't be learned without the catalog",
     "exempt: a change of voters needs a node that failed after its probe",
     "exempt: a change that waited beside a lasting fault was cancelled",
     "exempt: a damaged replica forgets its votes",

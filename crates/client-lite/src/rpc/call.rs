@@ -404,10 +404,10 @@ impl Inner {
             Target::Another => route.state.learn_leader(self.another(route)),
             Target::Refreshed => {
                 route.child.iter().for_each(|child| child.leave_parent());
-                route.state.learn_leader(None);
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
-                // A failed refresh is not fatal: the retry may still succeed.
-                let _ = self.refresh_map(soon).await;
+                // Without a newer map, only the leader may serve the request, so look for it.
+                let next = self.refresh_map(soon).await.err().and_then(|_| self.another(route));
+                route.state.learn_leader(next);
             }
         }
         if !wait.is_zero() {

@@ -66,6 +66,16 @@ async fn keyspace_lookup_follows_create_and_drop() {
 }
 
 #[tokio::test]
+async fn client_with_an_old_epoch_finds_the_leader_without_the_catalog() {
+    let fake = Fake::new(3);
+    let client = fake.client().await;
+    fake.move_leader(2, 3);
+    fake.change_unnoticed(2);
+    fake.filter(|it| (it.shard == ShardId::SYSTEM).then_some(Fault::Refuse(Code::NoLeader)));
+    client.keyspace("default").put("a", "1").await.unwrap();
+}
+
+#[tokio::test]
 async fn redirect_updates_the_cached_leader() {
     let fake = Fake::new(3);
     let client = fake.client().await;

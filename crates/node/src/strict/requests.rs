@@ -234,7 +234,7 @@ impl Replica {
         let shard = self.descriptor.shard;
         let epoch = self.descriptor.epoch;
         let core = self.group.core();
-        if request.epoch != Epoch::ZERO && request.epoch != epoch {
+        if ![Epoch::ZERO, epoch].contains(&request.epoch) && !self.serves_other_epoch(request) {
             let node = turn.config.node;
             let text = format!("shard {shard} is at epoch {epoch}, request has {}", request.epoch);
             // After `StaleEpoch` a client refreshes its map, and asks the same node again. That does
@@ -289,6 +289,22 @@ impl Replica {
             return Err(Failure::new(Code::Overloaded, text));
         }
         Ok(())
+    }
+
+    /// Whether the leader can serve a request of another epoch than its own. Only the catalog tells a
+    /// newer epoch, so a refusal would last while that has no majority.
+    fn serves_other_epoch(&self, request: &ShardRequest) -> bool {
+        let Some(state_machine) = self.state_machine().filter(|_| self.leads()) else {
+            return false;
+        };
+        if request.epoch < state_machine.shape_epoch() {
+            return false;
+        }
+        // The sender knows each split and merge that the shard has applied, but a newer descriptor
+        // may order another one. That does not matter to a request whose keys are checked.
+        let has_same_range =
+            request.epoch < self.descriptor.epoch && self.held.range == self.descriptor.range();
+        has_same_range || names_its_keys(&request.body)
     }
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
@@ -551,6 +567,22 @@ impl Replica {
             waits_for: self.members.waits_for.clone(),
             progress: progress.collect(),
         }
+    }
+}
+
+/// Whether the request concerns only keys that it names, whichever other keys the shard has.
+fn names_its_keys(body: &RequestBody) -> bool {
+    match body {
+        RequestBody::Command(command) => {
+            let description = command.op.describe();
+            !description.needs_whole_range && !matches!(description.target, Target::Shard)
+        }
+        RequestBody::Stream(query) => query.stream().is_some(),
+        RequestBody::Get { .. }
+        | RequestBody::Range { .. }
+        | RequestBody::ExpiringRange { .. }
+        | RequestBody::Check { .. } => true,
+        _ => false,
     }
 }
 

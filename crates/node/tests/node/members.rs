@@ -6,6 +6,7 @@ use atoll_cluster::{CallerId, ConfirmedMembers, RequestBody, ResponseBody, Shard
 use atoll_node::Maintenance;
 use atoll_raft::{Body, Role};
 use atoll_replica::PeerBody;
+use atoll_state_machine::{Command, Op, PutOp};
 
 use crate::lanes::{Cluster, DATA, SECOND};
 
@@ -466,4 +467,26 @@ fn node_that_is_behind_or_cut_off_sends_the_client_to_another() {
     cluster.cut.insert(follower);
     cluster.run(5 * SECOND);
     assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::NoLeader, None));
+}
+
+/// Without the catalog, neither the client nor the leader can learn of the change that it has missed.
+#[test]
+fn leader_serves_a_client_that_knows_other_members() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.join(4);
+    add(&mut cluster, DATA, FOUR);
+    let leader = cluster.leader(DATA);
+    let mut refusal = |epoch, body| {
+        let (origin, id, deadline) = (CallerId(1), u64::MAX, Time::MAX);
+        cluster.send(leader, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
+        cluster.answer(id).err().map(|failure| failure.code)
+    };
+    let put = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
+    let put = RequestBody::Command(Command::anonymous(put));
+    for epoch in [Epoch(1), Epoch(99)] {
+        assert_eq!(refusal(epoch, put.clone()), None, "at epoch {epoch}");
+    }
+    // A request without keys relies on the range, which a newer descriptor may have changed.
+    assert_eq!(refusal(Epoch(1), RequestBody::History), None);
+    assert_eq!(refusal(Epoch(99), RequestBody::History), Some(Code::NoLeader));
 }

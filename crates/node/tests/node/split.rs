@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use atoll_base::{Code, NodeId, Revision, ShardId};
+use atoll_base::{Code, NodeId, Revision, ShardId, Time};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::merge::{self, Step};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody, plan};
+use atoll_cluster::{CallerId, Consistency, RequestBody, ResponseBody, ShardRequest, plan};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
 use atoll_state_machine::{Command, LeaseOp, Op, StateMachine};
@@ -62,6 +62,19 @@ fn split_shard_serves_both_halves_with_their_history() {
     cluster.settle(CHILD);
     cluster.assert_equal(DATA);
     cluster.assert_equal(CHILD);
+}
+
+#[test]
+fn client_that_missed_a_split_must_refresh() {
+    let mut cluster = with_keys();
+    let epoch = cluster.settle(DATA).epoch;
+    split(&mut cluster);
+    check_whole(&mut cluster);
+    let (leader, consistency) = (cluster.leader(DATA), Consistency::Linearizable);
+    let body = RequestBody::Get { key: "a".into(), at: None, consistency };
+    let (origin, id, deadline) = (CallerId(1), u64::MAX, Time::MAX);
+    cluster.send(leader, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
+    assert_eq!(cluster.answer(id).unwrap_err().code, Code::StaleEpoch);
 }
 
 #[test]

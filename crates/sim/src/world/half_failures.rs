@@ -104,12 +104,6 @@ impl World {
         };
         let has_catalog = checker.must_serve(&group(ShardId::SYSTEM, true));
         let statuses: Vec<ReplicaStatus> = lanes().flat_map(Lane::statuses).collect();
-        let has_other_epoch = |shard: ShardId| {
-            let known = client_map.live_shard(shard).map(|it| it.epoch);
-            let leaders =
-                statuses.iter().filter(|it| it.shard == shard && it.leader == Some(it.node));
-            leaders.max_by_key(|it| it.term).is_some_and(|it| Some(it.epoch) != known)
-        };
         let must_serve = |shard: &&Descriptor| match shard.protocol {
             Protocol::Leaderless => statuses.iter().any(|it| can_serve_alone(it, shard)),
             _ if has_catalog => checker.must_serve(&group(shard.shard, true)),
@@ -119,11 +113,6 @@ impl World {
             {
                 // Allowed by docs/design/sharding.md: "the keys of a closed shard stay unavailable"
                 cov_mark!("exempt: a merge waits for the catalog");
-                false
-            }
-            _ if has_other_epoch(shard.shard) => {
-                // Allowed by docs/design/sharding.md: "If the client or the leader has missed the shard's last change, the request fails until the catalog is back"
-                cov_mark!("exempt: a change of a shard can't be learned without the catalog");
                 false
             }
             Protocol::Raft => checker.must_serve(&group(shard.shard, false)),

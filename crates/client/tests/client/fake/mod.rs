@@ -73,6 +73,7 @@ struct State {
     silent: Vec<NodeId>,
     faults: VecDeque<Fault>,
     filter: Filter,
+    changed_unnoticed: Option<ShardId>,
     applied: Vec<Command>,
     requests: BTreeMap<NodeId, u64>,
     /// Whether keepalives are dropped.
@@ -101,6 +102,7 @@ impl Fake {
             silent: Vec::new(),
             faults: VecDeque::new(),
             filter: Box::new(|_| None),
+            changed_unnoticed: None,
             applied: Vec::new(),
             requests: BTreeMap::new(),
             drops_keepalives: false,
@@ -145,6 +147,11 @@ impl Fake {
 
     pub fn filter(&self, filter: impl FnMut(&ShardRequest) -> Option<Fault> + Send + 'static) {
         self.lock().filter = Box::new(filter);
+    }
+
+    /// From now on the followers of a shard have an epoch that the catalog has not told.
+    pub fn change_unnoticed(&self, shard: u64) {
+        self.lock().changed_unnoticed = Some(ShardId(shard));
     }
 
     pub fn clear_faults(&self) {
@@ -362,7 +369,8 @@ impl State {
             let text = format!("node {node} has no replica of shard {shard_id}");
             return self.respond(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
         };
-        if epoch.0 != 0 && epoch < shard.descriptor.epoch {
+        let is_unnoticed = self.changed_unnoticed == Some(shard_id) && shard.leader != node;
+        if epoch.0 != 0 && (epoch < shard.descriptor.epoch || is_unnoticed) {
             let text = format!("shard {shard_id} is at epoch {}", shard.descriptor.epoch);
             return self.respond(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
         }
