@@ -1,12 +1,14 @@
 //! Groups with a member that votes and holds no data.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use atoll_base::{Code, LogIndex, NodeId, ShardId};
 use atoll_cluster::plan::members;
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_node::Maintenance;
-use atoll_raft::Role;
+use atoll_node::{Input, Maintenance};
+use atoll_raft::{Body, Role};
+use atoll_replica::PeerBody;
 use bytes::Bytes;
 
 use crate::lanes::{Cluster, DATA, SECOND};
@@ -223,4 +225,34 @@ fn a_witness_that_is_removed_leaves_nothing_behind() {
     let gone = cluster.leader(DATA);
     cluster.crash(gone);
     cluster.put(DATA, "k", "v");
+}
+
+/// A node fetches the catalog from others only while its own replica reports no leader.
+#[test]
+fn catalog_voter_that_missed_its_return_as_a_witness_reports_no_leader() {
+    let shard = ShardId::SYSTEM;
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.settle(shard);
+    cluster.cut.insert(WITNESS);
+    cluster.change(|c| members::remove(c, shard, WITNESS));
+    cluster.settle(shard);
+    cluster.change(|c| members::add(c, shard, WITNESS, Role::Witness));
+
+    // Only a heartbeat reaches the node, so its log does not tell it of either change.
+    let (sender, heartbeats) = mpsc::channel();
+    cluster.loses = Box::new(move |from, to, message| {
+        if let PeerBody::Raft(raft) = &message.body
+            && matches!(raft.body, Body::Heartbeat { .. })
+            && (to, message.shard) == (WITNESS, shard)
+        {
+            sender.send(Input::Peer { from, messages: vec![message.clone()] }).unwrap();
+        }
+        false
+    });
+    cluster.run(2 * SECOND);
+    let heartbeat = heartbeats.try_iter().last().unwrap();
+    cluster.nodes.get_mut(&WITNESS).unwrap().inputs.push(heartbeat);
+    let status = cluster.status(WITNESS, shard);
+    assert_eq!(status.leader, Some(cluster.leader(shard)));
+    assert_eq!(cluster.nodes[&WITNESS].lane.leader(shard), None);
 }
