@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use crate::lanes::{Cluster, DATA};
-use atoll_base::{ClientId, Code, Epoch, NodeId, Sequence, ShardId};
+use crate::lanes::{Cluster, DATA, SECOND};
+use atoll_base::{ClientId, ClusterFormat, Code, Epoch, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
     CallerId, Consistency, Include, RequestBody, ResponseBody, ShardRequest, WatchSpec,
 };
 use atoll_node::{Input, Maintenance};
-use atoll_state_machine::{Command, CommandId, KeyEnd, Op, PutOp};
+use atoll_state_machine::{Command, CommandId, Expiry, KeyEnd, Op, PutOp};
 use atoll_storage::MemDisk;
 use bytes::Bytes;
 
@@ -55,6 +55,31 @@ fn old_leader_catches_up_after_failover() {
     let applied: Vec<_> = cluster.nodes.values().map(|n| n.lane.applied(DATA)).collect();
     assert_eq!(applied[0], applied[1]);
     assert_eq!(applied[1], applied[2]);
+}
+
+#[test]
+fn new_leader_that_missed_an_upgrade_asks_for_a_retry() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let put = PutOp { key: "k".into(), ..PutOp::default() };
+    let with_ttl = Op::ExpiringPut(put, Expiry::After(60_000));
+    let request = RequestBody::Command(Command::anonymous(with_ttl));
+    cluster.ask_leader(DATA, &request).unwrap();
+    let old = cluster.leader(DATA);
+    for node in (1..=3).map(NodeId).filter(|node| *node != old) {
+        cluster.misses_format.insert(node);
+        cluster.crash(node);
+        cluster.start(node);
+    }
+    cluster.crash(old);
+    cluster.run(3 * SECOND);
+    let failure = cluster.ask_leader(DATA, &request).unwrap_err();
+    assert_eq!(failure.code, Code::Overloaded, "{failure}");
+
+    cluster.misses_format.clear();
+    for node in cluster.nodes.values_mut() {
+        node.inputs.push(Input::Format(ClusterFormat::NEWEST));
+    }
+    cluster.ask_leader(DATA, &request).unwrap();
 }
 
 #[test]

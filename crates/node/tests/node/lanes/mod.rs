@@ -57,6 +57,8 @@ pub struct Cluster {
     pub cut: BTreeSet<NodeId>,
     /// Nodes whose log writes never complete.
     pub stalled: BTreeSet<NodeId>,
+    /// Nodes that are not told the cluster's format.
+    pub misses_format: BTreeSet<NodeId>,
     pub loses: Loses,
     /// Ignores persist requests, so that a crash loses recent engine writes.
     pub keeps_nothing: bool,
@@ -84,6 +86,7 @@ impl Cluster {
             now: Time::from_millis(1),
             cut: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            misses_format: BTreeSet::new(),
             keeps_nothing: false,
             loses: Box::new(|_, _, _| false),
             answers: Vec::new(),
@@ -199,6 +202,9 @@ impl Cluster {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             let node = self.nodes.get_mut(&id).unwrap();
+            if self.misses_format.contains(&id) {
+                node.inputs.retain(|input| !matches!(input, Input::Format(_)));
+            }
             let due = node.lane.next_deadline().is_some_and(|at| at <= self.now);
             if !node.is_up || (node.inputs.is_empty() && !due) {
                 continue;
