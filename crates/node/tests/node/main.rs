@@ -8,6 +8,7 @@ mod damage;
 mod flow_control;
 mod history;
 mod installing;
+mod leaderless;
 mod leases;
 mod limits;
 mod lost_engine;
