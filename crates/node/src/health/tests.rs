@@ -21,6 +21,7 @@ struct Cluster {
     nodes: Vec<Node>,
     now: Time,
     is_cut: bool,
+    report_interval: Duration,
 }
 
 impl Cluster {
@@ -37,6 +38,7 @@ impl Cluster {
             nodes: (0..).zip(clock_errors_ms).map(node).collect(),
             now: Time::ZERO,
             is_cut: false,
+            report_interval: STEP,
         }
     }
 
@@ -46,9 +48,10 @@ impl Cluster {
             let (now, has_peers) = (self.now, self.nodes.len() > 1);
             let vitals = |it: &Node| it.monitor.vitals(now, wall(now, it.clock_error_ms));
             let all: Vec<_> = (0..).map(NodeId).zip(self.nodes.iter().map(vitals)).collect();
+            let is_report_due = now.0.is_multiple_of(self.report_interval.as_nanos() as u64);
             for (id, node) in (0..).map(NodeId).zip(&mut self.nodes) {
                 for &(peer, vitals) in all.iter().filter(|(peer, _)| *peer != id) {
-                    if !self.is_cut {
+                    if is_report_due && !self.is_cut {
                         node.monitor.on_vitals(now, peer, vitals);
                     }
                     node.monitor.on_liveness(peer, !self.is_cut);
@@ -127,6 +130,21 @@ fn disk_is_slow_only_beside_quick_ones() {
     }
     (cluster.nodes[0].sync, cluster.nodes[1].sync) = (Duration::ZERO, Duration::ZERO);
     cluster.run(3 * SECOND);
+    assert_eq!(cluster.disks(), [DiskState::Healthy, DiskState::Healthy, DiskState::Slow]);
+}
+
+#[test]
+fn disk_is_not_slow_before_the_rare_reports_of_its_peers_are_due() {
+    let mut cluster = Cluster::new(&[0; 3]);
+    cluster.report_interval = 5 * SECOND;
+    cluster.run(10 * SECOND);
+    cluster.nodes.iter_mut().for_each(|node| node.sync = 2 * STEP);
+    for _ in 0..100 {
+        cluster.run(STEP);
+        assert_eq!(cluster.disks(), [DiskState::Healthy; 3]);
+    }
+    cluster.nodes[..2].iter_mut().for_each(|node| node.sync = Duration::ZERO);
+    cluster.run(20 * SECOND);
     assert_eq!(cluster.disks(), [DiskState::Healthy, DiskState::Healthy, DiskState::Slow]);
 }
 
