@@ -4,7 +4,8 @@
 use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
-use atoll_node::{Input, Maintenance};
+use atoll_node::health::Health;
+use atoll_node::{Input, Maintenance, RaftSettings};
 use atoll_raft::Role;
 use atoll_state_machine::{Command, Op, PutOp};
 
@@ -158,6 +159,28 @@ fn transfer_keeps_the_primary_that_an_earlier_takeover_would_have_dropped() {
     cluster.ask(primary, SHARD, RequestBody::Transfer(backup)).unwrap();
     let record = cluster.newest.in_sync(SHARD).unwrap();
     assert_eq!((record.primary, record.nodes.len()), (Some(backup), 2));
+}
+
+#[test]
+fn new_primary_with_slow_syncs_gets_time_to_learn_of_its_appointment() {
+    let (mut cluster, [old, new, ..]) = start(2, 1);
+    let timeout = RaftSettings::default().election_timeout_min;
+    let health = Health { sync_times: [(new, 2 * timeout)].into(), ..Health::default() };
+    cluster.nodes.get_mut(&old).unwrap().inputs.push(Input::Health(health));
+    let primary = |cluster: &Cluster| cluster.newest.in_sync(SHARD).unwrap().primary;
+    cluster.call(old, SHARD, RequestBody::Transfer(new));
+    let deadline = cluster.now.after(SECOND);
+    while primary(&cluster) != Some(new) {
+        assert!(cluster.now < deadline, "the transfer has not reached the catalog");
+        if !cluster.round() {
+            cluster.now = cluster.now.after(SECOND / 1000);
+        }
+    }
+    // A silent primary with a quick disk is replaced after three to four timeouts.
+    cluster.cut.insert(new);
+    cluster.run(6 * timeout);
+    assert_eq!(primary(&cluster), Some(new));
+    assert_in_sync(&mut cluster, &[old]);
 }
 
 #[test]
