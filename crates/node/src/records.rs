@@ -24,9 +24,8 @@ use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
 pub use copy::RecordsCopy;
-pub(crate) use salvage::damage_by_shard;
-pub(crate) use salvage::shard_span;
 pub use salvage::{Checkpoint, LostReplica, salvage};
+pub(crate) use salvage::{borrowed, damage_by_shard, shard_span, spans_by_shard};
 
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';

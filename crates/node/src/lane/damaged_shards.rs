@@ -4,7 +4,8 @@
 //! A rebuild discards each replica with a damaged value, unless that is the only copy of its shard.
 //!
 //! * **DAMAGE-7** The node restarts only while other voters can rebuild all those replicas. Until
-//!   then they keep their other values.
+//!   then they keep their other values. That includes the replicas whose damage no read has met
+//!   yet, so the node looks for it first (`damage_search`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use atoll_base::{Code, Retry, ShardId, Time, injected_bug};
 use atoll_storage::Engine;
 use atoll_storage::engine::{DAMAGED_VALUES_MAX, DamagedValue};
 
+use super::damage_search::DamageSearch;
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
@@ -40,6 +42,8 @@ pub struct DamagedShards {
     restart_at: Option<Time>,
     /// The engine has met more damaged values than it lists.
     has_overflowed: bool,
+    /// Begins when a restart is due.
+    search: Option<DamageSearch>,
 }
 
 #[derive(Debug)]
@@ -68,11 +72,15 @@ impl DamagedShards {
             }
         }
         self.shards.retain(|_, it| it.source != Source::None);
+        self.search.take_if(|it| self.shards.is_empty() || it.is_outdated(now));
+        if let Some(search) = &mut self.search {
+            search.update_sources(|shard| lane.owns(shard).then(|| lane.source_of(shard)));
+        }
         let restart_at = self.restart_at.take();
         let since = self.since.take().unwrap_or(now);
         let first = self.shards.values().next();
         lane.damage_check_at = first.map(|_| now.after(READ_RETRY_PAUSE));
-        let reason = &first?.reason;
+        let reason = first?.reason.clone();
         let failures = output.answers.iter_mut().filter_map(|it| it.body.as_mut().err());
         for failure in failures.filter(|it| it.code == Code::Damaged) {
             failure.retry = Retry::After(READ_RETRY_PAUSE);
@@ -80,6 +88,10 @@ impl DamagedShards {
         let lacks_source = self.shards.values().any(|it| it.source == Source::Missing);
         self.since = (!lacks_source).then_some(since);
         if lacks_source || now.since(since) < FETCH_WAIT || injected_bug!(DamagedValueNotFetched) {
+            return None;
+        }
+        if !self.search_other_replicas(lane, output) {
+            self.restart_at = restart_at;
             return None;
         }
         for shard in self.shards.keys() {
@@ -93,6 +105,23 @@ impl DamagedShards {
             return None;
         }
         is_ready.then(|| format!("a value is damaged: {reason}"))
+    }
+
+    /// Returns whether a rebuild would be safe for the replicas in which no read has met damage.
+    fn search_other_replicas(&mut self, lane: &mut Lane, output: &mut Output) -> bool {
+        let now = lane.turn.now;
+        let Some(search) = &mut self.search else {
+            // An idle lane must name its sources too. Any descriptor wakes all lanes, and one that
+            // they know changes nothing.
+            if let Some(known) = self.shards.keys().find_map(|it| lane.descriptor_here(*it)) {
+                self.search = DamageSearch::new(&*lane.turn.engine, now).ok();
+                output.described.extend(self.search.is_some().then(|| known.clone()));
+            }
+            return false;
+        };
+        let next = search.advance(&*lane.turn.engine, now, |it| self.shards.contains_key(&it));
+        lane.damage_check_at = Time::earliest([lane.damage_check_at, next]);
+        next.is_none()
     }
 
     fn note_failed_reads(&mut self, engine: &dyn Engine, now: Time) {

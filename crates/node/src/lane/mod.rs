@@ -3,6 +3,7 @@
 mod admission;
 mod bootstrap;
 pub mod catalog;
+mod damage_search;
 pub(crate) mod damaged_shards;
 mod full_disks;
 pub(crate) mod inspect;

@@ -97,7 +97,7 @@ impl Lane {
         }
     }
 
-    fn descriptor_here(&self, shard: ShardId) -> Option<&Descriptor> {
+    pub(super) fn descriptor_here(&self, shard: ShardId) -> Option<&Descriptor> {
         self.replicas.get(&shard).map(|it| &it.descriptor).or(self.leaderless.descriptor(shard))
     }
 }

@@ -125,6 +125,13 @@ pub(crate) fn damage_by_shard(
     Ok(by_shard)
 }
 
+/// Where the engine has the state of each replica.
+pub(crate) fn spans_by_shard(
+    engine: &dyn Engine,
+) -> Result<impl Iterator<Item = (ShardId, Vec<TreeSpan>)>, RecordsError> {
+    Ok(stored_replicas(engine)?.into_iter().map(|it| (it.shard, it.spans)))
+}
+
 fn stored_replicas(engine: &dyn Engine) -> Result<Vec<StoredReplica>, RecordsError> {
     let mut replicas = Vec::new();
     for (shard, (keys, _)) in all_held(engine)? {
@@ -203,7 +210,7 @@ fn overlap((tree, one): &(Tree, KeyRange<'_>), (other_tree, other): &(Tree, KeyR
     tree == other_tree && !is_empty_range(&(one.0, other.1)) && !is_empty_range(&(other.0, one.1))
 }
 
-fn borrowed((tree, (from, to)): &TreeSpan) -> (Tree, KeyRange<'_>) {
+pub(crate) fn borrowed((tree, (from, to)): &TreeSpan) -> (Tree, KeyRange<'_>) {
     (*tree, (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..])))
 }
 

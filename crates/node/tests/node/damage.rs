@@ -113,7 +113,11 @@ impl Scene {
     }
 
     fn put(&mut self, key: &'static str) -> Result<ResponseBody, Failure> {
-        let value = Bytes::from(vec![7; 2000]);
+        self.put_bytes(key, 2000)
+    }
+
+    fn put_bytes(&mut self, key: &'static str, bytes: usize) -> Result<ResponseBody, Failure> {
+        let value = Bytes::from(vec![7; bytes]);
         let put = PutOp { key: key.into(), value: value.clone(), ..PutOp::default() };
         let write = Write::Put { key: key.into(), value, replaces: Replaces::All };
         self.ask(command(Op::Put(put)), LeaderlessOp::Write(vec![write]))
@@ -268,9 +272,74 @@ fn node_is_not_rebuilt_while_another_damaged_replica_is_needed() {
     scene.cluster.crash(peer);
     scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
     scene.cluster.run(10 * SECOND);
-    assert!(scene.restarts(other_tree, b"k"));
     scene.engine().get(tree, &key).unwrap_err();
     assert!(!scene.restarts(other_tree, b"k"));
+}
+
+/// A shard whose other voter is down, with several pages of data on each side of the key `b`.
+/// Returns the peer, and the tree of the damaged key `k` in a shard that can be rebuilt.
+fn without_source(protocol: Protocol) -> (Scene, NodeId, Tree) {
+    let mut scene = Scene::new(protocol, 2);
+    for key in ["a1", "a2", "c1", "c2"] {
+        scene.put_bytes(key, 300_000).unwrap();
+    }
+    scene.cluster.put(DATA, "k", &"v".repeat(2000));
+    scene.cluster.run(10 * SECOND);
+    let peer = scene.peers()[0];
+    scene.cluster.crash(peer);
+    scene.tell_liveness(Input::PeerLiveness { node: peer, alive: false });
+    scene.cluster.run(10 * SECOND);
+    let tree = Tree::Current(scene.cluster.descriptor(DATA).keyspace);
+    scene.engine().damage_value(tree, b"k");
+    (scene, peer, tree)
+}
+
+#[test]
+fn rebuild_waits_for_the_source_of_a_replica_whose_damage_no_read_has_met() {
+    for protocol in [Protocol::PrimaryBackup, Protocol::Leaderless] {
+        let (mut scene, peer, tree) = without_source(protocol);
+        scene.damage_nth(3);
+        assert!(!scene.restarts(tree, b"k"), "{protocol:?}");
+        scene.cluster.start(peer);
+        scene.tell_liveness(Input::PeerLiveness { node: peer, alive: true });
+        scene.cluster.run(10 * SECOND);
+        assert!(scene.restarts(tree, b"k"), "{protocol:?}");
+    }
+}
+
+#[test]
+fn intact_replica_without_a_source_holds_up_no_rebuild() {
+    for protocol in [Protocol::PrimaryBackup, Protocol::Leaderless] {
+        let (mut scene, _, tree) = without_source(protocol);
+        assert!(scene.restarts(tree, b"k"), "{protocol:?}");
+    }
+}
+
+#[test]
+fn rebuild_waits_for_an_only_copy_whose_new_member_is_down() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.cluster.put(DATA, "k", &"v".repeat(2000));
+    let learner = NodeId(scene.node.0 % 3 + 1);
+    scene.cluster.crash(learner);
+    scene.tell_liveness(Input::PeerLiveness { node: learner, alive: false });
+    scene.cluster.run(10 * SECOND);
+    scene.add_learner();
+    scene.damage();
+    let tree = Tree::Current(scene.cluster.descriptor(DATA).keyspace);
+    scene.engine().damage_value(tree, b"k");
+    assert!(!scene.restarts(tree, b"k"));
+}
+
+#[test]
+fn search_for_damage_goes_on_after_a_value_is_repaired() {
+    let (mut scene, _, tree) = without_source(Protocol::Leaderless);
+    scene.damage_nth(3);
+    assert!(!scene.restarts(tree, b"k"));
+    scene.put("b").unwrap();
+    scene.damage();
+    assert!(!scene.restarts(tree, b"k"));
+    scene.put("a").unwrap();
+    assert!(scene.restarts(tree, b"k"));
 }
 
 #[test]

@@ -1,0 +1,123 @@
+//! Looks for damaged values that no read has met, before a node rebuilds its engine (DAMAGE-7).
+//!
+//! It reads only the replicas that no other voter could rebuild. So it reads nothing in a healthy
+//! cluster, and an intact replica whose peers are down delays the rebuild only until it is read.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use atoll_base::{ShardId, Time};
+use atoll_state_machine::snapshot::TreeSpan;
+use atoll_storage::{Direction, Engine, EngineError};
+
+use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
+use crate::records::{RecordsError, borrowed, spans_by_shard};
+
+/// All lanes wait while a page is read, so pages are small and have pauses between them.
+const PAGE_BYTES: usize = 256 << 10;
+const PAGE_PAUSE: Duration = Duration::from_millis(2);
+/// The fixed cost of a pair, so that a page of small pairs is bounded too.
+const PAIR_BYTES: usize = 32;
+/// A search that has not advanced for this long is dropped, since new damage may have appeared.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The parts of a node's replicas that are not known to be intact.
+#[derive(Debug)]
+pub(super) struct DamageSearch {
+    replicas: BTreeMap<ShardId, SearchedReplica>,
+    /// The earliest time for the next page.
+    read_at: Time,
+    advanced_at: Time,
+}
+
+#[derive(Debug)]
+struct SearchedReplica {
+    unread: Vec<TreeSpan>,
+    /// As of the last turn of the shard's lane.
+    source: Source,
+}
+
+impl DamageSearch {
+    /// The first page waits, so that all lanes can name their sources before it.
+    pub(super) fn new(engine: &dyn Engine, now: Time) -> Result<Self, RecordsError> {
+        let replicas = spans_by_shard(engine)?
+            .map(|(shard, unread)| (shard, SearchedReplica { unread, source: Source::Missing }))
+            .collect();
+        Ok(Self { replicas, read_at: now.after(READ_RETRY_PAUSE), advanced_at: now })
+    }
+
+    pub(super) fn is_outdated(&self, now: Time) -> bool {
+        now.since(self.advanced_at) >= IDLE_MAX
+    }
+
+    /// `source_of` returns `None` for the shards of other lanes.
+    pub(super) fn update_sources(&mut self, source_of: impl Fn(ShardId) -> Option<Source>) {
+        for (shard, replica) in &mut self.replicas {
+            replica.source = source_of(*shard).unwrap_or(replica.source);
+        }
+    }
+
+    /// Reads a page if one is due. Returns when to continue, or `None` if each replica has a source,
+    /// is intact, or is known to be damaged. The engine reports the damage as a failed read.
+    pub(super) fn advance(
+        &mut self,
+        engine: &dyn Engine,
+        now: Time,
+        is_damaged: impl Fn(ShardId) -> bool,
+    ) -> Option<Time> {
+        let mut replicas = self.replicas.iter_mut();
+        let (_, replica) = replicas.find(|(shard, it)| it.may_be_lost() && !is_damaged(**shard))?;
+        if now < self.read_at {
+            return Some(self.read_at);
+        }
+        if replica.read_page(engine).is_ok() {
+            self.advanced_at = now;
+            self.read_at = now.after(PAGE_PAUSE);
+        } else {
+            self.read_at = now.after(READ_RETRY_PAUSE);
+        }
+        Some(self.read_at)
+    }
+}
+
+impl SearchedReplica {
+    fn may_be_lost(&self) -> bool {
+        !self.unread.is_empty() && matches!(self.source, Source::Missing | Source::CatchingUp)
+    }
+
+    /// A damaged value stays unread, so the search goes on there once the value is repaired.
+    fn read_page(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
+        let view = engine.view();
+        let mut bytes = 0;
+        while let Some(span) = self.unread.last_mut() {
+            let (tree, range) = borrowed(span);
+            // A forward scan may be served from a cache, which a rebuild does not have.
+            let pairs = view.scan(tree, range, Direction::Backward);
+            let (_, (_, end)) = span;
+            let mut result = Ok(());
+            for pair in pairs {
+                match pair {
+                    Ok((key, value)) => {
+                        bytes += key.len() + value.len() + PAIR_BYTES;
+                        if result.is_ok() {
+                            *end = Bound::Excluded(key);
+                        }
+                    }
+                    // The page goes on, so that its damaged values are fetched together.
+                    Err(EngineError::DamagedValue(value)) => {
+                        bytes += value.head.value_len;
+                        result = Err(EngineError::DamagedValue(value));
+                    }
+                    Err(error) => return Err(error),
+                }
+                if bytes >= PAGE_BYTES {
+                    return result;
+                }
+            }
+            result?;
+            self.unread.pop();
+        }
+        Ok(())
+    }
+}
