@@ -1,5 +1,6 @@
 //! Applies a shard's log entries and produces one engine batch per lane turn.
 
+use std::collections::BTreeSet;
 use std::mem::take;
 
 use atoll_api::{BatchReader, Command, CommandId, Event, HistoryOp, IntentOp, Op, Proposer, Reply};
@@ -33,6 +34,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) splits: Vec<AppliedSplit>,
     /// The term of the entry that is being applied.
     pub(crate) term: Term,
+    /// The commands to refuse, by their entries and their places in those.
+    pub(crate) unreadable: BTreeSet<(LogIndex, usize)>,
 }
 
 /// The output of a batch.
@@ -85,6 +88,7 @@ impl StateMachine {
             effects: Vec::new(),
             splits: Vec::new(),
             term: Term::ZERO,
+            unreadable: BTreeSet::new(),
             state_machine: self,
         }
     }
@@ -125,6 +129,7 @@ impl ApplyBatch<'_> {
                 self.kv.take_stamp(batch.stamp(), batch.dispute());
                 let (mut commands, cost_max) =
                     (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
+                let replies_before = replies.len();
                 loop {
                     for command in batch.by_ref().take(COMMANDS_AT_ONCE) {
                         commands.push(command.map_err(unreadable)?);
@@ -134,7 +139,11 @@ impl ApplyBatch<'_> {
                     }
                     self.kv.prefetch(&commands);
                     for command in commands.drain(..) {
-                        replies.push(self.command_within(cost_max, command)?);
+                        let place = (entry.index, replies.len() - replies_before);
+                        replies.push(match self.unreadable.contains(&place) {
+                            true => self.refuse_unreadable(command),
+                            false => self.command_within(cost_max, command)?,
+                        });
                     }
                 }
             }

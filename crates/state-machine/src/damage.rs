@@ -7,6 +7,10 @@
 //! - **DAMAGE-6** A damaged value becomes a placeholder only where no other replica has the shard's
 //!   state. Elsewhere it is an error, and the entry is not applied.
 
+use std::collections::BTreeSet;
+
+use atoll_api::{Command, Reply};
+use atoll_base::{Code, Failure, LogIndex, Retry};
 use atoll_storage::Tree;
 use atoll_storage::engine::DamagedValue;
 use bytes::Bytes;
@@ -14,6 +18,7 @@ use bytes::Bytes;
 use crate::apply::ApplyBatch;
 use crate::keys::{history_key, parse_history_key};
 use crate::kv::Found;
+use crate::session::Admission;
 use crate::state_machine::StateMachine;
 use crate::stream::parse_message_key;
 
@@ -64,6 +69,32 @@ impl ApplyBatch<'_> {
     /// Treats damaged values as lost. Only for a replica that no other one has to equal (DAMAGE-6).
     pub fn give_up_damaged_values(&mut self) {
         self.kv.overlay.gives_up_damaged_values = true;
+    }
+
+    /// Refuses these commands, which have met a damaged table in an earlier batch. Each is given by
+    /// its entry and its place in that entry. Only for a replica that no other one has to equal.
+    pub fn give_up_commands(&mut self, commands: &BTreeSet<(LogIndex, usize)>) {
+        self.unreadable.clone_from(commands);
+    }
+
+    /// The session keeps the refusal, so that a retry takes no effect either (SESSION-1).
+    pub(crate) fn refuse_unreadable(&mut self, command: Command) -> Reply {
+        let text = format!(
+            "write refused: it needs a damaged table of shard {}; save what can be read, then drop \
+             and restore the keyspace",
+            self.kv.scope.shard
+        );
+        let refusal =
+            Reply::Failed(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) });
+        let Some(id) = command.id else { return refusal };
+        let (state, limits) = (&mut self.kv.state, &self.kv.limits);
+        match self.sessions.admit(&id, state.clock, limits, &mut state.forgotten_next) {
+            Admission::Known(reply) => command.op.reply_to_retry(reply),
+            Admission::New => {
+                self.sessions.keep(&id, &refusal, limits, &mut state.forgotten_next);
+                refusal
+            }
+        }
     }
 
     /// Whether an event of this batch lacks its previous version, because that value is lost.

@@ -11,10 +11,13 @@
 //!
 //! It also waits after an error that is no damage, such as too many open files. A leader that waits
 //! hands its leadership over.
+//!
+//! A command may meet a damaged table after it has changed something. So the only replica with data
+//! drops the batch, and refuses that command when it applies the entry again.
 
-use atoll_base::{Entry, Feature, NodeId, ShardId, Term, Time, injected_bug};
+use atoll_base::{Entry, EntryKind, Feature, NodeId, ShardId, Term, Time, injected_bug};
 use atoll_raft::{Progress, Role, SendState};
-use atoll_state_machine::{MachineError, StateMachine};
+use atoll_state_machine::{BatchReader, IntentOp, MachineError, Op, Proposer, StateMachine};
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
@@ -75,15 +78,21 @@ impl Replica {
     }
 
     /// Returns to the state before a batch in which a read has failed, and applies it again later.
+    /// `place` is the number of the commands of `entry` that came before the failure.
     pub(super) fn retry_apply(
         &mut self,
+        entry: &Entry,
+        place: usize,
         error: &MachineError,
         turn: &TurnContext,
     ) -> Result<(), MachineError> {
         let Some(limits) = self.state_machine().map(|it| it.limits().clone()) else {
             return Ok(());
         };
-        if self.read_retry_at.replace(turn.now.after(READ_RETRY_PAUSE)).is_none() {
+        if is_table_damage(error) && self.may_refuse(entry, place, turn) {
+            self.unreadable.insert((entry.index, place));
+            self.read_retry_at = Some(turn.now);
+        } else if self.read_retry_at.replace(turn.now.after(READ_RETRY_PAUSE)).is_none() {
             let error = text_of(error);
             tracing::warn!(
                 shard = self.shard().0,
@@ -96,6 +105,21 @@ impl Replica {
             StateMachine::open(shard, keyspace, self.key_range(), limits, &*turn.engine)?;
         self.condition = ReplicaState::Serving(Box::new(reopened));
         Ok(())
+    }
+
+    /// Whether a command that has met a damaged table may be refused.
+    fn may_refuse(&self, entry: &Entry, place: usize, turn: &TurnContext) -> bool {
+        // A dropped batch of this term has already sent its replies. Its reads have succeeded a
+        // moment ago, so the error may pass. `on_refusal` reports an entry of an earlier term.
+        let is_answered =
+            entry.term == self.group.core().term() && !self.writes.awaits(entry.index);
+        let commands = BatchReader::new(entry.payload.clone()).ok();
+        // There is no such command if the cleanup at the end of the entry has failed.
+        let command = commands.and_then(|mut it| it.nth(place)?.ok());
+        self.may_give_up_values(turn)
+            && !is_answered
+            && entry.kind == EntryKind::Commands
+            && command.is_some_and(|it| is_refusable(&it.op))
     }
 
     /// Ends the pause after a failed read.
@@ -145,7 +169,20 @@ impl Replica {
     }
 }
 
-/// Notes that a command was refused for a lost value. Whether it is refused depends on the disk, so
+fn is_table_damage(error: &MachineError) -> bool {
+    matches!(error, MachineError::Engine { source: EngineError::Damaged { .. }, .. })
+}
+
+/// A leader would propose its own command again, and a transaction that is prepared must be able to
+/// end on all its shards alike.
+fn is_refusable(op: &Op) -> bool {
+    match op {
+        Op::Intent(step) => matches!(step, IntentOp::Prepare { .. }),
+        _ => op.describe().proposer == Proposer::Client,
+    }
+}
+
+/// Notes that a command was refused because of damage. Whether it is refused depends on the disk, so
 /// the entry should not be applied again after a restart.
 pub(super) fn on_refusal(shard: ShardId, entry: &Entry, term: Term, turn: &mut TurnContext) {
     turn.wants_persist = true;
@@ -153,7 +190,7 @@ pub(super) fn on_refusal(shard: ShardId, entry: &Entry, term: Term, turn: &mut T
         tracing::error!(
             shard = shard.0,
             index = entry.index.0,
-            "a write from before the restart needs a damaged value, and has no effect; it may \
+            "a write from before the restart needs damaged data, and has no effect; it may \
              have been acknowledged"
         );
     }

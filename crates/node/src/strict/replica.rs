@@ -106,6 +106,8 @@ pub(crate) struct Replica {
     pub(super) read_retry_at: Option<Time>,
     /// The commit index at that pause. Keep-alives may wait until it is applied.
     pub(crate) paused_through: LogIndex,
+    /// The commands that have met a damaged table, by their entries and their places in those.
+    pub(super) unreadable: BTreeSet<(LogIndex, usize)>,
     /// The newest epoch in a message of another replica.
     pub(crate) peer_epoch: Epoch,
     /// The current term, and since when this replica knows it.
@@ -182,6 +184,7 @@ impl Replica {
             apply_at: None,
             read_retry_at: None,
             paused_through: LogIndex::ZERO,
+            unreadable: BTreeSet::new(),
             led: None,
             transfer: None,
             members: Members::default(),
@@ -453,6 +456,7 @@ impl Replica {
         let mut batch = state_machine.begin(engine.as_ref());
         if gives_up_values {
             batch.give_up_damaged_values();
+            batch.give_up_commands(&self.unreadable);
         }
         let (mut deleters, mut membership) = (Vec::new(), None);
         for entry in entries {
@@ -460,7 +464,7 @@ impl Replica {
             match batch.apply(entry, &mut replies) {
                 Err(error) if error.is_failed_read() && !absorbs => {
                     drop(batch);
-                    return self.retry_apply(&error, turn);
+                    return self.retry_apply(entry, replies.len(), &error, turn);
                 }
                 applied => applied?,
             }
@@ -475,11 +479,14 @@ impl Replica {
             if entry.kind == EntryKind::Membership {
                 membership = Some(&entry.payload);
             }
-            if batch.has_visited_enough() && !absorbs {
+            // A later command that meets the damage would drop this entry's progress too.
+            let has_refused = self.unreadable.iter().any(|(index, _)| *index == entry.index);
+            if (has_refused || batch.has_visited_enough()) && !absorbs {
                 break;
             }
         }
         self.read_retry_at = None;
+        self.unreadable.retain(|(index, _)| *index > batch.applied());
         if let Some(membership) = membership {
             records::put_membership(&mut turn.applied, self.descriptor.shard, membership);
         }

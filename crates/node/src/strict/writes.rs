@@ -113,6 +113,11 @@ impl Writes {
         self.queued.first_mut().filter(|_| is_only).map(|(_, command)| &mut command.op)
     }
 
+    /// Whether the requests of this entry have not got its replies yet.
+    pub(crate) fn awaits(&self, index: LogIndex) -> bool {
+        self.pending.iter().any(|it| it.index == index)
+    }
+
     pub(crate) fn has_unproposed(&self) -> bool {
         !self.queued.is_empty() || !self.aside.is_empty()
     }

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 
 use atoll_base::injected_bug::{InjectedBug, inject};
-use atoll_base::{Code, Direction, Failure, NodeId, ShardId, Time, VersionVector};
+use atoll_base::{
+    ClientId, Code, Direction, Failure, NodeId, Sequence, ShardId, Time, VersionVector,
+};
 use atoll_cluster::plan::{KeyspaceSpec, members};
 use atoll_cluster::{
     Consistency, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
@@ -17,7 +19,8 @@ use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
 use atoll_replica::PeerBody;
 use atoll_state_machine::{
-    Command, DeleteOp, Expiry, KeyEnd, Op, PutOp, Replaces, Reply, VersionId, Write,
+    Command, CommandId, DeleteOp, Expiry, KeyEnd, Op, PutOp, Replaces, Reply, TxnOp, TxnStep,
+    VersionId, Write,
 };
 use atoll_storage::{Engine, MemEngine, Tree};
 use bytes::Bytes;
@@ -448,6 +451,74 @@ fn damaged_row_can_be_overwritten_while_both_sides_need_a_snapshot() {
         scene.node = node;
         assert_eq!(["a", "b", "c", "d"].map(|key| scene.versions(key).len()), [1; 4]);
     }
+}
+
+/// A put with an id, so that it can be retried.
+fn numbered_put(key: &'static str, sequence: u64) -> RequestBody {
+    let id = CommandId {
+        client: ClientId(9),
+        sequence: Sequence(sequence),
+        first_unacknowledged: Sequence(1),
+        checksum: None,
+    };
+    let op = Op::Put(PutOp { key: key.into(), value: "new".into(), ..PutOp::default() });
+    RequestBody::Command(Command { id: Some(id), op })
+}
+
+impl Scene {
+    fn damage_table(&self, key: &str) {
+        let tree = Tree::Current(self.cluster.descriptor(SHARD).keyspace);
+        self.engine().damage_table(tree, key.as_bytes());
+    }
+
+    fn has_new_value(&mut self, key: &str) -> bool {
+        self.cluster.get(SHARD, key).is_some_and(|value| value == "new")
+    }
+}
+
+#[test]
+fn damaged_table_of_the_only_copy_costs_only_the_commands_that_read_it() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.damage_table("a");
+    let put = |key: &'static str| {
+        TxnStep::Put(PutOp { key: key.into(), value: "new".into(), ..PutOp::default() })
+    };
+    let txn = TxnOp { then: vec![put("e"), put("a")], ..TxnOp::default() };
+    let one_entry =
+        [numbered_put("c", 1), numbered_put("a", 2), command(Op::Txn(txn)), numbered_put("d", 3)];
+    let calls = one_entry.map(|body| scene.cluster.call(scene.node, SHARD, body));
+    let codes = calls.map(|call| scene.cluster.answer(call).err().map(|it| it.code));
+    assert_eq!(codes, [None, Some(Code::Damaged), Some(Code::Damaged), None]);
+    scene.engine().repair_tables();
+    scene.cluster.crash(scene.node);
+    scene.cluster.start(scene.node);
+    let retried = scene.cluster.ask_leader(SHARD, &numbered_put("a", 2));
+    assert_eq!(retried.unwrap_err().code, Code::Damaged);
+    let written = ["a", "c", "d", "e"].map(|key| scene.has_new_value(key));
+    assert_eq!(written, [false, true, true, false]);
+}
+
+#[test]
+fn only_copy_goes_on_after_it_replays_a_write_to_a_damaged_table() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.cluster.persist(scene.node);
+    scene.cluster.keeps_nothing = true;
+    scene.damage_table("a");
+    assert_eq!(scene.put("a").unwrap_err().code, Code::Damaged);
+    scene.cluster.ask_leader(SHARD, &numbered_put("c", 1)).unwrap();
+    scene.cluster.crash(scene.node);
+    scene.cluster.start(scene.node);
+    assert!(scene.has_new_value("c"));
+}
+
+#[test]
+fn write_to_a_damaged_table_is_not_refused_beside_another_replica() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    let learner = scene.add_learner();
+    scene.damage_table("a");
+    assert_eq!(scene.put("a").unwrap_err().code, Code::DeadlineExceeded);
+    scene.engine().repair_tables();
+    scene.assert_equal(learner);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! engine is deterministic: no clock, thread or unseeded choice.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -53,6 +54,8 @@ struct State {
     stalled_keyspace: Option<KeyspaceId>,
     /// Reads of these keys fail while they have these values.
     damaged: BTreeMap<(Tree, Bytes), Bytes>,
+    /// Lookups of these keys fail, whatever their values.
+    in_damaged_tables: BTreeSet<(Tree, Bytes)>,
     is_damage_hidden: bool,
     failed_reads: RefCell<Vec<DamagedValue>>,
 }
@@ -126,6 +129,17 @@ impl MemEngine {
         let value = state.get(tree, key, state.newest).filter(|value| is_separable(value));
         let value = value.expect("the key has a large value");
         state.damaged.insert((tree, Bytes::copy_from_slice(key)), value);
+    }
+
+    /// Makes lookups of `key` fail with [`EngineError::Damaged`], as a damaged block of a table does.
+    /// Scans still pass the key.
+    pub fn damage_table(&self, tree: Tree, key: &[u8]) {
+        self.lock().in_damaged_tables.insert((tree, Bytes::copy_from_slice(key)));
+    }
+
+    /// Ends [`Self::damage_table`] for all keys.
+    pub fn repair_tables(&self) {
+        self.lock().in_damaged_tables.clear();
     }
 
     /// Damages the present value of each key that has a large one, as the loss of a value file does.
@@ -275,6 +289,10 @@ impl State {
     }
 
     fn read(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Result<Option<Bytes>, EngineError> {
+        if self.in_damaged_tables.iter().any(|place| place.0 == tree && place.1 == key) {
+            let reason = "simulated damage".to_owned();
+            return Err(EngineError::Damaged { during: "get", reason });
+        }
         let found = self.get(tree, key, at);
         found.iter().try_for_each(|value| self.check_intact(tree, key, value))?;
         Ok(found)
