@@ -40,7 +40,7 @@ const ATTEMPTS_WITH_NEW_KEYSPACES: u32 = 3;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Interrupted {
-    /// Copies the rest of its snapshot.
+    /// Copies the rest of its snapshot, or starts over if that has damaged data.
     Continue,
     /// Discards it.
     Restart,
@@ -48,10 +48,11 @@ pub enum Interrupted {
 
 /// Starts over when a keyspace is dropped or replaced meanwhile. In the end it saves only keyspaces
 /// that are older than the first attempt, so each further attempt has fewer. A schedule's backup
-/// also starts over without a keyspace that has become unavailable.
+/// also starts over without a keyspace that has become unavailable. A continued backup starts over
+/// when it meets damage, because its snapshot keeps a damaged value that was overwritten since.
 pub(super) async fn create(
     transfer: &Backup,
-    mut interrupted: Interrupted,
+    interrupted: Interrupted,
 ) -> Result<Manifest, BackupError> {
     Recipient::check_together(&transfer.folder.recipients)?;
     let client = &transfer.client;
@@ -71,6 +72,11 @@ pub(super) async fn create(
     scope::check_selection(&mut transfer, &catalog)?;
     let mut previous = blocking(|| Previous::read(&transfer))?;
     let destination = Arc::new(blocking(|| Destination::open(&transfer.folder))?);
+    let mut earlier = match interrupted {
+        Interrupted::Continue => blocking(|| Manifest::read(&transfer.folder, IN_PROGRESS))?,
+        Interrupted::Restart => None,
+    };
+    earlier.take_if(|found| found.keyspaces.is_empty());
     let (first, mut attempts) = (keyspaces_of(&client.newest_catalog().await?), 0);
     loop {
         let only = (attempts >= ATTEMPTS_WITH_NEW_KEYSPACES).then_some(&first);
@@ -79,8 +85,9 @@ pub(super) async fn create(
             transfer.saves(&info.keyspace.name)
                 && only.is_none_or(|it| it.contains(&named_id(info)))
         });
+        let is_continued = earlier.is_some();
         let error =
-            match attempt(&transfer, &destination, (interrupted, previous), &keyspaces).await {
+            match attempt(&transfer, &destination, (earlier.take(), previous), &keyspaces).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => error,
             };
@@ -89,6 +96,9 @@ pub(super) async fn create(
         match keyspaces.iter().map(named_id).find(|it| !left.contains(it)) {
             Some((name, _)) => transfer
                 .note(format!("keyspace {name} was dropped or replaced: the backup starts over")),
+            None if is_continued && is_damage(&error) => {
+                transfer.note("the interrupted backup needs damaged data: it starts over");
+            }
             None => leave_out_unavailable(&mut transfer, error).await?,
         }
         scope::check_selection(&mut transfer, &catalog)?;
@@ -96,9 +106,13 @@ pub(super) async fn create(
         while Arc::strong_count(&destination) > 1 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        (interrupted, attempts) = (Interrupted::Restart, attempts + 1);
+        attempts += 1;
         previous = blocking(|| Previous::read(&transfer))?;
     }
+}
+
+fn is_damage(error: &BackupError) -> bool {
+    matches!(error, BackupError::Cluster(failure) if failure.code == Code::Damaged)
 }
 
 /// Returns the error of an attempt, unless the next one can do without the keyspaces that caused it.
@@ -142,16 +156,10 @@ fn named_id(info: &KeyspaceInfo) -> (String, KeyspaceId) {
 async fn attempt(
     transfer: &Backup,
     destination: &Arc<Destination>,
-    (interrupted, previous): (Interrupted, Option<Previous>),
+    (earlier, previous): (Option<Manifest>, Option<Previous>),
     keyspaces: &[KeyspaceInfo],
 ) -> Result<Manifest, BackupError> {
-    let Backup { client, folder, .. } = transfer;
-    let earlier = match interrupted {
-        Interrupted::Continue => blocking(|| Manifest::read(folder, IN_PROGRESS))?,
-        Interrupted::Restart => None,
-    };
-    let (mut manifest, snapshot, bases) = match earlier.filter(|found| !found.keyspaces.is_empty())
-    {
+    let (mut manifest, snapshot, bases) = match earlier {
         Some(manifest) => resume(transfer, manifest).await?,
         None => begin(transfer, destination, previous, keyspaces).await?,
     };
@@ -174,7 +182,7 @@ async fn attempt(
     for (range, summary) in manifest.ranges_mut().zip(&copied) {
         range.file.summary = *summary;
     }
-    check_source(client, &manifest).await?;
+    check_source(&transfer.client, &manifest).await?;
     blocking(|| destination.save_complete(&manifest))?;
     Ok(manifest)
 }

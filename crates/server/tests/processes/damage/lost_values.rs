@@ -46,6 +46,26 @@ async fn rescue_keeps_the_keys_that_only_a_damaged_leaderless_replica_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_backup_succeeds_once_the_damaged_key_is_written() {
+    let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    keyspace.put("large", large_value()).await.unwrap();
+    stop_and_damage(&mut cluster, 1).await;
+    cluster.start_node(1);
+    cluster.node_ready(1).await;
+    let saved = cluster.folder().join("saved").display().to_string();
+    // The second run continues the first, and starts over only once.
+    for _ in 0..2 {
+        let (code, said) = cluster.run(&["backup", "create", &saved]).await;
+        assert_ne!(code, 0, "{said}");
+        assert!(said.contains("key \"large\" is damaged"), "{said}");
+    }
+    keyspace.put("large", "fresh").await.unwrap();
+    done(&cluster, &["backup", "create", &saved]).await;
+    done(&cluster, &["backup", "verify", &saved]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_reports_a_placeholder_until_its_key_is_written() {
     let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
     let client = cluster.client(LONG).await;
