@@ -148,7 +148,9 @@ fn placeholder_is_listed_and_has_the_head_of_its_value() {
     flush(&engine, changes(0..1, Some(1)));
     flip(&value_files(dir.path())[0], 0);
     let (key, placeholder) = engine.get(TREE, &[0; 4]).unwrap_err().into_placeholder().unwrap();
-    flush(&engine, WriteBatch::new().put(TREE, key, placeholder).clone());
+    engine.write(WriteBatch::new().put(TREE, key, placeholder).clone()).unwrap();
+    assert_eq!(listed(&engine), [0], "it is listed before a flush");
+    flush(&engine, WriteBatch::new());
     assert_eq!(listed(&engine), [0]);
     let (_, head) =
         engine.view().scan_heads(TREE, ALL, Direction::Forward).next().unwrap().unwrap();

@@ -238,7 +238,13 @@ impl Engine for LsmEngine {
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         check_batch(&batch)?;
         let batch = if batch.has_ranges() { self.without_ranges(batch)? } else { batch };
-        self.store.write(batch)
+        let placeholders: Vec<_> = batch.ops().iter().filter_map(written_placeholder).collect();
+        self.store.write(batch)?;
+        // Noted after the write, because `damaged_values` forgets what the engine does not have.
+        for (tree, key, stored) in placeholders {
+            self.store.tables().values().note_placeholder(tree, &key, &stored);
+        }
+        Ok(())
     }
 
     fn persist(&self) -> Result<(), EngineError> {
@@ -308,6 +314,11 @@ impl Engine for LsmEngine {
         }
         listed
     }
+}
+
+fn written_placeholder(op: &EngineOp) -> Option<(Tree, Bytes, Bytes)> {
+    let EngineOp::Put { tree, key, value } = op else { return None };
+    is_placeholder(value).then(|| (*tree, key.clone(), value.clone()))
 }
 
 /// A consistent view of the memtables and the tables.

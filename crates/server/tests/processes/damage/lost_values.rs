@@ -76,10 +76,6 @@ async fn check_reports_a_placeholder_until_its_key_is_written() {
     // The snapshot for a new replica makes the loss permanent.
     cluster.join_node(&client).await;
     done(&cluster, &["cluster", "add", "2"]).await;
-    // A node notes placeholders only in its tables, and flushes when it stops.
-    cluster.stop_node(2).await;
-    cluster.start_node(2);
-    cluster.node_ready(2).await;
     let (code, said) = cluster.run(&["cluster", "check", "--no-repair"]).await;
     assert_eq!(code, 3, "{said}");
     assert!(said.contains("node 2 is damaged: it has lost values"), "{said}");
