@@ -94,6 +94,9 @@ refusals! {
     ExpiryNeedsUpgrade { format: u64 } = PreconditionFailed,
         "stored expiry times need cluster format 3, this cluster has {format}: run atoll cluster \
          upgrade";
+    /// A page of a key's versions would begin with one whose value is lost.
+    DamagedVersion { key: &'a str, revision: u64 } = Damaged,
+        "the value of key \"{key}\" is damaged at revision {revision}";
     /// The lease does not exist.
     LeaseNotFound { lease: u64 } = NotFound, "requested lease not found: lease {lease}";
     /// The lease holds something for which the user has no permission.

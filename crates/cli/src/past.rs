@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_client::{Keys, Keyspace, Retry, Snapshot};
+use atoll_client::{Keys, Keyspace, Retry, Revision, Snapshot};
+use atoll_state_machine::refusal::Refusal;
 use atoll_text::quantity;
 use clap::Args;
 use serde_json::json;
@@ -100,8 +101,24 @@ impl HistoryArgs {
         let (key, keyspace) = (encoding.decode(&self.key)?, self.data.keyspace().await?);
         let mut rows = LongTable::new(["time", "revision", "change", "value"]);
         let (mut left, mut before) = (self.limit.unwrap_or(u64::MAX), None);
+        let mut last_damage = None;
         while left > 0 {
-            let page = keyspace.key_history(key.clone(), before).await?;
+            let page = match keyspace.key_history(key.clone(), before).await {
+                Ok(page) => page,
+                Err(failure) => {
+                    let Some(Refusal::DamagedVersion { revision, .. }) = Refusal::of(&failure)
+                    else {
+                        return Err(failure.into());
+                    };
+                    left -= 1;
+                    before = Some(Revision(revision));
+                    // The last one is printed as the command's error.
+                    if let Some(earlier) = last_damage.replace(failure) {
+                        note!("{}", earlier.message);
+                    }
+                    continue;
+                }
+            };
             if page.is_empty() {
                 break;
             }
@@ -125,6 +142,9 @@ impl HistoryArgs {
             }
         }
         rows.finish()?;
+        if let Some(failure) = last_damage {
+            return Err(failure.into());
+        }
         if before.is_none() {
             note!("not found");
             return Ok(Ended::NotFound);

@@ -36,6 +36,11 @@ fn released(name: &str) -> Vec<(Refusal<'_>, Code, &'static str)> {
             "stored expiry times need cluster format 3, this cluster has 2: run atoll cluster \
              upgrade",
         ),
+        (
+            DamagedVersion { key: "a b", revision: 7 },
+            Damaged,
+            "the value of key \"a b\" is damaged at revision 7",
+        ),
         (LeaseNotFound { lease: 7 }, NotFound, "requested lease not found: lease 7"),
         (
             ForeignLease { user: name, action: "write", lease: 7, keyspace: "app" },

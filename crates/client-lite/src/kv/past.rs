@@ -240,7 +240,8 @@ impl Keyspace {
     /// revision as `before`; the page after the last one is empty. Needs cluster format 4.
     ///
     /// # Errors
-    /// As [`Keyspace::get`]; `Unsupported` in a leaderless keyspace.
+    /// As [`Keyspace::get`]; `Unsupported` in a leaderless keyspace. A page ends before a version
+    /// whose value is lost. The next one fails with `Damaged`, and names the revision to go on before.
     pub async fn key_history(
         &self,
         key: impl Into<Bytes>,

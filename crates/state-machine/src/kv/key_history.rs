@@ -2,13 +2,14 @@
 
 use std::ops::Bound;
 
+use atoll_api::refusal::Refusal;
 use atoll_api::{DatedVersion, KeyEnd};
-use atoll_base::{Failure, Revision, Timestamp};
+use atoll_base::{Failure, Retry, Revision, Timestamp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
 use super::read::read_newest;
-use super::{ChangeLog, Found, check_holds};
+use super::{ChangeLog, Found, Stop, check_holds};
 use crate::error::{MachineError, damaged};
 use crate::keys::{history_key, parse_history_key};
 use crate::overlay::Reads;
@@ -19,10 +20,11 @@ const PAGE_VERSIONS: usize = 100;
 const PAGE_BYTES: u64 = 1 << 20;
 
 impl StateMachine {
-    /// One page of the readable versions of `key` below revision `before`, the newest first.
+    /// One page of the readable versions of `key` below revision `before`, the newest first. It
+    /// ends before a version whose value is lost.
     ///
     /// # Errors
-    /// As [`StateMachine::get`].
+    /// As [`StateMachine::get`]; [`Refusal::DamagedVersion`] if the page would begin with a lost value.
     pub fn key_history(
         &self,
         engine: &dyn Engine,
@@ -31,7 +33,10 @@ impl StateMachine {
     ) -> Result<Vec<DatedVersion>, Failure> {
         check_holds(&self.scope, key)?;
         let newest = before.map_or(self.state.revision, |it| Revision(it.0.saturating_sub(1)));
-        self.versions_until(&&*engine.view(), key, newest).map_err(|e| damaged(&e))
+        self.versions_until(&&*engine.view(), key, newest).map_err(|stop| match stop {
+            Stop::Refused(failure) => failure,
+            Stop::Broken(error) => damaged(&error),
+        })
     }
 
     fn versions_until(
@@ -39,7 +44,7 @@ impl StateMachine {
         reads: &dyn Reads,
         key: &Bytes,
         newest: Revision,
-    ) -> Result<Vec<DatedVersion>, MachineError> {
+    ) -> Result<Vec<DatedVersion>, Stop> {
         let (scope, oldest) = (&self.scope, self.shape.oldest(&self.state, key, &KeyEnd::Single));
         if newest < oldest {
             return Ok(Vec::new());
@@ -50,13 +55,19 @@ impl StateMachine {
             let (place, bytes) = pair?;
             let malformed = || scope.inconsistent("history record has a malformed key");
             let (_, revision) = parse_history_key(&place).ok_or_else(malformed)?;
-            Ok((revision, Found::history(scope, bytes)?))
+            Ok::<_, MachineError>((revision, Found::history(scope, bytes)?))
         });
         let (mut page, mut bytes) = (Vec::new(), 0);
         for found in
             current.map(|it| Ok((it.record.mod_revision, Some(it)))).into_iter().chain(older)
         {
             let (revision, found): (Revision, Option<Found>) = found?;
+            if found.as_ref().is_some_and(Found::is_lost) {
+                if page.is_empty() {
+                    return Err(damaged_version(key, revision).into());
+                }
+                break;
+            }
             let record = found.map(|it| it.into_record(scope, key)).transpose()?;
             let kv = record.map(|record| record.with_key(key.clone()));
             bytes += kv.as_ref().map_or(0, |kv| kv.cost());
@@ -89,4 +100,11 @@ impl StateMachine {
         }
         Ok(None)
     }
+}
+
+fn damaged_version(key: &[u8], revision: Revision) -> Failure {
+    let key = key.escape_ascii().to_string();
+    let refusal = Refusal::DamagedVersion { key: &key, revision: revision.0 };
+    // A node does not return this while it can fetch the value from another voter.
+    Failure { retry: Retry::Never, ..refusal.into() }
 }

@@ -4,6 +4,7 @@ use std::ops::Bound::Unbounded;
 
 use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Timestamp};
 use atoll_state_machine::increment::Increment;
+use atoll_state_machine::refusal::Refusal;
 use atoll_state_machine::{
     Command, Compare, CompareTarget, DeleteOp, Event, Expiry, KeyEnd, LeaseOp, MachineLimits,
     NewMessage, OnDamage, Op, Poll, PollLimits, PutOp, RangeQuery, Relation, Reply, StreamOp,
@@ -153,6 +154,21 @@ fn only_a_read_that_returns_the_value_fails() {
         assert_eq!((first.kvs.len(), first.count), (1, 3));
         assert_eq!(read(RangeQuery { keys_only: true, ..all }).unwrap().kvs.len(), 3);
     }
+}
+
+#[test]
+fn versions_of_a_key_are_listed_around_a_lost_one() {
+    let mut replica = intact();
+    replica.succeed(1, Op::Put(put("b")));
+    let lost = replica.state_machine.revision();
+    replica.engine.damage_value(CURRENT, b"b");
+    run_alone(&mut replica, Op::Put(put("b")));
+    let page = |before| replica.state_machine.key_history(&replica.engine, &"b".into(), before);
+    let newest = page(None).unwrap();
+    assert_eq!(newest.len(), 1);
+    let failure = page(Some(newest[0].revision)).unwrap_err();
+    assert_eq!(Refusal::of(&failure), Some(Refusal::DamagedVersion { key: "b", revision: lost.0 }));
+    assert_eq!(page(Some(lost)).unwrap().len(), 1);
 }
 
 #[test]

@@ -66,6 +66,23 @@ async fn repeated_backup_succeeds_once_the_damaged_key_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_lists_the_versions_around_a_lost_one() {
+    let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    keyspace.put("large", "older").await.unwrap();
+    keyspace.put("large", large_value()).await.unwrap();
+    stop_and_damage(&mut cluster, 1).await;
+    cluster.start_node(1);
+    cluster.node_ready(1).await;
+    keyspace.put("large", "newer").await.unwrap();
+    let (code, said) = cluster.run(&["history", "large"]).await;
+    assert_ne!(code, 0, "{said}");
+    for text in ["newer", "is damaged at revision", "older"] {
+        assert!(said.contains(text), "{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_reports_a_placeholder_until_its_key_is_written() {
     let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
     let client = cluster.client(LONG).await;
