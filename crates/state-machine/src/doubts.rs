@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A step looks like a time without entries. So while there is a suspicion, the leader proposes empty
-//! entries ([`Doubts::next_entry`]).
+//! entries ([`Doubts::next_entry`]). Clocks may return in several steps, so the steps are added up.
 
 use atoll_api::TimeDispute;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
@@ -51,6 +51,8 @@ struct Behind {
     from: Timestamp,
     last_stamp: Timestamp,
     by_ms: u64,
+    /// The part of `by_ms` that steps forward have not made up yet.
+    missing_ms: u64,
     /// An undisputed stamp from this time on ends the suspicion.
     until: Timestamp,
 }
@@ -90,9 +92,10 @@ impl Doubts {
         let from = Timestamp(shard_time.max(stamp).0.saturating_sub(1));
         if dispute.later_ms > 0 {
             let by_ms = dispute.later_ms;
-            let new = Behind { from, last_stamp: stamp, by_ms, until: Timestamp(0) };
+            let new = Behind::new(from, stamp, by_ms, Timestamp(0));
             let disputed = self.disputed.get_or_insert(new);
             disputed.by_ms = disputed.by_ms.min(by_ms);
+            disputed.missing_ms = disputed.missing_ms.min(by_ms);
         }
         let by_ms = last_stamp.0.saturating_sub(stamp.0);
         if by_ms > TIME_AHEAD_MAX_MS {
@@ -105,7 +108,7 @@ impl Doubts {
     pub(crate) fn watch_setback(&mut self, from: Timestamp, stamp: Timestamp, by_ms: u64) {
         let until = Timestamp(stamp.0.saturating_add(by_ms.saturating_mul(SETBACK_WATCH)));
         self.earlier_setback = Behind::join(self.earlier_setback, self.setback);
-        self.setback = Some(Behind { from, last_stamp: stamp, by_ms, until });
+        self.setback = Some(Behind::new(from, stamp, by_ms, until));
     }
 
     /// Notes that a correction has given the changes after `from` an earlier date.
@@ -124,12 +127,15 @@ impl Doubts {
     ) -> Option<Timestamp> {
         let is_decided = self.ahead_from.is_some() && dispute.earlier_ms == 0
             || self.disputed.is_some() && dispute.later_ms == 0;
+        // Only an entry in the transition tells a small jump from a pause between two entries.
+        let is_new_jump =
+            dispute.earlier_ms > 0 && self.ahead_from.is_none() && self.has_suspicion();
         let suspicions = self.behind().into_iter().flatten();
         let next = suspicions.map(|it| Timestamp(it.last_stamp.0.saturating_add(it.by_ms / 4)));
         // A pause between two entries would hide that the stamps have gone back.
         let while_ahead =
             self.ahead_from.map(|_| Timestamp(shard_time.0.saturating_add(LEADER_SKEW_MS / 2)));
-        if is_decided { Some(Timestamp(0)) } else { next.chain(while_ahead).min() }
+        if is_decided || is_new_jump { Some(Timestamp(0)) } else { next.chain(while_ahead).min() }
     }
 
     /// Whether later stamps may still show that dates are wrong.
@@ -204,7 +210,8 @@ impl Doubts {
         w.optional(self.ahead_from.map(|time| time.0), Writer::varint);
         for behind in self.behind() {
             w.optional(behind, |w, it| {
-                w.varint(it.from.0).varint(it.last_stamp.0).varint(it.by_ms).varint(it.until.0)
+                w.varint(it.from.0).varint(it.last_stamp.0);
+                w.varint(it.by_ms).varint(it.missing_ms).varint(it.until.0)
             });
         }
     }
@@ -228,6 +235,7 @@ impl Doubts {
                     from: Timestamp(r.varint(what)?),
                     last_stamp: Timestamp(r.varint(what)?),
                     by_ms: r.varint(what)?,
+                    missing_ms: r.varint(what)?,
                     until: Timestamp(r.varint(what)?),
                 })
             })?;
@@ -237,12 +245,17 @@ impl Doubts {
 }
 
 impl Behind {
+    fn new(from: Timestamp, last_stamp: Timestamp, by_ms: u64, until: Timestamp) -> Self {
+        Self { from, last_stamp, by_ms, missing_ms: by_ms, until }
+    }
+
     /// The larger of two suspicions, with the dates of both and for as long as either.
     fn join(one: Option<Self>, other: Option<Self>) -> Option<Self> {
         one.into_iter().chain(other).reduce(|one, other| Self {
             from: one.from.min(other.from),
             last_stamp: one.last_stamp.max(other.last_stamp),
             by_ms: one.by_ms.max(other.by_ms),
+            missing_ms: one.missing_ms.max(other.missing_ms),
             until: one.until.max(other.until),
         })
     }
@@ -254,19 +267,32 @@ impl Behind {
         dispute: TimeDispute,
     ) -> Option<Timestamp> {
         let behind = suspicion.take()?;
-        let step_ms = stamp.0.saturating_sub(behind.last_stamp.0);
-        if step_ms >= behind.by_ms - behind.by_ms / 4 {
+        let gap_ms = stamp.0.saturating_sub(behind.last_stamp.0);
+        let missing_ms = behind.missing_ms.saturating_sub(behind.step_in(gap_ms, dispute));
+        let next = Self { last_stamp: stamp, missing_ms, ..behind };
+        if gap_ms >= behind.by_ms - behind.by_ms / 4 {
             // The step may have been an outage, after which the stamps are still behind.
-            let by_ms = behind.by_ms.saturating_sub(step_ms);
+            let by_ms = behind.by_ms.saturating_sub(gap_ms).max(missing_ms);
             if by_ms > TIME_AHEAD_MAX_MS {
-                *suspicion = Some(Self { last_stamp: stamp, by_ms, ..behind });
+                *suspicion = Some(Self { by_ms, ..next });
             }
             return Some(behind.from);
         }
+        // Smaller steps may all have been outages too, so they don't end the suspicion.
         if stamp < behind.until || dispute.later_ms > 0 {
-            *suspicion = Some(Self { last_stamp: stamp, ..behind });
+            *suspicion = Some(next);
         }
-        None
+        let has_stepped = missing_ms < behind.missing_ms;
+        (has_stepped && missing_ms <= behind.by_ms / 4).then_some(behind.from)
+    }
+
+    /// How much of the gap between two stamps may be a step of the clocks.
+    fn step_in(self, gap_ms: u64, dispute: TimeDispute) -> u64 {
+        // Entries are frequent in a transition, so a short gap holds no further jump.
+        let jump_ms = if gap_ms > LEADER_SKEW_MS { gap_ms.min(dispute.earlier_ms) } else { 0 };
+        // A node that was down has seen no jump. Its entry is then later than `next_entry` asks.
+        let is_overdue = gap_ms - jump_ms >= self.by_ms / 3;
+        if is_overdue { gap_ms } else { jump_ms }
     }
 }
 

@@ -154,7 +154,7 @@ mod tests {
         let dispute = atoll_api::TimeDispute { earlier_ms: 2, later_ms: 9 };
         state.doubts.on_entry(Timestamp(20), dispute, Timestamp(10));
         let head = [4, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        let doubts = [2, 5, 6, 7, 8, 1, 18, 1, 19, 20, 9, 0, 0, 0];
+        let doubts = [2, 5, 6, 7, 8, 1, 18, 1, 19, 20, 9, 9, 0, 0, 0];
         assert_eq!(state.encode(), [&head[..], &doubts].concat());
         assert_eq!(State::decode(state.encode().into()), Ok(state));
     }

@@ -62,6 +62,28 @@ fn idle_until(shard: &mut Replica, end: u64) {
     }
 }
 
+/// Lets most clocks jump ahead at `now`, with the entries that a leader would propose in a short
+/// transition. Returns the time at its end.
+fn jump_ahead(shard: &mut Replica, now: u64, by_ms: u64) -> u64 {
+    let end = now + by_ms + 2000;
+    let transition = TimeDispute { earlier_ms: by_ms, later_ms: 0 };
+    for (stamp, dispute) in [(now + by_ms, transition), (end, TimeDispute::default())] {
+        if shard.state_machine.next_date_check(dispute).is_some_and(|at| at.0 <= stamp) {
+            run(shard, stamp, dispute, &[]);
+        }
+    }
+    end
+}
+
+/// A shard with revision 4 whose dates a clock that is a day behind has overwritten, and its time.
+fn shard_set_back() -> (Replica, u64) {
+    let mut shard = shard();
+    let now = NOW - DAY + 70_000;
+    shard.succeed(NOW - DAY + 9000, put());
+    shard.succeed(now, CORRECT);
+    (shard, now)
+}
+
 fn publish(delay_ms: u64) -> Op {
     let messages = vec![NewMessage { delay_ms, ..NewMessage::default() }];
     Op::Stream(StreamOp::Publish { stream: NAME, messages })
@@ -175,6 +197,53 @@ fn dates_that_a_wrong_correction_has_overwritten_are_refused() {
     let mut limits = HistoryLimits::default();
     limits.age = Some(Duration::from_secs(3600));
     assert_eq!(shard.state_machine.history_excess(limits, Timestamp(NOW + 90_000)), None);
+}
+
+#[test]
+fn overwritten_dates_are_refused_after_a_return_in_several_jumps() {
+    for jumps in [2, 3, 5, 24] {
+        let (mut shard, mut now) = shard_set_back();
+        for _ in 0..jumps {
+            now = jump_ahead(&mut shard, now, DAY / jumps);
+        }
+        assert_eq!(revision_as_of(&shard, NOW + 1000, now), REFUSED, "{jumps} jumps");
+        // The clocks are right again, so a sleep spares the times since their return.
+        let woken = jump_ahead(&mut shard, now + 9000, DAY / 2);
+        assert_eq!(revision_as_of(&shard, now, woken), Ok(4), "{jumps} jumps");
+    }
+}
+
+#[test]
+fn overwritten_dates_are_refused_after_several_jumps_in_one_transition() {
+    let (mut shard, now) = shard_set_back();
+    for jumps in 1..=8 {
+        let earlier_ms = jumps * DAY / 8;
+        run(&mut shard, now + earlier_ms, TimeDispute { earlier_ms, later_ms: 0 }, &[]);
+    }
+    assert_eq!(revision_as_of(&shard, NOW + 1000, now + DAY), REFUSED);
+}
+
+#[test]
+fn overwritten_dates_are_refused_after_steps_that_no_leader_has_seen() {
+    for steps in [2, 3] {
+        let (mut shard, now) = shard_set_back();
+        for step in 1..=steps {
+            run(&mut shard, now + step * DAY / steps, TimeDispute::default(), &[]);
+        }
+        assert_eq!(revision_as_of(&shard, NOW + 1000, now + DAY), REFUSED, "{steps} steps");
+    }
+}
+
+#[test]
+fn short_sleeps_after_a_right_correction_leave_the_past_readable() {
+    let (mut shard, corrected) = shard_set_back();
+    let mut now = corrected;
+    for _ in 0..12 {
+        idle_until(&mut shard, now + DAY);
+        now = jump_ahead(&mut shard, now + DAY, DAY / 24);
+    }
+    assert!(!shard.state_machine.has_suspect_dates());
+    assert_eq!(revision_as_of(&shard, corrected + 1000, now), Ok(4));
 }
 
 #[test]
