@@ -396,7 +396,7 @@ impl Inner {
     }
 
     async fn follow(&self, next: Next, route: &Route, deadline: Instant) -> Result<(), Failure> {
-        let Next { target, wait, end, .. } = next;
+        let Next { target, leader, wait, end, .. } = next;
         tracing::trace!(shard = %route.shard, node = %route.node, ?wait, ?target, ?end, "retry");
         match target {
             Target::Same => {}
@@ -405,9 +405,12 @@ impl Inner {
             Target::Refreshed => {
                 route.child.iter().for_each(|child| child.leave_parent());
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
-                // Without a newer map, only the leader may serve the request, so look for it.
-                let next = self.refresh_map(soon).await.err().and_then(|_| self.another(route));
-                route.state.learn_leader(next);
+                if self.refresh_map(soon).await.is_err() {
+                    // Without a newer map, only the leader may serve the request.
+                    route.state.learn_leader(leader.or_else(|| self.another(route)));
+                } else if route.state.leader() == Some(route.node) {
+                    route.state.learn_leader(None);
+                }
             }
         }
         if !wait.is_zero() {

@@ -172,7 +172,7 @@ impl CatalogWatcher {
     }
 
     /// Without the catalog's leader, takes what the nodes of the client's region know: their
-    /// shards refuse a client with an older epoch (REGION-4).
+    /// followers refuse a client with an older epoch (REGION-4).
     async fn read_in_region(&self) {
         let map = self.inner.map.load_full();
         let Some(region) = map.location().map(|it| &it.region) else { return };

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{Command, CommandId, LockOp, Op};
-use atoll_base::{Code, Failure, Happened, KeyspaceId, Retry, Rng, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId, injected_bug};
 
 pub use ids::{CommandIds, IdPool};
 
@@ -83,6 +83,8 @@ pub struct Next {
     pub expired_id: Option<CommandId>,
     /// Where the next request to the shard goes.
     pub target: Target,
+    /// The leader that the refusal named, for a caller that can't refresh its map.
+    pub leader: Option<NodeId>,
     /// The backoff.
     pub wait: Duration,
     /// End the call with this failure; `None`: locate the shard and send again.
@@ -285,6 +287,7 @@ impl Call {
         self.timeouts += u32::from(failure.code == Code::DeadlineExceeded);
         let expired_id = self.id.take_if(|_| failure.code == Code::SessionExpired);
         let (is_certain, is_refusal) = (!self.attempts.uncertain, failure.happened == Happened::No);
+        let leader = failure.leader;
         let next = match (self.kind, failure.code) {
             // No attempt had an effect, so a new id is safe.
             (Kind::Write, Code::SessionExpired) if is_certain && !self.has_renewed_id => {
@@ -329,7 +332,7 @@ impl Call {
             }
             _ => self.retry(failure, remaining, retries),
         };
-        Next { expired_id, ..next }
+        Next { expired_id, leader, ..next }
     }
 
     fn retry(&mut self, failure: Failure, remaining: Duration, retries: &mut Retries) -> Next {
@@ -338,7 +341,7 @@ impl Call {
         let end = has_moved.then(|| self.with_earlier_attempts(failure.clone()));
         let attempts = &mut self.attempts;
         match policy.decide(failure, attempts, Repeatable::Always, remaining, budget, rng) {
-            Decision::Retry { wait, target } => Next { expired_id: None, target, wait, end },
+            Decision::Retry { wait, target } => Next { target, wait, end, ..Next::AT_ONCE },
             Decision::GiveUp(failure) => Next::end(failure),
         }
     }
@@ -349,8 +352,13 @@ impl Call {
 }
 
 impl Next {
-    const AT_ONCE: Self =
-        Self { expired_id: None, target: Target::Same, wait: Duration::ZERO, end: None };
+    const AT_ONCE: Self = Self {
+        expired_id: None,
+        target: Target::Same,
+        leader: None,
+        wait: Duration::ZERO,
+        end: None,
+    };
 
     fn end(failure: Failure) -> Self {
         Self { end: Some(failure), ..Self::AT_ONCE }

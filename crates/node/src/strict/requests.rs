@@ -240,8 +240,11 @@ impl Replica {
             // After `StaleEpoch` a client refreshes its map, and asks the same node again. That does
             // not help if this node is behind or cut off, which a primary may not even notice.
             let is_cut_off = core.leader().is_none() && self.is_member(node);
-            return Err(match core.leader().filter(|leader| *leader != node) {
-                _ if request.epoch < epoch && !is_cut_off => Failure::new(Code::StaleEpoch, text),
+            let leader = core.leader().filter(|leader| *leader != node);
+            return Err(match leader {
+                _ if request.epoch < epoch && !is_cut_off => {
+                    Failure::new(Code::StaleEpoch, text).with_leader(leader)
+                }
                 Some(leader) => not_leader(shard, Some(leader)),
                 None => Failure::new(Code::NoLeader, format!("on node {node}, {text}")),
             });
@@ -304,7 +307,7 @@ impl Replica {
         // may order another one. That does not matter to a request whose keys are checked.
         let has_same_range =
             request.epoch < self.descriptor.epoch && self.held.range == self.descriptor.range();
-        has_same_range || names_its_keys(&request.body)
+        has_same_range || is_safe_at_any_range(&request.body)
     }
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
@@ -570,18 +573,23 @@ impl Replica {
     }
 }
 
-/// Whether the request concerns only keys that it names, whichever other keys the shard has.
-fn names_its_keys(body: &RequestBody) -> bool {
+/// Whether the request needs a confirmed leader, and concerns only keys that it names.
+fn is_safe_at_any_range(body: &RequestBody) -> bool {
     match body {
         RequestBody::Command(command) => {
             let description = command.op.describe();
-            !description.needs_whole_range && !matches!(description.target, Target::Shard)
+            // The state machine checks the keys of a transaction's steps.
+            matches!(command.op, Op::Intent(_))
+                || !description.needs_whole_range && !matches!(description.target, Target::Shard)
         }
         RequestBody::Stream(query) => query.stream().is_some(),
-        RequestBody::Get { .. }
-        | RequestBody::Range { .. }
-        | RequestBody::ExpiringRange { .. }
-        | RequestBody::Check { .. } => true,
+        // A primary that is cut off would serve stale reads without end.
+        RequestBody::Get { consistency, .. }
+        | RequestBody::Range { consistency, .. }
+        | RequestBody::ExpiringRange { consistency, .. } => {
+            !matches!(consistency, Consistency::Stale { .. })
+        }
+        RequestBody::Check { .. } => true,
         _ => false,
     }
 }

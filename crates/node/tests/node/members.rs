@@ -463,7 +463,7 @@ fn node_that_is_behind_or_cut_off_sends_the_client_to_another() {
     };
     assert_eq!(refusal(&mut cluster, follower, Epoch(99)), (Code::NotLeader, Some(leader)));
     assert_eq!(refusal(&mut cluster, leader, Epoch(99)), (Code::NoLeader, None));
-    assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::StaleEpoch, None));
+    assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::StaleEpoch, Some(leader)));
     cluster.cut.insert(follower);
     cluster.run(5 * SECOND);
     assert_eq!(refusal(&mut cluster, follower, Epoch(1)), (Code::NoLeader, None));

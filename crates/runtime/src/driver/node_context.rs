@@ -320,7 +320,7 @@ impl LocalCaller {
         self.call_at((shard, Epoch::ZERO), body, timeout).await
     }
 
-    /// As [`Self::call`], for a shard that must be at this epoch, unless that is zero.
+    /// As [`Self::call`], for a caller that knows the shard at this epoch.
     pub async fn call_at(
         &mut self,
         (shard, epoch): (ShardId, Epoch),

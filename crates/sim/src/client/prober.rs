@@ -261,9 +261,9 @@ impl Probe {
             Target::Another => routing::next_member(&client.catalog, &shard, node),
             Target::Refreshed => {
                 client.split_off.extend(child);
-                // The library tries another member if it can't read a newer catalog.
+                // The library looks for the leader if it can't read a newer catalog.
                 let known = client.catalog.live_shard(id).filter(|it| it.epoch == shard.epoch);
-                known.and_then(|it| routing::next_member(&client.catalog, it, node))
+                known.and_then(|it| next.leader.or(routing::next_member(&client.catalog, it, node)))
             }
         };
         match leader {
