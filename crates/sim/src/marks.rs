@@ -187,6 +187,7 @@ pub const ALL: &[&str] = &[
     "exempt: a change of voters needs a node that failed after its probe",
     "exempt: a change that waited beside a lasting fault was cancelled",
     "exempt: a damaged replica forgets its votes",
+    "exempt: a damaged replica may return with an older state",
     "exempt: a damaged replica stayed in the in-sync set",
     "exempt: a drain without a target was cancelled",
     "exempt: a filled node became a learner or witness",

@@ -61,7 +61,7 @@ impl Machines {
         self.applied.retain(|(_, n), _| *n != node);
     }
 
-    /// `node` deleted its replica of `shard`; a new one starts from scratch.
+    /// `node` deleted its replica of `shard`, or the state of it; a new one starts from scratch.
     pub fn removed(&mut self, shard: ShardId, node: NodeId) {
         self.applied.remove(&(shard, node));
     }

@@ -209,6 +209,11 @@ impl Observer {
                     }
                 }
                 LogRecord::HardState { shard, state } => {
+                    if state.log_loss != StoredLogLoss::None {
+                        // Allowed by docs/design/membership.md: "That snapshot may be older than the state that it has discarded"
+                        cov_mark!("exempt: a damaged replica may return with an older state");
+                        self.machines.removed(*shard, node);
+                    }
                     if state.vote.is_some() && !self.logs.is_blank(node, *shard) {
                         self.votes_with_log.insert((*shard, node), state.term);
                     }
