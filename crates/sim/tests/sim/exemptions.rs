@@ -7,11 +7,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use atoll_sim::{Options, Script, marks, run};
+use atoll_sim::{FaultKind, Options, Script, marks, run};
 
 const PREFIX: &str = "exempt: ";
 /// The search ends as soon as each exemption has been reached.
 const SEEDS_MAX: u64 = 10_000;
+/// Among all faults these seldom coincide, so every tenth seed of the search has no others.
+const CLOCK_FAULTS: [FaultKind; 3] =
+    [FaultKind::Sleep, FaultKind::WrongMajority, FaultKind::WrongClock];
 
 fn files(path: PathBuf) -> Vec<PathBuf> {
     match path.read_dir() {
@@ -70,8 +73,14 @@ fn each_exemption_is_needed() {
         unreached.retain(|mark| script.reach.iter().all(|it| it != mark));
     }
     for seed in 0..SEEDS_MAX {
-        let outcome = run(&Options::new(seed));
-        assert!(outcome.is_ok(), "{outcome}; replay: atoll sim --seed {seed}");
+        let mut options = Options::new(seed);
+        let mut replay = format!("atoll sim --seed {seed}");
+        if seed % 10 == 2 {
+            options.faults = CLOCK_FAULTS.to_vec();
+            replay += " --faults sleep,wrong-majority,wrong-clock";
+        }
+        let outcome = run(&options);
+        assert!(outcome.is_ok(), "{outcome}; replay: {replay}");
         unreached.retain(|mark| !outcome.marks.contains_key(mark));
         if unreached.is_empty() {
             return;
