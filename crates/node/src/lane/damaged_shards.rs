@@ -40,8 +40,6 @@ pub struct DamagedShards {
     since: Option<Time>,
     /// Set when all sources are ready, and cleared when one is missing.
     restart_at: Option<Time>,
-    /// The engine has met more damaged values than it lists.
-    has_overflowed: bool,
     /// Begins when a restart is due.
     search: Option<DamageSearch>,
 }
@@ -146,7 +144,8 @@ impl DamagedShards {
             return;
         }
         let mut values = engine.damaged_values();
-        self.has_overflowed |= values.len() >= DAMAGED_VALUES_MAX;
+        // A full list may lack the values of a shard. A later read finds those that are left.
+        let is_full = values.len() >= DAMAGED_VALUES_MAX;
         values.retain(|value| value.checksum.is_some());
         let Ok(mut left) = damage_by_shard(engine, values) else { return };
         self.shards.retain(|shard, it| {
@@ -155,7 +154,7 @@ impl DamagedShards {
             }
             it.confirmed_at = now;
             it.wanted = left.remove(shard).unwrap_or_default();
-            !it.wanted.is_empty() || self.has_overflowed
+            !it.wanted.is_empty() || is_full
         });
     }
 }
