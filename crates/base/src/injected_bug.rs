@@ -257,6 +257,8 @@ bugs! {
     DamagedValueStopsReplica,
     /// A read of a damaged value fails although another replica has the value.
     DamagedValueNotFetched,
+    /// A node rebuilds its engine although its values can be read again.
+    PassedErrorCausesRebuild,
 
     /// A counter forgets a sum of zero, so a delete misses additions that another one has seen in part.
     CounterDeletedTwice,

@@ -194,6 +194,8 @@ pub enum Fault {
     LostValues {
         /// The affected node.
         target: Target,
+        /// Whether the read error ends with the fault, so that it is a false alarm.
+        passes: bool,
     },
     /// All nodes lose power.
     Blackout,
@@ -456,9 +458,11 @@ fn random_fault(rng: &mut Rng, kind: FaultKind, target: Target, scale: Scale) ->
         }
         FaultKind::Storm => Fault::Storm,
         FaultKind::Crash => Fault::Crash { target, damage: Damage::None },
-        FaultKind::BitFlip if rng.chance(1, 3) => Fault::LostValues { target },
-        FaultKind::BitFlip if rng.chance(1, 2) => Fault::Rot { target },
-        FaultKind::BitFlip => Fault::Crash { target, damage: Damage::BitFlip },
+        FaultKind::BitFlip => match rng.below(6) {
+            draw @ 0..2 => Fault::LostValues { target, passes: draw == 0 },
+            _ if rng.chance(1, 2) => Fault::Rot { target },
+            _ => Fault::Crash { target, damage: Damage::BitFlip },
+        },
         FaultKind::LostStretch => Fault::Crash { target, damage: Damage::LostStretch },
         FaultKind::Blackout => Fault::Blackout,
         FaultKind::Pause => Fault::Pause { target },

@@ -228,6 +228,7 @@ pub const ALL: &[&str] = &[
     "leadership went to the preferred leader",
     "messages of a stream were removed",
     "power was lost between a snapshot and the start of its log",
+    "read errors of values passed",
     "the balancer gave a shard a leader in its home",
     "the balancer merged two shards",
     "the balancer moved a replica for a region policy",

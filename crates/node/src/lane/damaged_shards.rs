@@ -154,7 +154,7 @@ impl DamagedShards {
             }
             it.confirmed_at = now;
             it.wanted = left.remove(shard).unwrap_or_default();
-            !it.wanted.is_empty() || is_full
+            !it.wanted.is_empty() || is_full || injected_bug!(PassedErrorCausesRebuild)
         });
     }
 }

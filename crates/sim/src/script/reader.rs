@@ -215,7 +215,9 @@ fn trigger(words: &mut Words<'_>) -> Read<Trigger> {
 fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
     Ok(match words.next("a fault")? {
         "crash" => crash(words)?,
-        "lose-values" => (FaultKind::BitFlip, Fault::LostValues { target: words.target()? }),
+        "lose-values" => {
+            (FaultKind::BitFlip, Fault::LostValues { target: words.target()?, passes: false })
+        }
         "rot" => (FaultKind::BitFlip, Fault::Rot { target: words.target()? }),
         "blackout" => (FaultKind::Blackout, Fault::Blackout),
         "pause" => (FaultKind::Pause, Fault::Pause { target: words.target()? }),

@@ -82,6 +82,7 @@ pub(crate) fn fault(fault: &Fault, target: Option<NodeId>) -> String {
         Fault::Crash { damage: Damage::None, .. } => "power loss".into(),
         Fault::Crash { damage, .. } => format!("power loss with {damage:?}"),
         Fault::Rot { .. } => "a bit of the log flips".into(),
+        Fault::LostValues { passes: true, .. } => "reads of its large values fail".into(),
         Fault::LostValues { .. } => "its large values are damaged".into(),
         Fault::Blackout => "power loss of all nodes".into(),
         Fault::Pause { .. } => "paused".into(),

@@ -3,19 +3,36 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{NodeId, cov_mark};
+use atoll_base::{NodeId, Time, cov_mark};
 use atoll_node::DamagedShards;
 use atoll_node::records::salvage;
 
 use super::{SimNode, World, index};
+use crate::check::require;
 
 const RESTART_TIME: Duration = Duration::from_millis(100);
+/// A node asks its engine once a second whether the damage is still there.
+const NOTICE_TIME: Duration = Duration::from_millis(1500);
 
 impl World {
-    /// The damage outlasts the faults. Only a rebuild or a write of the key ends it.
-    pub(super) fn damage_values(&mut self, node: NodeId) {
+    /// Without an `end` the damage outlasts the faults. Only a repair or a write of the key ends it.
+    pub(super) fn damage_values(&mut self, node: NodeId, end: Option<Time>) {
         if self.may_damage(node) && self.damaged_max > 0 {
-            self.nodes[index(node)].damage_values();
+            let it = &mut self.nodes[index(node)];
+            let has_lasting_damage = it.damaged_shards.is_some() && it.read_errors_end.is_none();
+            it.read_errors_end = end.filter(|_| !has_lasting_damage);
+            it.damage_values();
+        }
+    }
+
+    /// Lets the reads succeed again whose errors were a false alarm.
+    pub(super) fn end_read_errors(&mut self) {
+        let now = self.fabric.now();
+        for node in &self.nodes {
+            if node.read_errors_end.is_some_and(|end| end <= now) && node.damaged_shards.is_some() {
+                cov_mark!("read errors of values passed");
+                node.engine.repair_values();
+            }
         }
     }
 
@@ -32,6 +49,11 @@ impl World {
     pub(super) fn rebuild_engine(&mut self, node: NodeId) {
         cov_mark!("a node rebuilt its engine because of a damaged value");
         self.fabric.trace_line(format_args!("n{node} rebuilds its engine"));
+        let end = self.nodes[index(node)].read_errors_end;
+        let is_needed = end.is_none_or(|end| self.fabric.now() < end.after(NOTICE_TIME));
+        self.record.note(require(is_needed, "false alarm", || {
+            format!("node {node} rebuilds its engine, although its read errors ended at {end:?}")
+        }));
         self.power_off(node, RESTART_TIME);
         let it = &mut self.nodes[index(node)];
         let old = std::mem::take(&mut it.engine);

@@ -154,9 +154,9 @@ impl World {
                 let node = self.resolve(target);
                 self.damage_log(node, Damage::BitFlip);
             }
-            Fault::LostValues { target } => {
+            Fault::LostValues { target, passes } => {
                 let node = self.resolve(target);
-                self.damage_values(node);
+                self.damage_values(node, passes.then_some(until));
             }
             Fault::Blackout => self.black_out(extra),
             Fault::Pause { target } => {
@@ -225,6 +225,7 @@ impl World {
                 }
             }
             Fault::SyncFails { .. } => self.nodes.iter().for_each(|node| node.disk.fail_syncs(0)),
+            Fault::LostValues { .. } => self.end_read_errors(),
             Fault::DiskHang { .. } => {
                 self.nodes.iter_mut().for_each(|it| it.is_disk_hanging = false)
             }

@@ -58,6 +58,8 @@ pub(crate) struct SimNode {
     pub(crate) is_damaged: bool,
     /// Set while its engine has damaged values.
     pub(super) damaged_shards: Option<DamagedShards>,
+    /// When its values can be read again, if their errors are a false alarm.
+    pub(super) read_errors_end: Option<Time>,
     /// Its last turn has met damaged values that other nodes can replace.
     pub(super) must_rebuild: bool,
     pub(super) in_sync_pending: Vec<Proposed>,
@@ -125,6 +127,7 @@ impl SimNode {
             old_entry: None,
             is_damaged: false,
             damaged_shards: None,
+            read_errors_end: None,
             must_rebuild: false,
             in_sync_pending: Vec::new(),
             lost_engine: None,

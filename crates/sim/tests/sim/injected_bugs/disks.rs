@@ -15,6 +15,12 @@ fn damaged_value_that_is_not_fetched_is_caught() {
 }
 
 #[test]
+fn rebuild_after_read_errors_that_have_passed_is_caught() {
+    let bug = InjectedBug::PassedErrorCausesRebuild;
+    is_caught_among(&[FaultKind::BitFlip], bug, &["false alarm: node"]);
+}
+
+#[test]
 fn only_copy_that_stops_at_a_damaged_value_is_caught() {
     let options = Options { nodes: Some(1), ..Options::new(0) };
     is_caught_with(options, InjectedBug::DamagedValueStopsReplica, &["size"]);
