@@ -127,7 +127,11 @@ pub(super) async fn history(
     let _permit = live.reads.acquire().await;
     let page = key.history(None).await?;
     let has_more = match page.last() {
-        Some(last) => !key.history(Some(last.revision)).await?.is_empty(),
+        Some(last) => match key.history(Some(last.revision)).await {
+            // The page has ended before a version whose value is lost.
+            Err(failure) if failure.code == Code::Damaged => true,
+            older => !older?.is_empty(),
+        },
         None => false,
     };
     let rows = page.into_iter().map(|version| {
