@@ -288,9 +288,20 @@ async fn full_disk_drops_history_only_when_keys_end() {
     .await;
 }
 
-/// Node 1 has less free space than data. Only node 3 keeps an intact replica of the first shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
+    recover_with_little_space(&["a", "b", "c", "d", "e", "f"], &[""]).await;
+}
+
+/// Each file has keys of all shards, so none can be deleted before the last replica is moved.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rebuild_needs_no_space_for_a_whole_keyspace() {
+    recover_with_little_space(&["all"], &["a", "b", "c", "d", "e", "f"]).await;
+}
+
+/// Each keyspace has a shard of 17 MiB for each prefix, and node 1 has less free space than data.
+/// Only node 3 keeps an intact replica of a further shard.
+async fn recover_with_little_space(keyspaces: &[&str], prefixes: &[&str]) {
     let settings = [
         "--disk-reserve-bytes=0",
         "--persist-interval=300ms",
@@ -314,11 +325,12 @@ async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
     for _ in 0..50 {
         first.put("other", "").await.expect("a put");
     }
-    let names = ["a", "b", "c", "d", "e", "f"];
-    for name in names {
-        let (keyspace, _) = cluster.keyspace(&client, name, &[]).await;
+    for name in keyspaces {
+        let (keyspace, _) = cluster.keyspace(&client, name, &prefixes[1..]).await;
         for n in 0..17 {
-            keyspace.put(key(n), value.clone()).await.expect("a put");
+            for prefix in prefixes {
+                keyspace.put(format!("{prefix}{}", key(n)), value.clone()).await.expect("a put");
+            }
         }
     }
     for node in [1, 2] {
@@ -350,8 +362,9 @@ async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
     .await;
     assert!(cluster.data(1).join("engine.damaged/COPIED").exists());
     assert_eq!(first.get("key").await.expect("a get").expect("the key").value, "value-to-damage");
-    for name in names {
-        assert_eq!(client.keyspace(name).scan(Keys::all()).count().await, Ok(17));
+    for name in keyspaces {
+        let count = client.keyspace(name).scan(Keys::all()).count().await;
+        assert_eq!(count, Ok(17 * prefixes.len() as u64));
     }
 }
 
