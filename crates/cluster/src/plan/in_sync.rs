@@ -1,6 +1,6 @@
 //! Changes of the in-sync records of primary-backup shards.
 
-use atoll_api::{TxnOp, TxnStep};
+use atoll_api::{Op, TxnOp, TxnStep};
 use atoll_base::{Code, Failure, InSyncRecord, NodeId, Role, ShardId, injected_bug};
 
 use super::{CreatePlan, KeyspaceSpec, delete, put, write};
@@ -74,6 +74,16 @@ pub(super) fn delete_record(catalog: &Catalog, shard: ShardId) -> Option<TxnStep
 pub fn update(requests: impl IntoIterator<Item = (ShardId, InSyncRecord)>) -> TxnOp {
     let then = requests.into_iter().map(|(shard, record)| TxnStep::Txn(replace(shard, record)));
     TxnOp { then: then.collect(), ..TxnOp::default() }
+}
+
+/// The compare-and-sets of a command that has only those of an [`update`].
+#[must_use]
+pub fn requests_of(op: &Op) -> Option<&[TxnStep]> {
+    let Op::Txn(txn) = op else { return None };
+    let is_record =
+        |it: &TxnStep| matches!(it, TxnStep::Put(it) if it.key.starts_with(b"in_sync/"));
+    let is_request = |it: &TxnStep| matches!(it, TxnStep::Txn(it) if it.then.iter().any(is_record));
+    (!txn.then.is_empty() && txn.then.iter().all(is_request)).then_some(&txn.then)
 }
 
 /// Plans to make the replica on `from` the only one in sync, and so to lose the committed entries

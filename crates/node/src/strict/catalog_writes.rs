@@ -4,8 +4,9 @@
 //! until the whole log is applied, and is then proposed before any other command. Followers check
 //! nothing, so all builds apply the log alike.
 
-use atoll_base::{Failure, ShardId};
+use atoll_base::{Code, Failure, LogIndex, Retry, ShardId};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
+use atoll_cluster::plan::in_sync;
 use atoll_cluster::{Catalog, job};
 use atoll_state_machine::{KeyEnd, KeyValue, Op, RangeQuery, StateMachine, TxnOp};
 use atoll_storage::Engine;
@@ -20,10 +21,38 @@ impl Replica {
         // A check of the format would refuse for good what the cluster allows already.
         turn.check_format_is_current()?;
         match self.shard() {
-            ShardId::SYSTEM => check_form(op),
+            ShardId::SYSTEM => check_form(op).and_then(|()| self.check_not_repeated(op)),
             _ if turn.jobs_keyspace == Some(self.descriptor.keyspace) => job::check_write(op),
             _ => Ok(()),
         }
+    }
+
+    /// Replicas repeat a request for an in-sync record until it is applied. If each repetition became
+    /// an entry, a slow catalog would fall further and further behind, and no failover would end.
+    fn check_not_repeated(&self, op: &Op) -> Result<(), Failure> {
+        let is_in_log = |request| {
+            self.in_sync_writes.iter().any(|(index, it)| it == request && self.awaits(*index))
+        };
+        if !in_sync::requests_of(op).is_some_and(|requests| requests.iter().all(is_in_log)) {
+            return Ok(());
+        }
+        let text = "the same change of in-sync records is waiting for its commit";
+        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
+    }
+
+    /// Remembers the requests for in-sync records in a command that is about to be queued.
+    pub(super) fn note_in_sync_write(&mut self, op: &Op) {
+        let Some(requests) = in_sync::requests_of(op) else { return };
+        let mut writes = std::mem::take(&mut self.in_sync_writes);
+        writes.retain(|(index, it)| self.awaits(*index) && !requests.contains(it));
+        let index = self.group.last_index().next();
+        writes.extend(requests.iter().map(|it| (index, it.clone())));
+        self.in_sync_writes = writes;
+    }
+
+    /// Whether the entry is yet to be applied. A command that was queued for it may have been refused.
+    fn awaits(&self, index: LogIndex) -> bool {
+        self.applied < index.min(self.group.last_index())
     }
 
     /// Whether a waiting write of the catalog can be validated now.

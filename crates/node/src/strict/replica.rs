@@ -12,7 +12,7 @@ use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext,
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
     Applied, BatchReader, BatchWriter, Command, Event, EventKind, KeyRange, MachineError, OnDamage,
-    Op, Reply, StateMachine, TxnResult,
+    Op, Reply, StateMachine, TxnResult, TxnStep,
 };
 use bytes::Bytes;
 
@@ -89,6 +89,8 @@ pub(crate) struct Replica {
     pub(crate) catalog_changed: bool,
     /// On the leader of shard 1: the catalog that writes are validated against.
     pub(crate) catalog: Option<Box<Catalog>>,
+    /// On that leader: the latest requests for in-sync records, with the entries that they were queued for.
+    pub(super) in_sync_writes: Vec<(LogIndex, TxnStep)>,
     /// What `changed_partners` last derived them from.
     pub(crate) partners_version: Option<(Epoch, Term, LogIndex, Option<NodeId>)>,
     /// The term whose leader knows that this follower has watches, and when to tell it again.
@@ -174,6 +176,7 @@ impl Replica {
             incoming: None,
             catalog_changed: false,
             catalog: None,
+            in_sync_writes: Vec::new(),
             partners_version: None,
             commits_awaited: None,
             applied,
@@ -283,6 +286,7 @@ impl Replica {
             }
             self.members.unsettle();
             self.catalog = None;
+            self.in_sync_writes.clear();
             self.led = leads;
         }
         self.follow_transfer(turn);

@@ -215,7 +215,10 @@ impl Replica {
         self.note_delete(&command.op, turn);
         self.upgrade_rules(turn);
         match self.shard() {
-            ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
+            ShardId::SYSTEM => {
+                self.note_in_sync_write(&command.op);
+                self.writes.push_unchecked(caller, command);
+            }
             _ => self.writes.push(caller, command),
         }
     }

@@ -1,7 +1,7 @@
 //! Primary-backup shards: the in-sync set under failures, member changes, splits and recovery.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
 use atoll_node::health::Health;
@@ -330,4 +330,24 @@ fn eviction_acknowledges_no_write_below_min_in_sync() {
     assert_eq!(cluster.get(SHARD, "a").unwrap(), "1");
     assert_eq!(cluster.get(SHARD, "refused"), None);
     cluster.put(SHARD, "a", "2");
+}
+
+#[test]
+fn slow_catalog_logs_a_repeated_request_for_a_record_once() {
+    let (mut cluster, _) = start(2, 1);
+    let leader = cluster.leader(ShardId::SYSTEM);
+    cluster.stalled = (1..=5).map(NodeId).filter(|node| *node != leader).collect();
+    let record = cluster.newest.in_sync(SHARD).unwrap().clone();
+    let request = |request| {
+        let update = in_sync::update([(SHARD, InSyncRecord { request, ..record.clone() })]);
+        RequestBody::Command(Command::anonymous(Op::Txn(update)))
+    };
+    let before = cluster.status(leader, ShardId::SYSTEM).last_index;
+    for number in [1, 1, 2, 1, 2] {
+        cluster.call(leader, ShardId::SYSTEM, request(number));
+        while cluster.round() {}
+    }
+    assert_eq!(cluster.status(leader, ShardId::SYSTEM).last_index, before.next().next());
+    let failure = cluster.ask(leader, ShardId::SYSTEM, request(2)).unwrap_err();
+    assert_eq!(failure.code, Code::Overloaded, "{failure}");
 }

@@ -127,7 +127,7 @@ impl SimNode {
                 running.view = Catalog::clone(&catalog);
                 self.notify_lanes(before, changed, fabric, shell);
             }
-            Packet::InSync(txn) => self.propose_in_sync(*txn, fabric, shell),
+            Packet::InSync(txn) => self.propose_in_sync(*txn, fabric),
             _ => {}
         }
     }

@@ -10,14 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, LogIndex, NodeId, Rng, ShardId, Term,
-    Time, Timestamp,
+    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time, Timestamp,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
 use atoll_node::{DamagedShards, Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
-use atoll_state_machine::TxnOp;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
 use super::links::Links;
@@ -62,7 +60,6 @@ pub(crate) struct SimNode {
     pub(super) read_errors_end: Option<Time>,
     /// Its last turn has met damaged values that other nodes can replace.
     pub(super) must_rebuild: bool,
-    pub(super) in_sync_pending: Vec<Proposed>,
     /// The last engine that it has lost.
     pub(crate) lost_engine: Option<MemEngine>,
     /// Its whole log was lost, and its replicas may not have recorded that yet.
@@ -71,14 +68,6 @@ pub(crate) struct SimNode {
     pub(super) uninformed_until: Time,
     pub(crate) turns: u64,
     pub(super) rng: Rng,
-}
-
-/// A change of in-sync records that a node has proposed as the catalog's leader.
-pub(super) struct Proposed {
-    pub(super) txn: TxnOp,
-    pub(super) term: Term,
-    pub(super) index: LogIndex,
-    pub(super) at: Time,
 }
 
 /// The volatile state of a node.
@@ -129,7 +118,6 @@ impl SimNode {
             damaged_shards: None,
             read_errors_end: None,
             must_rebuild: false,
-            in_sync_pending: Vec::new(),
             lost_engine: None,
             has_lost_log: false,
             uninformed_until: Time::ZERO,

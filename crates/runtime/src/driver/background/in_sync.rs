@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use atoll_base::ShardId;
+use atoll_base::{Code, Retry, ShardId};
 use atoll_client::{Client, InSyncRecord};
 use atoll_cluster::plan::in_sync;
 use atoll_state_machine::Op;
@@ -47,9 +47,14 @@ pub async fn write_in_sync(config: NodeConfig, ctx: Arc<NodeContext>, client: Cl
     let system = client.keyspace("system").with_timeout(config.election_timeout * 4);
     loop {
         for requests in ctx.in_sync.take().await.chunks(batch) {
-            if let Err(failure) = system.apply(Op::Txn(in_sync::update(requests.to_vec()))).await {
-                tracing::warn!(%failure, shards = requests.len(), "in-sync records not written");
-                break;
+            match system.apply(Op::Txn(in_sync::update(requests.to_vec()))).await {
+                Ok(_) => {}
+                // The catalog has these requests in its log already.
+                Err(it) if it.code == Code::Overloaded && it.retry == Retry::Never => {}
+                Err(failure) => {
+                    tracing::warn!(%failure, shards = requests.len(), "in-sync records not written");
+                    break;
+                }
             }
         }
     }
