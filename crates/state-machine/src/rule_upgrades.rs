@@ -48,6 +48,13 @@ impl StateMachine {
         self.counters.rules >= FormatRules::Format3
     }
 
+    /// Whether this shard has recorded that its cluster has a later format than `format`.
+    #[must_use]
+    pub fn has_rules_beyond(&self, format: ClusterFormat) -> bool {
+        let recorded_by_all = [ClusterFormat::V4, ClusterFormat::V5, ClusterFormat::V6];
+        recorded_by_all.into_iter().any(|it| format < it && self.rules_to_propose(it).is_none())
+    }
+
     /// The command that gives this shard the rules of a cluster in `format`, unless it has them.
     #[must_use]
     pub fn rules_to_propose(&self, format: ClusterFormat) -> Option<Op> {

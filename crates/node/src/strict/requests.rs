@@ -33,10 +33,6 @@ use crate::turn::TurnContext;
 /// A shard whose intents have this many bytes prepares no further transaction.
 const INTENT_BYTES_MAX: u64 = 64 << 20;
 
-/// The formats whose rules every shard records before it applies one of their commands.
-const FORMATS_WITH_RULES: [ClusterFormat; 3] =
-    [ClusterFormat::V4, ClusterFormat::V5, ClusterFormat::V6];
-
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
         // A replica that waits for a value could not serve as the leader.
@@ -85,10 +81,8 @@ impl Replica {
     fn retryable_if_format_lags(&self, failure: Failure, turn: &TurnContext) -> Failure {
         let Some(state_machine) = self.state_machine() else { return failure };
         // An entry that is yet to be applied may bring the rules of a later format.
-        let may_have_rules = |format: ClusterFormat| {
-            state_machine.rules_to_propose(format).is_none() || self.has_inherited_entries()
-        };
-        let lags = FORMATS_WITH_RULES.into_iter().any(|it| turn.format < it && may_have_rules(it));
+        let lags = state_machine.has_rules_beyond(turn.format)
+            || turn.format < ClusterFormat::NEWEST && self.has_inherited_entries();
         if !lags || failure.code != Code::PreconditionFailed {
             return failure;
         }
