@@ -49,7 +49,7 @@
 //! | | Persistence and compaction | `maintenance`, `full_disks` |
 //! | | Reports for the balancer and for status | `report`, `inspect` |
 //! | `leaderless` | A replica of a leaderless shard | |
-//! | `strict` | A replica of a Raft or primary-backup shard | `replica`, `members`, `reshape` |
+//! | `strict` | A replica of a Raft or primary-backup shard | `replica`, `members`, `reshape`, `missed_split` |
 //! | | Requests | `requests` (admission), `writes`, `reads`, `watches` |
 //! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |

@@ -88,6 +88,7 @@ pub const ALL: &[&str] = &[
     "a read waited for the lock of a transaction",
     "a read was refused because too many wait",
     "a read's deadline passed while it waited",
+    "a removed replica gave up the keys of a missed split",
     "a replica asked for updates that did not come",
     "a replica found its log damaged",
     "a replica lost its log generation",

@@ -100,6 +100,7 @@ impl Replica {
     fn may_absorb(&self, absorbed_at: Epoch, remnant: &Held) -> bool {
         let blocks = |wanted: &KeyRange| wanted.intersection(&remnant.range).is_some();
         !matches!(self.condition, ReplicaState::Witness)
+            && !self.held.range.is_empty()
             && !self.reshaping.wanted.as_ref().is_some_and(blocks)
             && self.state_machine().is_none_or(|it| it.shape_epoch() < absorbed_at)
     }

@@ -16,6 +16,7 @@ mod leases;
 pub(crate) mod lock_waiters;
 mod member_probe;
 pub(crate) mod members;
+mod missed_split;
 mod paged_reads;
 pub(crate) mod quiesce;
 pub(crate) mod reads;

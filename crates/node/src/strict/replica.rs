@@ -560,7 +560,8 @@ impl Replica {
         let has_more = self.serve_state(turn);
         self.check_leader_contact(turn);
         self.run_retention(turn);
-        self.has_moved_changes() || has_more
+        let is_discarding = self.discard_state_before_split(turn);
+        self.has_moved_changes() || has_more || is_discarding
     }
 
     fn serve_state(&mut self, turn: &mut TurnContext) -> bool {

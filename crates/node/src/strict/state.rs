@@ -93,6 +93,8 @@ pub(crate) struct Batch {
 /// A replica's progress in a split or merge.
 #[derive(Default)]
 pub(crate) struct Reshaping {
+    /// Deletes the state of a removed replica that has missed a split.
+    pub(crate) discarding: Option<Box<atoll_state_machine::SnapshotWriter>>,
     /// The entry that it proposed last.
     pub(crate) proposed: Option<(Term, LogIndex)>,
     /// The entry that moves change records beforehand, until it is applied.

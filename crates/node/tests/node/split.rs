@@ -191,6 +191,28 @@ fn voter_that_missed_the_split_forms_a_majority() {
 }
 
 #[test]
+fn voter_that_missed_the_split_and_has_left_the_parent_forms_a_majority() {
+    let mut cluster = with_missed_split();
+    cluster.change(|c| plan::members::remove(c, DATA, NodeId(3)));
+    cluster.settle(DATA);
+    // The parent loses its majority before node 3 is retired.
+    cluster.crash(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.run(10 * SECOND);
+    cluster.put(CHILD, "z", "new");
+    assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
+
+    cluster.crash(NodeId(3));
+    cluster.start(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.change(|c| plan::members::add(c, DATA, NodeId(3), Role::Learner));
+    cluster.settle(DATA);
+    cluster.run(10 * SECOND);
+    cluster.assert_equal(DATA);
+    cluster.assert_equal(CHILD);
+}
+
+#[test]
 fn empty_child_does_not_block_its_parents_snapshot() {
     let mut cluster = with_missed_split();
     // The second split can commit only after node 3 has a snapshot with the keys of both halves.

@@ -53,7 +53,8 @@ impl Replica {
                 _ => return,
             }
         }
-        if !self.group.core().accepts_snapshot(index, term) {
+        // The leader repeats its offer, and the deletion would also hit the new state.
+        if !self.group.core().accepts_snapshot(index, term) || self.reshaping.discarding.is_some() {
             return;
         }
         tracing::info!(shard = self.shard().0, from = from.0, index = index.0, "fetching snapshot");
@@ -247,7 +248,12 @@ impl Replica {
         Ok(())
     }
 
-    fn record_range(&mut self, range: KeyRange, turn: &mut TurnContext) -> Result<(), String> {
+    /// Writes the range to the engine at once, so that other lanes see it.
+    pub(crate) fn record_range(
+        &mut self,
+        range: KeyRange,
+        turn: &mut TurnContext,
+    ) -> Result<(), String> {
         self.held.range = range;
         let mut batch = WriteBatch::new();
         records::put_held(&mut batch, self.shard(), &self.held);
