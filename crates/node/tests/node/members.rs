@@ -477,7 +477,7 @@ fn leader_serves_a_client_that_knows_other_members() {
     add(&mut cluster, DATA, FOUR);
     let leader = cluster.leader(DATA);
     let mut refusal = |epoch, body| {
-        let (origin, id, deadline) = (CallerId(1), u64::MAX, Time::MAX);
+        let (origin, id, deadline) = (CallerId(2), 1 << 32, Time::MAX);
         cluster.send(leader, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
         cluster.answer(id).err().map(|failure| failure.code)
     };
