@@ -62,7 +62,9 @@ async fn repeated_backup_succeeds_once_the_damaged_key_is_written() {
     }
     keyspace.put("large", "fresh").await.unwrap();
     done(&cluster, &["backup", "create", &saved]).await;
-    done(&cluster, &["backup", "verify", &saved]).await;
+    done(&cluster, &["backup", "restore", &saved, "--as", "copy", "--keyspace", "default"]).await;
+    let copy = cluster.client(LONG).await.keyspace("copy");
+    assert_eq!(copy.get("large").await.unwrap().unwrap().value, "fresh");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
