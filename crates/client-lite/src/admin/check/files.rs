@@ -116,8 +116,13 @@ impl ClusterCheck {
         self.ask(LANE, [node], ScrubRequest::ReplaceEngine).await?;
         while ordered.elapsed() < REPAIR_TIMEOUT {
             tokio::time::sleep(4 * PAUSE).await;
-            if self.is_rebuilt(node, ordered).await {
-                return Ok(self.verify([node].into()).await?.remove(&node).map(|(_, why)| why));
+            if !self.is_rebuilt(node, ordered).await {
+                continue;
+            }
+            match self.verify([node].into()).await?.remove(&node) {
+                // A node that has just started refuses this until it reaches the catalog's leader.
+                Some((CheckOutcome::Unchecked, _)) => {}
+                found => return Ok(found.map(|(_, why)| why)),
             }
         }
         self.unreadable.insert((node, None));
