@@ -215,6 +215,9 @@ fn trigger(words: &mut Words<'_>) -> Read<Trigger> {
 fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
     Ok(match words.next("a fault")? {
         "crash" => crash(words)?,
+        "fail-reads" => {
+            (FaultKind::BitFlip, Fault::LostValues { target: words.target()?, passes: true })
+        }
         "lose-values" => {
             (FaultKind::BitFlip, Fault::LostValues { target: words.target()?, passes: false })
         }

@@ -81,6 +81,7 @@ scripts! {
     progress_of_primary_backup,
     progress_while_a_disk_hangs,
     progress_while_a_node_is_cut_off,
+    read_errors_pass,
     regions_home_cut_off,
     regions_home_leads_again,
     regions_jitter,

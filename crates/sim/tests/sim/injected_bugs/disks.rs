@@ -17,7 +17,7 @@ fn damaged_value_that_is_not_fetched_is_caught() {
 #[test]
 fn rebuild_after_read_errors_that_have_passed_is_caught() {
     let bug = InjectedBug::PassedErrorCausesRebuild;
-    is_caught_among(&[FaultKind::BitFlip], bug, &["false alarm: node"]);
+    is_caught_by_script("read_errors_pass.txt", bug, &["false alarm: node"]);
 }
 
 #[test]
