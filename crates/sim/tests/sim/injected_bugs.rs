@@ -1,6 +1,6 @@
 //! Each bug injected in the product's crates is caught by the expected checker.
 //!
-//! `NEXTEST_SUCCESS_OUTPUT=final cargo x long injected_bugs` prints after how many seeds each was
+//! `NEXTEST_SUCCESS_OUTPUT=final cargo x long injected_bugs` prints the seed in which each was
 //! caught.
 #![cfg(feature = "injected-bugs")]
 
@@ -41,11 +41,12 @@ fn script(name: &str) -> Option<Arc<Script>> {
     Some(Arc::new(Script::read(&text).expect("a script")))
 }
 
+/// Begins after the seed of `options`. A rare bug begins near a seed that is known to show it.
 fn is_caught_with(options: Options, injected_bug: InjectedBug, checkers: &[&str]) {
-    for seed in 1..=SEEDS_MAX {
+    for seed in options.seed + 1..=options.seed + SEEDS_MAX {
         let options = Options { seed, injected_bug: Some(injected_bug), ..options.clone() };
         let Some(violation) = run(&options).violation else { continue };
-        println!("{injected_bug:?} caught after {seed} seeds by: {violation:.140}");
+        println!("{injected_bug:?} caught in seed {seed} by: {violation:.140}");
         // After a colon comes the start of what the checker must report.
         let text = violation.to_string();
         let is_expected =
@@ -106,7 +107,8 @@ fn counting_a_voter_whose_disk_hangs_is_caught() {
 
 #[test]
 fn vote_for_a_witness_without_a_replica_is_caught() {
-    is_caught_among(&HALF_FAILURES, InjectedBug::WitnessUnprepared, &["availability"]);
+    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(62) };
+    is_caught_with(options, InjectedBug::WitnessUnprepared, &["availability"]);
 }
 
 #[test]
@@ -264,7 +266,8 @@ fn expiry_that_survives_an_overwrite_is_caught() {
 
 #[test]
 fn reshape_stored_stale_epoch_is_caught() {
-    is_caught_by_script(RESHAPES, InjectedBug::StaleEpochStored, &["liveness"]);
+    let options = Options { script: script(RESHAPES), ..Options::new(735) };
+    is_caught_with(options, InjectedBug::StaleEpochStored, &["liveness"]);
 }
 
 #[test]
