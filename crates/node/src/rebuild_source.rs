@@ -1,4 +1,4 @@
-//! What a replica with a damaged value tells its lane (`lane::damaged_shards`).
+//! What a replica with damaged data tells its lane (`lane::damaged_shards`).
 
 use std::time::Duration;
 
@@ -14,6 +14,8 @@ pub(crate) enum Source {
     CatchingUp,
     /// The other members are down or behind.
     Missing,
-    /// The shard has no other copy, or no replica here.
+    /// The shard has no other copy. A rebuild keeps it, unless it has a damaged table.
+    OnlyCopy,
+    /// The shard has no replica here.
     None,
 }

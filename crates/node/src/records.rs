@@ -58,6 +58,15 @@ pub enum RecordsError {
     },
 }
 
+/// Whether `key` belongs to these records or to the catalog. A node can't run without them.
+#[must_use]
+pub fn is_essential(tree: Tree, key: &[u8]) -> bool {
+    match tree {
+        Tree::Meta => key.first() == Some(&PREFIX),
+        _ => tree == Tree::Current(KeyspaceId::SYSTEM),
+    }
+}
+
 fn key(shard: ShardId, letter: u8) -> Vec<u8> {
     KeyWriter::with_capacity(10).u8(PREFIX).u64(shard.0).u8(letter).finish()
 }

@@ -1,7 +1,7 @@
-//! Looks for damaged values that no read has met, before a node rebuilds its engine (DAMAGE-7).
+//! Looks for damaged values and tables, before a node rebuilds its engine (DAMAGE-7).
 //!
-//! It reads only the replicas that no other voter could rebuild. So it reads nothing in a healthy
-//! cluster, and an intact replica whose peers are down delays the rebuild only until it is read.
+//! It reads only the replicas that no other voter could rebuild. In a healthy cluster those are
+//! the shards with one copy. An intact replica delays the rebuild only until it is read.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -36,19 +36,41 @@ struct SearchedReplica {
     unread: Vec<TreeSpan>,
     /// As of the last turn of the shard's lane.
     source: Source,
+    /// Its last page has failed in a table.
+    has_damaged_table: bool,
 }
 
 impl DamageSearch {
     /// The first page waits, so that all lanes can name their sources before it.
     pub(super) fn new(engine: &dyn Engine, now: Time) -> Result<Self, RecordsError> {
         let replicas = spans_by_shard(engine)?
-            .map(|(shard, unread)| (shard, SearchedReplica { unread, source: Source::Missing }))
+            .map(|(shard, unread)| {
+                (
+                    shard,
+                    SearchedReplica { unread, source: Source::Missing, has_damaged_table: false },
+                )
+            })
             .collect();
         Ok(Self { replicas, read_at: now.after(READ_RETRY_PAUSE), advanced_at: now })
     }
 
+    /// A search that waits at a table is kept, or the intact replicas would be read every minute.
     pub(super) fn is_outdated(&self, now: Time) -> bool {
-        now.since(self.advanced_at) >= IDLE_MAX
+        now.since(self.advanced_at) >= IDLE_MAX && !self.waits_for_source()
+    }
+
+    /// Whether a replica with a damaged table has no voter to rebuild it from.
+    pub(super) fn waits_for_source(&self) -> bool {
+        let mut damaged = self.replicas.values().filter(|it| it.has_damaged_table);
+        damaged.any(|it| matches!(it.source, Source::Missing | Source::OnlyCopy))
+    }
+
+    pub(super) fn with_damaged_tables(&self) -> impl Iterator<Item = ShardId> {
+        self.replicas.iter().filter(|(_, it)| it.has_damaged_table).map(|(shard, _)| *shard)
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.replicas.keys().copied()
     }
 
     /// `source_of` returns `None` for the shards of other lanes.
@@ -59,7 +81,7 @@ impl DamageSearch {
     }
 
     /// Reads a page if one is due. Returns when to continue, or `None` if each replica has a source,
-    /// is intact, or is known to be damaged. The engine reports the damage as a failed read.
+    /// is intact, or is known to have a damaged value. The engine reports that as a failed read.
     pub(super) fn advance(
         &mut self,
         engine: &dyn Engine,
@@ -71,7 +93,9 @@ impl DamageSearch {
         if now < self.read_at {
             return Some(self.read_at);
         }
-        if replica.read_page(engine).is_ok() {
+        let read = replica.read_page(engine);
+        replica.has_damaged_table = !matches!(read, Ok(()) | Err(EngineError::DamagedValue(_)));
+        if read.is_ok() {
             self.advanced_at = now;
             self.read_at = now.after(PAGE_PAUSE);
         } else {
@@ -83,10 +107,11 @@ impl DamageSearch {
 
 impl SearchedReplica {
     fn may_be_lost(&self) -> bool {
-        !self.unread.is_empty() && matches!(self.source, Source::Missing | Source::CatchingUp)
+        !self.unread.is_empty() && !matches!(self.source, Source::Ready | Source::None)
     }
 
-    /// A damaged value stays unread, so the search goes on there once the value is repaired.
+    /// A damaged value stays unread, so the search goes on there once the value is repaired. That
+    /// of an only copy is passed, as the rebuild passes it.
     fn read_page(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
         let view = engine.view();
         let mut bytes = 0;
@@ -97,6 +122,10 @@ impl SearchedReplica {
             let (_, (_, end)) = span;
             let mut result = Ok(());
             for pair in pairs {
+                let pair = match self.source {
+                    Source::OnlyCopy => pair.or_else(EngineError::into_placeholder),
+                    _ => pair,
+                };
                 match pair {
                     Ok((key, value)) => {
                         bytes += key.len() + value.len() + PAIR_BYTES;

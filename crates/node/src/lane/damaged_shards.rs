@@ -2,6 +2,8 @@
 //! and decides on a restart that rebuilds their replicas if that does not help.
 //!
 //! A rebuild discards each replica with a damaged value, unless that is the only copy of its shard.
+//! It also discards each replica with a damaged table. No part of a table can be fetched, and its
+//! blocks mix shards, so only the search tells which replicas it affects.
 //!
 //! * **DAMAGE-7** The node restarts only while other voters can rebuild all those replicas. Until
 //!   then they keep their other values. That includes the replicas whose damage no read has met
@@ -69,26 +71,36 @@ impl DamagedShards {
                 lane.request_values(*shard, &std::mem::take(&mut it.wanted), output);
             }
         }
-        self.shards.retain(|_, it| it.source != Source::None);
-        self.search.take_if(|it| self.shards.is_empty() || it.is_outdated(now));
+        self.shards.retain(|_, it| !matches!(it.source, Source::None | Source::OnlyCopy));
         if let Some(search) = &mut self.search {
             search.update_sources(|shard| lane.owns(shard).then(|| lane.source_of(shard)));
         }
+        let table = lane.turn.engine.table_to_rebuild();
+        let fetch_wait = if table.is_some() { Duration::ZERO } else { FETCH_WAIT };
+        let first = self.shards.values().next();
+        let reason = table.or(first.map(|it| format!("a value is damaged: {}", it.reason)));
+        self.search.take_if(|it| reason.is_none() || it.is_outdated(now));
         let restart_at = self.restart_at.take();
         let since = self.since.take().unwrap_or(now);
-        let first = self.shards.values().next();
-        lane.damage_check_at = first.map(|_| now.after(READ_RETRY_PAUSE));
-        let reason = first?.reason.clone();
+        lane.damage_check_at = reason.is_some().then(|| now.after(READ_RETRY_PAUSE));
+        let reason = reason?;
         let failures = output.answers.iter_mut().filter_map(|it| it.body.as_mut().err());
-        for failure in failures.filter(|it| it.code == Code::Damaged) {
+        for failure in failures.filter(|it| it.code == Code::Damaged && first.is_some()) {
             failure.retry = Retry::After(READ_RETRY_PAUSE);
         }
         let lacks_source = self.shards.values().any(|it| it.source == Source::Missing);
         self.since = (!lacks_source).then_some(since);
-        if lacks_source || now.since(since) < FETCH_WAIT || injected_bug!(DamagedValueNotFetched) {
+        if lacks_source || now.since(since) < fetch_wait || injected_bug!(DamagedValueNotFetched) {
             return None;
         }
-        if !self.search_other_replicas(lane, output) {
+        let is_searched = self.search_other_replicas(lane, output);
+        if self.search.as_ref().is_some_and(DamageSearch::waits_for_source) {
+            return None;
+        }
+        for shard in self.search.iter().flat_map(DamageSearch::with_damaged_tables) {
+            lane.leaderless.redirect_writes(shard, now);
+        }
+        if !is_searched {
             self.restart_at = restart_at;
             return None;
         }
@@ -102,18 +114,20 @@ impl DamagedShards {
             lane.damage_check_at = Time::earliest([lane.damage_check_at, Some(at)]);
             return None;
         }
-        is_ready.then(|| format!("a value is damaged: {reason}"))
+        is_ready.then_some(reason)
     }
 
-    /// Returns whether a rebuild would be safe for the replicas in which no read has met damage.
+    /// Returns whether a rebuild would be safe for the replicas that have no known damaged value.
     fn search_other_replicas(&mut self, lane: &mut Lane, output: &mut Output) -> bool {
         let now = lane.turn.now;
         let Some(search) = &mut self.search else {
             // An idle lane must name its sources too. Any descriptor wakes all lanes, and one that
             // they know changes nothing.
-            if let Some(known) = self.shards.keys().find_map(|it| lane.descriptor_here(*it)) {
-                self.search = DamageSearch::new(&*lane.turn.engine, now).ok();
-                output.described.extend(self.search.is_some().then(|| known.clone()));
+            let Ok(search) = DamageSearch::new(&*lane.turn.engine, now) else { return false };
+            let known = search.shards().find_map(|it| lane.descriptor_here(it));
+            if let Some(known) = known {
+                output.described.push(known.clone());
+                self.search = Some(search);
             }
             return false;
         };

@@ -201,8 +201,12 @@ impl LeaderlessReplicas {
 
     /// A rebuild discards the log too, so the sources must have all that the replica has acknowledged.
     pub(crate) fn rebuild_source(&self, shard: ShardId, turn: &TurnContext) -> Source {
-        let replica = self.replicas.get(&shard).filter(|it| it.descriptor.members.len() > 1);
+        let replica = self.replicas.get(&shard);
         let Some(Replica { descriptor, phase, .. }) = replica else { return Source::None };
+        if descriptor.members.len() <= 1 {
+            let is_member = descriptor.role_of(turn.config.node).is_some();
+            return if is_member { Source::OnlyCopy } else { Source::None };
+        }
         let is_up = |node: NodeId| turn.peers.get(&node) == Some(&true);
         match phase {
             Phase::Running(running) => match running.updates_of_sources(turn) {

@@ -42,10 +42,12 @@ impl Replica {
     pub(crate) fn rebuild_source(&self, turn: &TurnContext) -> Source {
         if self.has_intact_voter(turn) {
             Source::Ready
-        } else if self.is_member(turn.config.node) && self.data_peers().next().is_some() {
+        } else if !self.is_member(turn.config.node) {
+            Source::None
+        } else if self.data_peers().next().is_some() {
             Source::Missing
         } else {
-            Source::None
+            Source::OnlyCopy
         }
     }
 

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod tables;
+
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 

@@ -5,7 +5,7 @@
 //! version is dropped once a newer one is at or below every live view and the persisted number. The
 //! engine is deterministic: no clock, thread or unseeded choice.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
@@ -54,8 +54,9 @@ struct State {
     stalled_keyspace: Option<KeyspaceId>,
     /// Reads of these keys fail while they have these values.
     damaged: BTreeMap<(Tree, Bytes), Bytes>,
-    /// Lookups of these keys fail, whatever their values.
+    /// Reads of these keys fail, whatever their values.
     in_damaged_tables: BTreeSet<(Tree, Bytes)>,
+    has_met_damaged_table: Cell<bool>,
     is_damage_hidden: bool,
     failed_reads: RefCell<Vec<DamagedValue>>,
 }
@@ -131,8 +132,7 @@ impl MemEngine {
         state.damaged.insert((tree, Bytes::copy_from_slice(key)), value);
     }
 
-    /// Makes lookups of `key` fail with [`EngineError::Damaged`], as a damaged block of a table does.
-    /// Scans still pass the key.
+    /// Makes reads of `key` fail with [`EngineError::Damaged`], as a damaged block of a table does.
     pub fn damage_table(&self, tree: Tree, key: &[u8]) {
         self.lock().in_damaged_tables.insert((tree, Bytes::copy_from_slice(key)));
     }
@@ -204,6 +204,10 @@ impl Engine for MemEngine {
 
     fn take_failed_reads(&self) -> Vec<DamagedValue> {
         self.lock().failed_reads.take()
+    }
+
+    fn table_to_rebuild(&self) -> Option<String> {
+        self.lock().has_met_damaged_table.get().then(|| "simulated damage".to_owned())
     }
 
     fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {
@@ -289,13 +293,19 @@ impl State {
     }
 
     fn read(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Result<Option<Bytes>, EngineError> {
-        if self.in_damaged_tables.iter().any(|place| place.0 == tree && place.1 == key) {
-            let reason = "simulated damage".to_owned();
-            return Err(EngineError::Damaged { during: "get", reason });
-        }
+        self.check_table(tree, key)?;
         let found = self.get(tree, key, at);
         found.iter().try_for_each(|value| self.check_intact(tree, key, value))?;
         Ok(found)
+    }
+
+    fn check_table(&self, tree: Tree, key: &[u8]) -> Result<(), EngineError> {
+        if self.in_damaged_tables.iter().any(|place| place.0 == tree && place.1 == key) {
+            self.has_met_damaged_table.set(true);
+            let reason = "simulated damage".to_owned();
+            return Err(EngineError::Damaged { during: "read", reason });
+        }
+        Ok(())
     }
 
     fn check_intact(&self, tree: Tree, key: &[u8], value: &Bytes) -> Result<(), EngineError> {
@@ -436,7 +446,11 @@ impl ReadView for MemView {
             self.engine.lock().chunk(tree, range, direction, self.at, count)
         };
         let pairs = scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read);
+        let has_damaged_tables = !self.engine.lock().in_damaged_tables.is_empty();
         Box::new(pairs.map(move |(key, value)| {
+            if has_damaged_tables {
+                self.engine.lock().check_table(tree, &key)?;
+            }
             if is_separable(&value) {
                 self.engine.lock().check_intact(tree, &key, &value)?;
             }

@@ -241,6 +241,11 @@ pub trait Engine: Send + Sync {
         None
     }
 
+    /// As [`Self::damaged_table`], but only if there are other nodes to rebuild the engine from.
+    fn table_to_rebuild(&self) -> Option<String> {
+        None
+    }
+
     /// Starts to verify the files that the engine has now.
     fn verify_files(&self) -> FileVerifier {
         Box::new(std::iter::empty())

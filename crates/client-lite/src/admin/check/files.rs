@@ -1,5 +1,5 @@
-//! Verifies the files of all nodes. This comes first, because a read that meets damage restarts
-//! its node at once. Damaged nodes restart one at a time instead.
+//! Verifies the files of all nodes. This comes first, because a read that meets damage may
+//! restart its node. Damaged nodes restart one at a time instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,8 +3,9 @@
 //! The engine's contents can be rebuilt from the log and the other replicas. Its files cannot be
 //! trusted after a checksum failure, and a damaged table stays damaged. Therefore:
 //!
-//! - **DAMAGE-1** The first read or write that detects a damaged table writes the marker `ENGINE-SUSPECT`
-//!   and restarts the process at once. No response uses the data.
+//! - **DAMAGE-1** No response uses the data of a damaged table. The node writes the marker
+//!   `ENGINE-SUSPECT` and restarts. It does so at once only if it can't go on: when a write fails, or a
+//!   read of its replica records or of the catalog.
 //! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
 //!   `engine.damaged` and replaced by one with the replicas that can still be read. The others
 //!   replay their logs or wait for a snapshot. They vote meanwhile: votes and acknowledged entries
@@ -12,19 +13,20 @@
 //! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
 //!   found by a background thread) aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
-//!   running and keeps its engine. So does any node for a damaged value, until its lanes decide on a
+//!   running and keeps its engine. So does any node for other damage, until its lanes decide on a
 //!   rebuild ([`atoll_node::DamagedShards`]).
 //! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
 //!   the check orders it to stop, write the marker and start again.
 
 use std::io;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use atoll_base::{ClusterFormat, Feature, KeyspaceId};
-use atoll_node::records::RecordsCopy;
+use atoll_node::records::{RecordsCopy, is_essential};
 use atoll_storage::engine::{DamagedValue, FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, LsmEngine, LsmOptions, ReadView, Tree, WriteBatch,
@@ -50,6 +52,27 @@ pub(crate) enum Peers {
     None,
 }
 
+/// When a node with peers restarts after an operation has met a damaged table (DAMAGE-1).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Restart {
+    AtOnce,
+    /// Its lanes decide (DAMAGE-7).
+    WhenSafe,
+}
+
+impl Restart {
+    fn after_get(tree: Tree, key: &[u8]) -> Self {
+        if is_essential(tree, key) { Self::AtOnce } else { Self::WhenSafe }
+    }
+
+    fn after_scan(tree: Tree, (start, _): KeyRange<'_>) -> Self {
+        match start {
+            Bound::Included(key) | Bound::Excluded(key) => Self::after_get(tree, key),
+            Bound::Unbounded => Self::after_get(tree, &[]),
+        }
+    }
+}
+
 /// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
     inner: LsmEngine,
@@ -62,7 +85,7 @@ struct Guard {
     has_peers: AtomicBool,
     /// When reads of tables have lately failed with an I/O error.
     io_errors: Mutex<Vec<Instant>>,
-    /// The last damage of a table, on a node without peers.
+    /// The last damage of a table.
     damaged_table: Mutex<Option<String>>,
     failed_reads: Mutex<Vec<DamagedValue>>,
 }
@@ -140,7 +163,7 @@ fn open_checked(
 
 impl Guard {
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
-    fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+    fn watch<T>(&self, result: Result<T, EngineError>, restart: Restart) -> Result<T, EngineError> {
         let Err(error) = &result else { return result };
         let is_rebuilt = match error {
             EngineError::Poisoned { .. } => {
@@ -157,7 +180,7 @@ impl Guard {
             }
             _ if error.is_damage() || self.is_lasting_io_error(error, Instant::now()) => {
                 *lock(&self.damaged_table) = Some(error.to_string());
-                self.has_peers.load(Relaxed)
+                restart == Restart::AtOnce && self.has_peers.load(Relaxed)
             }
             _ => false,
         };
@@ -211,7 +234,7 @@ impl Engine for GuardedEngine {
     }
 
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.guard.watch(self.inner.get(tree, key))
+        self.guard.watch(self.inner.get(tree, key), Restart::after_get(tree, key))
     }
 
     fn view(&self) -> Box<dyn ReadView> {
@@ -224,7 +247,7 @@ impl Engine for GuardedEngine {
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         let changes_records = RecordsCopy::is_changed_by(&batch);
-        self.guard.watch(self.inner.write(batch))?;
+        self.guard.watch(self.inner.write(batch), Restart::AtOnce)?;
         if changes_records {
             self.records.outdate();
         }
@@ -232,9 +255,9 @@ impl Engine for GuardedEngine {
     }
 
     fn persist(&self) -> Result<(), EngineError> {
-        let has_peers = self.guard.watch(self.records.persist(&self.inner))?;
+        let has_peers = self.guard.watch(self.records.persist(&self.inner), Restart::AtOnce)?;
         self.guard.has_peers.fetch_or(has_peers, Relaxed);
-        if let Err(error) = self.guard.watch(self.inner.check_compactions()) {
+        if let Err(error) = self.guard.watch(self.inner.check_compactions(), Restart::WhenSafe) {
             tracing::error!(%error, "a keyspace is no longer compacted; save it and drop it");
         }
         Ok(())
@@ -243,7 +266,7 @@ impl Engine for GuardedEngine {
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
         // If the damage is in another keyspace, the next read or check finds it again.
         *lock(&self.guard.damaged_table) = None;
-        self.guard.watch(self.inner.drop_keyspace(keyspace))
+        self.guard.watch(self.inner.drop_keyspace(keyspace), Restart::AtOnce)
     }
 
     fn disk_bytes(&self) -> Result<u64, EngineError> {
@@ -272,7 +295,7 @@ impl Engine for GuardedEngine {
 
     fn defragment(&self) -> Result<(), EngineError> {
         self.persist()?;
-        self.guard.watch(self.inner.defragment())
+        self.guard.watch(self.inner.defragment(), Restart::WhenSafe)
     }
 
     fn table_count(&self) -> u64 {
@@ -295,12 +318,16 @@ impl Engine for GuardedEngine {
         lock(&self.guard.damaged_table).clone()
     }
 
+    fn table_to_rebuild(&self) -> Option<String> {
+        self.damaged_table().filter(|_| self.guard.has_peers.load(Relaxed))
+    }
+
     fn verify_files(&self) -> FileVerifier {
         self.inner.verify_files()
     }
 
     fn check(&self) -> Result<(), EngineError> {
-        self.guard.watch(self.inner.check())
+        self.guard.watch(self.inner.check(), Restart::WhenSafe)
     }
 }
 
@@ -311,12 +338,13 @@ struct GuardedView {
 
 impl ReadView for GuardedView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.guard.watch(self.inner.get(tree, key))
+        self.guard.watch(self.inner.get(tree, key), Restart::after_get(tree, key))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let pairs = self.inner.scan(tree, range, direction);
-        Box::new(pairs.map(|pair| self.guard.watch(pair)))
+        let restart = Restart::after_scan(tree, range);
+        Box::new(pairs.map(move |pair| self.guard.watch(pair, restart)))
     }
 
     fn scan_heads<'a>(
@@ -326,7 +354,8 @@ impl ReadView for GuardedView {
         direction: Direction,
     ) -> HeadScan<'a> {
         let heads = self.inner.scan_heads(tree, range, direction);
-        Box::new(heads.map(|head| self.guard.watch(head)))
+        let restart = Restart::after_scan(tree, range);
+        Box::new(heads.map(move |head| self.guard.watch(head, restart)))
     }
 }
 
@@ -376,6 +405,18 @@ mod tests {
         assert_eq!([0; 3].map(|at| is_damage(Errno::MFILE, at)), [false; 3]);
         let verdicts = [0, 100, 200, 201, 202].map(|at| is_damage(Errno::IO, at));
         assert_eq!(verdicts, [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn damaged_table_of_a_keyspace_is_left_to_the_lanes() {
+        for peers in [Peers::Some, Peers::None] {
+            let dir = tempfile::tempdir().unwrap();
+            let engine = open(dir.path(), peers).unwrap();
+            let error = EngineError::Damaged { during: "get", reason: "a bit".to_owned() };
+            let restart = Restart::after_get(Tree::Current(KeyspaceId::DEFAULT), b"key");
+            engine.guard.watch::<()>(Err(error), restart).unwrap_err();
+            assert_eq!(engine.table_to_rebuild().is_some(), peers == Peers::Some);
+        }
     }
 
     #[test]
