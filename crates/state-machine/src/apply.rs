@@ -36,6 +36,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) term: Term,
     /// The commands to refuse, by their entries and their places in those.
     pub(crate) unreadable: BTreeSet<(LogIndex, usize)>,
+    /// The last entry that was marked as one from before a restart.
+    pub(crate) replayed: Option<LogIndex>,
 }
 
 /// The output of a batch.
@@ -74,6 +76,7 @@ impl StateMachine {
             overlay: Overlay::new(engine),
             change_writer: ChangeWriter::default(),
             events: Vec::new(),
+            lost_previous: Default::default(),
             stamp: Timestamp::default(),
             earlier_ms: 0,
             changed_by: Timestamp::default(),
@@ -89,6 +92,7 @@ impl StateMachine {
             splits: Vec::new(),
             term: Term::ZERO,
             unreadable: BTreeSet::new(),
+            replayed: None,
             state_machine: self,
         }
     }
@@ -265,6 +269,7 @@ impl ApplyBatch<'_> {
         match op {
             Op::Intent(op) => self.intent(op, id),
             Op::CommitOnce(op) => self.commit_once(*op, id),
+            op if self.replayed == Some(self.applied().next()) => self.replay(op),
             op => self.unless_locked(op),
         }
     }

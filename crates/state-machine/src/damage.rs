@@ -6,18 +6,21 @@
 //!
 //! - **DAMAGE-6** A damaged value becomes a placeholder only where no other replica has the shard's
 //!   state. Elsewhere it is an error, and the entry is not applied.
+//! - **DAMAGE-8** A refusal because of damage is sent only after the engine has persisted it. So no
+//!   client knows of a refusal in an entry that is replayed, and its writes may take effect.
 
 use std::collections::BTreeSet;
 
-use atoll_api::{Command, Reply};
-use atoll_base::{Code, Failure, LogIndex, Retry};
+use atoll_api::{Command, Op, Reply};
+use atoll_base::{Code, Failure, Happened, LogIndex, Retry};
 use atoll_storage::Tree;
 use atoll_storage::engine::DamagedValue;
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
+use crate::error::MachineError;
 use crate::keys::{history_key, parse_history_key};
-use crate::kv::Found;
+use crate::kv::{Found, LostPrevious};
 use crate::session::Admission;
 use crate::state_machine::StateMachine;
 use crate::stream::parse_message_key;
@@ -75,6 +78,25 @@ impl ApplyBatch<'_> {
     /// its entry and its place in that entry. Only for a replica that no other one has to equal.
     pub fn give_up_commands(&mut self, commands: &BTreeSet<(LogIndex, usize)>) {
         self.unreadable.clone_from(commands);
+    }
+
+    /// Lets the writes of this entry take effect without their previous values, since they may have
+    /// been acknowledged before a restart. Only for an entry that no other replica applies.
+    pub fn mark_replayed(&mut self, index: LogIndex) {
+        self.replayed = Some(index);
+    }
+
+    /// A retry must not get a reply without the previous value: it would say that there was none.
+    pub(crate) fn replay(&mut self, op: Op) -> Result<Reply, MachineError> {
+        self.kv.lost_previous.set(LostPrevious::MayOmit);
+        let reply = self.unless_locked(op)?;
+        let has_omitted = self.kv.lost_previous.take() == LostPrevious::HasOmitted;
+        if !has_omitted || matches!(reply, Reply::Failed(_)) {
+            return Ok(reply);
+        }
+        let text = "the write took effect, but the previous value is damaged";
+        let failure = Failure::new(Code::Damaged, text).with_happened(Happened::Yes);
+        Ok(Reply::Failed(Failure { retry: Retry::Never, ..failure }))
     }
 
     /// The session keeps the refusal, so that a retry takes no effect either (SESSION-1).

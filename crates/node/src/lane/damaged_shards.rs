@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Code, Retry, ShardId, Time, injected_bug};
+use atoll_base::{Retry, ShardId, Time, injected_bug};
 use atoll_storage::Engine;
 use atoll_storage::engine::{DAMAGED_VALUES_MAX, DamagedValue};
 
@@ -21,6 +21,7 @@ use crate::lane::Lane;
 use crate::output::Output;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::records::damage_by_shard;
+use crate::strict::damage::is_refusal;
 
 /// After this long without a failed read, the engine is asked whether a shard's damage is still there.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +86,7 @@ impl DamagedShards {
         lane.damage_check_at = reason.is_some().then(|| now.after(READ_RETRY_PAUSE));
         let reason = reason?;
         let failures = output.answers.iter_mut().filter_map(|it| it.body.as_mut().err());
-        for failure in failures.filter(|it| it.code == Code::Damaged && first.is_some()) {
+        for failure in failures.filter(|it| is_refusal(it) && first.is_some()) {
             failure.retry = Retry::After(READ_RETRY_PAUSE);
         }
         let lacks_source = self.shards.values().any(|it| it.source == Source::Missing);

@@ -75,6 +75,7 @@ impl Lane {
     pub(crate) fn on_persisted(&mut self, request: u64) {
         let is_covered = self.maintenance.last_request <= request;
         let Some(done) = self.maintenance.persisting.take_if(|_| is_covered) else { return };
+        self.turn.answers.extend(done.refusals);
         for caller in done.retired {
             self.turn.answer(caller, ResponseBody::Retired);
         }

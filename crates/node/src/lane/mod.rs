@@ -43,6 +43,7 @@ use crate::output::{LogWrite, Output};
 use crate::partners::Partners;
 use crate::pending_request::PendingRequest;
 use crate::records::Held;
+use crate::strict::damage::is_refusal;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::snapshot::state::Piece;
 use crate::turn::TurnContext;
@@ -532,6 +533,9 @@ impl Lane {
             if let Err(e) = self.turn.engine.write(batch) {
                 self.engine_failed(&e.to_string());
             }
+        }
+        for refusal in self.turn.held.extract_if(.., |it| it.body.as_ref().is_err_and(is_refusal)) {
+            self.maintenance.after_persist().refusals.push(refusal);
         }
         self.turn.answers.append(&mut self.turn.held);
         is_something

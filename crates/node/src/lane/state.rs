@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_base::{Epoch, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId, Time};
 use atoll_cluster::ConfirmedMembers;
-use atoll_cluster::Descriptor;
+use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_state_machine::SnapshotWriter;
 
 use crate::pending_request::PendingRequest;
@@ -87,6 +87,8 @@ pub(crate) struct AfterPersist {
     pub(crate) applied: Vec<(ShardId, LogIndex)>,
     /// Replicas whose snapshot was complete when the request was made.
     pub(crate) installed: Vec<ShardId>,
+    /// Refusals because of damage. Until then a crash could let their writes take effect (DAMAGE-8).
+    pub(crate) refusals: Vec<ShardResponse>,
     /// Retire requests to acknowledge afterwards.
     pub(crate) retired: Vec<PendingRequest>,
     /// Replicas to delete once their tombstones are persisted.

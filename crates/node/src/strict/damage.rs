@@ -15,9 +15,11 @@
 //! A command may meet a damaged table after it has changed something. So the only replica with data
 //! drops the batch, and refuses that command when it applies the entry again.
 
-use atoll_base::{Entry, EntryKind, Feature, NodeId, ShardId, Term, Time, injected_bug};
+use atoll_base::{
+    Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, ShardId, Term, Time, injected_bug,
+};
 use atoll_raft::{Progress, Role, SendState};
-use atoll_state_machine::{BatchReader, IntentOp, MachineError, Op, Proposer, StateMachine};
+use atoll_state_machine::{BatchReader, IntentOp, MachineError, Op, Proposer, Reply, StateMachine};
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
@@ -112,7 +114,7 @@ impl Replica {
     /// Whether a command that has met a damaged table may be refused.
     fn may_refuse(&self, entry: &Entry, place: usize, turn: &TurnContext) -> bool {
         // A dropped batch of this term has already sent its replies. Its reads have succeeded a
-        // moment ago, so the error may pass. `on_refusal` reports an entry of an earlier term.
+        // moment ago, so the error may pass. `note_refusals` reports an entry of an earlier term.
         let is_answered =
             entry.term == self.group.core().term() && !self.writes.awaits(entry.index);
         let commands = BatchReader::new(entry.payload.clone()).ok();
@@ -184,9 +186,23 @@ fn is_refusable(op: &Op) -> bool {
     }
 }
 
-/// Notes that a command was refused because of damage. Whether it is refused depends on the disk, so
+/// Whether a command was refused because of damage.
+pub(crate) fn is_refusal(failure: &Failure) -> bool {
+    failure.code == Code::Damaged && failure.happened == Happened::No
+}
+
+/// Returns whether a command of `entry` was refused because of damage. That depends on the disk, so
 /// the entry should not be applied again after a restart.
-pub(super) fn on_refusal(shard: ShardId, entry: &Entry, term: Term, turn: &mut TurnContext) {
+pub(super) fn note_refusals(
+    shard: ShardId,
+    entry: &Entry,
+    replies: &[Reply],
+    term: Term,
+    turn: &mut TurnContext,
+) -> bool {
+    if !replies.iter().any(|it| matches!(it, Reply::Failed(failure) if is_refusal(failure))) {
+        return false;
+    }
     turn.wants_persist = true;
     if entry.term < term {
         tracing::error!(
@@ -196,4 +212,5 @@ pub(super) fn on_refusal(shard: ShardId, entry: &Entry, term: Term, turn: &mut T
              have been acknowledged"
         );
     }
+    true
 }

@@ -453,6 +453,7 @@ impl Replica {
         let gives_up_values = self.may_give_up_values(turn);
         let shard = self.shard();
         let term = self.group.core().term();
+        let members_since = self.group.core().membership_index();
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
         let recoveries = state_machine.applied_term().recoveries();
@@ -464,6 +465,9 @@ impl Replica {
         }
         let (mut deleters, mut membership) = (Vec::new(), None);
         for entry in entries {
+            if gives_up_values && Some(entry.term) != self.led && entry.index > members_since {
+                batch.mark_replayed(entry.index);
+            }
             let mut replies = Vec::new();
             match batch.apply(entry, &mut replies) {
                 Err(error) if error.is_failed_read() && !absorbs => {
@@ -472,10 +476,8 @@ impl Replica {
                 }
                 applied => applied?,
             }
-            if replies.iter().any(|it| matches!(it, Reply::Failed(it) if it.code == Code::Damaged))
-            {
-                damage::on_refusal(shard, entry, term, turn);
-            }
+            let has_refused = damage::note_refusals(shard, entry, &replies, term, turn)
+                || self.unreadable.iter().any(|(index, _)| *index == entry.index);
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
             deleters.extend(deleting.map(|(caller, _)| caller.origin));
@@ -484,7 +486,6 @@ impl Replica {
                 membership = Some(&entry.payload);
             }
             // A later command that meets the damage would drop this entry's progress too.
-            let has_refused = self.unreadable.iter().any(|(index, _)| *index == entry.index);
             if (has_refused || batch.has_visited_enough()) && !absorbs {
                 break;
             }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod replay;
 mod tables;
 
 use std::collections::BTreeSet;
@@ -506,8 +507,10 @@ fn only_copy_goes_on_after_it_replays_a_write_to_a_damaged_table() {
     scene.cluster.persist(scene.node);
     scene.cluster.keeps_nothing = true;
     scene.damage_table("a");
-    assert_eq!(scene.put("a").unwrap_err().code, Code::Damaged);
-    scene.cluster.ask_leader(SHARD, &numbered_put("c", 1)).unwrap();
+    // Its refusal waits for a persist.
+    scene.cluster.call(scene.node, SHARD, numbered_put("a", 1));
+    scene.cluster.run(SECOND);
+    scene.cluster.ask_leader(SHARD, &numbered_put("c", 2)).unwrap();
     scene.cluster.crash(scene.node);
     scene.cluster.start(scene.node);
     assert!(scene.has_new_value("c"));

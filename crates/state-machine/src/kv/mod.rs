@@ -54,7 +54,7 @@ pub(crate) use segments::Segments;
 pub use sizes::KeySize;
 pub(crate) use txn::holds_in_range;
 pub use undo_window::replacement_bytes;
-pub(crate) use write::KvBatch;
+pub(crate) use write::{KvBatch, LostPrevious};
 
 /// Why an operation ends early.
 #[derive(Debug)]

@@ -191,7 +191,7 @@ impl KvBatch<'_> {
     /// builds don't make it (BUDGET-2).
     fn check_returned(&self, key: &[u8]) -> Result<(), Stop> {
         let old = read_newest(&self.overlay, &self.scope, key)?;
-        old.map_or(Ok(()), |old| self.require_value(key, &old))
+        old.map_or(Ok(()), |old| self.require_previous(key, &old))
     }
 
     fn check_other_step(&self, step: &TxnStep) -> Result<(), Stop> {

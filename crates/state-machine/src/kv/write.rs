@@ -1,5 +1,7 @@
 //! Puts and deletes.
 
+use std::cell::Cell;
+
 use atoll_api::record::TOMBSTONE_BYTES;
 use atoll_api::refusal::Refusal;
 use atoll_api::{
@@ -48,6 +50,16 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) overlay: Overlay<'a>,
     pub(crate) change_writer: ChangeWriter,
     pub(crate) events: Vec<Event>,
+    pub(crate) lost_previous: Cell<LostPrevious>,
+}
+
+/// What the current command does about a lost value that it would only return (`prev_kv`).
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum LostPrevious {
+    #[default]
+    Refuses,
+    MayOmit,
+    HasOmitted,
 }
 
 /// The changes of one command: all get its revision, each its own `sub`.
@@ -117,7 +129,8 @@ impl<'a> KvBatch<'a> {
             None if put.ignore_value || put.ignore_lease => {
                 Err(Stop::Refused(Refusal::KeyNotFound.into()))
             }
-            Some(old) if put.ignore_value || put.prev_kv => self.require_value(&put.key, old),
+            Some(old) if put.ignore_value => self.require_value(&put.key, old),
+            Some(old) if put.prev_kv => self.require_previous(&put.key, old),
             _ => Ok(()),
         }
     }
@@ -129,7 +142,16 @@ impl<'a> KvBatch<'a> {
         to_delete: &[(Bytes, Found)],
     ) -> Result<(), Stop> {
         let mut returned = to_delete.iter().take_while(|_| delete.prev_kv);
-        returned.try_for_each(|(key, found)| self.require_value(key, found))
+        returned.try_for_each(|(key, found)| self.require_previous(key, found))
+    }
+
+    /// Refuses a command that would return a lost value, unless it may omit that value.
+    pub(super) fn require_previous(&self, key: &[u8], found: &Found) -> Result<(), Stop> {
+        if found.is_lost() && self.lost_previous.get() != LostPrevious::Refuses {
+            self.lost_previous.set(LostPrevious::HasOmitted);
+            return Ok(());
+        }
+        self.require_value(key, found)
     }
 
     /// Refuses a command that needs a lost value.
