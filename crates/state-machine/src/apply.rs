@@ -17,6 +17,7 @@ use crate::keys;
 use crate::kv::{ChangeWriter, ENTRY_BYTES_MAX, KvBatch, Stop, TxnTimes};
 use crate::lock::LockTable;
 use crate::overlay::Overlay;
+use crate::own_work::OwnWork;
 use crate::session::{Admission, SessionTable};
 use crate::shape::AppliedSplit;
 use crate::state_machine::StateMachine;
@@ -77,6 +78,7 @@ impl StateMachine {
             change_writer: ChangeWriter::default(),
             events: Vec::new(),
             lost_previous: Default::default(),
+            own_work: Default::default(),
             stamp: Timestamp::default(),
             earlier_ms: 0,
             changed_by: Timestamp::default(),
@@ -169,7 +171,10 @@ impl ApplyBatch<'_> {
                 self.kv.continue_move(changes)?;
             }
             self.kv.collect(changes)?;
-            self.clean_streams(entry.kind)?;
+            if !self.kv.own_work.skips(OwnWork::Streams, applied) {
+                self.clean_streams(entry.kind)
+                    .inspect_err(|_| self.kv.own_work.failed = Some(OwnWork::Streams))?;
+            }
         }
         self.kv.state.applied = entry.index;
         self.kv.state.term = entry.term;

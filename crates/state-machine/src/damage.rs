@@ -21,6 +21,7 @@ use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::keys::{history_key, parse_history_key};
 use crate::kv::{Found, LostPrevious};
+use crate::own_work::OwnWork;
 use crate::session::Admission;
 use crate::state_machine::StateMachine;
 use crate::stream::parse_message_key;
@@ -78,6 +79,17 @@ impl ApplyBatch<'_> {
     /// its entry and its place in that entry. Only for a replica that no other one has to equal.
     pub fn give_up_commands(&mut self, commands: &BTreeSet<(LogIndex, usize)>) {
         self.unreadable.clone_from(commands);
+    }
+
+    /// Skips this work from the entry `from` on. Only for a replica that no other one has to equal.
+    pub fn skip_work(&mut self, work: OwnWork, from: LogIndex) {
+        self.kv.own_work.skipped_from.insert(work, from);
+    }
+
+    /// Drops a batch after an error. Returns the work that has failed, if it could be skipped.
+    #[must_use]
+    pub fn into_failed_work(self) -> Option<OwnWork> {
+        self.kv.own_work.failed
     }
 
     /// Lets the writes of this entry take effect without their previous values, since they may have

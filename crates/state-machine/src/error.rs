@@ -87,6 +87,12 @@ impl MachineError {
         Self::DamagedValue { shard, what: format!("the value of key \"{}\"", key.escape_ascii()) }
     }
 
+    /// Whether a read has met a damaged table.
+    #[must_use]
+    pub fn is_table_damage(&self) -> bool {
+        matches!(self, Self::Engine { source: EngineError::Damaged { .. }, .. })
+    }
+
     /// Whether a read has failed that may succeed later, or that only this replica can't make.
     /// Nothing was written, so the state machine can be opened again.
     #[must_use]

@@ -2,7 +2,7 @@
 //! before that, so this only frees space.
 
 use atoll_base::Timestamp;
-use atoll_state_machine::{OnDamage, WritesWriter};
+use atoll_state_machine::{OnDamage, Write, WritesWriter};
 
 use super::running::Running;
 use crate::error_text::text_of;
@@ -31,15 +31,7 @@ impl Running {
             && self.store.next_expiry().is_some_and(|time| time <= until)
         {
             self.expiry.paused_until = turn.now.after(BATCH_PAUSE);
-            let deletes = self.store.expired(turn.engine.view().as_ref(), until);
-            let mut deletes = deletes.map_err(|error| text_of(&error))?;
-            if self.on_damage() == OnDamage::Fail && !deletes.is_empty() {
-                // The delete of a damaged row would hold up all later updates.
-                deletes.retain(|delete| self.store.get(&*turn.engine, delete.key()).is_ok());
-                if deletes.is_empty() {
-                    self.expiry.paused_until = turn.now.after(READ_RETRY_PAUSE);
-                }
-            }
+            let deletes = self.readable_deletes(until, turn)?;
             if !deletes.is_empty() {
                 let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
                 deletes.iter().for_each(|delete| writer.push(delete));
@@ -51,5 +43,28 @@ impl Running {
         let next = self.store.next_expiry().map(|time| Timestamp(time.0.saturating_add(delay)));
         self.expiry.wake_at = next.map(|time| wake_for(time, turn).max(self.expiry.paused_until));
         Ok(())
+    }
+
+    /// The deletes that are due, without those of damaged rows, which would hold up all later updates.
+    fn readable_deletes(
+        &mut self,
+        until: Timestamp,
+        turn: &TurnContext,
+    ) -> Result<Vec<Write>, String> {
+        let mut deletes = match self.store.expired(turn.engine.view().as_ref(), until) {
+            Ok(deletes) if deletes.is_empty() => return Ok(deletes),
+            Ok(deletes) => deletes,
+            Err(error) if error.is_table_damage() => Vec::new(),
+            Err(error) => return Err(text_of(&error)),
+        };
+        let skips_values = self.on_damage() == OnDamage::Skip;
+        deletes.retain(|delete| match self.store.get(&*turn.engine, delete.key()) {
+            Ok(_) => true,
+            Err(error) => skips_values && !error.is_table_damage(),
+        });
+        if deletes.is_empty() {
+            self.expiry.paused_until = turn.now.after(READ_RETRY_PAUSE);
+        }
+        Ok(deletes)
     }
 }

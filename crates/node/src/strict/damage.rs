@@ -13,17 +13,22 @@
 //! hands its leadership over.
 //!
 //! A command may meet a damaged table after it has changed something. So the only replica with data
-//! drops the batch, and refuses that command when it applies the entry again.
+//! drops the batch, and refuses that command when it applies the entry again. It skips its own work in
+//! the same way, and tries that again after a pause.
 
 use atoll_base::{
     Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, ShardId, Term, Time, injected_bug,
 };
 use atoll_raft::{Progress, Role, SendState};
-use atoll_state_machine::{BatchReader, IntentOp, MachineError, Op, Proposer, Reply, StateMachine};
+use atoll_state_machine::{
+    BatchReader, IntentOp, LeaseOp, MachineError, Op, OwnWork, Proposer, Reply, StateMachine,
+    StreamOp,
+};
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
 use super::replica::{Replica, ReplicaState};
+use super::skipped_work::OWN_WORK_PAUSE;
 use crate::error_text::text_of;
 use crate::rebuild_source::{READ_RETRY_PAUSE, Source};
 use crate::turn::TurnContext;
@@ -87,14 +92,17 @@ impl Replica {
         &mut self,
         entry: &Entry,
         place: usize,
+        work: Option<OwnWork>,
         error: &MachineError,
         turn: &TurnContext,
     ) -> Result<(), MachineError> {
         let Some(limits) = self.state_machine().map(|it| it.limits().clone()) else {
             return Ok(());
         };
-        if is_table_damage(error) && self.may_refuse(entry, place, turn) {
-            self.unreadable.insert((entry.index, place));
+        if error.is_table_damage()
+            && self.may_give_up_values(turn)
+            && self.try_skip(entry, place, work, turn.now)
+        {
             self.read_retry_at = Some(turn.now);
         } else if self.read_retry_at.replace(turn.now.after(READ_RETRY_PAUSE)).is_none() {
             let error = text_of(error);
@@ -111,19 +119,34 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether a command that has met a damaged table may be refused.
-    fn may_refuse(&self, entry: &Entry, place: usize, turn: &TurnContext) -> bool {
+    /// Leaves out the work or the command that has met a damaged table. Returns whether it may.
+    fn try_skip(&mut self, entry: &Entry, place: usize, work: Option<OwnWork>, now: Time) -> bool {
+        if let Some(work) = work {
+            self.skipped.pause(work, entry.index, now);
+            return true;
+        }
+        // There is no such command if the preparation of a split has failed.
+        let Some(op) = op_at(entry, place) else { return false };
         // A dropped batch of this term has already sent its replies. Its reads have succeeded a
         // moment ago, so the error may pass. `note_refusals` reports an entry of an earlier term.
         let is_answered =
             entry.term == self.group.core().term() && !self.writes.awaits(entry.index);
-        let commands = BatchReader::new(entry.payload.clone()).ok();
-        // There is no such command if the cleanup at the end of the entry has failed.
-        let command = commands.and_then(|mut it| it.nth(place)?.ok());
-        self.may_give_up_values(turn)
-            && !is_answered
-            && entry.kind == EntryKind::Commands
-            && command.is_some_and(|it| is_refusable(&it.op))
+        match op {
+            Op::ExpireKeys => self.skipped.pause(OwnWork::KeyExpiry, entry.index, now),
+            Op::Compact { .. } | Op::DropHistory => {
+                self.skipped.pause(OwnWork::History, entry.index, now);
+            }
+            Op::Lease(LeaseOp::Expire { .. })
+            | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
+                if let Some(due) = self.leases.proposed_timer(entry.index, &op) {
+                    self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
+                }
+            }
+            _ if is_answered || !is_refusable(&op) => return false,
+            _ => {}
+        }
+        self.skipped.refuse(entry.index, place);
+        true
     }
 
     /// Ends the pause after a failed read.
@@ -173,12 +196,15 @@ impl Replica {
     }
 }
 
-fn is_table_damage(error: &MachineError) -> bool {
-    matches!(error, MachineError::Engine { source: EngineError::Damaged { .. }, .. })
+fn op_at(entry: &Entry, place: usize) -> Option<Op> {
+    if entry.kind != EntryKind::Commands {
+        return None;
+    }
+    Some(BatchReader::new(entry.payload.clone()).ok()?.nth(place)?.ok()?.op)
 }
 
-/// A leader would propose its own command again, and a transaction that is prepared must be able to
-/// end on all its shards alike.
+/// A leader would propose its own command again at once, and a transaction that is prepared must be
+/// able to end on all its shards alike.
 fn is_refusable(op: &Op) -> bool {
     match op {
         Op::Intent(step) => matches!(step, IntentOp::Prepare { .. }),

@@ -1,7 +1,7 @@
 //! When to delete keys whose time to live is over. One batch is in the log at a time.
 
 use atoll_base::{Feature, Time};
-use atoll_state_machine::{BatchWriter, Command, Op};
+use atoll_state_machine::{BatchWriter, Command, Op, OwnWork};
 
 use super::replica::Replica;
 use super::state::Batch;
@@ -33,10 +33,11 @@ impl Replica {
         }
         let due = wake_for(time, turn);
         let Some(last) = &self.key_expiry.last else { return Some(due) };
+        let paused_until = self.skipped.paused_until(OwnWork::KeyExpiry, turn.now);
         match last.entry {
             Some((proposed_in, index)) if proposed_in == term && index > self.applied => None,
             Some(_) if time <= last.stamp && self.revision() > last.revision_before => Some(due),
-            _ => Some(due.max(last.at.after(BATCH_PAUSE))),
+            _ => Some(due.max(paused_until.unwrap_or(last.at.after(BATCH_PAUSE)))),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Proposes the commands whose time has come on the leader: ends of leases, waits and deliveries.
 
 use atoll_base::Time;
-use atoll_state_machine::{BatchWriter, Command};
+use atoll_state_machine::{BatchWriter, Command, OwnWork};
 
 use super::leases::{Due, RETRY_AFTER};
 use super::replica::Replica;
@@ -30,6 +30,10 @@ impl Replica {
             // The timer was only for reading the wall clock, which may have been set.
             all.retain(|due| *due != Due::Clean);
             self.leases.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
+        }
+        if let Some(until) = self.skipped.paused_until(OwnWork::Streams, turn.now) {
+            all.retain(|due| *due != Due::Clean);
+            self.leases.rearm(&Due::Clean, Some(until), turn.now);
         }
         // A lease must not end while its keep-alive waits for this replica to apply entries.
         let behind = (self.applied < self.paused_through).then_some(Time::MAX);

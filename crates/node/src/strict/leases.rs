@@ -355,6 +355,12 @@ impl Leases {
         self.proposed.insert(index, all);
     }
 
+    /// The timer for which `op` was proposed in the entry `index`.
+    pub(super) fn proposed_timer(&self, index: LogIndex, op: &Op) -> Option<Due> {
+        let term = self.term?;
+        self.proposed.get(&index)?.iter().find(|due| due.op(term).as_ref() == Some(op)).cloned()
+    }
+
     /// The number of requests that wait for locks or messages.
     pub(crate) fn waiting(&self) -> usize {
         self.lock_waiters.len() + self.deliveries.len()

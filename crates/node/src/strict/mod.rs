@@ -26,6 +26,7 @@ mod reservations;
 pub(crate) mod reshape;
 mod retention;
 mod schedules;
+mod skipped_work;
 pub(crate) mod snapshot;
 pub(crate) mod state;
 mod stream_controls;

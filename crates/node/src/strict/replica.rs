@@ -20,6 +20,7 @@ use super::damage;
 use super::leases::Leases;
 use super::reads::Reads;
 use super::reservations::Reservations;
+use super::skipped_work::SkippedWork;
 use super::snapshot::state::{SnapshotReceiver, SnapshotSender};
 use super::state::{
     FirstCampaigns, KeyExpiry, LeaderContact, Members, Reshaping, Retention, Unfinished, is_blank,
@@ -108,8 +109,7 @@ pub(crate) struct Replica {
     pub(super) read_retry_at: Option<Time>,
     /// The commit index at that pause. Keep-alives may wait until it is applied.
     pub(crate) paused_through: LogIndex,
-    /// The commands that have met a damaged table, by their entries and their places in those.
-    pub(super) unreadable: BTreeSet<(LogIndex, usize)>,
+    pub(super) skipped: SkippedWork,
     /// The newest epoch in a message of another replica.
     pub(crate) peer_epoch: Epoch,
     /// The current term, and since when this replica knows it.
@@ -187,7 +187,7 @@ impl Replica {
             apply_at: None,
             read_retry_at: None,
             paused_through: LogIndex::ZERO,
-            unreadable: BTreeSet::new(),
+            skipped: SkippedWork::default(),
             led: None,
             transfer: None,
             members: Members::default(),
@@ -461,7 +461,7 @@ impl Replica {
         let mut batch = state_machine.begin(engine.as_ref());
         if gives_up_values {
             batch.give_up_damaged_values();
-            batch.give_up_commands(&self.unreadable);
+            self.skipped.leave_out_of(&mut batch);
         }
         let (mut deleters, mut membership) = (Vec::new(), None);
         for entry in entries {
@@ -471,13 +471,13 @@ impl Replica {
             let mut replies = Vec::new();
             match batch.apply(entry, &mut replies) {
                 Err(error) if error.is_failed_read() && !absorbs => {
-                    drop(batch);
-                    return self.retry_apply(entry, replies.len(), &error, turn);
+                    let work = batch.into_failed_work();
+                    return self.retry_apply(entry, replies.len(), work, &error, turn);
                 }
                 applied => applied?,
             }
             let has_refused = damage::note_refusals(shard, entry, &replies, term, turn)
-                || self.unreadable.iter().any(|(index, _)| *index == entry.index);
+                || self.skipped.has_command_of(entry.index);
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
             deleters.extend(deleting.map(|(caller, _)| caller.origin));
@@ -491,7 +491,7 @@ impl Replica {
             }
         }
         self.read_retry_at = None;
-        self.unreadable.retain(|(index, _)| *index > batch.applied());
+        self.skipped.on_applied(batch.applied(), turn.now);
         if let Some(membership) = membership {
             records::put_membership(&mut turn.applied, self.descriptor.shard, membership);
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_base::{Failure, Feature, LogIndex, Revision, Time, Timestamp, injected_bug};
-use atoll_state_machine::{BatchWriter, HistoryOp, Op, StateMachine};
+use atoll_state_machine::{BatchWriter, HistoryOp, Op, OwnWork, StateMachine};
 
 use super::history_limits::HistoryPolicy;
 use super::replica::{Replica, ReplicaState};
@@ -29,11 +29,14 @@ impl Replica {
         if self.leads() && is_open {
             let holds_end = self.follow_holds(turn);
             let dates = self.check_dates(turn);
-            let history_expiry = self.trim_history(turn);
+            let paused_until = self.skipped.paused_until(OwnWork::History, turn.now);
+            let history_expiry = paused_until.or_else(|| self.trim_history(turn));
             let (marks, correction) = (self.report_marks(turn), self.correct_time(turn));
             self.retention.wake_at =
                 Time::earliest([holds_end, dates, history_expiry, marks, correction]);
-            self.collect_history(turn);
+            if paused_until.is_none() {
+                self.collect_history(turn);
+            }
         } else if is_open {
             self.correct_time(turn);
         }

@@ -22,6 +22,7 @@ pub(crate) use self::index::{ExpiryIndex, is_index_entry};
 
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
+use crate::own_work::OwnWork;
 use crate::state_machine::StateMachine;
 
 /// Keys that one command looks at.
@@ -40,8 +41,14 @@ impl ApplyBatch<'_> {
             if self.is_key_locked(&key) {
                 continue;
             }
-            let Some(found) = self.kv.current(&key)?.filter(|it| it.expires_at() == Some(time))
-            else {
+            let found = self.kv.current(&key);
+            if found.as_ref().is_err_and(MachineError::is_table_damage) {
+                if self.kv.own_work.skips(OwnWork::KeyExpiry, self.applied()) {
+                    continue;
+                }
+                self.kv.own_work.failed = Some(OwnWork::KeyExpiry);
+            }
+            let Some(found) = found?.filter(|it| it.expires_at() == Some(time)) else {
                 let what = format!("key {key:?} does not expire at {} (EXPIRY-2)", time.0);
                 return Err(self.kv.scope.inconsistent(what));
             };

@@ -7,6 +7,7 @@ use super::change::{ChangeLog, Position, Segment};
 use super::{ChangeKind, KvBatch, Stop, refuse};
 use crate::error::MachineError;
 use crate::keys::history_key;
+use crate::own_work::OwnWork;
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {
@@ -62,12 +63,17 @@ impl KvBatch<'_> {
         self.collect_up_to(self.limits.collect_per_entry.saturating_add(more))
     }
 
-    /// Deletes up to `changes_max` changes below the compact revision, oldest first, so that a
-    /// key's older versions are always deleted before its newer ones.
     fn collect_up_to(&mut self, changes_max: u64) -> Result<(), MachineError> {
-        if !self.state.must_collect() {
+        if !self.state.must_collect() || self.own_work.skips(OwnWork::History, self.state.applied) {
             return Ok(());
         }
+        self.collect_logs(changes_max)
+            .inspect_err(|_| self.own_work.failed = Some(OwnWork::History))
+    }
+
+    /// Deletes up to `changes_max` changes below the compact revision, oldest first, so that a
+    /// key's older versions are always deleted before its newer ones.
+    fn collect_logs(&mut self, changes_max: u64) -> Result<(), MachineError> {
         atoll_base::cov_mark!("history was collected");
         let mut left = usize::try_from(changes_max).unwrap_or(usize::MAX).max(1);
         if !self.segments.list.is_empty() {

@@ -26,6 +26,7 @@ use crate::limits::MachineLimits;
 use crate::lock::SeenTokens;
 use crate::metered::PAIR_BYTES;
 use crate::overlay::Overlay;
+use crate::own_work::OwnWorkState;
 use crate::shape::Shape;
 use crate::state::State;
 
@@ -51,6 +52,7 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) change_writer: ChangeWriter,
     pub(crate) events: Vec<Event>,
     pub(crate) lost_previous: Cell<LostPrevious>,
+    pub(crate) own_work: OwnWorkState,
 }
 
 /// What the current command does about a lost value that it would only return (`prev_kv`).
