@@ -21,8 +21,10 @@ impl Replica {
         let contact = &mut self.leader_contact;
         let durable = std::mem::replace(&mut contact.durable, core.durable());
         let has_led = std::mem::replace(&mut contact.is_leader, core.is_leader());
+        // A primary with too few backups does not step down, but another one may have replaced it.
+        let serves = core.is_leader() && core.in_sync_shortage().is_none();
         // A quiesced replica is woken when the link to its leader fails (QUIESCE-1).
-        if applies && (core.is_leader() || core.is_quiesced()) {
+        if applies && (serves || core.is_quiesced()) {
             contact.give_up_at = None;
             return;
         }

@@ -3,11 +3,11 @@
 
 use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
-use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
+use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody, WatchSpec};
 use atoll_node::health::Health;
 use atoll_node::{Input, Maintenance, RaftSettings};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, Op, PutOp};
+use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 
 use crate::lanes::{Cluster, SECOND};
 
@@ -70,6 +70,18 @@ fn isolated_primary_is_replaced_and_serves_no_read() {
     cluster.cut.clear();
     assert_in_sync(&mut cluster, &[primary, backup]);
     assert_eq!(cluster.get(SHARD, "a").unwrap(), "2");
+}
+
+#[test]
+fn isolated_primary_at_its_minimum_ends_its_watches() {
+    let (mut cluster, [primary, ..]) = start(2, 2);
+    let spec = WatchSpec::new("a".into(), KeyEnd::Single, None);
+    let watch = cluster.call(primary, SHARD, RequestBody::Watch(spec));
+    cluster.answer(watch).unwrap();
+    cluster.cut.insert(primary);
+    // The read wakes the group, as the broken link would.
+    refused_read(&mut cluster, primary);
+    assert_eq!(cluster.answer(watch).unwrap_err().code, Code::NoLeader);
 }
 
 #[test]
