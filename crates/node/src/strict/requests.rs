@@ -304,7 +304,16 @@ impl Replica {
         // may order another one. That does not matter to a request whose keys are checked.
         let has_same_range =
             request.epoch < self.descriptor.epoch && self.held.range == self.descriptor.range();
-        has_same_range || is_safe_at_any_range(&request.body)
+        // A lease that is missing here may come with the right neighbor. A merge takes two epochs.
+        let may_be_merged = self.held.range.end.is_some()
+            && (self.descriptor.merge.is_some() || request.epoch > self.descriptor.epoch.next());
+        let knows = |id: &LeaseId| !may_be_merged || state_machine.lease(*id).is_some();
+        match &request.body {
+            _ if has_same_range => true,
+            RequestBody::KeepAlive { leases } => leases.iter().all(knows),
+            RequestBody::LeaseOutside { id, .. } => knows(id),
+            body => is_safe_at_any_range(body),
+        }
     }
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
@@ -570,7 +579,7 @@ impl Replica {
     }
 }
 
-/// Whether the request needs a confirmed leader, and concerns only keys that it names.
+/// Whether the request concerns only keys that it names, and ends if the leader is cut off.
 fn is_safe_at_any_range(body: &RequestBody) -> bool {
     match body {
         RequestBody::Command(command) => {
@@ -586,7 +595,13 @@ fn is_safe_at_any_range(body: &RequestBody) -> bool {
         | RequestBody::ExpiringRange { consistency, .. } => {
             !matches!(consistency, Consistency::Stale { .. })
         }
-        RequestBody::Check { .. } => true,
+        RequestBody::Check { .. }
+        | RequestBody::Watch(_)
+        | RequestBody::CancelWatch { .. }
+        | RequestBody::Lock { .. }
+        | RequestBody::Observe { .. }
+        | RequestBody::LeaseOwners { .. }
+        | RequestBody::KeyHistory { .. } => true,
         _ => false,
     }
 }

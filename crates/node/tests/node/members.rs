@@ -456,7 +456,7 @@ fn node_that_is_behind_or_cut_off_sends_the_client_to_another() {
     cluster.run(SECOND);
     let refusal = |cluster: &mut Cluster, node, epoch| {
         let (origin, id, deadline) = (CallerId(1), u64::MAX, Time::ZERO);
-        let body = RequestBody::Lock { lock: "a".into() };
+        let body = RequestBody::History;
         cluster.send(node, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
         let failure = cluster.answer(id).unwrap_err();
         (failure.code, failure.leader)

@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
-use atoll_base::{Code, NodeId, Revision, ShardId, Time};
+use atoll_base::{Code, Epoch, LeaseId, NodeId, Revision, ShardId, Time};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_cluster::plan::merge::{self, Step};
-use atoll_cluster::{CallerId, Consistency, RequestBody, ResponseBody, ShardRequest, plan};
+use atoll_cluster::{
+    CallerId, Consistency, RequestBody, ResponseBody, ShardRequest, WatchSpec, plan,
+};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, LeaseOp, Op, StateMachine};
+use atoll_state_machine::{Command, KeyEnd, LeaseOp, Op, StateMachine};
 use atoll_storage::MemDisk;
 use bytes::{Buf, Bytes};
 
@@ -477,4 +479,27 @@ fn lagging_child_starts_with_the_range_of_its_split() {
     cluster.assert_equal(CHILD);
     let hashes = NODES.map(|node| cluster.nodes[&node].lane.check(CHILD).unwrap().unwrap());
     assert_eq!(hashes, [hashes[0]; 3]);
+}
+
+/// Without the catalog the leader can't learn that epoch, and a refused lease would expire.
+#[test]
+fn leader_renews_its_leases_and_starts_watches_for_a_client_of_a_newer_epoch() {
+    let mut cluster = with_keys();
+    split(&mut cluster);
+    cluster.settle(DATA);
+    let grant = LeaseOp::Grant { id: Some(LeaseId(7)), ttl_ms: 60_000, lock_delay_ms: 0 };
+    cluster.ask_leader(DATA, &RequestBody::Command(Command::anonymous(Op::Lease(grant)))).unwrap();
+    let leader = cluster.leader(DATA);
+    let mut refusal = |body| {
+        let (origin, id, epoch, deadline) = (CallerId(2), 1 << 32, Epoch(99), Time::MAX);
+        cluster.send(leader, vec![ShardRequest { origin, id, shard: DATA, epoch, deadline, body }]);
+        cluster.answer(id).err().map(|failure| failure.code)
+    };
+    let renew = |id| RequestBody::KeepAlive { leases: vec![LeaseId(id)] };
+    assert_eq!(refusal(renew(7)), None);
+    assert_eq!(refusal(renew(8)), Some(Code::NoLeader), "a merge may bring that lease");
+    assert_eq!(refusal(RequestBody::Lock { lock: "a".into() }), None);
+    let watch = |key| RequestBody::Watch(WatchSpec::new(key, KeyEnd::Single, None));
+    assert_eq!(refusal(watch(M)), Some(Code::StaleEpoch));
+    assert_eq!(refusal(watch("a".into())), None);
 }
