@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
+use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
@@ -113,6 +114,8 @@ impl Lane {
     pub(crate) fn on_catalog(&mut self, descriptors: Vec<Descriptor>, output: &mut Output) {
         let mut dropped: BTreeSet<KeyspaceId> = BTreeSet::new();
         descriptors.iter().for_each(|descriptor| self.splits.update(descriptor));
+        let is_new_child = |it: &&Descriptor| it.parent.is_some() && it.epoch == CHILD_EPOCH;
+        let children: Vec<Descriptor> = descriptors.iter().filter(is_new_child).cloned().collect();
         for descriptor in descriptors {
             if descriptor.merged_into().is_some() {
                 self.on_merged(descriptor);
@@ -131,6 +134,7 @@ impl Lane {
                 self.describe(descriptor);
             }
         }
+        children.iter().for_each(|child| self.tell_parent(child));
         self.retry_waiting();
         dropped.retain(|keyspace| !self.keyspace_drops.is_in_progress(*keyspace));
         output.dropped.extend(dropped);

@@ -97,7 +97,11 @@ impl Replica {
     }
 
     /// Whether this replica may yet absorb a remnant from its log.
-    fn may_absorb(&self, absorbed_at: Epoch, remnant: &Held) -> bool {
+    fn may_absorb(&self, absorbed_at: Epoch, remnant: &Held, turn: &TurnContext) -> bool {
+        // A removed replica gets no more entries, and a later split may give the keys to this node.
+        if self.descriptor.epoch > absorbed_at && self.is_replaced(turn) {
+            return false;
+        }
         let blocks = |wanted: &KeyRange| wanted.intersection(&remnant.range).is_some();
         !matches!(self.condition, ReplicaState::Witness)
             && !self.held.range.is_empty()
@@ -184,7 +188,8 @@ impl Lane {
     pub(crate) fn sweep_remnants(&mut self) {
         for (shard, (merged, held)) in std::mem::take(&mut self.remnants) {
             let Some(Merge::Merged { left, absorbed_at }) = merged.merge else { continue };
-            if self.replicas.get(&left).is_some_and(|left| left.may_absorb(absorbed_at, &held)) {
+            let left = self.replicas.get(&left);
+            if left.is_some_and(|left| left.may_absorb(absorbed_at, &held, &self.turn)) {
                 self.remnants.insert(shard, (merged, held));
             } else if matches!(records::is_described(self.turn.engine.as_ref(), shard), Ok(true)) {
                 atoll_base::cov_mark!("a merged shard was deleted without being absorbed");

@@ -416,8 +416,11 @@ impl Lane {
     fn on_liveness(&mut self, node: NodeId, alive: bool) {
         // Cores take unknown nodes to be up, so a new peer concerns only its own groups.
         let is_new = self.turn.peers.insert(node, alive).is_none() && alive;
-        let is_concerned =
-            |replica: &Replica| !is_new || replica.group.core().membership().role(node).is_some();
+        let is_concerned = |replica: &Replica| {
+            !is_new
+                || replica.is_member(node)
+                || replica.group.core().membership().role(node).is_some()
+        };
         let concerned = self.replicas.iter().filter(|(_, replica)| is_concerned(replica));
         let shards: Vec<ShardId> = concerned.map(|(shard, _)| *shard).collect();
         for shard in shards {

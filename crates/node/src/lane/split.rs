@@ -186,6 +186,16 @@ impl Lane {
         (!state.is_ok_and(|state| state.shape_epoch() >= *epoch)).then_some(parent)
     }
 
+    /// Tells a parent whose split is unfinished which keys its child gets.
+    pub(crate) fn tell_parent(&mut self, child: &Descriptor) {
+        if let Some(parent) = child.parent
+            && self.replicas.get(&parent).is_some_and(|it| it.descriptor.child == Some(child.shard))
+        {
+            let ordered = Some((child.shard, child.range()));
+            self.guarded(parent, |replica, _| replica.reshaping.ordered_child = ordered);
+        }
+    }
+
     /// If a split created this replica, starts it without waiting for a persist.
     pub(crate) fn begin_child(&mut self, shard: ShardId) {
         let is_child = |replica: &Replica| {

@@ -3,13 +3,13 @@
 //! Such a replica gets no more entries, so it would keep the child's keys until it is retired. That
 //! needs a leader of the parent, and until then the node could not vote in the child (SHARD-1).
 //!
-//! A majority has persisted a finished split. In a Raft shard without witnesses that is at least two
-//! other copies, so nobody needs the older state. The replica discards it as it does before it installs
-//! a snapshot. It keeps its log, since its removal may not be committed.
+//! A majority, or the whole in-sync set, has persisted a finished split, so nobody needs the older
+//! state. The replica discards it as it does before it installs a snapshot. It keeps its log, since
+//! its removal may not be committed.
 
-use atoll_cluster::Protocol;
+use atoll_base::NodeId;
 use atoll_raft::Role;
-use atoll_state_machine::SnapshotWriter;
+use atoll_state_machine::{KeyRange, SnapshotWriter};
 
 use super::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
@@ -49,30 +49,50 @@ impl Replica {
         written.is_ok()
     }
 
+    /// Whether the replica is removed, and others have the result of each finished split and merge.
+    pub(crate) fn is_replaced(&self, turn: &TurnContext) -> bool {
+        // A peer with a later epoch may have added this node again.
+        !self.is_member(turn.config.node)
+            && self.peer_epoch <= self.descriptor.epoch
+            && self.incoming.is_none()
+            && !self.leads()
+            && self.has_other_copy(turn)
+    }
+
     fn is_removed_before_split(&self, turn: &TurnContext) -> bool {
-        let descriptor = &self.descriptor;
-        if self.held.range.end == descriptor.end || self.is_member(turn.config.node) {
+        let held = &self.held.range;
+        if held.end == self.descriptor.end || !self.is_replaced(turn) {
             return false;
         }
         let is_behind = match &self.condition {
-            ReplicaState::Serving(state_machine) => state_machine.shape_epoch() < descriptor.epoch,
+            ReplicaState::Serving(it) => it.shape_epoch() < self.descriptor.epoch,
             ReplicaState::Rebuilding { .. } => true,
             ReplicaState::Witness | ReplicaState::Quarantined { .. } => false,
         };
-        // A peer with a later epoch may have added this node again.
-        is_behind
-            && self.peer_epoch <= descriptor.epoch
-            && self.held.range.includes(&descriptor.range())
-            && descriptor.child.is_none()
-            && self.has_only_data_voters()
-            && self.incoming.is_none()
-            && !self.leads()
+        let is_narrower = |range: KeyRange| range != *held && held.includes(&range);
+        is_behind && self.range_after_finished_splits().is_some_and(is_narrower)
     }
 
-    /// Whether a majority of the shard is at least two replicas with data.
-    fn has_only_data_voters(&self) -> bool {
-        let applied = self.group.core().membership().members.values().copied();
-        let mut roles = applied.chain(self.descriptor.members.iter().map(|it| it.role));
-        self.descriptor.protocol == Protocol::Raft && roles.all(|role| role != Role::Witness)
+    /// An unfinished split may still need this replica's state, so the keys of its child count.
+    fn range_after_finished_splits(&self) -> Option<KeyRange> {
+        let range = self.descriptor.range();
+        let Some(child) = self.descriptor.child else { return Some(range) };
+        let (known, keys) = self.reshaping.ordered_child.as_ref()?;
+        (*known == child).then(|| KeyRange { end: keys.end.clone(), ..range })
+    }
+
+    /// With primary-backup or a witness, a single replica with data can finish a split. While its node
+    /// is down, the older state may be all that a rescue could save.
+    fn has_other_copy(&self, turn: &TurnContext) -> bool {
+        let core = self.group.core();
+        let is_up = |node: &NodeId| turn.peers.get(node) == Some(&true);
+        if let Some(record) = core.in_sync() {
+            return !record.nodes.contains(&core.id()) && record.nodes.iter().any(is_up);
+        }
+        let members = &self.descriptor.members;
+        let applied = core.membership().members.values().copied();
+        let mut roles = applied.chain(members.iter().map(|it| it.role));
+        roles.all(|role| role != Role::Witness)
+            || members.iter().any(|it| it.role == Role::Voter && is_up(&it.node))
     }
 }

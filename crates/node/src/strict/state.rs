@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{Entry, EntryKind, Failure, LogIndex, Revision, Term, Time, Timestamp};
+use atoll_base::{Entry, EntryKind, Failure, LogIndex, Revision, ShardId, Term, Time, Timestamp};
 use atoll_state_machine::{KeyRange, StateMachine, TxnId, Unsettled};
 
 use crate::pending_request::PendingRequest;
@@ -95,6 +95,8 @@ pub(crate) struct Batch {
 pub(crate) struct Reshaping {
     /// Deletes the state of a removed replica that has missed a split.
     pub(crate) discarding: Option<Box<atoll_state_machine::SnapshotWriter>>,
+    /// The child of the last split that a descriptor has ordered, and its keys.
+    pub(crate) ordered_child: Option<(ShardId, KeyRange)>,
     /// The entry that it proposed last.
     pub(crate) proposed: Option<(Term, LogIndex)>,
     /// The entry that moves change records beforehand, until it is applied.

@@ -261,6 +261,26 @@ fn split_child_inherits_min_in_sync_and_fails_over() {
 }
 
 #[test]
+fn backup_that_missed_a_split_and_has_left_the_parent_joins_the_child() {
+    let (mut cluster, [primary, backup, away, stranger, _]) = start(3, 2);
+    let child = ShardId(4);
+    cluster.persist(away);
+    cluster.crash(away);
+    assert_in_sync(&mut cluster, &[primary, backup]);
+    cluster.change(|c| Ok(plan::split(c, "orders", &"m".into())?.map(|plan| plan.txn)));
+    cluster.put(child, "n", "1");
+    cluster.change(|c| plan::finish_split(c, child));
+    cluster.change(|c| members::remove(c, SHARD, away));
+    cluster.settle(SHARD);
+    cluster.crash(backup);
+    cluster.start(away);
+    cluster.report_up(away, stranger);
+    assert!(cluster.nodes[&away].lane.state_machine(SHARD).is_some(), "it knows no other copy");
+    cluster.report_up(away, primary);
+    assert_eq!(cluster.get(child, "n").unwrap(), "1");
+}
+
+#[test]
 fn recovery_discards_longer_logs() {
     let (mut cluster, [primary, backup, outdated, ..]) = start(3, 2);
     cluster.crash(outdated);

@@ -195,8 +195,7 @@ fn voter_that_missed_the_split_forms_a_majority() {
 #[test]
 fn voter_that_missed_the_split_and_has_left_the_parent_forms_a_majority() {
     let mut cluster = with_missed_split();
-    cluster.change(|c| plan::members::remove(c, DATA, NodeId(3)));
-    cluster.settle(DATA);
+    leave_parent(&mut cluster);
     // The parent loses its majority before node 3 is retired.
     cluster.crash(NodeId(2));
     cluster.start(NodeId(3));
@@ -212,6 +211,74 @@ fn voter_that_missed_the_split_and_has_left_the_parent_forms_a_majority() {
     cluster.run(10 * SECOND);
     cluster.assert_equal(DATA);
     cluster.assert_equal(CHILD);
+}
+
+/// Node 3 leaves the parent while it is down.
+fn leave_parent(cluster: &mut Cluster) {
+    cluster.change(|c| plan::members::remove(c, DATA, NodeId(3)));
+    cluster.settle(DATA);
+}
+
+#[test]
+fn voter_that_missed_a_split_does_not_wait_for_the_parents_next_split() {
+    let mut cluster = with_missed_split();
+    leave_parent(&mut cluster);
+    cluster.loses = Box::new(|_, _, message| message.shard == DATA);
+    cluster.change(|c| Ok(plan::split(c, "default", &"g".into())?.map(|plan| plan.txn)));
+    cluster.crash(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.run(10 * SECOND);
+    assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
+}
+
+#[test]
+fn removed_voter_keeps_its_state_for_an_unfinished_split() {
+    let mut cluster = with_keys();
+    cluster.loses = Box::new(|_, _, message| message.shard == DATA);
+    cluster.change(|c| plan::members::remove(c, DATA, NodeId(3)));
+    split(&mut cluster);
+    cluster.run(10 * SECOND);
+    assert!(cluster.nodes[&NodeId(3)].lane.state_machine(DATA).is_some());
+}
+
+#[test]
+fn voter_that_missed_a_merge_and_a_split_and_has_left_the_parent_forms_a_majority() {
+    let mut cluster = with_keys();
+    begin_merge(&mut cluster);
+    let commit = next_step(&mut cluster);
+    cluster.crash(NodeId(3));
+    take(&mut cluster, commit);
+    cluster.run(SECOND);
+    let finish = next_step(&mut cluster);
+    take(&mut cluster, finish);
+    let child = ShardId(4);
+    cluster.change(|c| Ok(plan::split(c, "default", &"x".into())?.map(|plan| plan.txn)));
+    cluster.settle(child);
+    cluster.change(|c| plan::finish_split(c, child));
+    leave_parent(&mut cluster);
+    cluster.crash(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.run(10 * SECOND);
+    assert_eq!(cluster.get(child, "z"), Some("z".into()));
+}
+
+#[test]
+fn voter_beside_a_witness_gives_up_a_missed_split_once_another_copy_is_up() {
+    let mut cluster = with_short_logs();
+    cluster.join(4);
+    cluster.change(|c| plan::members::add(c, DATA, NodeId(4), Role::Witness));
+    cluster.settle(DATA);
+    cluster.crash(NodeId(3));
+    split(&mut cluster);
+    cluster.put(CHILD, "n", "n");
+    compact_split(&mut cluster);
+    leave_parent(&mut cluster);
+    cluster.crash(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.report_up(NodeId(3), NodeId(4));
+    assert!(cluster.nodes[&NodeId(3)].lane.state_machine(DATA).is_some());
+    cluster.report_up(NodeId(3), NodeId(1));
+    assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
 }
 
 #[test]
@@ -350,7 +417,8 @@ fn next_step(cluster: &mut Cluster) -> Step {
 }
 
 fn next_step_into(cluster: &mut Cluster, left: ShardId) -> Step {
-    let replicas = merge::replicas(&cluster.newest, left);
+    let mut replicas = merge::replicas(&cluster.newest, left);
+    replicas.retain(|(_, node)| cluster.nodes[node].is_up);
     let statuses: Vec<_> =
         replicas.iter().map(|(shard, node)| cluster.status(*node, *shard)).collect();
     merge::next(&cluster.newest, left, &statuses)

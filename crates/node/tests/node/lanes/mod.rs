@@ -322,6 +322,13 @@ impl Cluster {
         self.nodes.get_mut(&node).unwrap().inputs.push(Input::Catalog(descriptors));
     }
 
+    /// Tells `observer` that its link to `node` works, and lets it react.
+    pub fn report_up(&mut self, observer: NodeId, node: NodeId) {
+        let input = Input::PeerLiveness { node, alive: true };
+        self.nodes.get_mut(&observer).unwrap().inputs.push(input);
+        self.run(10 * SECOND);
+    }
+
     /// Takes all unclaimed responses.
     pub fn take_answers(&mut self) -> Vec<ShardResponse> {
         std::mem::take(&mut self.answers)
