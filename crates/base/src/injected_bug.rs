@@ -236,6 +236,8 @@ bugs! {
     OverwrittenDatesRead,
     /// A schedule publishes nothing after a clock was wrong.
     ScheduleStopsAfterWrongClock,
+    /// A step of a clock within the tolerance begins a dispute.
+    SmallStepDisputed,
 
     /// A merge gives keys the members of a neighbour that has fewer copies.
     MergeLowersCopies,

@@ -77,6 +77,11 @@ impl NodeClock {
         self.wall_error_ms += by_ms;
     }
 
+    /// The wall clock steps to the other side of the true time, as when NTP overcorrects it.
+    pub(crate) fn step_within_tolerance(&mut self) {
+        self.wall_offset_ms = -self.wall_offset_ms;
+    }
+
     /// The wall clock is wrong by this much from now on, whatever its jumps were.
     pub fn set_error(&mut self, error_ms: i64) {
         self.wall_error_ms = error_ms;

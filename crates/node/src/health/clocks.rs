@@ -22,7 +22,7 @@ mod transition;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{NodeId, Time, Timestamp};
+use atoll_base::{NodeId, Time, Timestamp, injected_bug};
 use atoll_replica::Vitals;
 
 use super::Observation;
@@ -259,7 +259,8 @@ impl Clocks {
             }
         }
         let before = std::mem::replace(&mut self.own, own);
-        if own.is_ahead_of(before) && !own.is_near(self.basis) && !own.is_near(latest) {
+        let is_jump = own.is_ahead_of(before) && !own.is_near(self.basis) && !own.is_near(latest);
+        if is_jump || injected_bug!(SmallStepDisputed) && own.ms_after(before) > 1_000 {
             self.begin_dispute(now, own.ms_after(before), Some(now));
         }
     }

@@ -1,5 +1,5 @@
 //! HEALTH-2 and HEALTH-5: beside harmless slow disks, no healthy disk gets a verdict, and no shard
-//! loses its last backup.
+//! loses its last backup. HEALTH-3: beside small steps of clocks, no node doubts the time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,4 +16,6 @@ pub(crate) struct FalseAlarm {
     pub(crate) healthy: BTreeSet<NodeId>,
     /// The primary-backup shards that had a backup in sync.
     pub(crate) with_backup: BTreeSet<ShardId>,
+    /// Whether all nodes were sure of the time, so that nothing waited for it.
+    pub(crate) was_time_settled: bool,
 }

@@ -1,5 +1,5 @@
-//! The last phase of some runs: disks are slow in a way that does no harm, and the safeguards against
-//! slow disks must do none either.
+//! The last phase of some runs: disks are slow and clocks step in ways that do no harm, and the
+//! safeguards against slow disks and wrong clocks must do none either.
 //!
 //! The workloads have ended, so some nodes are idle and have no recent sync to compare with. After
 //! every shard has served for a while, a node dies, and the shards must serve beside that too.
@@ -10,6 +10,7 @@ use std::time::Duration;
 use atoll_base::{NodeId, Rng, ShardId, cov_mark};
 use atoll_node::RaftSettings;
 use atoll_replica::DiskState;
+use atoll_state_machine::TimeDispute;
 
 use super::{SimNode, World};
 use crate::check::availability::Availability;
@@ -26,6 +27,10 @@ const EQUAL_SYNCS_MS: [u64; 6] = [150, 400, 700, 700, 1_500, 6_000];
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 /// A sync of a single slow disk takes at least this long, so that the node reports it.
 const SLOW_MIN: Duration = Duration::from_millis(110);
+/// The inspections between two steps of a clock.
+const STEP_EVERY: u64 = 7;
+/// After this long, each node has reacted to a change of a clock.
+const CLOCK_REACTION_MAX: Duration = Duration::from_secs(8);
 
 impl World {
     pub(super) fn begin_false_alarm(&mut self) -> FalseAlarm {
@@ -37,6 +42,7 @@ impl World {
             sync_time,
             healthy: self.nodes_with_healthy_disks(),
             with_backup: self.shards_with_backup(),
+            was_time_settled: self.is_time_settled(),
         };
         for it in self.nodes.iter_mut().filter(|it| node.is_none_or(|node| node == it.id)) {
             it.disk_stall = sync_time;
@@ -50,6 +56,9 @@ impl World {
     pub(super) fn check_false_alarm(&mut self, alarm: &FalseAlarm) -> Result<bool, Violation> {
         if self.lasting.is_none() {
             self.check_verdicts(alarm)?;
+            if alarm.was_time_settled {
+                self.step_clocks()?;
+            }
         }
         if !self.has_served_throughout()? {
             return Ok(false);
@@ -80,6 +89,35 @@ impl World {
         require(weakened.is_none(), "false alarm", || {
             format!("shard {weakened:?} has lost its last backup beside {alarm:?}")
         })
+    }
+
+    fn is_time_settled(&self) -> bool {
+        let time = &self.record.time;
+        let have_reacted = self.fabric.now() >= time.changed_at.after(CLOCK_REACTION_MAX);
+        (time.first_change.is_none() || have_reacted) && self.node_that_doubts_the_time().is_none()
+    }
+
+    /// Checks that the steps so far have raised no alarm, and makes those that are due.
+    fn step_clocks(&mut self) -> Result<(), Violation> {
+        let doubting = self.node_that_doubts_the_time();
+        for node in &mut self.nodes {
+            if (self.inspections + node.id.0).is_multiple_of(STEP_EVERY) {
+                node.clock.step_within_tolerance();
+            }
+        }
+        require(doubting.is_none(), "false alarm", || {
+            format!("clocks within the tolerance make node {doubting:?} doubt the time")
+        })
+    }
+
+    /// A node that lets TTLs or reads of the past wait, or hands its leaderships over, because of clocks.
+    fn node_that_doubts_the_time(&self) -> Option<NodeId> {
+        let is_sure = |node: &SimNode| {
+            let health = node.running.as_ref().map(|running| running.monitor.health());
+            node.reading(self.fabric.now()).dispute == TimeDispute::default()
+                && health.is_some_and(|it| it.time.is_trusted() && !it.of(node.id).has_wrong_clock)
+        };
+        self.nodes.iter().find(|node| !is_sure(node)).map(|node| node.id)
     }
 
     fn nodes_with_healthy_disks(&self) -> BTreeSet<NodeId> {

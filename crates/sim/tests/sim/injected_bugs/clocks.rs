@@ -22,3 +22,10 @@ fn schedule_that_stops_after_a_wrong_clock_is_caught() {
         &[checker],
     );
 }
+
+#[test]
+fn dispute_after_a_small_step_is_caught() {
+    // Runs with these faults end with a false alarm.
+    let faults = [FaultKind::DiskStall, FaultKind::DiskHang];
+    is_caught_among(&faults, InjectedBug::SmallStepDisputed, &["false alarm: clocks"]);
+}
