@@ -175,9 +175,20 @@ fn transfer_keeps_the_primary_that_an_earlier_takeover_would_have_dropped() {
 
 #[test]
 fn new_primary_with_slow_syncs_gets_time_to_learn_of_its_appointment() {
+    check_wait_for_new_primary([0, 2], 6);
+}
+
+#[test]
+fn new_primary_gets_four_syncs_if_all_disks_are_slow() {
+    check_wait_for_new_primary([12, 12], 47);
+}
+
+/// All times are in election timeouts: a sync of the old and of the new primary, and the wait.
+fn check_wait_for_new_primary([old_sync, new_sync]: [u32; 2], wait: u32) {
     let (mut cluster, [old, new, ..]) = start(2, 1);
     let timeout = RaftSettings::default().election_timeout_min;
-    let health = Health { sync_times: [(new, 2 * timeout)].into(), ..Health::default() };
+    let sync_times = [(old, old_sync * timeout), (new, new_sync * timeout)].into();
+    let health = Health { sync_times, ..Health::default() };
     cluster.nodes.get_mut(&old).unwrap().inputs.push(Input::Health(health));
     let primary = |cluster: &Cluster| cluster.newest.in_sync(SHARD).unwrap().primary;
     cluster.call(old, SHARD, RequestBody::Transfer(new));
@@ -190,8 +201,9 @@ fn new_primary_with_slow_syncs_gets_time_to_learn_of_its_appointment() {
     }
     // A silent primary with a quick disk is replaced after three to four timeouts.
     cluster.cut.insert(new);
-    cluster.run(6 * timeout);
+    cluster.run(wait * timeout);
     assert_eq!(primary(&cluster), Some(new));
+    cluster.run(old_sync * timeout);
     assert_in_sync(&mut cluster, &[old]);
 }
 

@@ -107,6 +107,8 @@ impl RaftCore {
             // The record may be old: only a primary that is replaced passes it on as a hint.
             let hint = primary.filter(|node| *node != id && self.is_leader());
             self.become_follower(t, term, hint);
+            // A hint does not show that the new primary knows of its appointment.
+            self.note_election_step(term, t.now);
         } else if self.role != CoreRole::Leader {
             self.resume_takeover(t);
         }

@@ -61,10 +61,20 @@ impl RaftCore {
         if self.role != CoreRole::Follower || !has_rival {
             return self.request_takeover(t);
         }
+        if self.awaits_new_primary(t.now) {
+            return self.restart_election_timer(t.now);
+        }
         self.counters.pre_campaigns += 1;
         self.enter(t, CoreRole::PreCandidate);
         self.send_pre_votes(t, self.others_in_sync());
         self.count_objections(t);
+    }
+
+    /// Whether the record may still be on its way to the new primary, because all disks are slow.
+    fn awaits_new_primary(&self, now: Time) -> bool {
+        let works = |node| !self.down.contains(&node) && !self.has_hanging_disk(node);
+        self.is_election_waiting_for_disks(now)
+            && self.primary_backup.record.primary.is_some_and(works)
     }
 
     /// Whether this replica is the primary or still reaches it.
