@@ -57,8 +57,12 @@ impl RaftCore {
     /// as failed. An old verdict does not count against a disk while the others are as slow.
     #[must_use]
     pub fn has_hanging_disk(&self, node: NodeId) -> bool {
-        self.has_slow_disk(node)
-            && self.sync_time(node) > self.failure_timeout() + self.step_time_without(node)
+        self.has_slow_disk(node) && !self.syncs_in_time(node)
+    }
+
+    /// Whether a sync of `node` is quick enough for a group to wait for it.
+    pub(crate) fn syncs_in_time(&self, node: NodeId) -> bool {
+        self.sync_time(node) <= self.failure_timeout() + self.step_time_without(node)
     }
 
     /// How long a step waits for the quickest disk among the other voters that are up.

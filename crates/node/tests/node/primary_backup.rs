@@ -11,6 +11,8 @@ use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 
 use crate::lanes::{Cluster, SECOND};
 
+mod slow_disks;
+
 const SHARD: ShardId = ShardId(3);
 
 fn spec(replicas: u32) -> KeyspaceSpec {

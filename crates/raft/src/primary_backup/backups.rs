@@ -43,22 +43,28 @@ impl RaftCore {
     fn is_awaited(&self, node: NodeId) -> bool {
         self.is_out_of_sync(node)
             && self.membership().is_voter(node)
-            && !self.is_too_slow(node, self.working_backups(&self.primary_backup.record.nodes))
+            && !self.is_too_slow(node, self.other_backups(node, &self.primary_backup.record.nodes))
     }
 
-    /// Whether commits would be quicker without `node`, and it is not needed for a takeover. A slow
-    /// replica is needed unless the set has other backups; one whose disk hangs could not take over.
+    /// Whether commits would be quicker without `node`, and the set can do without it. A replica
+    /// whose disk hangs could neither acknowledge entries nor take over.
     pub(super) fn is_too_slow(&self, node: NodeId, other_backups: usize) -> bool {
-        let is_needed = other_backups == 0 && !self.has_hanging_disk(node);
+        let is_needed = self.needs_backup(other_backups) && !self.has_hanging_disk(node);
         self.has_slow_disk(node)
             && !self.has_slow_disk(self.config.id)
             && (!is_needed || injected_bug!(LastBackupRemoved))
     }
 
-    /// How many of these replicas are backups that have not failed.
-    fn working_backups(&self, nodes: &BTreeSet<NodeId>) -> usize {
-        let backups = nodes.iter().filter(|node| **node != self.config.id);
-        backups.filter(|node| self.health(**node) != Health::Failed).count()
+    /// Whether a set with so many backups needs another one, for a takeover or for its minimum.
+    fn needs_backup(&self, backups: usize) -> bool {
+        backups == 0 || backups + 1 < self.primary_backup.record.min_in_sync as usize
+    }
+
+    /// How many of `nodes`, besides `node`, are backups that work and are going to stay.
+    fn other_backups(&self, node: NodeId, nodes: &BTreeSet<NodeId>) -> usize {
+        let stays = |it| self.primary_backup.backups.get(it).is_none_or(|it| !it.is_leaving);
+        let others = nodes.iter().filter(|it| ![node, self.config.id].contains(it));
+        others.filter(|it| self.health(**it) != Health::Failed && stays(*it)).count()
     }
 
     /// The replicas that must acknowledge every entry and every read round; some occur twice.
@@ -119,6 +125,7 @@ impl RaftCore {
         let later = t.now.after(self.failure_timeout());
         for (_, backup) in self.primary_backup.backups.iter_mut().filter(|(n, _)| is_dropped(n)) {
             (backup.is_joining, backup.join_after) = (false, later);
+            backup.is_leaving = true;
         }
         if !self.required().any(|node| is_dropped(&node)) {
             return true;
@@ -169,6 +176,7 @@ impl RaftCore {
                 (false, true) => Health::KeepsUp,
                 (false, false) => Health::Behind,
             };
+            backup.is_leaving &= now < backup.join_after;
             backup.is_joining &= !self.primary_backup.record.nodes.contains(node);
             if has_failed && backup.is_joining {
                 backup.back_off(now, timeout);
@@ -176,21 +184,22 @@ impl RaftCore {
         }
     }
 
-    /// The extra time that a backup gets for its syncs. The only backup gets what its own disk needs,
-    /// unless a single sync takes longer than the timeout.
+    /// The extra time that a backup gets for its syncs. One that the set needs gets what its own disk
+    /// takes, unless that disk hangs.
     fn disk_wait_for(&self, node: NodeId) -> Duration {
-        let is_other_backup = |it: &NodeId| ![node, self.config.id].contains(it);
-        let is_only = !self.primary_backup.record.nodes.iter().any(is_other_backup);
-        let own = Some(self.sync_time(node)).filter(|it| is_only && *it <= self.failure_timeout());
+        let own = self.sync_times.get(&node).copied().filter(|_| {
+            self.needs_backup(self.other_backups(node, &self.primary_backup.record.nodes))
+                && self.syncs_in_time(node)
+        });
         self.disk_wait().max(own.unwrap_or_default() * 2)
     }
 
     fn start_joins(&mut self, now: Time) {
         // A shard that cannot serve takes any replica, also a learner, and at once.
         let is_short = self.in_sync_shortage().is_some();
-        let in_sync_backups = self.working_backups(&self.primary_backup.record.nodes);
+        let in_sync = &self.primary_backup.record.nodes;
         let mut too_slow = self.slow_disks.clone();
-        too_slow.retain(|node| self.is_too_slow(*node, in_sync_backups));
+        too_slow.retain(|node| self.is_too_slow(*node, self.other_backups(*node, in_sync)));
         let state = &mut self.primary_backup;
         for (node, backup) in &mut state.backups {
             let is_voter = self.history.current().role(*node) == Some(Role::Voter);
@@ -235,8 +244,9 @@ impl RaftCore {
     /// A backup among `nodes` that has failed, or else one that is too slow.
     fn next_to_leave(&self, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
         let failed = nodes.iter().find(|node| self.health(**node) == Health::Failed);
-        let other_backups = self.working_backups(nodes).saturating_sub(1);
-        failed.or_else(|| nodes.iter().find(|it| self.is_too_slow(**it, other_backups))).copied()
+        let is_too_slow =
+            |node: &&NodeId| self.is_too_slow(**node, self.other_backups(**node, nodes));
+        failed.or_else(|| nodes.iter().find(is_too_slow)).copied()
     }
 
     fn health(&self, node: NodeId) -> Health {

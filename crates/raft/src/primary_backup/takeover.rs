@@ -33,7 +33,7 @@ impl RaftCore {
         let record = &self.primary_backup.record;
         let is_preferred = self.membership().priority(id) > 0 || record.nodes.len() == 1;
         // A new primary may learn of its appointment only after two syncs of its disk.
-        let awaited = record.primary.filter(|it| !self.has_slow_disk(*it));
+        let awaited = record.primary.filter(|it| !self.has_hanging_disk(*it));
         let sync_time = awaited.map(|it| self.sync_time(it).min(self.failure_timeout()));
         let silence = min * TAKEOVER_TIMEOUTS + sync_time.unwrap_or_default() * 2 + jitter;
         match record.primary {
@@ -96,7 +96,8 @@ impl RaftCore {
 
     /// The primary asks this backup to take over, and has given up its read lease.
     pub(crate) fn on_transfer_request(&mut self, t: &mut StepContext<'_>) {
-        let deadline = t.now.after(self.config.election_timeout_min);
+        let deadline =
+            t.now.after(self.config.election_timeout_min.saturating_add(self.disk_wait()));
         self.primary_backup.transfer = Some((self.term, deadline));
         self.resume_takeover(t);
     }

@@ -1,0 +1,85 @@
+//! A primary-backup shard waits for the slow disks that it needs.
+
+use std::time::Duration;
+
+use atoll_raft::Body;
+use atoll_replica::{DiskState, NodeFaults, PeerBody};
+
+use super::*;
+
+fn tell_all(cluster: &mut Cluster, health: &Health) {
+    for node in cluster.nodes.values_mut() {
+        node.inputs.push(Input::Health(health.clone()));
+    }
+}
+
+fn with_sync_times(cluster: &mut Cluster, times: &[(NodeId, Duration)]) {
+    tell_all(cluster, &Health { sync_times: times.iter().copied().collect(), ..Health::default() });
+}
+
+/// Begins a write, which `backup` does not acknowledge, and lets time pass.
+fn write_without(cluster: &mut Cluster, backup: NodeId, time: Duration) {
+    let primary = cluster.leader(SHARD);
+    cluster.stalled.insert(backup);
+    let put = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
+    cluster.call(primary, SHARD, RequestBody::Command(Command::anonymous(put)));
+    cluster.run(time);
+}
+
+#[test]
+fn move_to_a_slow_node_keeps_a_backup() {
+    for min in [1, 2] {
+        let (mut cluster, [primary, old, new, ..]) = start(2, min);
+        let slow = NodeFaults { disk: DiskState::Slow, ..NodeFaults::default() };
+        tell_all(&mut cluster, &Health { faults: [(new, slow)].into(), ..Health::default() });
+        cluster.change(|c| members::add(c, SHARD, new, Role::Learner));
+        cluster.settle(SHARD);
+        cluster.change(|c| members::promote(c, SHARD, new));
+        assert_in_sync(&mut cluster, &[primary, old]);
+        cluster.change(|c| members::remove(c, SHARD, old));
+        for _ in 0..300 {
+            assert!(cluster.newest.in_sync(SHARD).unwrap().nodes.len() > 1, "with minimum {min}");
+            cluster.run(SECOND / 100);
+        }
+        assert_in_sync(&mut cluster, &[primary, new]);
+    }
+}
+
+#[test]
+fn backup_that_the_minimum_needs_gets_time_for_its_syncs() {
+    let (mut cluster, [primary, backup, ..]) = start(3, 3);
+    let timeout = RaftSettings::default().election_timeout_min;
+    with_sync_times(&mut cluster, &[(backup, 2 * timeout)]);
+    write_without(&mut cluster, backup, 5 * timeout);
+    assert_eq!(cluster.nodes[&primary].lane.core(SHARD).unwrap().in_sync_shortage(), None);
+}
+
+#[test]
+fn only_backup_gets_more_time_beside_a_primary_that_is_slow_too() {
+    let (mut cluster, [primary, backup, ..]) = start(2, 1);
+    let timeout = RaftSettings::default().election_timeout_min;
+    with_sync_times(&mut cluster, &[(primary, timeout / 2), (backup, 4 * timeout)]);
+    write_without(&mut cluster, backup, 9 * timeout);
+    assert_eq!(cluster.newest.in_sync(SHARD).unwrap().nodes.len(), 2);
+    assert_in_sync(&mut cluster, &[primary]);
+}
+
+#[test]
+fn transfer_waits_until_its_target_has_learned_that_it_is_in_sync() {
+    let (mut cluster, [primary, backup, ..]) = start(2, 1);
+    cluster.change(|c| members::prefer(c, ShardId::SYSTEM, primary));
+    cluster.run(3 * SECOND);
+    cluster.loses = Box::new(move |from, _, message| from == backup && message.shard == SHARD);
+    cluster.put(SHARD, "a", "2");
+    assert_in_sync(&mut cluster, &[primary]);
+    cluster.loses = Box::new(move |_, to, message| {
+        let PeerBody::Raft(raft) = &message.body else { return false };
+        (to, message.shard) == (backup, ShardId::SYSTEM) && matches!(raft.body, Body::Append { .. })
+    });
+    assert_in_sync(&mut cluster, &[primary, backup]);
+    with_sync_times(&mut cluster, &[(primary, 6 * SECOND), (backup, 6 * SECOND)]);
+    let transfer = cluster.call(primary, SHARD, RequestBody::Transfer(backup));
+    cluster.run(2 * SECOND);
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.answer(transfer).unwrap();
+}
