@@ -21,6 +21,8 @@ const PROBE_TIMEOUTS: u32 = 3;
 const PROBE_DOUBLINGS_MAX: u32 = 6;
 /// A member that answers heartbeats is reported after this many timeouts without an acknowledgement.
 const OVERDUE_TIMEOUTS: u32 = 10;
+/// How long a primary-backup group below its minimum keeps a silent voter that it is to remove.
+const RETURN_WAIT: Duration = Duration::from_secs(10);
 
 pub(crate) const WAITING_FOR_IN_SYNC: &str = "enough other replicas to be in sync";
 
@@ -54,12 +56,13 @@ pub(crate) struct Evidence<'a> {
 impl Evidence<'_> {
     /// A majority of the voters of `target` must have the probe, and so must each that has no vote
     /// yet: it would otherwise enlarge the majority without helping to reach it. A primary-backup
-    /// group needs its `min_in_sync` instead, and only before it gives up a voter that works.
+    /// group needs its `min_in_sync` instead, and only before it gives up a voter.
     pub(crate) fn verdict(&self, target: &Membership) -> Verdict {
         let (current, in_sync) = (self.core.membership(), self.core.in_sync());
-        let mut leaving = current.members.keys().filter(|node| !target.is_voter(**node));
+        let is_leaving = |node: &NodeId| current.is_voter(*node) && !target.is_voter(*node);
+        let leaving: Vec<NodeId> = current.members.keys().copied().filter(is_leaving).collect();
         let is_harmless = match in_sync {
-            Some(_) => leaving.all(|node| !current.is_voter(*node) || self.is_silent(*node)),
+            Some(_) => leaving.is_empty(),
             None => target.has_same_voters(current),
         };
         if is_harmless {
@@ -69,6 +72,12 @@ impl Evidence<'_> {
         let voters = target.members.keys().copied().filter(|node| target.is_voter(*node));
         let voters: Vec<NodeId> = voters.collect();
         let missing = || voters.iter().copied().filter(|node| !self.has_written(*node, probe));
+        let count = voters.len();
+        let needed = in_sync.map_or(majority(count), |record| record.min_in_sync as usize);
+        let is_short = count - missing().count() < needed;
+        if is_short && in_sync.is_some() && leaving.iter().all(|node| self.is_silent(*node)) {
+            return self.verdict_on_silent(&leaving, probe);
+        }
         let patience = self.timeout * OVERDUE_TIMEOUTS + self.core.disk_wait();
         let is_overdue = self.now.since(probe.at) > patience;
         let silent: Vec<NodeId> =
@@ -77,8 +86,6 @@ impl Evidence<'_> {
         if let Some(node) = silent.iter().copied().find(is_new) {
             return Verdict::Blocked(with_silent_nodes(format!("node {node} to catch up"), [node]));
         }
-        let count = voters.len();
-        let needed = in_sync.map_or(majority(count), |record| record.min_in_sync as usize);
         if count - silent.len() < needed {
             atoll_base::cov_mark!("a change waited for silent members");
             let text = match in_sync {
@@ -87,7 +94,7 @@ impl Evidence<'_> {
             };
             return Verdict::Blocked(with_silent_nodes(text, silent));
         }
-        if count - missing().count() < needed
+        if is_short
             || missing().any(|node| is_new(&node))
             || in_sync.is_none() && self.core.commit() < probe.index
         {
@@ -95,6 +102,20 @@ impl Evidence<'_> {
         }
         let lifetime = self.timeout * (PROBE_TIMEOUTS << probe.repeats.min(PROBE_DOUBLINGS_MAX));
         if self.now.since(probe.at) <= lifetime { Verdict::Safe } else { Verdict::NeedsProbe }
+    }
+
+    /// The return of these voters may be all that can restore the minimum. But if they stay away,
+    /// they must leave, so that the next failed voter can be replaced.
+    fn verdict_on_silent(&self, leaving: &[NodeId], probe: Probe) -> Verdict {
+        // A disk that counts as hanging may still acknowledge every probe.
+        let unheard = leaving.iter().filter(|node| !self.core.has_hanging_disk(**node));
+        if unheard.filter_map(|node| self.progress(*node)).any(|it| it.matched >= probe.index) {
+            Verdict::NeedsProbe
+        } else if self.now.since(probe.at) > RETURN_WAIT + self.core.disk_wait() {
+            Verdict::Safe
+        } else {
+            Verdict::Pending
+        }
     }
 
     /// Whether a follower is down, has not answered for a while, or has a disk that hangs.

@@ -75,15 +75,46 @@ fn isolated_primary_is_replaced_and_serves_no_read() {
 }
 
 #[test]
-fn isolated_primary_at_its_minimum_ends_its_watches() {
-    let (mut cluster, [primary, ..]) = start(2, 2);
-    let spec = WatchSpec::new("a".into(), KeyEnd::Single, None);
-    let watch = cluster.call(primary, SHARD, RequestBody::Watch(spec));
-    cluster.answer(watch).unwrap();
-    cluster.cut.insert(primary);
-    // The read wakes the group, as the broken link would.
-    refused_read(&mut cluster, primary);
-    assert_eq!(cluster.answer(watch).unwrap_err().code, Code::NoLeader);
+fn isolated_primary_at_its_minimum_ends_its_watches_and_those_of_its_learner() {
+    let (mut cluster, [primary, backup, learner, ..]) = start(2, 2);
+    cluster.change(|c| members::add(c, SHARD, learner, Role::Learner));
+    cluster.assert_equal(SHARD);
+    let next = cluster.put(SHARD, "a", "2").next();
+    let watch = |from| RequestBody::Watch(WatchSpec::new("a".into(), KeyEnd::Single, from));
+    let calls = [
+        cluster.call(primary, SHARD, watch(None)),
+        cluster.call(learner, SHARD, watch(Some(next))),
+        cluster.call(primary, SHARD, RequestBody::Observe { lock: "a".into() }),
+    ];
+    for call in calls {
+        cluster.answer(call).unwrap();
+    }
+    cluster.cut.extend(cluster.nodes.keys().filter(|it| ![primary, learner].contains(it)));
+    for node in [primary, learner] {
+        let input = Input::PeerLiveness { node: backup, alive: false };
+        cluster.nodes.get_mut(&node).unwrap().inputs.push(input);
+    }
+    let codes = calls.map(|call| cluster.answer(call).unwrap_err().code);
+    assert_eq!(codes, [Code::NoLeader, Code::NoLeader, Code::NotLeader]);
+    assert_eq!(cluster.ask(primary, SHARD, watch(None)).unwrap_err().code, Code::NoLeader);
+}
+
+#[test]
+fn silent_voter_gets_time_to_return_if_the_others_are_below_the_minimum() {
+    for returns in [true, false] {
+        let (mut cluster, [primary, staying, leaving, ..]) = start(3, 2);
+        cluster.cut.insert(leaving);
+        cluster.put(SHARD, "a", "2");
+        cluster.crash(staying);
+        cluster.change(|c| members::remove(c, SHARD, leaving));
+        cluster.run(3 * SECOND);
+        if returns {
+            cluster.cut.clear();
+            assert_in_sync(&mut cluster, &[primary, leaving]);
+        }
+        cluster.run(15 * SECOND);
+        assert_eq!(cluster.status(primary, SHARD).members.len(), if returns { 3 } else { 2 });
+    }
 }
 
 #[test]
