@@ -17,14 +17,14 @@ impl Replica {
     /// Runs after events are sent, so that a new watch still gets the history that is here.
     pub(crate) fn check_leader_contact(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
-        let applies = self.state_machine().is_some() && self.incoming.is_none();
+        let applies = self.state_machine().is_some()
+            && self.incoming.is_none()
+            && !self.lacks_in_sync_replicas(turn);
         let contact = &mut self.leader_contact;
         let durable = std::mem::replace(&mut contact.durable, core.durable());
         let has_led = std::mem::replace(&mut contact.is_leader, core.is_leader());
-        // A primary with too few backups does not step down, but another one may have replaced it.
-        let serves = core.is_leader() && core.in_sync_shortage().is_none();
         // A quiesced replica is woken when the link to its leader fails (QUIESCE-1).
-        if applies && (serves || core.is_quiesced()) {
+        if applies && (core.is_leader() || core.is_quiesced()) {
             contact.give_up_at = None;
             return;
         }
@@ -39,7 +39,26 @@ impl Replica {
         }
         if injected_bug!(WatchStaysCutOff) {
             contact.give_up_at = None;
-        } else if *give_up_at <= turn.now && !self.watches.is_empty() {
+        } else if *give_up_at <= turn.now {
+            self.give_up_watches(turn);
+        }
+    }
+
+    /// A primary with too few backups does not step down, and goes on sending heartbeats. But the
+    /// replicas that it can't reach may have replaced it.
+    fn lacks_in_sync_replicas(&self, turn: &TurnContext) -> bool {
+        let core = self.group.core();
+        let Some(record) = core.in_sync().filter(|it| it.min_in_sync > 1) else { return false };
+        if core.is_leader() {
+            return core.in_sync_shortage().is_some();
+        }
+        let reachable = record.nodes.iter().filter(|node| turn.peers.get(node) != Some(&false));
+        reachable.count() < record.min_in_sync as usize
+    }
+
+    fn give_up_watches(&mut self, turn: &mut TurnContext) {
+        self.leases.lock_waiters.leadership_lost(turn);
+        if !self.watches.is_empty() {
             atoll_base::cov_mark!("a replica without a leader gave up its watches");
             let (shard, node) = (self.shard(), turn.config.node);
             let text = format!("the replica of shard {shard} on node {node} follows no leader");

@@ -263,7 +263,8 @@ impl Replica {
                 | RequestBody::Watch(_)
                 | RequestBody::CancelWatch { .. }
         );
-        if !stale {
+        // A primary that may have been replaced does not know the current revision.
+        if !stale || matches!(request.body, RequestBody::Watch(WatchSpec { from: None, .. })) {
             self.check_in_sync(&request.body)?;
         }
         if !stale && !core.is_leader() {
