@@ -1,6 +1,6 @@
 //! Passes the nodes' messages, writes and states to the online checkers.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp, cov_mark};
 use atoll_cluster::catalog::Record;
@@ -31,9 +31,9 @@ pub(crate) struct Observer {
     pub(crate) logs: Logs,
     in_sync: InSyncSets,
     placement: Placement,
-    /// The last term in which each replica voted while it had a log. The replica may be deleted before
-    /// that vote is durable and can be sent.
-    votes_with_log: BTreeMap<(ShardId, NodeId), Term>,
+    /// The terms in which each replica voted while it had a log. The replica may be deleted before
+    /// those votes are durable and can be sent.
+    votes_with_log: BTreeSet<(ShardId, NodeId, Term)>,
     pub(super) availability: Availability,
     pub(super) expectations: Expectations,
     pub(crate) machines: Machines,
@@ -215,7 +215,7 @@ impl Observer {
                         self.machines.removed(*shard, node);
                     }
                     if state.vote.is_some() && !self.logs.is_blank(node, *shard) {
-                        self.votes_with_log.insert((*shard, node), state.term);
+                        self.votes_with_log.insert((*shard, node, state.term));
                     }
                     self.logs.at_term(node, *shard, state.term)
                 }
@@ -247,7 +247,7 @@ impl Observer {
             Body::VoteReply { ballot } if ballot.is_yes() => {
                 self.triggers.came(Moment::Vote, node);
                 self.elections.voted(shard, node, term, *to)?;
-                let had_log = self.votes_with_log.get(&(shard, node)) == Some(&term);
+                let had_log = self.votes_with_log.contains(&(shard, node, term));
                 require(had_log || !self.logs.is_blank(node, shard), "election safety", || {
                     format!(
                         "shard {shard} term {term}: node {node}, which deleted its replica, votes \
