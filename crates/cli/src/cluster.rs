@@ -201,7 +201,15 @@ impl ChangeArgs {
         let shards = match change {
             Change::Add(joining) => changing.add(joining).await?,
             Change::Promote => changing.promote().await?,
-            Change::Remove => changing.remove().await?,
+            Change::Remove => changing.remove().await.inspect_err(|failure| {
+                if self.shard.is_none() && failure.code != atoll_client::Code::NotFound {
+                    note!(
+                        "keep the data folder of node {} until its removal has succeeded; it may \
+                         have left only some of its shards",
+                        self.node
+                    );
+                }
+            })?,
         };
         match self.connect.output {
             Format::Json => print_line(Value::from_iter(shards.iter().map(members_json))),
