@@ -17,6 +17,7 @@ use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
 use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
 
+use super::damaged_block::next_readable;
 use crate::exit::Problem;
 use crate::expiry::from_millis;
 
@@ -172,8 +173,7 @@ impl<'a> KeyspaceWriter<'a> {
         Ok(Some((saved, DataFile::new(name, writer.finish()?))))
     }
 
-    /// Copies the keys of a range, except for those with damaged values. Stops where the keys
-    /// themselves can't be read.
+    /// Copies the keys of a range, except for those with damaged values or in damaged blocks.
     fn copy_keys(
         &mut self,
         what: &str,
@@ -199,11 +199,20 @@ impl<'a> KeyspaceWriter<'a> {
         read: impl Fn(&RangeQuery) -> Result<Page, Failure>,
         writer: &mut BlockWriter,
     ) -> Result<Option<Bytes>, Problem> {
-        let keys = RangeQuery { keys_only: true, limit: Some(PAGE_KEYS), ..page.clone() };
-        let (keys, more) = read(&keys).unwrap_or_else(|failure| {
-            self.note_missing_from(what, &page.start, &failure);
-            (Vec::new(), None)
-        });
+        let list = |limit| read(&keys_from(&page.start, page, limit));
+        let (keys, more) = match list(PAGE_KEYS).or_else(|_| list(1)) {
+            Ok(listed) => listed,
+            Err(failure) => {
+                // A page reads one key ahead, so its first key may be intact.
+                if let Ok((pairs, _)) = read(&query(page.start.clone(), KeyEnd::Single)) {
+                    writer.write_pairs(pairs)?;
+                }
+                let end = key_after_damage(page, read);
+                let lost = bounds(&KeyRange { start: page.start.clone(), end: end.clone() });
+                self.missing.push(format!("of {what}, keys {lost}: {}", failure.message));
+                return Ok(end);
+            }
+        };
         for (KeyValue { key, .. }, _) in keys {
             match read(&query(key, KeyEnd::Single)) {
                 Ok((pairs, _)) => _ = writer.write_pairs(pairs)?,
@@ -253,6 +262,25 @@ fn bounds(KeyRange { start, end }: &KeyRange) -> String {
 
 fn query(start: Bytes, end: KeyEnd) -> RangeQuery {
     RangeQuery { bytes_max: Some(PAGE_BYTES), ..RangeQuery::new(start, end) }
+}
+
+fn keys_from(start: &[u8], range: &RangeQuery, limit: u64) -> RangeQuery {
+    let start = Bytes::copy_from_slice(start);
+    RangeQuery { start, keys_only: true, limit: Some(limit), ..range.clone() }
+}
+
+/// The first key that can be read of a range that begins at a damaged block.
+fn key_after_damage(
+    range: &RangeQuery,
+    read: impl Fn(&RangeQuery) -> Result<Page, Failure>,
+) -> Option<Bytes> {
+    let first_from = |start: &[u8]| match &range.end {
+        KeyEnd::Until(end) if start >= &end[..] => Ok((Vec::new(), None)),
+        _ => read(&keys_from(start, range, 1)),
+    };
+    let start = next_readable(&range.start, |start| first_from(start).is_ok())?;
+    let (keys, more) = first_from(&start).ok()?;
+    keys.into_iter().next().map(|(kv, _)| kv.key).or(more)
 }
 
 /// The deadlines of leases are not stored, so their keys get the full TTL, as from a new leader.

@@ -1,5 +1,6 @@
 //! `backup create --from-data`: a backup from the data folders of stopped nodes.
 
+mod damaged_block;
 mod folder;
 mod keyspace;
 

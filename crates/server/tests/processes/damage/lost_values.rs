@@ -105,3 +105,33 @@ async fn check_reports_a_placeholder_until_its_key_is_written() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rescue_saves_the_keys_around_damaged_blocks() {
+    let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
+    done(&cluster, &["keyspace", "create", "z", "--protocol=leaderless", "--shards=1"]).await;
+    let client = cluster.client(LONG).await;
+    let mut rng = Rng::new(1);
+    let mut damaged = Vec::new();
+    for name in ["default", "z"] {
+        for number in 0..200 {
+            let value: String = (0..800).map(|_| char::from(b'0' + rng.below(64) as u8)).collect();
+            if [0, 60, 140].contains(&number) {
+                damaged.push(value[400..420].to_owned());
+            }
+            client.keyspace(name).put(format!("k{number:03}"), value).await.unwrap();
+        }
+    }
+    cluster.stop_node(1).await;
+    for (path, at) in damaged.iter().flat_map(|it| places(&cluster.data(1).join("engine"), it)) {
+        flip(&path, at);
+    }
+    let rescued = cluster.folder().join("rescued").display().to_string();
+    let data = format!("--from-data={}", cluster.data(1).display());
+    let (code, said) = cluster.run(&["backup", "create", &rescued, &data]).await;
+    assert_eq!(code, 6, "{said}");
+    for name in ["default", "z"] {
+        assert!((170..198).any(|keys| said.contains(&format!("{name}: {keys} keys"))), "{said}");
+    }
+    done(&Cluster::start(1, &[]).await, &["backup", "restore", &rescued]).await;
+}
