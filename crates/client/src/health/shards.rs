@@ -24,7 +24,8 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
     for shard in catalog.keyspaces().flat_map(|it| catalog.shards_in(it.id, b"", None)) {
         count += 1;
         let replicas = replicas.remove(&shard.shard).unwrap_or_default();
-        let availability = check_availability(shard, &replicas);
+        let min_in_sync = catalog.in_sync(shard.shard).map_or(0, |it| it.min_in_sync as usize);
+        let availability = check_availability(shard, &replicas, min_in_sync);
         // With fewer nodes, the check of the nodes has said that no failure is survived.
         let may_survive = status.nodes.len() >= 3 && !matches!(availability, Some((Level::Bad, _)));
         let risk = may_survive.then(|| check_next_failure(shard, catalog, &replicas, links));
@@ -49,7 +50,11 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
     findings
 }
 
-fn check_availability(shard: &Descriptor, replicas: &[&ReplicaStatus]) -> Option<(Level, String)> {
+fn check_availability(
+    shard: &Descriptor,
+    replicas: &[&ReplicaStatus],
+    min_in_sync: usize,
+) -> Option<(Level, String)> {
     let protocol = shard.protocol;
     let total = votes(shard);
     let up = voters(shard).filter(|node| replicas.iter().any(|it| it.node == *node)).count();
@@ -58,6 +63,8 @@ fn check_availability(shard: &Descriptor, replicas: &[&ReplicaStatus]) -> Option
         Some((Level::Bad, format!("no quorum, {counts}: start the other nodes")))
     } else if protocol != Protocol::Leaderless && leader(replicas).is_none() {
         Some((Level::Bad, "no leader: start its nodes and check their peer ports".to_owned()))
+    } else if replicas.len() < min_in_sync {
+        Some((Level::Bad, format!("{counts}, min-in-sync is {min_in_sync}: start the other nodes")))
     } else {
         (up < total).then_some((Level::Warn, counts))
     }
@@ -170,6 +177,15 @@ mod tests {
     use atoll_base::LogIndex;
 
     use super::*;
+
+    #[test]
+    fn shard_below_min_in_sync_is_bad() {
+        let mut shard = Catalog::system_descriptor(&[NodeId(1), NodeId(2)]);
+        shard.protocol = Protocol::PrimaryBackup;
+        let primary = ReplicaStatus { node: NodeId(1), state: "leader", ..Default::default() };
+        let level = |min| check_availability(&shard, &[&primary], min).map(|it| it.0);
+        assert_eq!([level(1), level(2)], [Some(Level::Warn), Some(Level::Bad)]);
+    }
 
     #[test]
     fn lagging_and_quarantined_replicas_are_bad() {
