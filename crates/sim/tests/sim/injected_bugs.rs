@@ -265,12 +265,6 @@ fn expiry_that_survives_an_overwrite_is_caught() {
 }
 
 #[test]
-fn reshape_stored_stale_epoch_is_caught() {
-    let options = Options { script: script(RESHAPES), ..Options::new(735) };
-    is_caught_with(options, InjectedBug::StaleEpochStored, &["liveness"]);
-}
-
-#[test]
 fn reshape_lost_token_minimums_is_caught() {
     is_caught_by_script(RESHAPES, InjectedBug::FloorsNotSplit, &["continuity"]);
 }

@@ -268,3 +268,30 @@ fn unrelated_leases_of_one_id_are_both_lost_in_a_merge() {
     merge(&mut left, &mut right, 0);
     assert!(left.state_machine.lease(id).unwrap().is_lost);
 }
+
+/// Whether a put that a split has overtaken is still refused once a merge has brought its key back.
+fn is_retry_refused_after_merge() -> bool {
+    let mut left = new();
+    let mut right = split(&mut left);
+    let put = Op::Put(PutOp { key: "c".into(), ..PutOp::default() });
+    let put = crate::support::identified(1, 1, 1, put);
+    assert!(is_stale(&left.run(0, put.clone())));
+    merge(&mut left, &mut right, 0);
+    is_stale(&left.run(0, put))
+}
+
+#[test]
+fn refusal_by_a_split_is_not_stored() {
+    assert!(!is_retry_refused_after_merge());
+}
+
+#[test]
+#[cfg(feature = "injected-bugs")]
+fn bug_that_stores_the_refusal_by_a_split_is_caught() {
+    use atoll_base::injected_bug::{InjectedBug, inject};
+
+    inject(Some(InjectedBug::StaleEpochStored));
+    let is_refused = is_retry_refused_after_merge();
+    inject(None);
+    assert!(is_refused);
+}
