@@ -124,7 +124,7 @@ impl<'a> KeyspaceWriter<'a> {
         {
             let mut writer = BlockWriter::create(self.folder, &range.file.name)?;
             for shard in &shards {
-                let failure = |error: MachineError| Failure::new(Code::Damaged, error.to_string());
+                let failure = |error: MachineError| damaged(&error);
                 if let Some(list) = list {
                     self.copy_list(name, |from| list(shard, from).map_err(failure), &mut writer)?;
                 } else {
@@ -264,6 +264,12 @@ fn query(start: Bytes, end: KeyEnd) -> RangeQuery {
     RangeQuery { bytes_max: Some(PAGE_BYTES), ..RangeQuery::new(start, end) }
 }
 
+/// The text includes the cause, which tells damaged blocks apart.
+fn damaged(error: &MachineError) -> Failure {
+    let cause = std::error::Error::source(error).map(|it| format!(": {it}"));
+    Failure::new(Code::Damaged, format!("{error}{}", cause.unwrap_or_default()))
+}
+
 fn keys_from(start: &[u8], range: &RangeQuery, limit: u64) -> RangeQuery {
     let start = Bytes::copy_from_slice(start);
     RangeQuery { start, keys_only: true, limit: Some(limit), ..range.clone() }
@@ -278,8 +284,7 @@ fn key_after_damage(
         KeyEnd::Until(end) if start >= &end[..] => Ok((Vec::new(), None)),
         _ => read(&keys_from(start, range, 1)),
     };
-    let start = next_readable(&range.start, |start| first_from(start).is_ok())?;
-    let (keys, more) = first_from(&start).ok()?;
+    let (keys, more) = next_readable(&range.start, first_from)?;
     keys.into_iter().next().map(|(kv, _)| kv.key).or(more)
 }
 

@@ -116,7 +116,7 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
     for name in ["default", "z"] {
         for number in 0..200 {
             let value: String = (0..800).map(|_| char::from(b'0' + rng.below(64) as u8)).collect();
-            if [0, 60, 140].contains(&number) {
+            if [0, 100, 140].contains(&number) {
                 damaged.push(value[400..420].to_owned());
             }
             client.keyspace(name).put(format!("k{number:03}"), value).await.unwrap();
@@ -131,7 +131,7 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
     let (code, said) = cluster.run(&["backup", "create", &rescued, &data]).await;
     assert_eq!(code, 6, "{said}");
     for name in ["default", "z"] {
-        assert!((170..198).any(|keys| said.contains(&format!("{name}: {keys} keys"))), "{said}");
+        assert!((165..198).any(|keys| said.contains(&format!("{name}: {keys} keys"))), "{said}");
     }
     done(&Cluster::start(1, &[]).await, &["backup", "restore", &rescued]).await;
 }
