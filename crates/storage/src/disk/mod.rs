@@ -121,6 +121,15 @@ pub trait DiskFile: Send + Sync {
     /// `StorageFull` or another IO error.
     fn allocate_zeroed(&self, len: u64) -> io::Result<()>;
 
+    /// As [`Self::allocate_zeroed`] for an empty file, but it need only reserve the space. Syncs of
+    /// later writes then change metadata.
+    ///
+    /// # Errors
+    /// `StorageFull` or another IO error.
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        self.allocate_zeroed(len)
+    }
+
     /// The file's length in bytes.
     ///
     /// # Errors

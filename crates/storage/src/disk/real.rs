@@ -96,6 +96,15 @@ impl DiskFile for RealFile {
         self.file.sync_all()
     }
 
+    #[cfg(target_os = "linux")]
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+            Ok(()) => self.file.sync_all(),
+            // Not every file system can do that, and any other error shows again.
+            Err(_) => self.allocate_zeroed(len),
+        }
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

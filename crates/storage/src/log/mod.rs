@@ -17,7 +17,8 @@
 //! ```
 //!
 //! The log consists of *segments*, files of equal size that are zero-filled before use and recycled
-//! afterwards, so that an fsync changes no metadata. A *frame* is the whole records of one write to
+//! afterwards, so that an fsync changes no metadata. While writes are large, the space of a new
+//! segment is only reserved. A *frame* is the whole records of one write to
 //! one segment. A [`record`] has its shard, a per-shard sequence number, its frame's offset, and a
 //! checksum over its bytes, segment number and offset.
 //!

@@ -8,6 +8,9 @@ use super::error::{LogError, io_error, sync_error};
 use super::segment::{FileRole, file_role, segment_path, spare_path, unfinished_path};
 use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
 
+/// Writes of this average size gain too little from a segment that is filled with zeros first.
+const LARGE_WRITE_BYTES: u64 = 64 << 10;
+
 /// The spares of a log's folder.
 pub(crate) struct SegmentPool {
     disk: Arc<dyn Disk>,
@@ -16,6 +19,8 @@ pub(crate) struct SegmentPool {
     spares_max: usize,
     spares: VecDeque<u64>,
     next_spare: u64,
+    /// A moving average of the size of writes.
+    write_bytes: u64,
 }
 
 impl SegmentPool {
@@ -33,6 +38,7 @@ impl SegmentPool {
             spares_max,
             spares: VecDeque::new(),
             next_spare: 1,
+            write_bytes: 0,
         };
         for path in pool.disk.list(dir).map_err(io_error("list", dir))? {
             match file_role(&path) {
@@ -72,6 +78,10 @@ impl SegmentPool {
     /// Prepares spares up to the wanted number.
     pub(crate) fn refill(&mut self) -> Result<(), LogError> {
         self.ensure(self.spares_max)
+    }
+
+    pub(crate) fn note_write(&mut self, bytes: u32) {
+        self.write_bytes = (63 * self.write_bytes + u64::from(bytes)) / 64;
     }
 
     /// The size of a new segment.
@@ -129,7 +139,10 @@ impl SegmentPool {
             self.disk.remove(path)?;
         }
         let file = self.disk.open(path, OpenMode::CreateNew)?;
-        file.allocate_zeroed(u64::from(self.segment_bytes))
+        match self.write_bytes >= LARGE_WRITE_BYTES {
+            true => file.reserve(u64::from(self.segment_bytes)),
+            false => file.allocate_zeroed(u64::from(self.segment_bytes)),
+        }
     }
 
     fn has_full_length(&self, path: &Path) -> Result<bool, LogError> {

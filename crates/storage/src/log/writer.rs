@@ -18,6 +18,8 @@ use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
 
 /// Segments that may hold entries which are kept only for lagging followers.
 const SEGMENTS_KEPT: usize = 8;
+/// The bytes of segments that one write recycles. Deleting a long log at once would delay it.
+const RECYCLED_BYTES_MAX: u32 = 128 << 20;
 
 /// Settings of a log.
 #[derive(Clone, Debug)]
@@ -400,6 +402,7 @@ impl LogWriter {
         }
         written.sync_time += result?;
         written.bytes += u64::from(len);
+        self.pool.note_write(len);
         let tail = self.segments.back_mut().expect("a frame goes into a segment");
         tail.end = start + len;
         for (record, location) in records.iter().zip(places) {
@@ -515,8 +518,8 @@ impl LogWriter {
 
     /// Recycles the oldest segments while nothing in them is needed (WAL-5).
     fn reclaim(&mut self) -> Result<(), LogError> {
-        while self.segments.len() > 1 {
-            if !self.pins.is_empty() {
+        for _ in 0..RECYCLED_BYTES_MAX.div_ceil(self.pool.segment_bytes()) {
+            if self.segments.len() < 2 || !self.pins.is_empty() {
                 return Ok(());
             }
             let oldest = self.segments[0].number;

@@ -206,8 +206,12 @@ impl Worker {
 
     /// Runs idle-time work, such as preallocating segments.
     fn maintain(&mut self) {
-        self.wrote = false;
-        match self.writer.maintain() {
+        let segments = self.writer.segment_count();
+        let result = self.writer.maintain();
+        self.ctx.metrics.log_segments.set(self.writer.segment_count() as i64);
+        // A long log is recycled in several steps.
+        self.wrote = self.writer.segment_count() < segments;
+        match result {
             Ok(()) => {}
             Err(error @ LogError::DiskFull { .. }) => {
                 tracing::warn!(%error, "no disk space to preallocate a log segment");
