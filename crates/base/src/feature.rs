@@ -294,6 +294,8 @@ features! {
         CompactionOfLastChange = "compactions of the last change",
         /// A counter keeps a sum of zero, so that a delete finds all of its additions.
         ExactCounterDeletes = "exact deletes of counters",
+        /// Replicas tell each other which entries to keep for a member that catches up.
+        SharedLogHolds = "logs that are kept for the next leader",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

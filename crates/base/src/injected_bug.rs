@@ -37,6 +37,14 @@ bugs! {
     LogCutTooFar,
     /// The log is compacted although the receiver of a snapshot still needs it.
     LogNotHeld,
+    /// Only the sender of a snapshot keeps the log after it.
+    LogHoldNotShared,
+    /// A snapshot is discarded when its sender stops leading.
+    SnapshotEndsWithLeadership,
+    /// Writers are not slowed down for a replica that catches up.
+    WritersOutrunReceiver,
+    /// All replicas of a node catch up at once.
+    CatchUpsNotQueued,
     /// The timeout of a snapshot chunk ignores how long chunks take.
     ChunkTimeoutFixed,
     /// Recovery accepts records with wrong checksums.

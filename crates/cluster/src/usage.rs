@@ -10,7 +10,7 @@ use atoll_base::{NodeId, Role, ShardId};
 use crate::catalog::Catalog;
 use crate::descriptor::{Protocol, voters};
 pub use crate::scrub::usage::{
-    LaneUsage, ReplicaUsage, StoredSize, TRAFFIC_INTERVAL_SECONDS, Traffic,
+    CatchUp, LaneUsage, ReplicaUsage, StoredSize, TRAFFIC_INTERVAL_SECONDS, Traffic,
 };
 
 /// The load of a write on each replica. The leader has as much again.

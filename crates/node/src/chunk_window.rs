@@ -9,8 +9,8 @@
 //! on a slow link. A repeated pull causes a retransmission only after a timeout, which follows the
 //! measured time of a chunk and doubles (RFC 6298).
 //!
-//! - **REGION-5** A snapshot finishes on any link that is faster than the shard's writes, if the
-//!   log fits its budget (`log_hold`).
+//! - **REGION-5** A snapshot finishes on any link that is faster than the shard's writes, which are
+//!   slowed down if the log would outgrow its limit (`log_hold`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -89,6 +89,14 @@ impl<P: Clone + Ord> SendWindow<P> {
         first.is_some_and(|first| at < first)
     }
 
+    pub(crate) fn acknowledged_bytes(&self) -> u64 {
+        self.sent_bytes - self.unacknowledged_bytes() as u64
+    }
+
+    fn unacknowledged_bytes(&self) -> usize {
+        self.unacknowledged.iter().map(|it| it.chunk.data.len()).sum()
+    }
+
     /// Whether the last chunk was sent.
     pub(crate) fn has_sent_all(&self) -> bool {
         self.unread.is_none()
@@ -161,7 +169,7 @@ impl<P: Clone + Ord> SendWindow<P> {
                 (sent.at, sent.in_flight, sent.is_resent) = (now, in_flight, true);
                 chunks.push(sent.chunk.clone());
             } else {
-                let bytes: usize = self.unacknowledged.iter().map(|it| it.chunk.data.len()).sum();
+                let bytes = self.unacknowledged_bytes();
                 let Some(at) = self.unread.clone().filter(|_| bytes < WINDOW_BYTES_MAX) else {
                     break;
                 };

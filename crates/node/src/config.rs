@@ -69,6 +69,8 @@ pub struct Limits {
     pub apply_bytes_per_turn: usize,
     /// Target size of a snapshot chunk, in bytes.
     pub snapshot_chunk_bytes: usize,
+    /// A replica that lacks more than this many bytes catches up alone. Others share this amount.
+    pub catch_up_bytes: u64,
     /// How many bytes flow control counts for each one that is written. The simulator raises it,
     /// because its writes are small.
     pub write_weight: usize,
@@ -122,6 +124,7 @@ impl Default for Limits {
             requests_per_shard_max: 16_384,
             apply_bytes_per_turn: 4 << 20,
             snapshot_chunk_bytes: 256 << 10,
+            catch_up_bytes: 32 << 20,
             write_weight: 1,
             watches_per_shard_max: 10_000,
         }

@@ -59,6 +59,9 @@ pub enum Input {
     },
     /// Old log segments can't be recycled until these shards compact through these indexes.
     LogPinned(Vec<(ShardId, LogIndex)>),
+    /// How many further segments of the log may be kept for replicas that lag or are down. None are
+    /// until this input arrives.
+    LogBudget(usize),
     /// A peer became reachable or unreachable.
     PeerLiveness {
         /// The peer.

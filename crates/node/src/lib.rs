@@ -45,8 +45,9 @@
 //! | `lane` | The event loop | `mod`, `leaderless`, `primary_backup` |
 //! | | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
 //! | | Slowing heavy writers down | `admission`, with `flow_control` |
+//! | | The order in which replicas catch up | `catch_up_queue` |
 //! | | Changing ranges | `split`, `merge` |
-//! | | Persistence and compaction | `maintenance`, `full_disks` |
+//! | | Persistence and compaction | `maintenance`, `log_budget`, `full_disks` |
 //! | | Reports for the balancer and for status | `report`, `inspect` |
 //! | `leaderless` | A replica of a leaderless shard | |
 //! | `strict` | A replica of a Raft or primary-backup shard | `replica`, `members`, `reshape`, `missed_split` |
@@ -54,14 +55,15 @@
 //! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
 //! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
 //! | | Half-alive nodes | `faults`, `member_probe`, `time_correction` |
-//! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
+//! | | Members that lag; other modes | `catch_up`, `snapshot`; `witness`, `quiesce` |
 //! | `stream_views` | The views of streams that backups read | |
 //! | `records` | A replica's records in the engine | |
-//! | | Sending snapshots, for all protocols | `chunk_window`, `log_hold` |
+//! | | Catching up, for all protocols | `catch_ups`, `chunk_window`, `log_hold` |
 //! | `health` | Finding a hanging disk or a wrong clock | |
 
 mod activity;
 mod calendar;
+mod catch_ups;
 mod chunk_window;
 pub mod config;
 mod error_text;
@@ -86,6 +88,7 @@ mod turn;
 pub use config::{LaneConfig, Limits, Maintenance, RaftSettings};
 pub use input::Input;
 pub use lane::catalog::{LaneStart, OpenError};
+pub use lane::catch_up_queue::CatchUpQueue;
 pub use lane::damaged_shards::DamagedShards;
 pub use lane::inspect::{StoredCounts, StreamReport};
 pub use lane::{Lane, catalog};

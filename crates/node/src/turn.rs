@@ -16,6 +16,7 @@ use atoll_state_machine::{Event, TimeDispute, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::activity::Activity;
+use crate::catch_ups::CatchUps;
 use crate::config::LaneConfig;
 use crate::flow_control::FlowControl;
 use crate::health::{ClockReading, Health, TimeTrust};
@@ -59,6 +60,9 @@ pub(crate) struct TurnContext {
     pub(crate) stream_views: StreamViews,
     pub(crate) activity: Activity,
     pub(crate) flows: FlowControl,
+    pub(crate) catch_ups: CatchUps,
+    /// `Input::LogBudget`, or less if the entries take too much memory.
+    pub(crate) log_budget: usize,
     /// How many replicas have work in this turn.
     pub(crate) replicas: usize,
     /// Bytes that the turn's reads have visited.
@@ -95,6 +99,8 @@ impl TurnContext {
 
     pub(crate) fn new(config: LaneConfig, engine: Arc<dyn Engine>) -> Self {
         Self {
+            catch_ups: CatchUps::new(&config),
+            log_budget: 0,
             config,
             engine,
             now: Time::ZERO,
@@ -173,6 +179,11 @@ impl TurnContext {
             self.config.node
         );
         Failure::new(Code::Overloaded, text)
+    }
+
+    /// Whether the link to a peer is known to be down.
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
+        self.peers.get(&node) == Some(&false)
     }
 
     /// Whether this node's disk hangs.

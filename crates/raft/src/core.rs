@@ -118,6 +118,7 @@ pub struct RaftCore {
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
     pub(crate) coalescing: Coalescing,
+    pub(crate) limits_replays: bool,
     /// Nodes that the driver has reported as down.
     pub(crate) down: BTreeSet<NodeId>,
     pub(crate) counters: Counters,
@@ -205,6 +206,7 @@ impl RaftCore {
             idle_beats: 0,
             quiesced: false,
             coalescing: Coalescing::default(),
+            limits_replays: false,
             down: BTreeSet::new(),
             counters: Counters::default(),
             primary_backup: PrimaryBackup::default(),

@@ -56,6 +56,8 @@ pub struct Progress {
     pub is_witness: bool,
     /// It lost its state machine, but not its log. Independent of `state`.
     pub is_stateless: bool,
+    /// Whether it gets committed entries from the disk only in one small append at a time.
+    pub is_replay_limited: bool,
     /// A snapshot was requested because of `is_stateless`, and `SnapshotSent` is outstanding.
     pub(crate) snapshot_requested: bool,
     /// The proof of leadership that its last loss of data needs.
@@ -87,6 +89,7 @@ impl Progress {
             recovery_target: None,
             is_witness: false,
             is_stateless: false,
+            is_replay_limited: false,
             snapshot_requested: false,
             rebuild_check: None,
             appended_until: Time::ZERO,

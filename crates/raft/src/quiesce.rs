@@ -44,10 +44,12 @@ impl RaftCore {
             && self.commit >= self.term_start
             && self.durable() == last
             && self.applied == last;
-        let all_know =
-            self.progress.iter().all(|(_, p)| {
-                !p.alive || (p.matched == last && p.commit_sent >= announced && !p.is_unconfirmed)
-            }) && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
+        let all_know = self.progress.iter().all(|(_, p)| {
+            !p.alive || (p.matched == last && p.commit_sent >= announced && !p.is_unconfirmed)
+        }) && !self
+            .progress
+            .iter()
+            .any(|(_, p)| p.is_stateless && p.alive || p.recovery_target.is_some());
         let enough_alive = self.is_quorum_of(|progress| progress.alive);
         done && all_know
             && enough_alive

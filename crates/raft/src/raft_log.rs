@@ -44,6 +44,11 @@ impl RaftLog {
         self.last
     }
 
+    /// The first entry of the cache; `last() + 1` if that is empty.
+    pub(crate) fn first_cached(&self) -> LogIndex {
+        LogIndex(self.last.0 + 1 - self.tail.len() as u64)
+    }
+
     /// The last entry's term.
     #[must_use]
     pub fn last_term(&self) -> Term {
@@ -185,7 +190,7 @@ impl RaftLog {
         if from > self.last {
             return Ok(0);
         }
-        let tail_first = self.last.0 + 1 - self.tail.len() as u64;
+        let tail_first = self.first_cached().0;
         if from.0 < tail_first {
             let before = out.len();
             reader.entries(from, LogIndex(tail_first), bytes_max, out)?;

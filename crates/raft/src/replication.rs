@@ -18,6 +18,9 @@ use crate::progress::{Progress, SendState};
 use crate::quorum::{self, LogLoss};
 use crate::reader::ReadError;
 
+/// See [`Progress::is_replay_limited`].
+const LIMITED_REPLAY_BYTES: usize = 64 << 10;
+
 impl RaftCore {
     pub(crate) fn on_propose(&mut self, t: &mut StepContext<'_>, payloads: Vec<Bytes>) {
         t.out.proposal = Some(self.propose(t, payloads));
@@ -69,15 +72,33 @@ impl RaftCore {
         }
     }
 
+    /// Makes every follower begin a term with [`Progress::is_replay_limited`].
+    pub fn limit_replays(&mut self) {
+        self.limits_replays = true;
+    }
+
+    /// Sets [`Progress::is_replay_limited`] of a follower, for this term.
+    pub fn limit_replay(&mut self, node: NodeId, is_limited: bool) {
+        if let Some(at) = self.follower(node) {
+            self.progress[at].1.is_replay_limited = is_limited;
+        }
+    }
+
     /// Sends missing entries to the follower at `at`, as far as its window allows.
     pub(crate) fn send_appends(&mut self, t: &mut StepContext<'_>, at: usize) {
         loop {
             // A failed log read makes the leader step down, which clears `progress`.
             let Some((_, progress)) = self.progress.get(at) else { return };
+            let is_limited = progress.is_replay_limited
+                && !(progress.is_witness || self.interim)
+                && progress.next < self.log.first_cached().min(self.commit.next());
+            let limit = if is_limited { LIMITED_REPLAY_BYTES } else { usize::MAX };
+            let bytes_max = self.config.append_bytes_max.min(limit);
             match progress.state {
+                SendState::Replicate if is_limited && !progress.window.is_empty() => return,
                 SendState::Snapshot | SendState::Probe { waiting: true } => return,
                 SendState::Probe { waiting: false } => {
-                    if self.send_append(t, at, self.config.append_bytes_max) {
+                    if self.send_append(t, at, bytes_max) {
                         self.progress[at].1.state = SendState::Probe { waiting: true };
                     }
                     return;
@@ -89,7 +110,7 @@ impl RaftCore {
                     if progress.next > limit || progress.window.is_full(messages, bytes) {
                         return;
                     }
-                    if !self.send_append(t, at, self.config.append_bytes_max) {
+                    if !self.send_append(t, at, bytes_max) {
                         return;
                     }
                 }
@@ -378,7 +399,7 @@ impl RaftCore {
     }
 
     /// True when the leader and the followers whose progress passes `test` are a quorum.
-    pub(crate) fn is_quorum_of(&self, test: impl Fn(&Progress) -> bool) -> bool {
+    pub fn is_quorum_of(&self, test: impl Fn(&Progress) -> bool) -> bool {
         self.is_quorum(|node| {
             node == self.config.id
                 || self.follower(node).is_some_and(|at| test(&self.progress[at].1))
@@ -470,6 +491,7 @@ impl RaftCore {
             let mut progress =
                 known.map_or_else(|| Progress::new(last, now), |at| old.swap_remove(at).1);
             progress.is_witness = self.membership().role(node).is_none_or(|it| it == Role::Witness);
+            progress.is_replay_limited |= known.is_none() && self.limits_replays;
             progress.alive = !self.down.contains(&node);
             self.progress.push((node, progress));
         }

@@ -1,6 +1,6 @@
 //! Messages between replicas, for all protocols.
 
-use atoll_base::{Epoch, LogIndex, ShardId, Term};
+use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Term};
 use bytes::Bytes;
 
 use crate::exchange::{ExchangeBody, ExchangeMessage};
@@ -59,6 +59,15 @@ pub enum PeerBody {
     },
     /// What the sender has under a requested key. The receiver recognizes it by its checksum.
     ValueReply(Bytes),
+    /// Which entries a member lacks, so that the next leader has them too. Since format 6.
+    LogNeeded {
+        /// The member.
+        node: NodeId,
+        /// The first entry to keep for it; `None` when it has caught up.
+        first: Option<LogIndex>,
+    },
+    /// Tells the receiver of a snapshot that a follower with data is up to date. Since format 6.
+    HasSpareCopy,
     /// Requests a chunk of the snapshot that ends at `(index, term)`.
     SnapshotPull {
         /// The snapshot's last entry.

@@ -13,7 +13,7 @@ pub struct Vitals {
     pub confirmed_time: Option<Timestamp>,
     /// How long its disk has lately taken for a sync, or is taking for the current one.
     pub sync_time: Duration,
-    /// How far its engine has lately lagged behind its writes, in percent.
+    /// How far its engine, or a replica that catches up from it, lags behind its writes, in percent.
     pub backlog: u8,
     /// What it has found wrong with itself.
     pub faults: NodeFaults,

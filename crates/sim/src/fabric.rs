@@ -101,6 +101,8 @@ pub(crate) struct Fabric {
     pub(crate) traffic: Traffic,
     /// The bytes of snapshot chunks on links whose bandwidth is limited.
     pub(crate) chunk_bytes: u64,
+    /// The bytes of all messages on such links.
+    pub(crate) limited_bytes: u64,
     broken: BTreeSet<CallerId>,
     last_origin: u64,
     rng: Rng,
@@ -115,6 +117,7 @@ impl Fabric {
             timeline: None,
             traffic: Traffic::default(),
             chunk_bytes: 0,
+            limited_bytes: 0,
             broken: BTreeSet::new(),
             last_origin: 0,
             rng,
@@ -142,6 +145,7 @@ impl Fabric {
                 return self.deliver(arrivals, from, to, packet);
             }
         };
+        self.limited_bytes += bytes_of(&messages);
         let (chunks, rest): (Vec<_>, _) =
             messages.into_iter().partition(|it| it.chunk_bytes().is_some());
         self.chunk_bytes += bytes_of(&chunks);

@@ -7,7 +7,8 @@
 //! threads (virtual time in `world`) and clients (`client`). A seed decides the cluster's size,
 //! settings, [`faults`] and workload; the same seed and build give the same run, event by event
 //! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard, and [`scale`] runs
-//! with hundreds of nodes. [`slow_move`] adds a replica behind a slow link.
+//! with hundreds of nodes. [`slow_move`] adds a replica behind a slow link, and in [`catch_up`] a
+//! node returns under writes.
 //!
 //! [`draw`] shows a run as a timeline in HTML, and [`raft_steps`] runs one Raft group step by step.
 //!
@@ -21,6 +22,7 @@
 //!
 //! Reading order: [`mod@run`], `world`, `world::node`, `client`, [`check`].
 
+pub mod catch_up;
 pub mod check;
 mod client;
 pub mod clock;

@@ -15,6 +15,7 @@ const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 const HALF_FAILURES_SEED: u64 = 0x51ee_b11f_0000_0048;
 const BACKLOGS_SEED: u64 = 0x51ee_b11f_0000_0049;
 const CONTROLS_SEED: u64 = 0x51ee_b11f_0000_004a;
+const CATCH_UP_SEED: u64 = 0x51ee_b11f_0000_004b;
 const TIME_USER_SEED: u64 = 0x51ee_b11f_0000_0c10;
 /// With this weight, about a dozen of the simulator's writes use up the burst of a flow.
 const HEAVY_WRITE_WEIGHT: usize = 128;
@@ -54,6 +55,8 @@ pub(crate) struct Mix {
     pub(crate) has_half_failures: bool,
     /// Whether the engine of a node with slow syncs reports a backlog, and all writes are heavy.
     pub(crate) has_backlogs: bool,
+    /// The segments of their logs that nodes keep for replicas that lag.
+    pub(crate) log_budget: usize,
     /// Set if a stream has a schedule and a consumer with limits.
     pub(crate) controls_seed: Option<u64>,
     /// Set if a client checks TTLs, delays and reads of the past against the true time.
@@ -84,6 +87,11 @@ impl Mix {
             }
             (None, Focus::Any | Focus::Scale) => mix.draw(options, shape, &mut rng),
             (None, Focus::Leaderless) => mix.concentrate(options, shape, settings, &mut rng),
+        }
+        if options.script.is_none() {
+            let mut rng = Rng::new(options.seed ^ CATCH_UP_SEED);
+            mix.log_budget = *rng.pick(&[0, 0, 0, 0, 2, 50]).expect("not empty");
+            settings.1.catch_up_bytes = *rng.pick(&[4 << 10, 32 << 20]).expect("not empty");
         }
         if mix.has_backlogs {
             settings.1.write_weight = HEAVY_WRITE_WEIGHT;

@@ -80,8 +80,12 @@ pub fn encode(message: PeerMessage) -> pb::PeerMessage {
         PeerBody::Raft(raft) => Wire::Raft(encode_raft(raft)),
         PeerBody::Leaderless(message) => Wire::Leaderless(encode_leaderless(message)),
         PeerBody::DiskFull => Wire::DiskFull(true),
+        PeerBody::HasSpareCopy => Wire::HasSpareCopy(true),
         PeerBody::ValueRequest { tree, key } => Wire::ValueRequest(pb::ValueRequest { tree, key }),
         PeerBody::ValueReply(value) => Wire::ValueReply(value),
+        PeerBody::LogNeeded { node, first } => {
+            Wire::LogNeeded(pb::LogNeeded { node: node.0, first: first.map(|it| it.0) })
+        }
         PeerBody::SnapshotPull { index, term, chunk } => {
             Wire::SnapshotPull(pb::SnapshotPull { index: index.0, term: term.0, chunk })
         }
@@ -111,8 +115,12 @@ pub fn decode(message: pb::PeerMessage) -> Result<PeerMessage, WireError> {
         Wire::Raft(raft) => PeerBody::Raft(decode_raft(shard, raft)?),
         Wire::Leaderless(message) => PeerBody::Leaderless(decode_leaderless(shard, message)?),
         Wire::DiskFull(_) => PeerBody::DiskFull,
+        Wire::HasSpareCopy(_) => PeerBody::HasSpareCopy,
         Wire::ValueRequest(pb::ValueRequest { tree, key }) => PeerBody::ValueRequest { tree, key },
         Wire::ValueReply(value) => PeerBody::ValueReply(value),
+        Wire::LogNeeded(it) => {
+            PeerBody::LogNeeded { node: NodeId(it.node), first: it.first.map(LogIndex) }
+        }
         Wire::SnapshotPull(pull) => PeerBody::SnapshotPull {
             index: LogIndex(pull.index),
             term: Term(pull.term),
@@ -144,7 +152,11 @@ pub fn size_hint(message: &PeerMessage) -> usize {
         PeerBody::SnapshotChunk { data, .. } | PeerBody::ValueReply(data) => data.len(),
         PeerBody::ValueRequest { key, .. } => key.len(),
         PeerBody::Leaderless(message) => message.cost(),
-        PeerBody::Raft(_) | PeerBody::DiskFull | PeerBody::SnapshotPull { .. } => 0,
+        PeerBody::Raft(_)
+        | PeerBody::DiskFull
+        | PeerBody::LogNeeded { .. }
+        | PeerBody::HasSpareCopy
+        | PeerBody::SnapshotPull { .. } => 0,
     };
     payload + 64
 }

@@ -107,6 +107,26 @@ impl Traffic {
     }
 }
 
+/// A replica that is catching up, as its sender sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct CatchUp {
+    /// Its shard.
+    pub shard: ShardId,
+    /// Its node.
+    pub node: NodeId,
+    /// It gets a snapshot before the log.
+    pub needs_snapshot: bool,
+    /// It waits for its turn, or does not respond.
+    pub is_waiting: bool,
+    /// The bytes that it has received from this sender.
+    pub done_bytes: u64,
+    /// An estimate of the bytes that it lacks; `None` until the shard's size is counted.
+    pub left_bytes: Option<u64>,
+    /// The rate at which it has lately received them.
+    pub bytes_per_second: u64,
+}
+
 /// What one lane reports.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -119,6 +139,8 @@ pub struct LaneUsage {
     pub capacity_bytes: u64,
     /// The replicas of this lane.
     pub replicas: Vec<ReplicaUsage>,
+    /// The replicas that are catching up from this lane.
+    pub catch_ups: Vec<CatchUp>,
     /// The requests of the last minutes, if they were asked for.
     pub traffic: Option<Vec<Traffic>>,
 }

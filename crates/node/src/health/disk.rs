@@ -49,6 +49,8 @@ pub struct LogProgress {
 pub(super) struct Disk {
     /// How late the peers' reports may be, unless one is current. They may have waited that long too.
     pub(super) report_age: Duration,
+    /// Whether the node keeps the disk busy with replicas that catch up.
+    pub(super) has_bulk_work: bool,
     election_timeout: Duration,
     last: LogProgress,
     observed_at: Time,
@@ -73,6 +75,7 @@ impl Disk {
     pub(super) fn new(election_timeout: Duration, now: Time) -> Self {
         Self {
             report_age: Duration::ZERO,
+            has_bulk_work: false,
             election_timeout,
             last: LogProgress::default(),
             observed_at: now,
@@ -103,7 +106,10 @@ impl Disk {
             reference(own).is_some_and(|it| own / PEER_FACTOR >= it.saturating_add(delay))
         };
         let delay = REPORT_DELAY + self.report_age;
-        let is_hang = |time| time >= limit && is_far_slower(time, delay);
+        // Bulk work explains slow syncs, but no overdue write, and it ends no earlier verdict.
+        let is_excused = self.has_bulk_work && self.state == DiskState::Healthy;
+        let is_late = |time| if is_excused { is_overdue(time) } else { time >= limit };
+        let is_hang = |time| is_late(time) && is_far_slower(time, delay);
         // Both states last until a write ends in time.
         let is_waiting = !self.stalled.is_zero();
         self.is_overdue = is_overdue(self.stalled)
@@ -111,7 +117,7 @@ impl Disk {
         let mut hangs = is_hang(self.stalled)
             || self.state == DiskState::Hanging && (is_waiting || is_hang(log.last_sync));
         let usual = self.usual_sync();
-        let is_slower = usual >= SLOW_MIN && is_far_slower(usual, Duration::ZERO);
+        let is_slower = !is_excused && usual >= SLOW_MIN && is_far_slower(usual, Duration::ZERO);
         self.slower_since = is_slower.then(|| self.slower_since.unwrap_or(now));
         let is_slow = self.slower_since.is_some_and(|at| now.since(at) >= self.report_age);
         if self.is_slow.follow(now, is_slow) || hangs {

@@ -54,7 +54,8 @@ pub struct Health {
     /// Whether the time is in a transition. When that ends, even idle replicas may have work.
     pub is_in_transition: bool,
     /// The backlogs of the engines of peers, in percent. A peer that is down, or whose disk has a
-    /// fault, is left out: writers don't wait for it.
+    /// fault, is left out: writers don't wait for it. [`CatchUpLoad::log_pressure`] counts as a
+    /// backlog, also that of this node.
     pub backlogs: BTreeMap<NodeId, u8>,
     /// How long a sync takes, on the nodes where that is a quarter of the election timeout or more.
     /// The times are rounded up, so that they seldom change.
@@ -87,6 +88,15 @@ pub struct Observation {
     pub has_peers: bool,
 }
 
+/// What replicas that catch up cost a node.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct CatchUpLoad {
+    /// How near its log is to the limit of what it keeps for them, in percent.
+    pub log_pressure: u8,
+    /// Whether it has lately sent or received so much that its disk may be busy with that.
+    pub is_bulk: bool,
+}
+
 /// Judges one node.
 #[derive(Debug)]
 pub struct Monitor {
@@ -98,6 +108,7 @@ pub struct Monitor {
     is_out_of_connections: Steady<bool>,
     /// A moving average, since a backlog rises and falls with each flush.
     backlog: u8,
+    log_pressure: u8,
     health: Health,
 }
 
@@ -133,6 +144,7 @@ impl Monitor {
             disk: Disk::new(election_timeout, now),
             is_out_of_connections: Steady::new(false),
             backlog: 0,
+            log_pressure: 0,
             health: Health { time: TimeTrust::Pending, ..Health::default() },
         }
     }
@@ -155,6 +167,11 @@ impl Monitor {
     /// Takes a change of the link to a peer. Call [`Self::observe`] next.
     pub fn on_liveness(&mut self, node: NodeId, is_up: bool) {
         self.peers.entry(node).or_default().is_up = is_up;
+    }
+
+    /// Takes the load for the next observations.
+    pub fn on_catch_up_load(&mut self, load: CatchUpLoad) {
+        (self.log_pressure, self.disk.has_bulk_work) = (load.log_pressure, load.is_bulk);
     }
 
     /// Judges the node again. Returns whether [`Self::health`] has changed.
@@ -189,7 +206,8 @@ impl Monitor {
         self.backlog = ((3 * u16::from(self.backlog) + u16::from(seen.backlog)) / 4) as u8;
         let lagging =
             reports().filter(|(_, it)| it.backlog > 0 && it.faults.disk == DiskState::Healthy);
-        let backlogs = lagging.map(|(node, it)| (node, it.backlog)).collect();
+        let of_log = (self.log_pressure > 0).then_some((self.node, self.log_pressure));
+        let backlogs = lagging.map(|(node, it)| (node, it.backlog)).chain(of_log).collect();
         let is_write_overdue = self.disk.is_overdue();
         let health = Health {
             faults,
@@ -239,7 +257,7 @@ impl Monitor {
             wall,
             confirmed_time: self.clocks.confirmed_time(now, wall),
             sync_time: self.disk.sync_time(),
-            backlog: self.backlog,
+            backlog: self.backlog.max(self.log_pressure),
             faults: self.health.of(self.node),
         }
     }

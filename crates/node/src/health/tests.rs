@@ -106,6 +106,18 @@ fn hanging_disk_is_found_soon_and_trusted_late() {
 }
 
 #[test]
+fn bulk_work_excuses_slow_syncs_but_no_overdue_write() {
+    let mut cluster = Cluster::new(&[0; 3]);
+    cluster.run(SECOND);
+    cluster.nodes[0].monitor.on_catch_up_load(CatchUpLoad { log_pressure: 0, is_bulk: true });
+    for (sync, expected) in [(2 * SECOND, DiskState::Healthy), (HANG, DiskState::Hanging)] {
+        cluster.nodes[0].sync = sync;
+        cluster.run(8 * SECOND);
+        assert_eq!(cluster.disks()[0], expected);
+    }
+}
+
+#[test]
 fn peer_keeps_its_fault_while_its_link_is_broken_briefly() {
     let mut cluster = Cluster::new(&[0; 3]);
     cluster.nodes[0].sync = HANG;

@@ -2,6 +2,7 @@
 
 use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
+use atoll_cluster::usage::CatchUp;
 use atoll_raft::{Counters, RaftCore};
 use atoll_state_machine::{KeyRange, StateMachine, StreamInfo, StreamStatus};
 use bytes::Bytes;
@@ -66,6 +67,12 @@ impl Lane {
         let node = self.turn.config.node;
         let replicas = self.replicas.values().map(|replica| replica.status(node));
         replicas.chain(self.leaderless.statuses(&self.turn)).collect()
+    }
+
+    /// The replicas that are catching up from this lane.
+    #[must_use]
+    pub fn catch_ups(&self) -> Vec<CatchUp> {
+        self.turn.catch_ups.progress()
     }
 
     /// Sums the Raft counters since the lane opened, including those of removed replicas. Takes

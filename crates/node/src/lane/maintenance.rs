@@ -1,7 +1,7 @@
 //! Background work of a lane: persists the engine, compacts logs and expires sessions.
 //!
 //! A log is compacted only up to the index that the engine has persisted. A leader also retains
-//! entries for followers that lag slightly, and for those that get a snapshot.
+//! entries for followers that lag slightly. For those that lag further, see `log_hold`.
 
 pub(crate) mod scrub;
 
@@ -13,7 +13,6 @@ use atoll_state_machine::Op;
 
 use super::state::AfterPersist;
 use crate::lane::Lane;
-use crate::log_hold::SEGMENTS_HELD_MAX;
 use crate::output::Output;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::snapshot::state::SnapshotReceiver;
@@ -88,32 +87,12 @@ impl Lane {
         for shard in done.installed {
             self.guarded(shard, |replica, turn| replica.finish_incoming(turn));
         }
+        self.enforce_log_budget();
         self.maintenance.release.extend(self.leaderless.end_persist(&mut self.turn));
         for (shard, applied) in done.applied {
             let cut = self.guarded(shard, |replica, turn| replica.compact_log(applied, turn));
             if let Some(Some(first)) = cut {
                 self.maintenance.release.push((shard, first));
-            }
-        }
-    }
-
-    /// Requests a persist, after which the logs that pin a segment are compacted.
-    pub(crate) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)]) {
-        let lacks_space = self.reporting.is_disk_low || self.turn.disk_full.is_some();
-        let segments_max = if lacks_space { 0 } else { SEGMENTS_HELD_MAX };
-        for (shard, through) in pins {
-            let mut holds = self.leaderless.pin_log(*shard, self.turn.now);
-            if let Some(replica) = self.replicas.get_mut(shard) {
-                replica.pinned_through = *through;
-                holds = Some(&mut replica.log_holds);
-            }
-            self.maintenance.pinned |= holds.is_some();
-            for (to, hold) in holds.into_iter().flatten() {
-                if hold.on_pinned(*through, segments_max) {
-                    atoll_base::cov_mark!("the log outgrew its budget during a snapshot");
-                    let (shard, to) = (shard.0, to.0);
-                    tracing::warn!(shard, to, "the log outgrew its budget during a snapshot");
-                }
             }
         }
     }
@@ -145,7 +124,8 @@ impl Replica {
             _ => turn.config.maintenance.log_keep_entries,
         };
         let mut first = LogIndex(self.persisted.0.saturating_sub(keep)).next();
-        let held = self.first_held(first.max(self.pinned_through.next()), turn.now);
+        self.review_lagging(turn);
+        let held = self.first_held(turn.now);
         if self.leads() {
             // Retain entries for a lagging follower, up to a limit beyond which it gets a snapshot.
             let reach = LogIndex(self.persisted.0.saturating_sub(keep.saturating_mul(4))).next();

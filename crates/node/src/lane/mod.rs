@@ -3,15 +3,18 @@
 mod admission;
 mod bootstrap;
 pub mod catalog;
+pub(crate) mod catch_up_queue;
 mod damage_search;
 pub(crate) mod damaged_shards;
 mod full_disks;
 pub(crate) mod inspect;
 mod keyspace_drops;
 mod leaderless;
+mod log_budget;
 mod log_writes;
 mod maintenance;
 mod merge;
+mod peer_messages;
 mod primary_backup;
 mod report;
 mod retire;
@@ -27,7 +30,6 @@ use std::sync::Arc;
 use atoll_base::{Code, Failure, LogIndex, LogWriteId, NodeId, ShardId, Time, injected_bug};
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Counters;
-use atoll_replica::{PeerBody, PeerMessage};
 use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard};
 use state::{
     BootstrapReplicas, FullDisks, InFlight, KeyspaceDrops, LaneMaintenance, Reporting, Retirements,
@@ -45,7 +47,6 @@ use crate::pending_request::PendingRequest;
 use crate::records::Held;
 use crate::strict::damage::is_refusal;
 use crate::strict::replica::{Replica, ReplicaState};
-use crate::strict::snapshot::state::Piece;
 use crate::turn::TurnContext;
 
 /// Owns the replicas of its shards and steps them, a turn at a time.
@@ -249,6 +250,7 @@ impl Lane {
             self.full_disks.update_at,
             self.damage_check_at,
             self.turn.flows.next_deadline(),
+            self.turn.catch_ups.exchange_at,
             self.turn.scrubs.next_deadline(),
             self.turn.stream_views.next_deadline(),
         ])
@@ -303,9 +305,15 @@ impl Lane {
                 self.finish_drops(ticket, output);
                 self.retirements.on_durable(ticket);
             }
-            Input::DiskFull(failure) => self.turn.on_disk_full(failure),
+            Input::DiskFull(failure) => {
+                self.turn.on_disk_full(failure);
+                self.enforce_log_budget();
+            }
             Input::OverQuota(shards) => self.turn.over_quota = shards,
-            Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
+            Input::DiskLow(is_low) => {
+                self.reporting.is_disk_low = is_low;
+                self.enforce_log_budget();
+            }
             Input::Catalog(descriptors) => self.on_catalog(descriptors, output),
             Input::InSync(records) => self.on_in_sync(records),
             Input::Format(format) => self.turn.format = self.turn.format.max(format),
@@ -314,63 +322,15 @@ impl Lane {
             }
             Input::Persisted { request } => self.on_persisted(request),
             Input::LogPinned(shards) => self.on_log_pinned(&shards),
+            Input::LogBudget(segments) => {
+                self.maintenance.log_budget = segments;
+                self.enforce_log_budget();
+            }
             Input::PeerLiveness { node, alive } => self.on_liveness(node, alive),
             Input::Health(health) => self.on_health(health),
             Input::Damaged { shard, reason } => {
                 self.guarded(shard, |replica, turn| replica.damaged(reason, turn));
             }
-        }
-    }
-
-    fn on_peer(&mut self, from: NodeId, messages: Vec<PeerMessage>) {
-        for message in messages {
-            let PeerMessage { shard, epoch, body } = message;
-            let body = match body {
-                PeerBody::Leaderless(message) => {
-                    self.leaderless.on_message((from, epoch), shard, message, &mut self.turn);
-                    continue;
-                }
-                PeerBody::DiskFull => {
-                    self.full_disks.on_announcement(from, self.turn.now);
-                    continue;
-                }
-                PeerBody::ValueRequest { tree, key } => {
-                    self.on_value_request(from, shard, tree, &key);
-                    continue;
-                }
-                PeerBody::ValueReply(value) => {
-                    self.on_value_reply(shard, &value);
-                    continue;
-                }
-                body => body,
-            };
-            self.guarded(shard, |replica, turn| {
-                replica.peer_epoch = replica.peer_epoch.max(epoch);
-                if epoch > replica.descriptor.epoch {
-                    // The newer descriptor will arrive from the catalog. Terms and log matching
-                    // keep consensus safe meanwhile.
-                    tracing::debug!(shard = shard.0, epoch = epoch.0, "peer is at a newer epoch");
-                }
-                match body {
-                    PeerBody::Raft(message) if message.from == from => {
-                        replica.on_raft(message, turn);
-                    }
-                    PeerBody::Raft(message) => {
-                        tracing::warn!(from = from.0, claimed = message.from.0, "forged sender");
-                    }
-                    PeerBody::Leaderless(_)
-                    | PeerBody::DiskFull
-                    | PeerBody::ValueRequest { .. }
-                    | PeerBody::ValueReply(_) => {}
-                    PeerBody::SnapshotPull { index, term, chunk } => {
-                        replica.on_snapshot_pull(from, index, term, chunk, turn);
-                    }
-                    PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end } => {
-                        let piece = Piece { chunk, data, crc32c, end };
-                        replica.on_snapshot_chunk(from, (index, term), piece, turn);
-                    }
-                }
-            });
         }
     }
 

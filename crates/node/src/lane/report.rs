@@ -44,6 +44,7 @@ impl Lane {
     pub(crate) fn usage(&mut self) -> LaneUsage {
         let (mut lane, unmeasured) = (LaneUsage::default(), &mut self.reporting.unmeasured);
         (lane.node, lane.lanes) = (self.turn.config.node, self.turn.config.lanes);
+        lane.catch_ups = self.turn.catch_ups.progress();
         unmeasured.clear();
         // Quotas need the counts also while no balancer asks for reports.
         let uncounted = self.replicas.iter().filter(|(_, it)| it.leads() && it.size().is_none());

@@ -120,6 +120,8 @@ pub(crate) struct LaneMaintenance {
     pub(crate) sessions_at: Time,
     /// Persist without delay, for example because a shard's log pins a segment.
     pub(crate) pinned: bool,
+    /// See `Input::LogBudget`.
+    pub(crate) log_budget: usize,
     /// Some replica may have a snapshot that is complete.
     pub(crate) may_have_installed: bool,
     interval: Duration,

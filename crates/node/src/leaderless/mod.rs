@@ -13,6 +13,7 @@
 //! `admission` and `requests` the request path, and `snapshot` repair beyond the logs.
 
 mod admission;
+mod catch_up;
 mod expiry;
 pub(crate) mod open;
 pub(crate) mod replica;
@@ -184,6 +185,15 @@ impl LeaderlessReplicas {
         let Some(Phase::Running(running)) = self.phase_mut(shard) else { return None };
         running.pinned.get_or_insert((now, running.group.log.applied_index()));
         Some(&mut running.snapshots.log_holds)
+    }
+
+    pub(crate) fn log_holds(
+        &mut self,
+    ) -> impl Iterator<Item = (ShardId, &mut BTreeMap<NodeId, LogHold>)> {
+        self.replicas.iter_mut().filter_map(|(shard, replica)| match &mut replica.phase {
+            Phase::Running(running) => Some((*shard, &mut running.snapshots.log_holds)),
+            _ => None,
+        })
     }
 
     fn phase_mut(&mut self, shard: ShardId) -> Option<&mut Phase> {

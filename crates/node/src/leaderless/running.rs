@@ -161,6 +161,7 @@ impl Running {
     ) -> Result<(), String> {
         self.group.tick(turn.now, &mut turn.sink);
         self.record_sync(turn);
+        self.report_outgoing(turn);
         self.expiry.wake_at = None;
         if turn.check_not_stalled(descriptor).is_ok() {
             self.delete_expired(turn)?;
@@ -198,15 +199,8 @@ impl Running {
             expired = expired.max(index);
         }
         let held = self.snapshots.first_held(&self.group, persisted, turn.now);
-        let expired = held.map_or(expired, |first| expired.min(first.prev()));
-        let first = self.group.truncate(persisted, expired, &mut turn.sink)?;
-        for (node, hold) in &mut self.snapshots.log_holds {
-            if hold.on_cut(first) {
-                let (shard, to) = (self.shard.0, node.0);
-                tracing::warn!(shard, to, "the log outgrew its budget during a snapshot");
-            }
-        }
-        Some(first)
+        let last = held.map_or(persisted, |first| persisted.min(first.prev()));
+        self.group.truncate(last, expired, &mut turn.sink)
     }
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {

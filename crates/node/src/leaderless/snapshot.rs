@@ -121,6 +121,7 @@ impl Running {
             fetch.expires = Time::ZERO;
             return Ok(None);
         }
+        self.snapshots.handled_bytes += chunk.data.len() as u64;
         let rows = RowChunk::decode(chunk.data).map_err(|error| error.to_string())?;
         let cursor = rows.cursor();
         self.store.stage(rows, &mut turn.applied);
@@ -147,6 +148,7 @@ impl Running {
     pub(super) fn advance_snapshot(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let now = turn.now;
         self.snapshots.outgoing.retain(|_, outgoing| now < outgoing.expires);
+        let may_fetch = self.report_incoming(turn);
         if matches!(self.snapshots.incoming, Incoming::Merging) {
             if now < self.snapshots.write_at {
                 return Ok(());
@@ -157,6 +159,7 @@ impl Running {
             }
         }
         self.snapshots.incoming = match &mut self.snapshots.incoming {
+            Incoming::Idle if !may_fetch => return Ok(()),
             Incoming::Idle => self.begin_incoming(turn),
             Incoming::Verifying(_) if now < self.snapshots.write_at => return Ok(()),
             Incoming::Verifying(after) => {
@@ -184,7 +187,10 @@ impl Running {
                     (turn.engine.view(), chunks * turn.config.limits.snapshot_chunk_bytes);
                 match self.store.merge_some(view.as_ref(), bytes_max, &mut turn.applied) {
                     Ok(true) => Incoming::Merged,
-                    Ok(false) => Incoming::Merging,
+                    Ok(false) => {
+                        self.snapshots.handled_bytes += bytes_max as u64;
+                        Incoming::Merging
+                    }
                     Err(error) => {
                         self.snapshots.write_at = retry_time(&error, turn)?;
                         Incoming::Merging
@@ -197,8 +203,7 @@ impl Running {
     }
 
     fn begin_incoming(&self, turn: &TurnContext) -> Incoming {
-        let is_behind = self.group.snapshot_sources(turn.now).next().is_some();
-        if is_behind && turn.disk_full.is_none() && self.updates_of_sources(turn).is_none() {
+        if turn.disk_full.is_none() && self.updates_of_sources(turn).is_none() {
             return Incoming::Verifying(Bytes::new());
         }
         self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching)
@@ -208,7 +213,10 @@ impl Running {
         let bytes_max = turn.config.limits.snapshot_chunk_bytes;
         let rows = self.store.chunk(turn.engine.view().as_ref(), Area::Current, &after, bytes_max);
         Ok(match rows.map(|rows| rows.cursor()) {
-            Ok(Some(next)) => Incoming::Verifying(next),
+            Ok(Some(next)) => {
+                self.snapshots.handled_bytes += bytes_max as u64;
+                Incoming::Verifying(next)
+            }
             Ok(None) => self.begin_fetch(turn).map_or(Incoming::Idle, Incoming::Fetching),
             Err(error) => {
                 self.snapshots.write_at = retry_time(&error, turn)?;

@@ -124,6 +124,10 @@ pub(super) struct Snapshots {
     pub(crate) timeouts: u32,
     /// When staged rows may next be merged.
     pub(crate) write_at: Time,
+    /// About what it has staged and merged, which shows progress.
+    pub(crate) handled_bytes: u64,
+    /// When to report its receivers again.
+    pub(crate) report_at: Time,
 }
 
 pub(crate) enum Incoming {
@@ -172,7 +176,8 @@ impl Snapshots {
             incoming = Incoming::Merging;
         }
         let (outgoing, log_holds) = Default::default();
-        Self { incoming, outgoing, log_holds, timeouts: 0, write_at: Time::ZERO }
+        let (write_at, report_at) = (Time::ZERO, Time::ZERO);
+        Self { incoming, outgoing, log_holds, timeouts: 0, write_at, handled_bytes: 0, report_at }
     }
 
     /// Receivers of this replica's snapshots will need the entries from this one on. Ends the holds

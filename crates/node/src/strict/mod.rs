@@ -3,6 +3,7 @@
 //! `replica` has the state and the turn; the other modules add one feature each.
 
 pub(crate) mod catalog_writes;
+mod catch_up;
 pub(crate) mod damage;
 pub(crate) mod delay;
 pub(crate) mod deliveries;

@@ -79,6 +79,7 @@ impl Replica {
     /// Passes a peer's liveness change to the core.
     pub(crate) fn on_peer_liveness(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
         self.step(Input::PeerLiveness { node, alive }, turn);
+        self.follow_link(node, alive, turn);
     }
 
     /// Notifies a new replica of the peers that are down (QUIESCE-2).

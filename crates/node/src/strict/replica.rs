@@ -23,7 +23,8 @@ use super::reservations::Reservations;
 use super::skipped_work::SkippedWork;
 use super::snapshot::state::{SnapshotReceiver, SnapshotSender};
 use super::state::{
-    FirstCampaigns, KeyExpiry, LeaderContact, Members, Reshaping, Retention, Unfinished, is_blank,
+    FirstCampaigns, KeyExpiry, Lagging, LeaderContact, Members, Reshaping, Retention, Unfinished,
+    is_blank,
 };
 use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
@@ -83,8 +84,7 @@ pub(crate) struct Replica {
     pub(crate) unfinished: Unfinished,
     pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
     pub(crate) log_holds: BTreeMap<NodeId, LogHold>,
-    /// Followers for which the core requested a snapshot in this turn.
-    outgoing_wanted: Vec<NodeId>,
+    pub(crate) lagging: Lagging,
     pub(crate) incoming: Option<SnapshotReceiver>,
     /// A snapshot replaced the catalog, so the lane must emit all of it again.
     pub(crate) catalog_changed: bool,
@@ -144,6 +144,7 @@ impl Replica {
         limits: &Limits,
     ) -> Self {
         group.coalesce_heartbeats();
+        group.limit_replays();
         let applied = group.core().applied();
         let revision = match &condition {
             ReplicaState::Serving(state_machine) => state_machine.revision(),
@@ -172,7 +173,7 @@ impl Replica {
             unfinished: Unfinished::default(),
             outgoing: BTreeMap::new(),
             log_holds: BTreeMap::new(),
-            outgoing_wanted: Vec::new(),
+            lagging: Lagging::default(),
             incoming: None,
             catalog_changed: false,
             catalog: None,
@@ -256,7 +257,7 @@ impl Replica {
         }
         self.follow_leadership(turn);
         self.request_in_sync(turn);
-        self.outgoing_wanted.extend(wanted);
+        self.want_snapshots(wanted);
         if let Some(offer) = offered {
             self.start_incoming(offer, turn);
         }
@@ -277,8 +278,6 @@ impl Replica {
                 self.writes.leadership_lost(leader, turn);
                 self.reads.leadership_lost(leader, turn);
                 self.reservations.clear(turn);
-                self.outgoing.clear();
-                self.log_holds.clear();
                 self.stop_awaiting_members(leader, turn);
                 if !self.is_member(turn.config.node) {
                     self.watches.end_all(turn);
@@ -288,6 +287,7 @@ impl Replica {
             self.catalog = None;
             self.in_sync_writes.clear();
             self.led = leads;
+            self.hand_over_outgoing(turn);
         }
         self.follow_transfer(turn);
     }
@@ -551,10 +551,7 @@ impl Replica {
 
     /// Serves reads and watches after the turn's engine write. Returns whether work remains.
     pub(crate) fn serve(&mut self, turn: &mut TurnContext) -> bool {
-        for to in std::mem::take(&mut self.outgoing_wanted) {
-            self.start_outgoing(to, turn);
-        }
-        self.sweep_outgoing(turn);
+        self.serve_outgoing(turn);
         self.follow_leases(turn);
         self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
@@ -653,6 +650,7 @@ impl Replica {
             campaigns,
             self.reshaping.retry_at,
             incoming,
+            self.lagging.next_deadline(),
             watches,
             self.leader_contact.give_up_at.filter(|_| !self.watches.is_empty()),
             leases,

@@ -38,7 +38,8 @@ impl Replica {
         // A replica that waits for a value could not serve as the leader.
         let declines_transfer =
             self.read_retry_at.is_some() && matches!(message.body, atoll_raft::Body::TimeoutNow);
-        if declines_transfer || self.rejects_quiesce(&message, turn) {
+        let is_dropped = declines_transfer || self.defers_replay(&message.body, turn);
+        if is_dropped || self.rejects_quiesce(&message, turn) {
             return;
         }
         self.discard_if_superseded(&message, turn);

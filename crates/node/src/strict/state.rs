@@ -1,10 +1,12 @@
 //! The parts of a replica's state that belong to one feature each. The modules of the features change
 //! them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Entry, EntryKind, Failure, LogIndex, Revision, ShardId, Term, Time, Timestamp};
+use atoll_base::{
+    Entry, EntryKind, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time, Timestamp,
+};
 use atoll_state_machine::{KeyRange, StateMachine, TxnId, Unsettled};
 
 use crate::pending_request::PendingRequest;
@@ -55,6 +57,37 @@ pub(crate) struct LeaderContact {
     pub(crate) durable: LogIndex,
     /// Whether the replica led at the last check.
     pub(crate) is_leader: bool,
+}
+
+/// What a replica knows of the members that lag, itself among them.
+#[derive(Default)]
+pub(crate) struct Lagging {
+    pub(crate) review_at: Time,
+    /// Whether the review is due even if the replica has no other work.
+    pub(crate) has_timer: bool,
+    /// A follower is up to date if it has this entry, which is chosen anew at `marked_until`.
+    pub(crate) recent_commit: LogIndex,
+    pub(crate) marked_until: Time,
+    /// The followers whose snapshots wait for their turn.
+    pub(crate) snapshots_wanted: BTreeSet<NodeId>,
+    /// Whether its holds kept old segments at the last review.
+    pub(crate) has_segments: bool,
+    /// Whether this replica has reached its leader since a link last came up.
+    pub(crate) has_caught_up: bool,
+    /// Whether it takes no old entries until it has applied more.
+    pub(crate) defers_replay: bool,
+    /// Until then the leader may not know that this replica has installed a snapshot.
+    pub(crate) ignores_offers_until: Time,
+}
+
+impl Lagging {
+    pub(crate) fn review_soon(&mut self) {
+        self.review_at = Time::ZERO;
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.has_timer.then_some(self.review_at)
+    }
 }
 
 /// The expiry timer of a leader.

@@ -3,6 +3,7 @@
 mod lanes;
 
 mod bootstrap;
+mod catch_up;
 mod cluster;
 mod damage;
 mod flow_control;

@@ -347,6 +347,12 @@ impl UpdateLog {
         &self.has
     }
 
+    /// As [`ShardLog::bytes_through`].
+    #[must_use]
+    pub fn bytes_through(&self, index: LogIndex) -> u64 {
+        self.log.bytes_through(index)
+    }
+
     /// The last entry applied.
     #[must_use]
     pub fn applied_index(&self) -> LogIndex {

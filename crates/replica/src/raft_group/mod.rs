@@ -218,6 +218,22 @@ impl RaftGroup {
         self.core.delay_commit_notices(first, now);
     }
 
+    /// As [`RaftCore::limit_replays`].
+    pub fn limit_replays(&mut self) {
+        self.core.limit_replays();
+    }
+
+    /// As [`RaftCore::limit_replay`].
+    pub fn limit_replay(&mut self, node: NodeId, is_limited: bool) {
+        self.core.limit_replay(node, is_limited);
+    }
+
+    /// As [`ShardLog::bytes_through`].
+    #[must_use]
+    pub fn bytes_through(&self, index: LogIndex) -> u64 {
+        self.log.bytes_through(index)
+    }
+
     /// The log's first entry kept.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {

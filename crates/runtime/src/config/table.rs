@@ -54,6 +54,7 @@ pub struct NodeConfig {
     pub election_timeout: Duration,
     pub heartbeat_interval: Duration,
     pub wal_segment_bytes: u64,
+    pub wal_keep_bytes: u64,
     pub engine_cache_bytes: u64,
     pub engine_write_buffer_bytes: u64,
     pub persist_bytes: u64,
@@ -450,6 +451,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         |c, v| sized(v, 32 * MIB, GIB).map(|size| c.wal_segment_bytes = size),
     ),
     setting(
+        "wal_keep_bytes",
+        Some("6GiB"),
+        "0 to 64GiB",
+        "Additional log that is kept so that a node that was down needs no snapshots. It is never \
+         more than this node's data, or a quarter of its free disk space.",
+        |c, v| sized(v, 0, 64 * GIB).map(|size| c.wal_keep_bytes = size),
+    ),
+    setting(
         "engine_cache_bytes",
         Some("256MiB"),
         "1MiB to 1TiB",
@@ -498,7 +507,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some("10000"),
         "0 or more",
         "Number of log entries per shard retained after compaction for slow followers. A follower \
-         further behind receives a snapshot.",
+         further behind receives a snapshot, unless `wal_keep_bytes` covers it.",
         |c, v| value::number(v, 0, u64::MAX).map(|n| c.log_keep_entries = n),
     ),
     setting(

@@ -249,6 +249,10 @@ fn monitor_health(config: &NodeConfig, ctx: &Arc<NodeContext>) -> tokio::task::J
         || shards.iter().flat_map(|it| &it.members).any(|it| it.node != ctx.node);
     let first = ctx.health.current().borrow().clone();
     ctx.lanes.broadcast(|| Input::Health(first.clone()));
+    // The first compaction must not cut what was kept for a node that is down.
+    ctx.check_disk_space();
+    let budget = ctx.log_budget();
+    ctx.lanes.broadcast(|| Input::LogBudget(budget));
     ctx.observe_health(has_peers);
     spawn(Scope::Shared("the health monitor"), ctx.clone().monitor_health(has_peers))
 }
@@ -425,6 +429,8 @@ pub(super) fn ctx(
         in_sync: Default::default(),
         engine,
         data_folder: config.data.clone(),
+        catch_up_queue: Default::default(),
+        log_keep_bytes: config.wal_keep_bytes,
         damaged_shards: Default::default(),
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
         catalog: CatalogView::new(config.node_id, config.region.clone()),

@@ -55,6 +55,7 @@ pub struct NodeContext {
     pub links: Arc<Links>,
     pub(super) log: Mailbox<LogJob>,
     pub(super) log_segment_bytes: u64,
+    pub(super) log_keep_bytes: u64,
     pub(super) maintenance: Mailbox<MaintenanceJob>,
     /// Abandoned transactions that lanes report.
     pub(super) unsettled: Reports,
@@ -65,6 +66,7 @@ pub struct NodeContext {
     pub engine: Arc<dyn Engine>,
     pub(super) data_folder: std::path::PathBuf,
     pub(super) damaged_shards: std::sync::Mutex<atoll_node::DamagedShards>,
+    pub(super) catch_up_queue: std::sync::Mutex<atoll_node::CatchUpQueue>,
     pub(crate) origins: ResponseRouter,
     /// The node's view of the catalog.
     pub catalog: CatalogView,
@@ -170,8 +172,19 @@ impl NodeContext {
 
     /// Bytes of the engine and the log on disk.
     pub fn disk_used_bytes(&self) -> u64 {
-        let log = self.metrics.log_segments.get().max(0) as u64 * self.log_segment_bytes;
-        self.engine.disk_bytes().unwrap_or(0) + log
+        self.engine.disk_bytes().unwrap_or(0) + self.log_bytes()
+    }
+
+    /// See [`Input::LogBudget`].
+    pub(super) fn log_budget(&self) -> usize {
+        // Snapshots of all shards would be smaller than a log that is longer than the data.
+        let (data, log) = (self.engine.disk_bytes().unwrap_or(0), self.log_bytes());
+        let room = self.metrics.disk_free.get().saturating_add(log) / 4;
+        (self.log_keep_bytes.min(data).min(room) / self.log_segment_bytes) as usize
+    }
+
+    fn log_bytes(&self) -> u64 {
+        self.metrics.log_segments.get().max(0) as u64 * self.log_segment_bytes
     }
 
     /// Applies a catalog fetched from other nodes.

@@ -37,6 +37,9 @@ pub(crate) struct Load {
     number: u32,
     rng: Rng,
     pub(crate) shards: Vec<ShardId>,
+    pub(crate) value: Bytes,
+    /// No put begins while this many are unfinished.
+    pub(crate) calls_max: usize,
     /// Puts per second.
     rate: u64,
     /// Numbers the changes of the rate, which end the earlier timer.
@@ -60,6 +63,8 @@ impl Load {
             number,
             rng,
             shards: Vec::new(),
+            value: VALUE.into(),
+            calls_max: usize::MAX,
             rate: 0,
             generation: 0,
             calls: BTreeMap::new(),
@@ -107,7 +112,7 @@ impl Load {
         let shard = *self.rng.pick(&self.shards).expect("the load has shards");
         let start = &ctx.record.catalog.live_shard(shard).expect("no shard is merged").start;
         let key = [&start[..], &self.last_id.to_be_bytes()].concat().into();
-        let body = command(Op::Put(PutOp { key, value: VALUE.into(), ..PutOp::default() }));
+        let body = command(Op::Put(PutOp { key, value: self.value.clone(), ..PutOp::default() }));
         self.attempt(Call { shard, body, began: ctx.fabric.now(), sent_to: None }, ctx);
     }
 
@@ -167,7 +172,9 @@ impl Agent for Load {
         if token.slot == NEXT_ATTEMPT {
             self.calls.remove(&token.number).into_iter().for_each(|call| self.attempt(call, ctx));
         } else if token.number == self.generation {
-            self.put(ctx);
+            if self.calls.len() < self.calls_max {
+                self.put(ctx);
+            }
             self.schedule_put(ctx);
         }
     }

@@ -25,6 +25,8 @@ pub(crate) fn peer_message(message: &PeerMessage) -> (Kind, String) {
         PeerBody::SnapshotChunk { index, term, chunk, .. } => {
             (Kind::Snapshot, format!("SnapshotChunk: chunk {chunk} of {index}/t{term}"))
         }
+        PeerBody::LogNeeded { node, .. } => (Kind::Other, format!("LogNeeded: by node {node}")),
+        PeerBody::HasSpareCopy => (Kind::Other, "HasSpareCopy".to_owned()),
         PeerBody::DiskFull => (Kind::Other, "DiskFull".to_owned()),
         PeerBody::ValueRequest { .. } => (Kind::Other, "ValueRequest".to_owned()),
         PeerBody::ValueReply(_) => (Kind::Other, "ValueReply".to_owned()),

@@ -81,6 +81,7 @@ impl SimNode {
             backlog: 0,
             has_peers: shell.shape.all_nodes() > 1,
         };
+        running.monitor.on_catch_up_load(running.catch_up_queue.load(self.clock.monotonic(now)));
         if running.monitor.observe(self.clock.monotonic(now), seen) {
             let health = running.monitor.health().clone();
             let (faults, time) = (&health.faults, &health.time);

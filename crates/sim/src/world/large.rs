@@ -4,6 +4,7 @@
 //! phases, and clients share the catalog that the observer follows.
 
 mod distant_replica;
+mod returning_node;
 #[cfg(test)]
 mod round_trips;
 
@@ -51,18 +52,18 @@ pub(crate) struct LargeCluster {
 impl LargeCluster {
     /// Starts `nodes` nodes, creates the shards, and waits for their leaders and the balancer.
     pub(crate) fn start(options: &ScaleOptions, nodes: usize) -> Result<Self, Violation> {
-        Self::start_with(options, nodes, Maintenance::default())
+        Self::start_with(options, nodes, |_| {})
     }
 
     fn start_with(
         options: &ScaleOptions,
         nodes: usize,
-        maintenance: Maintenance,
+        configure: impl FnOnce(&mut Shell),
     ) -> Result<Self, Violation> {
         let is_possible = options.nodes >= FOUNDERS && options.shards > 0 && options.zones >= 3;
         require(is_possible, "options", || "a run needs 3 nodes, 3 zones and a shard".to_owned())?;
         let mut this = Self { world: world(options), options: *options, started: 0 };
-        this.world.shell.settings.2 = maintenance;
+        configure(&mut this.world.shell);
         let (agents, mut ctx) = this.world.ctx();
         agents.start(&mut ctx);
         (0..FOUNDERS).for_each(|i| this.world.boot(i));

@@ -14,7 +14,7 @@ use atoll_base::{
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
-use atoll_node::{DamagedShards, Input, Lane, LaneStart, Output};
+use atoll_node::{CatchUpQueue, DamagedShards, Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
@@ -78,6 +78,7 @@ pub(crate) struct Running {
     write_began: Time,
     pub(super) links: Links,
     pub(super) monitor: Monitor,
+    pub(super) catch_up_queue: CatchUpQueue,
     /// When the last wall time of each peer has arrived, and that time.
     pub(super) heard_clocks: BTreeMap<NodeId, (Time, Timestamp)>,
     clients: BTreeMap<CallerId, u32>,
@@ -202,6 +203,7 @@ impl SimNode {
             write_began: fabric.now(),
             links: Links::new(self.id, shell.shape.all_nodes()),
             monitor,
+            catch_up_queue: CatchUpQueue::default(),
             heard_clocks: BTreeMap::new(),
             clients: BTreeMap::new(),
             disk_full: false,
@@ -212,6 +214,7 @@ impl SimNode {
         });
         fabric.trace_line(format_args!("n{} boots, life {}", self.id, self.life.0));
         self.give_all(|| Input::Health(health.clone()), fabric);
+        self.give_all(|| Input::LogBudget(shell.mix.log_budget), fabric);
         fabric.queue.after(Duration::ZERO, Event::Heartbeat { node: self.id, life: self.life });
         // Without an operator the catalog is empty and names no format; the others need it at once.
         let shape = &shell.shape;
@@ -339,6 +342,9 @@ impl SimNode {
                 return Ok(());
             }
             self.engine.hide_damage();
+        }
+        if it.lane.needs_catch_up_queue() {
+            running.catch_up_queue.exchange(&mut it.lane);
         }
         it.busy_until = now.after(Duration::from_nanos(
             self.rng.range(1_000, u64::try_from(shell.shape.turn.as_nanos()).unwrap_or(2_000)),

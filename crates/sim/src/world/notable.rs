@@ -14,7 +14,7 @@ pub(super) fn is_notable(message: &PeerMessage) -> bool {
                 | Body::RecoverTo { .. }
                 | Body::Vote { .. }
         ),
-        PeerBody::Leaderless(_) => false,
+        PeerBody::Leaderless(_) | PeerBody::LogNeeded { .. } | PeerBody::HasSpareCopy => false,
         PeerBody::DiskFull
         | PeerBody::ValueRequest { .. }
         | PeerBody::ValueReply(_)

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::transactions::run_transactions;
-use atoll_sim::{FaultKind, Options, Script, run, slow_move};
+use atoll_sim::{FaultKind, Options, Script, catch_up, run, slow_move};
 
 /// Seeds after which a bug counts as missed.
 const SEEDS_MAX: u64 = 300;
@@ -92,6 +92,23 @@ fn snapshots_and_chunks_that_are_sent_again_are_caught() {
     }
 }
 
+#[test]
+fn wasteful_ways_to_catch_up_are_caught() {
+    for (bug, seed) in [
+        (InjectedBug::SnapshotEndsWithLeadership, 0),
+        (InjectedBug::CatchUpsNotQueued, 0),
+        (InjectedBug::LogHoldNotShared, 4),
+        (InjectedBug::WritersOutrunReceiver, 4),
+    ] {
+        atoll_base::injected_bug::inject(Some(bug));
+        let mut seeds = (seed..).step_by(8).take(3);
+        let caught = seeds.find_map(|it| catch_up::run(&catch_up::ReturnOptions::new(it)).err());
+        atoll_base::injected_bug::inject(None);
+        println!("{bug:?} caught by: {caught:?}");
+        assert_eq!(caught.map(|it| it.checker), Some("catch-up"), "{bug:?}");
+    }
+}
+
 /// The faults of a run with half failures in which leaders often change.
 const HALF_FAILURES: [FaultKind; 3] = [FaultKind::Lasting, FaultKind::Crash, FaultKind::Blackout];
 
@@ -155,7 +172,7 @@ fn follower_read_without_a_read_index_is_caught() {
     // Followers that lag.
     let faults = [FaultKind::Isolate, FaultKind::Pause];
     // The importer reads its records back, and misses some in a stale read.
-    let checkers = ["linearizability", "revision order", "reads", "imports"];
+    let checkers = ["linearizability", "revision order", "reads", "imports", "lists: Read"];
     is_caught_among(&faults, InjectedBug::ReadIndexSkipped, &checkers);
 }
 

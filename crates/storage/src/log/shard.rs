@@ -26,6 +26,8 @@ struct Slot {
     payload_len: u32,
     payload: Option<Bytes>,
     location: Option<Location>,
+    /// See [`ShardLog::bytes_through`].
+    bytes_through: u64,
 }
 
 impl Slot {
@@ -41,6 +43,8 @@ pub struct ShardLog {
     first: LogIndex,
     prev_term: Term,
     slots: VecDeque<Slot>,
+    /// The cost of the entries that were compacted.
+    compacted_bytes: u64,
     /// Runs of equal terms: the first index of each, and its term. Empty when there is no entry.
     terms: VecDeque<(LogIndex, Term)>,
     payload_bytes: usize,
@@ -63,6 +67,7 @@ impl ShardLog {
             first: LogIndex(1),
             prev_term: Term::ZERO,
             slots: VecDeque::new(),
+            compacted_bytes: 0,
             terms: VecDeque::new(),
             payload_bytes: 0,
             payload_bytes_max,
@@ -107,6 +112,14 @@ impl ShardLog {
         }
         let run = self.terms.partition_point(|(first, _)| *first <= index);
         Some(self.terms[run - 1].1)
+    }
+
+    /// The cost of all entries up to `index` since the log was opened. An index outside the log counts
+    /// as its nearer end.
+    #[must_use]
+    pub fn bytes_through(&self, index: LogIndex) -> u64 {
+        let at = index.min(self.last_index()).0.checked_sub(self.first.0);
+        at.map_or(self.compacted_bytes, |at| self.slots[at as usize].bytes_through)
     }
 
     /// Appends entries, replacing those at and above the first one's index. Indexes must be
@@ -207,8 +220,13 @@ impl ShardLog {
             return;
         }
         self.prev_term = self.term(first_kept.prev()).expect("the entry before is in the log");
+        self.compacted_bytes = self.bytes_through(first_kept.prev());
         for slot in self.slots.drain(..(first_kept.0 - self.first.0) as usize) {
             self.payload_bytes -= slot.payload.map_or(0, |p| p.len());
+        }
+        // The log may have been far longer, for a replica that was away.
+        if self.slots.capacity() > 16 * self.slots.len().max(1024) {
+            self.slots.shrink_to_fit();
         }
         self.first = first_kept;
         self.resident = self.resident.max(first_kept);
@@ -279,12 +297,14 @@ impl ShardLog {
         location: Location,
     ) {
         let index = self.last_index().next();
-        let slot = Slot { kind, payload_len, payload: None, location: Some(location) };
+        let slot =
+            Slot { kind, payload_len, payload: None, location: Some(location), bytes_through: 0 };
         self.push(index, term, slot);
         self.resident = index.next();
     }
 
-    fn push(&mut self, index: LogIndex, term: Term, slot: Slot) {
+    fn push(&mut self, index: LogIndex, term: Term, mut slot: Slot) {
+        slot.bytes_through = self.bytes_through(self.last_index()) + slot.cost() as u64;
         if self.terms.back().is_none_or(|run| run.1 != term) {
             self.terms.push_back((index, term));
         }
@@ -346,7 +366,7 @@ impl Slot {
     fn of(entry: &Entry) -> Self {
         let payload_len = entry.payload.len() as u32;
         let payload = Some(entry.payload.clone());
-        Self { kind: entry.kind, payload_len, payload, location: None }
+        Self { kind: entry.kind, payload_len, payload, location: None, bytes_through: 0 }
     }
 }
 

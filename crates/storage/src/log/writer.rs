@@ -194,21 +194,28 @@ impl LogWriter {
     }
 
     /// The shards that keep more than eight segments from being recycled, each with the index through
-    /// which its log must be cut. Reported once per new segment; empty in between.
+    /// which its log must be cut. Reported once per new segment; empty in between. The first report
+    /// has a shard once for each such segment, since it stands for all reports before the restart.
     pub fn take_pins(&mut self) -> Vec<(ShardId, LogIndex)> {
         let tail = self.segments.back().map(|tail| tail.number);
-        if std::mem::replace(&mut self.pins_taken_at, tail) == tail {
+        let last = std::mem::replace(&mut self.pins_taken_at, tail);
+        if last == tail {
             return Vec::new();
         }
         let excess = self.segments.iter().take(self.segments.len().saturating_sub(SEGMENTS_KEPT));
-        let mut pins = BTreeMap::new();
-        for (shard, highest) in excess.flat_map(|segment| &segment.highest) {
-            if self.shards.get(shard).is_some_and(|state| *highest >= state.first_kept()) {
-                let through = pins.entry(*shard).or_default();
-                *through = LogIndex::max(*through, *highest);
+        let (mut pins, mut earlier) = (BTreeMap::new(), Vec::new());
+        for segment in excess {
+            if last.is_none() {
+                earlier.extend(pins.clone());
+            }
+            for (shard, highest) in &segment.highest {
+                if self.shards.get(shard).is_some_and(|state| *highest >= state.first_kept()) {
+                    let through = pins.entry(*shard).or_default();
+                    *through = LogIndex::max(*through, *highest);
+                }
             }
         }
-        pins.into_iter().collect()
+        earlier.into_iter().chain(pins).collect()
     }
 
     fn take_over(

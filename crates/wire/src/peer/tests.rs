@@ -188,10 +188,16 @@ fn full_disk_has_golden_bytes() {
 }
 
 #[test]
-fn request_for_a_value_and_its_reply_have_golden_bytes() {
+fn messages_for_repairs_and_catching_up_have_golden_bytes() {
     let request = PeerBody::ValueRequest { tree: 1, key: "k".into() };
     let reply = PeerBody::ValueReply("v".into());
-    for (body, bytes) in [(request, &[66, 5, 8, 1, 18, 1, b'k'][..]), (reply, &[74, 1, b'v'])] {
+    let needed = PeerBody::LogNeeded { node: NodeId(3), first: Some(LogIndex(9)) };
+    for (body, bytes) in [
+        (request, &[66, 5, 8, 1, 18, 1, b'k'][..]),
+        (reply, &[74, 1, b'v']),
+        (needed, &[82, 4, 8, 3, 16, 9]),
+        (PeerBody::HasSpareCopy, &[88, 1]),
+    ] {
         let message = PeerMessage { shard: ShardId(7), epoch: Epoch(4), body };
         let wire = encode(message.clone());
         assert_eq!(wire.encode_to_vec(), [&[8, 7, 16, 4], bytes].concat());

@@ -1,14 +1,17 @@
 //! Receives snapshots: chunks are fetched, staged, installed and persisted before Raft is notified.
 //!
 //! ```text
-//! fetching     chunks are pulled and staged (`staged_snapshot`); the old state still serves
+//! staging      chunks are pulled and staged (`staged`); the old state still serves
 //! installing   the old state is deleted and the chunks are written, a part per turn
 //! complete     the new state is in the engine, and durable with its next persist
 //! ```
 //!
-//! The old state is deleted only after all chunks are staged, so a sender's failure costs only
-//! another fetch. A marker in the engine identifies a half-installed state after a crash; the
-//! installation then restarts from the staged chunks.
+//! A large snapshot is installed while it is fetched, so that most of it is written once. A marker in
+//! the engine identifies a half-installed state after a crash. The installation then restarts from
+//! the staged chunks if those are complete, and with another snapshot otherwise.
+//!
+//! * **CATCH-UP-4** A replica deletes its old state before it has all chunks only if the shard has
+//!   another copy besides the leader's. If the only one were lost, a rescue would need the old state.
 
 use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
 use atoll_raft::{Membership, Role};
@@ -16,16 +19,22 @@ use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::{Chunk, KeyRange, SnapshotWriter, StateMachine};
 use atoll_storage::WriteBatch;
 
+use super::sender::ANNOUNCE_AGAIN;
 use super::staged as staged_snapshot;
 use super::staged::StagedSnapshot;
 use super::state::{Piece, SnapshotReceiver, Stage};
-use crate::chunk_window::EarlyChunks;
+use crate::chunk_window::{EarlyChunks, PULL_INTERVAL};
 use crate::records::{self, Held};
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
 
 /// Pulls without a chunk or an offer before the snapshot is aborted.
 const RETRIES_MAX: u32 = 20;
+/// While a new leader offers another snapshot, a silent sender gets one more pull for this many chunks
+/// that it has delivered.
+const CHUNKS_PER_RETRY: u64 = 8;
+/// A snapshot with more chunks is large.
+const STAGED_CHUNKS: u64 = 16;
 
 /// Batches of old state deleted per turn, of about a thousand keys each.
 const CLEAR_STEPS_PER_TURN: usize = 4;
@@ -40,27 +49,35 @@ impl Replica {
         turn: &mut TurnContext,
     ) {
         let (from, index, term, membership) = offer;
+        let is_for_witness = self.role_by(&membership, turn.config.node) == Role::Witness;
         if let Some(now) = &mut self.incoming {
+            let Some(sender) = now.sender else { return };
             let is_here = (now.staged_snapshot.index, now.staged_snapshot.term) == (index, term);
-            match now.stage {
-                // Another sender may use different chunk boundaries for the same state.
-                Stage::Fetching(sender) if sender != from || !is_here => {}
+            if sender == from && is_here {
                 // The sender is alive, so its chunks are only slow.
-                Stage::Fetching(_) => {
-                    now.retries = 0;
-                    return;
-                }
-                _ => return,
+                now.retries = 0;
+                return;
+            }
+            let is_arriving = u64::from(now.retries) < now.received.div_ceil(CHUNKS_PER_RETRY);
+            if sender != from && is_arriving && !turn.is_down(sender) && !is_for_witness {
+                return;
             }
         }
+        let core = self.group.core();
+        let current = core.term();
+        let may_be_stale = turn.now < self.lagging.ignores_offers_until && !core.is_damaged();
         // The leader repeats its offer, and the deletion would also hit the new state.
-        if !self.group.core().accepts_snapshot(index, term) || self.reshaping.discarding.is_some() {
+        if may_be_stale
+            || !core.accepts_snapshot(index, term)
+            || self.reshaping.discarding.is_some()
+        {
             return;
         }
         tracing::info!(shard = self.shard().0, from = from.0, index = index.0, "fetching snapshot");
         self.drop_incoming(turn);
         let snapshot = StagedSnapshot { index, term, membership, chunks: 0 };
-        let incoming = self.set_incoming(snapshot, Stage::Fetching(from), turn);
+        let incoming = self.set_incoming(snapshot, Stage::Staging, turn);
+        (incoming.sender, incoming.offered_in) = ((!is_for_witness).then_some(from), current);
         if !incoming.is_for_witness {
             self.pull(turn);
         } else if let Err(reason) = self.begin_install(turn) {
@@ -82,16 +99,20 @@ impl Replica {
         staged_snapshot: StagedSnapshot,
         stage: Stage,
         turn: &TurnContext,
-    ) -> &SnapshotReceiver {
+    ) -> &mut SnapshotReceiver {
         let role = self.role_by(&staged_snapshot.membership, turn.config.node);
         self.incoming.insert(SnapshotReceiver {
+            received: staged_snapshot.chunks,
+            offered_in: staged_snapshot.term,
             staged_snapshot,
             is_for_witness: role == Role::Witness,
             wider: None,
             stage,
             early: EarlyChunks::new(),
-            asked_at: turn.now,
+            sender: None,
+            pull_at: turn.now,
             retries: 0,
+            is_spare_until: Time::ZERO,
             install_at: Time::ZERO,
         })
     }
@@ -110,30 +131,40 @@ impl Replica {
 
     fn pull(&mut self, turn: &mut TurnContext) {
         let Some(incoming) = &mut self.incoming else { return };
-        let Stage::Fetching(to) = incoming.stage else { return };
-        incoming.asked_at = turn.now;
-        let StagedSnapshot { index, term, chunks: chunk, .. } = incoming.staged_snapshot;
-        let body = PeerBody::SnapshotPull { index, term, chunk };
+        let Some(to) = incoming.sender else { return };
+        incoming.pull_at = turn.now.after(PULL_INTERVAL);
+        let StagedSnapshot { index, term, .. } = incoming.staged_snapshot;
+        let body = PeerBody::SnapshotPull { index, term, chunk: incoming.received };
         let message = PeerMessage { shard: self.shard(), epoch: self.group.epoch(), body };
         turn.sink.send(to, message);
+    }
+
+    /// Asks for more chunks as soon as they can be written. Until then the pull is only repeated.
+    fn pull_if_ready(&mut self, turn: &mut TurnContext) {
+        let Some(incoming) = self.incoming.as_mut().filter(|it| !it.has_staged_work()) else {
+            return;
+        };
+        match turn.flows.next_snapshot_step(turn.now) {
+            None => self.pull(turn),
+            Some(_) if turn.flows.is_paused(turn.now) => {}
+            Some(at) => incoming.pull_at = incoming.pull_at.min(at),
+        }
     }
 
     /// Continues the installation, retries a pull, or aborts.
     pub(crate) fn retry_incoming(&mut self, turn: &mut TurnContext) {
         let Some(incoming) = &mut self.incoming else { return };
-        if let Stage::Installing(_) = incoming.stage {
-            if incoming.install_at > turn.now {
-                return;
-            }
+        if incoming.has_staged_work() && incoming.install_at <= turn.now {
             incoming.install_at = turn.flows.next_snapshot_step(turn.now).unwrap_or(Time::ZERO);
             if !turn.flows.is_paused(turn.now)
                 && let Err(reason) = self.install_some(turn)
             {
-                self.abandon_incoming(&reason, turn);
+                return self.abandon_incoming(&reason, turn);
             }
-            return;
+            self.pull_if_ready(turn);
         }
-        if incoming.retry_at() > turn.now {
+        let Some(incoming) = &mut self.incoming else { return };
+        if incoming.sender.is_none() || incoming.pull_at > turn.now {
             return;
         }
         atoll_base::cov_mark!("a snapshot chunk was asked for again");
@@ -150,7 +181,7 @@ impl Replica {
         let Some(incoming) = &self.incoming else { return };
         let (shard, index) = (self.descriptor.shard, incoming.staged_snapshot.index);
         tracing::warn!(shard = shard.0, index = index.0, reason, "snapshot aborted");
-        let is_cleared = !matches!(incoming.stage, Stage::Fetching(_));
+        let is_cleared = !matches!(incoming.stage, Stage::Staging);
         self.drop_incoming(turn);
         if is_cleared {
             self.state_lost(format!("snapshot install ended early: {reason}"), turn);
@@ -165,9 +196,9 @@ impl Replica {
         turn: &mut TurnContext,
     ) {
         let Some(incoming) = &mut self.incoming else { return };
-        let Stage::Fetching(sender) = incoming.stage else { return };
-        let StagedSnapshot { index, term, chunks: next, .. } = incoming.staged_snapshot;
-        if (sender, index, term) != (from, at.0, at.1) || piece.chunk < next {
+        let (StagedSnapshot { index, term, .. }, next) =
+            (&incoming.staged_snapshot, incoming.received);
+        if incoming.sender != Some(from) || (*index, *term) != at || piece.chunk < next {
             return;
         }
         if piece.end == ChunkEnd::Gone {
@@ -191,18 +222,15 @@ impl Replica {
             if let Err(reason) = self.keep(piece, turn) {
                 return self.abandon_incoming(&reason, turn);
             }
-            let fetching =
-                self.incoming.as_mut().filter(|it| matches!(it.stage, Stage::Fetching(_)));
-            ready = fetching.and_then(|it| it.early.take(&it.staged_snapshot.chunks));
+            let fetching = self.incoming.as_mut().filter(|it| it.sender.is_some());
+            ready = fetching.and_then(|it| it.early.take(&it.received));
         }
-        // Otherwise the pull is sent when it is due to be repeated.
-        if turn.flows.next_snapshot_step(turn.now).is_none() {
-            self.pull(turn);
-        }
+        self.pull_if_ready(turn);
     }
 
-    /// Stages a chunk. The last one starts the installation.
+    /// Installs the next chunk, or stages it if the installation has not come that far.
     fn keep(&mut self, piece: Piece, turn: &mut TurnContext) -> Result<(), String> {
+        turn.catch_ups.on_received(piece.data.len(), turn.now);
         // Reject an undecodable chunk while the old state is still intact.
         let chunk = Chunk::decode(&piece.data).map_err(|e| e.to_string())?;
         if let Some(head) = chunk.head()
@@ -215,13 +243,40 @@ impl Replica {
         }
         let Some(incoming) = &mut self.incoming else { return Ok(()) };
         let mut batch = WriteBatch::new();
-        staged_snapshot::put_chunk(&mut batch, self.descriptor.shard, piece.chunk, piece.data);
+        match &mut incoming.stage {
+            Stage::Installing(writer) if writer.next_chunk() == piece.chunk => {
+                batch = writer.install(&chunk).map_err(|e| e.to_string())?;
+            }
+            _ => {
+                staged_snapshot::put_chunk(
+                    &mut batch,
+                    self.descriptor.shard,
+                    piece.chunk,
+                    piece.data,
+                );
+                incoming.staged_snapshot.chunks += 1;
+            }
+        }
         turn.engine.write(batch).map_err(|e| e.to_string())?;
-        incoming.staged_snapshot.chunks += 1;
-        if piece.end == ChunkEnd::Last {
+        incoming.received += 1;
+        incoming.sender.take_if(|_| piece.end == ChunkEnd::Last);
+        let has_no_state =
+            || matches!(StateMachine::is_stored(self.descriptor.shard, &*turn.engine), Ok(false));
+        let is_large = incoming.received > STAGED_CHUNKS;
+        if matches!(incoming.stage, Stage::Staging)
+            && (incoming.sender.is_none()
+                || is_large && (turn.now < incoming.is_spare_until || has_no_state()))
+        {
             return self.begin_install(turn);
         }
         Ok(())
+    }
+
+    /// Takes [`PeerBody::HasSpareCopy`] (CATCH-UP-4).
+    pub(crate) fn on_spare_copy(&mut self, turn: &TurnContext) {
+        if let Some(incoming) = &mut self.incoming {
+            incoming.is_spare_until = turn.now.after(2 * turn.config.raft.election_timeout_min);
+        }
     }
 
     /// Refuses a snapshot with keys that another shard of this node holds (SHARD-1).
@@ -262,8 +317,7 @@ impl Replica {
         turn.engine.write(batch).map_err(|e| e.to_string())
     }
 
-    /// Invalidates the old state and starts the installation. All chunks must be staged; a witness
-    /// needs none.
+    /// Invalidates the old state and starts the installation.
     fn begin_install(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let Some(incoming) = &self.incoming else { return Ok(()) };
         let (shard, index) = (self.descriptor.shard, incoming.staged_snapshot.index);
@@ -272,20 +326,30 @@ impl Replica {
             return Err("the log has overtaken it".to_owned());
         }
         let (wider, staged) = (incoming.wider.clone(), incoming.staged_snapshot.clone());
+        let is_fetched = incoming.sender.is_none();
         if let Some(range) = &wider {
             self.check_unclaimed(range, turn)?;
         }
         let range = wider.clone().unwrap_or_else(|| self.key_range());
         let mut writer = SnapshotWriter::new(shard, self.descriptor.keyspace, range);
         let mut batch = writer.begin();
-        staged_snapshot::put_whole(&mut batch, shard, &staged);
+        if is_fetched {
+            staged_snapshot::put_whole(&mut batch, shard, &staged);
+        }
         turn.engine.write(batch).map_err(|e| e.to_string())?;
         let reason = format!("snapshot up to entry {index} is being installed");
         self.condition = ReplicaState::Rebuilding { reason };
         if let Some(incoming) = &mut self.incoming {
             incoming.stage = Stage::Installing(Box::new(writer));
         }
-        self.step(atoll_raft::Input::InstallBegun, turn);
+        if is_fetched || self.group.core().is_damaged() {
+            self.step(atoll_raft::Input::InstallBegun, turn);
+        } else {
+            atoll_base::cov_mark!("a replica gave up its state while it fetched a snapshot");
+            // It can't finish alone, so no leader may count on its state.
+            self.reads.forget_age();
+            self.step(atoll_raft::Input::StateLost, turn);
+        }
         wider.map_or(Ok(()), |range| self.widen(range, turn))
     }
 
@@ -319,7 +383,7 @@ impl Replica {
             let batch = writer.install(&chunk).map_err(|e| e.to_string())?;
             turn.engine.write(batch).map_err(|e| e.to_string())?;
         }
-        match writer.next_chunk() == incoming.staged_snapshot.chunks {
+        match incoming.sender.is_none() && writer.next_chunk() == incoming.received {
             true => self.end_install(turn),
             false => Ok(()),
         }
@@ -376,6 +440,9 @@ impl Replica {
         tracing::info!(shard = shard.0, index = index.0, "snapshot installed");
         atoll_base::cov_mark!("a snapshot was installed");
         self.is_uninitialized = false;
+        if incoming.offered_in < self.group.core().term() {
+            self.lagging.ignores_offers_until = turn.now.after(ANNOUNCE_AGAIN);
+        }
         self.group.snapshot_installed(turn.now, index, term, membership, &mut turn.sink);
         self.jump_to(index);
         self.drain_output(turn);

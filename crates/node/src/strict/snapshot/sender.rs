@@ -2,19 +2,22 @@
 //!
 //! Pulling bounds memory on both sides to a window (`chunk_window`), tolerates lost messages, and
 //! lets the follower set the pace. All chunks come from one read view. The leader keeps the entries
-//! after the snapshot until the follower has caught up (`log_hold`).
+//! after the snapshot until the follower has caught up (`log_hold`). A snapshot has only committed
+//! entries, so its sender finishes it also after its leadership has ended.
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
-use atoll_raft::Input;
+use atoll_base::{Feature, LogIndex, NodeId, Term, Time, checksum, injected_bug};
+use atoll_raft::{Input, Progress, SendState};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::SnapshotReader;
+use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::state::SnapshotSender;
 use crate::chunk_window::SendWindow;
 use crate::log_hold::LogHold;
+use crate::strict::catch_up::needs_snapshot;
 use crate::strict::replica::Replica;
 use crate::turn::TurnContext;
 
@@ -25,16 +28,62 @@ const CHUNK_TIME_MAX: Duration = Duration::from_secs(120);
 const OFFER_HELD_FOR: Duration = Duration::from_secs(2);
 
 /// A snapshot without progress is offered again after this time.
-const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Offers a snapshot to a follower that can't catch up from the log. Called after the turn's
-    /// engine write, so that the read view matches the applied index.
-    pub(crate) fn start_outgoing(&mut self, to: NodeId, turn: &mut TurnContext) {
-        let index = self.applied;
-        if self.is_sent_nothing(to) {
-            return self.announce_to_witness(to, index, turn);
+    /// The core asks for snapshots for these followers.
+    pub(crate) fn want_snapshots(&mut self, followers: Vec<NodeId>) {
+        for node in followers {
+            self.lagging.snapshots_wanted.insert(node);
+            self.lagging.review_soon();
         }
+    }
+
+    /// Begins the snapshots whose turn has come, and ends those that are over. Called after the turn's
+    /// engine write, so that a read view matches the applied index.
+    pub(crate) fn serve_outgoing(&mut self, turn: &mut TurnContext) {
+        self.sweep_outgoing(turn);
+        self.review_lagging(turn);
+        for to in std::mem::take(&mut self.lagging.snapshots_wanted) {
+            let transfer = turn.catch_ups.transfers.get(&(self.shard(), to));
+            if self.follower(to).is_some_and(|it| it.is_witness) {
+                self.announce_to_witness(to, self.applied, turn);
+            } else if !self.follower(to).is_some_and(needs_snapshot) {
+                self.step(Input::SnapshotSent { to, index: self.applied, ok: false }, turn);
+            } else if transfer.is_some_and(|it| it.is_admitted()) {
+                self.start_outgoing(to, turn);
+            } else {
+                self.lagging.snapshots_wanted.insert(to);
+            }
+        }
+    }
+
+    /// This replica has become the leader, or no longer is.
+    pub(crate) fn hand_over_outgoing(&mut self, turn: &TurnContext) {
+        // Otherwise the next leader would not keep its log for the snapshot.
+        let goes_on =
+            turn.format.has(Feature::SharedLogHolds) && !injected_bug!(SnapshotEndsWithLeadership);
+        self.outgoing.retain(|_, it| goes_on && it.has_begun());
+        for sender in self.outgoing.values_mut() {
+            atoll_base::cov_mark!("a snapshot went on under another leader");
+            sender.offer = None;
+        }
+        self.lagging.snapshots_wanted.clear();
+        // Until the followers have responded, all would seem to lag.
+        self.lagging.review_at = turn.now.after(turn.config.raft.heartbeat_interval);
+        self.lagging.recent_commit = self.group.core().commit();
+        self.lagging.marked_until = self.lagging.review_at;
+    }
+
+    /// Offers a snapshot to a follower that can't catch up from the log.
+    fn start_outgoing(&mut self, to: NodeId, turn: &mut TurnContext) {
+        if let Some(running) = self.outgoing.get_mut(&to).filter(|it| it.has_begun())
+            && let Some(offer) = self.group.core().snapshot_message(to, running.index)
+        {
+            running.offer = Some(self.group.envelope(offer).1);
+            return;
+        }
+        let index = self.applied;
         let Some(reader) = self.snapshot_reader(index, turn) else {
             atoll_base::cov_mark!("a snapshot could not be made");
             // Report the failure, so that the core retries.
@@ -46,15 +95,16 @@ impl Replica {
         tracing::info!(shard = self.shard().0, to = to.0, index = index.0, "snapshot offered");
         let (used_at, announced_at) = (turn.now, turn.now);
         let (to, envelope) = self.group.envelope(offer);
-        let offer = envelope.clone();
-        let hold = LogHold::after(index, turn.now.after(OFFER_HELD_FOR));
-        let is_repeated = self.log_holds.insert(to, hold).is_some_and(|it| it.is_over_budget);
+        let (offer, total_bytes) = (Some(envelope.clone()), self.stored_bytes());
+        let is_repeated = self.log_holds.get(&to).is_some_and(|it| it.is_over_budget)
+            && turn.catch_ups.has_sent_to((self.shard(), to));
         let outgoing = SnapshotSender {
             index,
             term,
             reader,
             range: self.key_range(),
             offer,
+            total_bytes,
             window: SendWindow::new(0, turn.now),
             used_at,
             announced_at,
@@ -63,10 +113,6 @@ impl Replica {
         };
         self.outgoing.insert(to, outgoing);
         turn.sink.send(to, envelope);
-    }
-
-    fn is_sent_nothing(&self, to: NodeId) -> bool {
-        self.group.core().progress().iter().any(|(node, p)| *node == to && p.is_witness)
     }
 
     /// Sends a witness its snapshot, which is only the offer. If that is lost, the witness's next
@@ -86,7 +132,8 @@ impl Replica {
         // A replica that replayed its log from the start may lack the configuration at `index`.
         self.group.core().membership_at(index).filter(|m| !m.members.is_empty())?;
         let chunk_bytes = turn.config.limits.snapshot_chunk_bytes;
-        match self.state_machine()?.snapshot_chunks(turn.engine.view(), chunk_bytes) {
+        let trees = [&Tree::of_keyspace(self.held.keyspace)[..], &[Tree::Meta]].concat();
+        match self.state_machine()?.snapshot_chunks(turn.engine.long_view(&trees), chunk_bytes) {
             Ok(reader) => (reader.applied() == index).then_some(reader),
             Err(e) => {
                 tracing::error!(shard = self.shard().0, error = %e, "snapshot can't be read");
@@ -106,7 +153,8 @@ impl Replica {
         let mut found = None;
         let sender = self.outgoing.get_mut(&from);
         if let Some(out) = sender.filter(|out| (out.index, out.term) == (index, term)) {
-            let is_useless = out.window.sent_bytes == 0 && index.next() < self.group.first_index();
+            let is_first = !out.has_begun();
+            let is_useless = is_first && index.next() < self.group.first_index();
             let pulled = out.on_pull(chunk, turn.now);
             let damaged = out.reader.take_damaged_values();
             out.has_damage |= !damaged.is_empty();
@@ -122,6 +170,10 @@ impl Replica {
                 Ok(Some(chunks)) => {
                     found = Some(chunks);
                     let until = turn.now.after(silence_max);
+                    if is_first {
+                        self.log_holds.remove(&from);
+                        self.lagging.review_soon();
+                    }
                     self.log_holds.entry(from).or_insert(LogHold::after(index, until)).until =
                         until;
                 }
@@ -149,62 +201,70 @@ impl Replica {
         }
     }
 
-    /// The first entry that a receiver of a snapshot still needs. Ends the holds of those that have
-    /// failed, and of those that need nothing before `retained`.
-    pub(crate) fn first_held(&mut self, retained: LogIndex, now: Time) -> Option<LogIndex> {
-        let followers = self.group.core().progress();
-        self.log_holds.retain(|node, hold| {
-            let Some((_, it)) = followers.iter().find(|(id, _)| id == node) else { return false };
-            hold.advance(it.matched.next(), now);
-            now < hold.until && (it.matched.next() < retained || self.outgoing.contains_key(node))
-        });
-        self.log_holds.values().filter_map(LogHold::first).min()
+    /// The first entry that another member still needs.
+    pub(crate) fn first_held(&self, now: Time) -> Option<LogIndex> {
+        let offered = self.outgoing.values().filter(|it| !it.has_begun());
+        let offered = offered.filter(|it| now.since(it.used_at) < OFFER_HELD_FOR);
+        let held = self.log_holds.values().filter_map(LogHold::first);
+        held.chain(offered.map(|it| it.index.next())).min()
     }
 
     /// Whether a follower needs more than one snapshot, because the log has outgrown its budget.
     pub(crate) fn repeats_snapshot(&self) -> bool {
         let is_over_budget = |to| self.log_holds.get(to).is_some_and(|it| it.is_over_budget);
-        self.outgoing.iter().any(|(to, out)| out.is_repeated || is_over_budget(to))
+        self.outgoing
+            .iter()
+            .any(|(to, out)| out.is_repeated || out.has_begun() && is_over_budget(to))
     }
 
     fn abort_outgoing(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
         self.outgoing.remove(&to);
+        turn.catch_ups.end((self.shard(), to));
         self.step(Input::SnapshotSent { to, index, ok: false }, turn);
     }
 
     /// Ends installed and abandoned snapshots, and repeats idle offers.
-    pub(crate) fn sweep_outgoing(&mut self, turn: &mut TurnContext) {
+    fn sweep_outgoing(&mut self, turn: &mut TurnContext) {
         if self.outgoing.is_empty() {
             return;
         }
         let mut over = Vec::new();
         let core = self.group.core();
+        let serves = self.state_machine().is_some() && core.membership().contains(core.id());
+        let may_send = serves || self.leads();
         self.outgoing.retain(|to, out| {
             // Every follower matches index 0, also before it has installed an empty snapshot.
             let end = out.index.max(LogIndex(1));
             let follower = core.progress().iter().find(|(node, _)| node == to).map(|(_, it)| it);
             let arrived = follower.is_some_and(|it| it.matched >= end && !it.is_stateless);
+            // It has installed a former leader's snapshot, and would take this newer one too.
+            let follows_log = |it: &Progress| it.state == SendState::Replicate && !it.is_stateless;
+            let is_needless = !out.has_begun() && follower.is_some_and(follows_log);
             // The follower may never be able to take keys that the shard has lost since.
-            let idle_max =
-                if out.range == self.held.range { out.silence_max() } else { ANNOUNCE_AGAIN };
+            let may_fit = out.range == self.held.range || out.window.is_past(&0);
+            let idle_max = if may_fit { out.silence_max() } else { ANNOUNCE_AGAIN };
+            let is_idle = turn.now.since(out.used_at) > idle_max;
             let is_stuck = out.used_at.since(out.window.progress_at) > CHUNK_TIME_MAX;
             // Further offers would keep a removed replica from noticing that it has no leader.
-            let is_removed = follower.is_none();
-            if arrived || is_stuck || is_removed || turn.now.since(out.used_at) > idle_max {
+            let is_removed = follower.is_none() && !core.membership().contains(*to);
+            if arrived || is_needless || is_idle || is_stuck || is_removed || !may_send {
                 over.push((*to, out.index, arrived));
                 return false;
             }
-            if turn.now.since(out.window.progress_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
+            if let Some(offer) = &out.offer
+                && turn.now.since(out.window.progress_at.max(out.announced_at)) > ANNOUNCE_AGAIN
+            {
                 // The offer may have been lost. It also keeps the follower waiting for a slow chunk.
                 atoll_base::cov_mark!("a snapshot was announced again");
                 out.announced_at = turn.now;
-                turn.sink.send(*to, out.offer.clone());
+                turn.sink.send(*to, offer.clone());
             }
             true
         });
         // Report successes too: if the log was compacted past the snapshot meanwhile, the core must
         // request another one.
         for (to, index, ok) in over {
+            self.lagging.review_soon();
             self.step(Input::SnapshotSent { to, index, ok }, turn);
         }
     }

@@ -1,7 +1,7 @@
-//! Stages the chunks of an incoming snapshot in the engine until all have arrived.
+//! Stages the chunks of an incoming snapshot in the engine until they can be installed.
 //!
-//! A replica deletes its old state only when it can finish the installation alone, even if the
-//! sender fails or power is lost. The cost is disk space for two copies during the installation.
+//! A replica that has staged all chunks can finish the installation alone, even if the sender fails
+//! or power is lost. The cost is that they are written twice; `receiver` says when that is worth it.
 //!
 //! A key in `Tree::Meta` is `fd`, the shard and the chunk number. The key without a chunk number
 //! holds the completion record. Engine batches survive a crash as a prefix, so that record implies

@@ -8,7 +8,7 @@ use atoll_state_machine::{KeyRange, SnapshotReader, SnapshotWriter};
 use bytes::Bytes;
 
 use super::staged::StagedSnapshot;
-use crate::chunk_window::{EarlyChunks, PULL_INTERVAL, SendWindow, WindowChunk};
+use crate::chunk_window::{EarlyChunks, SendWindow, WindowChunk};
 use crate::log_hold;
 
 /// One snapshot being sent.
@@ -18,8 +18,10 @@ pub(crate) struct SnapshotSender {
     pub(crate) reader: SnapshotReader,
     /// The shard's range when the snapshot was taken.
     pub(crate) range: KeyRange,
-    /// The offer, kept for retransmission. Its term stays valid: senders are dropped on step-down.
-    pub(crate) offer: PeerMessage,
+    /// The offer, kept for retransmission until this replica's leadership ends.
+    pub(crate) offer: Option<PeerMessage>,
+    /// An estimate of its size.
+    pub(crate) total_bytes: Option<u64>,
     /// Positions are the numbers of chunks.
     pub(crate) window: SendWindow<u64>,
     /// The last pull, or the first offer.
@@ -33,6 +35,11 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
+    /// Whether the follower has accepted the offer.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.window.sent_bytes > 0
+    }
+
     pub(crate) fn may_be_installed(&self) -> bool {
         self.window.has_sent_all() && !self.has_damage
     }
@@ -71,9 +78,9 @@ pub(crate) struct Piece {
 
 /// The stage of an incoming snapshot.
 pub(crate) enum Stage {
-    /// Pulling chunks from this node.
-    Fetching(NodeId),
-    /// All chunks are staged.
+    /// Chunks are staged, and the old state is intact.
+    Staging,
+    /// The old state is deleted, and then the chunks are written.
     Installing(Box<SnapshotWriter>),
     /// The new state is in the engine; it becomes durable with its next persist.
     Complete,
@@ -89,19 +96,30 @@ pub(crate) struct SnapshotReceiver {
     pub(crate) wider: Option<KeyRange>,
     pub(crate) stage: Stage,
     pub(crate) early: EarlyChunks<u64, Piece>,
-    pub(crate) asked_at: Time,
+    /// The node that sends the chunks, until all have arrived.
+    pub(crate) sender: Option<NodeId>,
+    /// The term of the leader that has offered it.
+    pub(crate) offered_in: Term,
+    /// The chunks that have arrived in order. Those that were not staged are installed.
+    pub(crate) received: u64,
+    pub(crate) pull_at: Time,
     pub(crate) retries: u32,
+    /// Until then the shard is known to do without the old state.
+    pub(crate) is_spare_until: Time,
     /// The installation pauses until then, because the engine has a backlog.
     pub(crate) install_at: Time,
 }
 
 impl SnapshotReceiver {
     pub(crate) fn retry_at(&self) -> Time {
-        match self.stage {
-            Stage::Fetching(_) => self.asked_at.after(PULL_INTERVAL),
-            Stage::Installing(_) => self.install_at,
-            Stage::Complete => Time::MAX,
-        }
+        let install_at = self.has_staged_work().then_some(self.install_at);
+        Time::earliest([install_at, self.sender.map(|_| self.pull_at)]).unwrap_or(Time::MAX)
+    }
+
+    /// Whether the installation can go on without another chunk.
+    pub(crate) fn has_staged_work(&self) -> bool {
+        let Stage::Installing(writer) = &self.stage else { return false };
+        self.sender.is_none() || writer.next_chunk() < self.received
     }
 
     /// Whether the engine has all of it.

@@ -20,7 +20,8 @@ use atoll_cluster::{
     ResponseBody, ShardRequest, ShardResponse,
 };
 use atoll_node::{
-    DamagedShards, Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output, RaftSettings,
+    CatchUpQueue, DamagedShards, Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output,
+    RaftSettings,
 };
 use atoll_raft::Role;
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp};
@@ -44,6 +45,7 @@ pub struct Node {
     damaged_shards: DamagedShards,
     /// When a server would have restarted for a damaged value.
     pub rebuild_at: Option<Time>,
+    pub catch_up_queue: CatchUpQueue,
     view: Catalog,
 }
 
@@ -160,6 +162,7 @@ impl Cluster {
             persists: 0,
             damaged_shards: DamagedShards::default(),
             rebuild_at: None,
+            catch_up_queue: CatchUpQueue::default(),
             view,
         };
         self.nodes.insert(id, node);
@@ -215,6 +218,9 @@ impl Cluster {
             node.lane.turn(self.now, wall, &mut node.inputs, &mut output);
             if node.damaged_shards.after_turn(&mut node.lane, &mut output).is_some() {
                 node.rebuild_at.get_or_insert(self.now);
+            }
+            if node.lane.needs_catch_up_queue() {
+                node.catch_up_queue.exchange(&mut node.lane);
             }
             self.answers.append(&mut output.answers);
             mail.extend(output.messages.into_iter().map(|(to, m)| (id, to, m)));

@@ -103,9 +103,10 @@ async fn follow_moves(ctx: &NodeContext) {
     }
 }
 
-/// Notifies the lanes while less than a fifth of the space that this node can use is free.
+/// Notifies the lanes while less than a fifth of the space that this node can use is free, and
+/// tells them how much of the log they may keep for replicas that lag.
 async fn watch_disk(ctx: &NodeContext) {
-    let mut was_low = false;
+    let (mut was_low, mut last_budget) = (false, None);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (free, used) = (ctx.metrics.disk_free.get(), ctx.disk_used_bytes());
@@ -113,6 +114,10 @@ async fn watch_disk(ctx: &NodeContext) {
         let is_low = free < used / 4;
         if std::mem::replace(&mut was_low, is_low) != is_low {
             ctx.lanes.broadcast(|| Input::DiskLow(is_low));
+        }
+        let budget = ctx.log_budget();
+        if last_budget.replace(budget) != Some(budget) {
+            ctx.lanes.broadcast(|| Input::LogBudget(budget));
         }
     }
 }

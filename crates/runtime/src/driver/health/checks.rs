@@ -38,7 +38,9 @@ impl NodeContext {
         let before = Fault::ALL.map(|(fault, _)| self.health.has(fault));
         let (wall, backlog) = (Clock::wall(), self.engine.backlog().percent());
         let seen = Observation { wall, log, is_out_of_connections, backlog, has_peers };
-        let changed = self.health.observe(seen);
+        let load = lock(&self.catch_up_queue).load(self.now());
+        self.snapshots.is_suspended.store(load.log_pressure > 0, Relaxed);
+        let changed = self.health.observe(seen, load);
         let correction = self.health.time().0.wrapping_sub(Clock::wall().0).cast_signed();
         // Two readings of a good clock differ by a little.
         let correction = if correction.abs() > 1000 { correction } else { 0 };

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use atoll_base::{NodeId, Timestamp};
 use atoll_node::health::{
-    CLOCK_TOLERANCE, ClockReading, Health, LogProgress, Monitor, Observation, TimeTrust,
-    TrustedTime,
+    CLOCK_TOLERANCE, CatchUpLoad, ClockReading, Health, LogProgress, Monitor, Observation,
+    TimeTrust, TrustedTime,
 };
 use atoll_replica::{DiskState, NodeFaults, Vitals};
 use atoll_transport::Capacity;
@@ -166,8 +166,9 @@ impl HealthState {
     }
 
     /// Judges the node again. Returns the result if it has changed.
-    pub(crate) fn observe(&self, seen: Observation) -> Option<Health> {
+    pub(crate) fn observe(&self, seen: Observation, load: CatchUpLoad) -> Option<Health> {
         let (mut monitor, now) = (lock(&self.monitor), self.clock.now());
+        monitor.on_catch_up_load(load);
         let health = monitor.observe(now, seen).then(|| monitor.health().clone());
         *self.time.write().unwrap_or_else(PoisonError::into_inner) = monitor.time();
         self.wants_sync.store(monitor.wants_sync(now), Relaxed);

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, ShardId};
@@ -31,6 +31,8 @@ const REPEAT_WITHIN: Duration = Duration::from_secs(600);
 pub struct SnapshotPacer {
     /// Bytes per second; 0: no limit.
     pub(crate) rate: AtomicU64,
+    /// Writers are being slowed down for a snapshot, so the limit would harm them.
+    pub(crate) is_suspended: AtomicBool,
     pub sent_bytes: AtomicU64,
     queue: Mutex<VecDeque<(Instant, NodeId, PeerMessage)>>,
     added: Notify,
@@ -45,7 +47,7 @@ impl SnapshotPacer {
         if bytes == 0 {
             return;
         }
-        let is_limited = self.rate.load(Relaxed) > 0;
+        let is_limited = self.rate.load(Relaxed) > 0 && !self.is_suspended.load(Relaxed);
         let waits = |it: &mut PeerMessage| {
             is_limited
                 && it.shard != ShardId::SYSTEM

@@ -83,6 +83,9 @@ impl Turns for LaneDriver {
         if let Some(damage) = lock(&ctx.damaged_shards).after_turn(lane, output) {
             restart_for_rebuild(&ctx.data_folder, &damage);
         }
+        if lane.needs_catch_up_queue() {
+            lock(&ctx.catch_up_queue).exchange(lane);
+        }
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();

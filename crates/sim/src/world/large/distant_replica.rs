@@ -32,8 +32,8 @@ impl LargeCluster {
         let maintenance =
             Maintenance { persist_interval, log_keep_entries: 4, ..Maintenance::default() };
         let scale = ScaleOptions::new(FOUNDERS + 1, 1);
-        let mut this = Self::start_with(&scale, FOUNDERS, maintenance)?;
-        let shard = this.create_filled(options)?;
+        let mut this = Self::start_with(&scale, FOUNDERS, |shell| shell.settings.2 = maintenance)?;
+        let shard = this.create_filled("moved", options)?;
         this.world.fabric.network.use_distances(distances(options));
         this.join(FOUNDERS + 1)?;
         this.load().0.shards = vec![shard];
@@ -69,13 +69,17 @@ impl LargeCluster {
     }
 
     /// Creates a keyspace of one shard on the first nodes, and writes its values.
-    fn create_filled(&mut self, options: &MoveOptions) -> Result<ShardId, Violation> {
+    pub(super) fn create_filled(
+        &mut self,
+        name: &str,
+        options: &MoveOptions,
+    ) -> Result<ShardId, Violation> {
         let (protocol, replicas) = (options.protocol, Some(FOUNDERS as u32));
         self.create(&KeyspaceSpec {
             protocol,
             replicas,
             shards: Some(1),
-            ..KeyspaceSpec::new("moved")
+            ..KeyspaceSpec::new(name)
         })?;
         let shard = *self.load().0.shards.last().expect("the keyspace has a shard");
         self.run_for(Duration::from_secs(2))?;
@@ -92,7 +96,7 @@ impl LargeCluster {
     }
 
     /// How many entries or updates a node has applied.
-    fn progress(&self, node: NodeId, shard: ShardId) -> Option<LogIndex> {
+    pub(super) fn progress(&self, node: NodeId, shard: ShardId) -> Option<LogIndex> {
         let mut lanes = self.world.nodes[index(node)].lanes();
         if self.catalog().live_shard(shard)?.protocol != Protocol::Leaderless {
             return lanes.find_map(|lane| lane.applied(shard));

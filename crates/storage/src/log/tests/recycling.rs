@@ -63,7 +63,7 @@ fn an_idle_shard_pins_the_oldest_segment_and_is_named() {
     }
     log.release(ShardId(1), LogIndex(40), Term(1));
     log.maintain().unwrap();
-    assert_eq!(log.take_pins(), [(ShardId(9), LogIndex(1))]);
+    assert_eq!(log.take_pins(), [(ShardId(9), LogIndex(1)); 2], "two segments are in excess");
     assert_eq!(log.take_pins(), []);
     assert_eq!(log.segment_count(), 10);
     log.release(ShardId(9), LogIndex(2), Term(1));
