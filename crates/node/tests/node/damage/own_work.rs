@@ -34,6 +34,21 @@ impl Scene {
         }
     }
 
+    /// Creates the stream `s` with three messages.
+    fn create_stream(&mut self, options: StreamOptions) {
+        self.apply(Op::Stream(StreamOp::Create { stream: "s".into(), options }));
+        let messages = vec![NewMessage::default(); 3];
+        self.apply(Op::Stream(StreamOp::Publish { stream: "s".into(), messages }));
+    }
+
+    fn damage_first_message(&mut self) -> (Tree, Bytes) {
+        self.cluster.persist(self.node);
+        let tree = Tree::Messages(self.cluster.descriptor(SHARD).keyspace);
+        let first = self.stored_keys(tree).pop_first().unwrap();
+        self.engine().damage_table(tree, &first);
+        (tree, first)
+    }
+
     fn repair(&mut self) {
         self.cluster.run(10 * SECOND);
         self.engine().repair_tables();
@@ -100,9 +115,7 @@ fn history_stays_while_its_record_of_changes_is_damaged() {
 fn old_messages_stay_while_one_is_in_a_damaged_table() {
     let mut scene = Scene::new(Protocol::Raft, 1);
     let options = StreamOptions { max_age_ms: Some(2000), ..StreamOptions::default() };
-    scene.apply(Op::Stream(StreamOp::Create { stream: "s".into(), options }));
-    let messages = vec![NewMessage::default(); 3];
-    scene.apply(Op::Stream(StreamOp::Publish { stream: "s".into(), messages }));
+    scene.create_stream(options);
     let tree = Tree::Messages(scene.cluster.descriptor(SHARD).keyspace);
     let second = scene.stored_keys(tree).into_iter().nth(1).unwrap();
     scene.engine().damage_table(tree, &second);
@@ -128,4 +141,16 @@ fn leaderless_expiry_passes_a_damaged_table() {
         scene.repair();
         assert_eq!(scene.stored_keys(tree), before);
     }
+}
+
+#[test]
+fn shard_loads_without_the_first_message_of_a_stream() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.create_stream(StreamOptions { max_age_ms: Some(3_600_000), ..StreamOptions::default() });
+    let (tree, first) = scene.damage_first_message();
+    scene.cluster.crash(scene.node);
+    scene.cluster.start(scene.node);
+    scene.assert_goes_on();
+    scene.repair();
+    assert!(scene.stored_keys(tree).contains(&first), "it was removed before its time");
 }

@@ -74,20 +74,10 @@ impl StreamTable {
         let names: Vec<Bytes> = self.streams.keys().cloned().collect();
         for name in names {
             let Some(stream) = self.streams.get_mut(&name) else { continue };
-            if stream.first < stream.next {
-                let message = read_message(scope, reads, &name, stream.first)?;
-                let stamp = record::message_stamp(&message);
-                stream.oldest = Some(stamp.map_err(|e| scope.record("message", e))?);
+            match stream.read_first_records(Lookup { scope, reads, name: &name }) {
+                Err(error) if error.is_table_damage() => stream.assume_cleanup_is_due(),
+                read => read?,
             }
-            let lookup = Lookup { scope, reads, name: &name };
-            stream.has_dropped_backlogs = backlog::marks(lookup).next().transpose()?.is_some();
-            let first_id = lookup.ids_from(0).next().transpose()?;
-            if let Some(((offset, _), id)) = &first_id {
-                // Reading all ids would delay the start. Later messages likely have similar ones.
-                let count = stream.next.saturating_sub(*offset);
-                stream.ids.stored_bytes = count.saturating_mul(stored_ids::stored_bytes(id));
-            }
-            stream.ids.first_stored = first_id.map(|(published, _)| published);
             self.with_spent.insert(name.clone());
             self.note_age(&name);
             self.removable.insert(name);
@@ -284,6 +274,36 @@ impl StreamTable {
             true => Ok(()),
             false => Err(format!("{} messages stored, {count} belong to streams", stored.len())),
         }
+    }
+}
+
+impl StreamState {
+    /// Finds out from the tree `Messages` when the cleanup has work.
+    fn read_first_records(&mut self, lookup: Lookup<'_>) -> Result<(), MachineError> {
+        let Lookup { scope, reads, name } = lookup;
+        if self.first < self.next {
+            let stamp = record::message_stamp(&read_message(scope, reads, name, self.first)?);
+            self.oldest = Some(stamp.map_err(|e| scope.record("message", e))?);
+        }
+        self.has_dropped_backlogs = backlog::marks(lookup).next().transpose()?.is_some();
+        let first_id = lookup.ids_from(0).next().transpose()?;
+        if let Some(((offset, _), id)) = &first_id {
+            // Reading all ids would delay the start. Later messages likely have similar ones.
+            let count = self.next.saturating_sub(*offset);
+            self.ids.stored_bytes = count.saturating_mul(stored_ids::stored_bytes(id));
+        }
+        self.ids.first_stored = first_id.map(|(published, _)| published);
+        Ok(())
+    }
+
+    /// The cleanup reads each record before it removes it. So it fails, or it does the same as on a
+    /// replica that knows the real times.
+    fn assume_cleanup_is_due(&mut self) {
+        if self.first < self.next {
+            self.oldest.get_or_insert(Timestamp(0));
+        }
+        self.has_dropped_backlogs = true;
+        self.ids.first_stored = Some((0, Timestamp(0)));
     }
 }
 
