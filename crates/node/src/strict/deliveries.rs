@@ -292,7 +292,7 @@ fn read(
                 status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());
             } else if !*without_deferred {
                 state_machine.list_deferred(
-                    engine,
+                    &*engine.view(),
                     stream,
                     &mut status.info,
                     DEFERRED_LISTED_MAX,

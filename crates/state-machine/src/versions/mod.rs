@@ -259,6 +259,17 @@ impl VersionStore {
         }
     }
 
+    /// The key of the value, the counter or the set that a row belongs to.
+    #[must_use]
+    pub fn key_of_row(engine_key: &Bytes) -> Bytes {
+        let Some(kind) = engine_key.get(SHARD_BYTES) else { return Bytes::new() };
+        let name = engine_key.slice(SHARD_BYTES + 1..);
+        if *kind != Kind::Set as u8 {
+            return name;
+        }
+        split_element(&name).map(|(key, _)| key).unwrap_or_default()
+    }
+
     fn tree(&self) -> Tree {
         Tree::Current(self.keyspace)
     }

@@ -395,7 +395,9 @@ impl World {
             return;
         }
         let mut info = status.info.clone();
-        state_machine.list_deferred(&self.replica.engine, &WORK, &mut info, usize::MAX).unwrap();
+        state_machine
+            .list_deferred(&*self.replica.engine.view(), &WORK, &mut info, usize::MAX)
+            .unwrap();
         for offset in &kept {
             let mut consumers = info.consumers.iter();
             let is_needed =

@@ -19,6 +19,7 @@ use lsm_tree::AbstractTree;
 use super::damage::{DamagedValue, is_placeholder};
 use super::error::{EngineError, Scan};
 use super::flush::{LsmStore, MemtableView};
+use super::gaps::Gaps;
 use super::head::{Head, HeadScan};
 use super::holes;
 use super::long_view::LongView;
@@ -26,6 +27,7 @@ use super::lsm_errors::error;
 use super::merged::merge_scans;
 use super::options::LsmOptions;
 use super::reference::Reference;
+use super::rescue_view::RescueView;
 use super::tables::Tables;
 use super::tables_view::TablesView;
 use super::tree::{KeyRange, Tree, can_exist};
@@ -233,6 +235,11 @@ impl Engine for LsmEngine {
     fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
         let (memtables, tables) = self.store.view();
         Box::new(LongView::new(memtables, &tables, trees))
+    }
+
+    fn rescue_view(&self, gaps: &Gaps) -> Box<dyn ReadView> {
+        let (memtables, TablesView { trees, .. }) = self.store.view();
+        Box::new(RescueView { view: self.view(), memtables, trees, gaps: gaps.clone() })
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {

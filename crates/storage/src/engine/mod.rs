@@ -21,6 +21,8 @@ mod age_tests;
 mod arena;
 mod backlog;
 pub mod batch;
+#[cfg(test)]
+mod block_tests;
 mod chunked;
 mod compaction;
 mod damage;
@@ -31,6 +33,7 @@ mod error;
 mod estimates;
 mod flush;
 mod free_space;
+mod gaps;
 mod head;
 mod holes;
 mod long_view;
@@ -47,6 +50,7 @@ mod range_cache;
 mod reclaim;
 mod redo;
 mod reference;
+mod rescue_view;
 mod row_cache;
 #[cfg(test)]
 mod size_tests;
@@ -75,6 +79,7 @@ pub use batch::{EngineOp, WriteBatch};
 pub use damage::{DAMAGED_VALUES_MAX, DamagedValue, is_placeholder, known_part};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
+pub use gaps::{Gap, Gaps};
 pub use head::{HEAD_BYTES, Head, HeadScan};
 pub use lsm::LsmEngine;
 pub use mem::MemEngine;
@@ -147,6 +152,13 @@ pub trait Engine: Send + Sync {
     /// [`LsmEngine`] it keeps only the space that they have now, and it outlives their keyspace.
     fn long_view(&self, trees: &[Tree]) -> Box<dyn ReadView> {
         let _ = trees;
+        self.view()
+    }
+
+    /// As [`Engine::view`], for an engine that gets no writes. In [`LsmEngine`] its forward scans
+    /// pass damaged blocks, and add them to `gaps`.
+    fn rescue_view(&self, gaps: &Gaps) -> Box<dyn ReadView> {
+        let _ = gaps;
         self.view()
     }
 

@@ -7,28 +7,27 @@ use atoll_backup_files::blocks::{BlockWriter, SavedPair, failed};
 use atoll_backup_files::folder::Folder;
 use atoll_backup_files::manifest::{DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange};
 use atoll_base::Timestamp;
-use atoll_client::backup::offline::{SavedStream, pair, stream_files};
-use atoll_client::{
-    Bytes, Code, Failure, KeyEnd, KeyRange, KeyValue, KeyspaceInfo, LoadData, RangeQuery,
-};
+use atoll_client::backup::offline::{pair, stream_files};
+use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyValue, KeyspaceInfo, RangeQuery};
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::partitions::Partitions;
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
 use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
+use atoll_storage::ReadView;
+use atoll_storage::engine::{Gap, Gaps};
 
-use super::damaged_block::next_readable;
+use super::stream::StreamWriter;
 use crate::exit::Problem;
 use crate::expiry::from_millis;
 
 const PAGE_BYTES: u64 = 256 << 10;
 const PAGE_KEYS: u64 = 1000;
-const PAGE_MESSAGES: u64 = 1000;
 
 /// Pairs, and where the next page begins.
 type Page = (Vec<SavedPair>, Option<Bytes>);
 /// Reads a page of the counters or the elements of a leaderless shard.
-type List = fn(&Stored<VersionStore>, Bytes) -> Result<Page, MachineError>;
+type List = fn(&VersionStore, &dyn ReadView, Bytes) -> Result<Page, MachineError>;
 
 pub(super) struct KeyspaceWriter<'a> {
     folder: &'a Folder,
@@ -67,11 +66,15 @@ impl<'a> KeyspaceWriter<'a> {
             };
             saved.history = saved.history.or(shard.state.history_limits().map(Into::into));
             let (name, mut writer) = self.new_file("shard")?;
-            let read = |query: &RangeQuery| strict_page(shard, query);
+            let gaps = Gaps::default();
+            let view = shard.engine.rescue_view(&gaps);
+            let read = |query: &RangeQuery| strict_page(&shard.state, &*view, query);
             self.copy_keys(&what, query(range.start.clone(), range.key_end()), read, &mut writer)?;
+            self.note_gaps(&format!("{what}, keys"), &gaps, Bytes::clone);
             for stream in shard.state.stream_names().filter(|it| range.contains(&stream_home(it))) {
-                let file = self.write_messages(shard, stream)?;
-                streams.extend(file.map(|(info, file)| (stream.clone(), info, Some(file))));
+                let (name, mut file) = self.new_file("messages")?;
+                let info = StreamWriter::new(stream, &mut file, &mut self.missing).write(shard)?;
+                streams.push((stream.clone(), info, Some(DataFile::new(name, file.finish()?))));
             }
             saved.ranges.push(SavedRange {
                 shard: shard.state.shard().0,
@@ -119,61 +122,29 @@ impl<'a> KeyspaceWriter<'a> {
                 self.missing.push(format!("keys of shard {shard} of {name}: {cause}"));
             }
         }
-        for (range, list) in
-            saved.ranges.iter_mut().zip([None, Some(counters as List), Some(elements)])
-        {
+        let kinds =
+            [("keys", None), ("counters", Some(counters as List)), ("sets", Some(elements))];
+        for (range, (kind, list)) in saved.ranges.iter_mut().zip(kinds) {
             let mut writer = BlockWriter::create(self.folder, &range.file.name)?;
             for shard in &shards {
+                let gaps = Gaps::default();
+                let view = shard.engine.rescue_view(&gaps);
                 let failure = |error: MachineError| damaged(&error);
                 if let Some(list) = list {
-                    self.copy_list(name, |from| list(shard, from).map_err(failure), &mut writer)?;
+                    let read = |from| list(&shard.state, &*view, from).map_err(failure);
+                    self.copy_list(name, read, &mut writer)?;
                 } else {
-                    let read = |query: &RangeQuery| values(shard, query).map_err(failure);
+                    let read = |query: &RangeQuery| values(shard, &*view, query).map_err(failure);
                     self.copy_keys(name, query(Bytes::new(), KeyEnd::ToEnd), read, &mut writer)?;
                 }
+                self.note_gaps(&format!("{name}, {kind}"), &gaps, VersionStore::key_of_row);
             }
             range.file.summary = writer.finish()?;
         }
         Ok(())
     }
 
-    /// Returns `None` for a stream that can't be read to its end. A damaged message is saved without
-    /// its body, so that the others keep their offsets.
-    fn write_messages(
-        &mut self,
-        Stored { state, engine }: &Stored<StateMachine>,
-        stream: &Bytes,
-    ) -> Result<Option<(SavedStream, DataFile)>, Problem> {
-        let ((name, mut writer), mut from) = (self.new_file("messages")?, 0);
-        loop {
-            let messages = match state.messages(
-                &**engine,
-                (stream, None),
-                from,
-                (PAGE_MESSAGES, PAGE_BYTES),
-            ) {
-                Ok(page) => page.messages,
-                Err(Failure { message, .. }) => {
-                    self.missing.push(format!("stream {}: {message}", stream.escape_ascii()));
-                    match state.message_or_remains(&**engine, stream, from) {
-                        Ok(remains) => Vec::from_iter(remains),
-                        Err(_) => return Ok(None),
-                    }
-                }
-            };
-            let Some(last) = messages.last() else { break };
-            from = last.offset + 1;
-            writer.write(&LoadData::Messages { stream: stream.clone(), messages })?;
-        }
-        let (described, pull) = state.describe(stream)?;
-        let mut info = state.stream_info(stream)?;
-        state.list_deferred(&**engine, stream, &mut info, usize::MAX)?;
-        let mut saved = SavedStream::new(info, described, pull);
-        saved.controls = state.saved_controls(stream);
-        Ok(Some((saved, DataFile::new(name, writer.finish()?))))
-    }
-
-    /// Copies the keys of a range, except for those with damaged values or in damaged blocks.
+    /// Copies the keys of a range, except for those with damaged values.
     fn copy_keys(
         &mut self,
         what: &str,
@@ -203,14 +174,8 @@ impl<'a> KeyspaceWriter<'a> {
         let (keys, more) = match list(PAGE_KEYS).or_else(|_| list(1)) {
             Ok(listed) => listed,
             Err(failure) => {
-                // A page reads one key ahead, so its first key may be intact.
-                if let Ok((pairs, _)) = read(&query(page.start.clone(), KeyEnd::Single)) {
-                    writer.write_pairs(pairs)?;
-                }
-                let end = key_after_damage(page, read);
-                let lost = bounds(&KeyRange { start: page.start.clone(), end: end.clone() });
-                self.missing.push(format!("of {what}, keys {lost}: {}", failure.message));
-                return Ok(end);
+                self.note_missing_from(what, &page.start, &failure);
+                return Ok(None);
             }
         };
         for (KeyValue { key, .. }, _) in keys {
@@ -220,6 +185,14 @@ impl<'a> KeyspaceWriter<'a> {
             }
         }
         Ok(more)
+    }
+
+    /// `user_key` translates a key of the engine.
+    fn note_gaps(&mut self, what: &str, gaps: &Gaps, user_key: fn(&Bytes) -> Bytes) {
+        for Gap { from, to, reason } in gaps.take() {
+            let lost = bounds(&KeyRange { start: user_key(&from), end: to.as_ref().map(user_key) });
+            self.missing.push(format!("of {what} {lost}: {reason}"));
+        }
     }
 
     fn note_missing_from(&mut self, what: &str, from: &[u8], failure: &Failure) {
@@ -264,7 +237,6 @@ fn query(start: Bytes, end: KeyEnd) -> RangeQuery {
     RangeQuery { bytes_max: Some(PAGE_BYTES), ..RangeQuery::new(start, end) }
 }
 
-/// The text includes the cause, which tells damaged blocks apart.
 fn damaged(error: &MachineError) -> Failure {
     let cause = std::error::Error::source(error).map(|it| format!(": {it}"));
     Failure::new(Code::Damaged, format!("{error}{}", cause.unwrap_or_default()))
@@ -275,25 +247,13 @@ fn keys_from(start: &[u8], range: &RangeQuery, limit: u64) -> RangeQuery {
     RangeQuery { start, keys_only: true, limit: Some(limit), ..range.clone() }
 }
 
-/// The first key that can be read of a range that begins at a damaged block.
-fn key_after_damage(
-    range: &RangeQuery,
-    read: impl Fn(&RangeQuery) -> Result<Page, Failure>,
-) -> Option<Bytes> {
-    let first_from = |start: &[u8]| match &range.end {
-        KeyEnd::Until(end) if start >= &end[..] => Ok((Vec::new(), None)),
-        _ => read(&keys_from(start, range, 1)),
-    };
-    let (keys, more) = next_readable(&range.start, first_from)?;
-    keys.into_iter().next().map(|(kv, _)| kv.key).or(more)
-}
-
 /// The deadlines of leases are not stored, so their keys get the full TTL, as from a new leader.
 fn strict_page(
-    Stored { state, engine }: &Stored<StateMachine>,
+    state: &StateMachine,
+    view: &dyn ReadView,
     query: &RangeQuery,
 ) -> Result<Page, Failure> {
-    let (page, times) = state.expiring_range(&*engine.view(), query)?;
+    let (page, times) = state.expiring_range(view, query)?;
     let (times, now) = (BTreeMap::from_iter(times), SystemTime::now());
     let pairs = page.kvs.into_iter().map(|kv| {
         let time = match kv.lease.and_then(|id| state.lease(id)) {
@@ -307,9 +267,10 @@ fn strict_page(
 
 fn values(
     Stored { state, engine }: &Stored<VersionStore>,
+    view: &dyn ReadView,
     query: &RangeQuery,
 ) -> Result<Page, MachineError> {
-    let (page, _) = state.range(&*engine.view(), query, Timestamp(0), &mut 0)?;
+    let (page, _) = state.range(view, query, Timestamp(0), &mut 0)?;
     if query.keys_only {
         return Ok((page.kvs.into_iter().map(|kv| (kv, None)).collect(), page.more));
     }
@@ -324,16 +285,24 @@ fn values(
     Ok((pairs, page.more))
 }
 
-fn counters(shard: &Stored<VersionStore>, cursor: Bytes) -> Result<Page, MachineError> {
-    let page = shard.state.counters(&*shard.engine.view(), &list(cursor))?;
+fn counters(
+    store: &VersionStore,
+    view: &dyn ReadView,
+    cursor: Bytes,
+) -> Result<Page, MachineError> {
+    let page = store.counters(view, &list(cursor))?;
     Ok((
         page.items.into_iter().map(|(key, sum)| pair(key, sum.to_string(), None)).collect(),
         page.next,
     ))
 }
 
-fn elements(shard: &Stored<VersionStore>, cursor: Bytes) -> Result<Page, MachineError> {
-    let page = shard.state.elements(&*shard.engine.view(), &list(cursor))?;
+fn elements(
+    store: &VersionStore,
+    view: &dyn ReadView,
+    cursor: Bytes,
+) -> Result<Page, MachineError> {
+    let page = store.elements(view, &list(cursor))?;
     Ok((page.items.into_iter().map(|(key, element)| pair(key, element, None)).collect(), page.next))
 }
 

@@ -1,8 +1,8 @@
 //! `backup create --from-data`: a backup from the data folders of stopped nodes.
 
-mod damaged_block;
 mod folder;
 mod keyspace;
+mod stream;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_base::Rng;
-use atoll_client::Copies;
+use atoll_client::{Copies, NewMessage, StreamOptions};
 
 use crate::damage::{flip, places};
 use crate::harness::{Cluster, done, eventually};
@@ -110,6 +110,7 @@ async fn check_reports_a_placeholder_until_its_key_is_written() {
 async fn rescue_saves_the_keys_around_damaged_blocks() {
     let mut cluster = Cluster::start(1, &["--log-keep-entries=0"]).await;
     done(&cluster, &["keyspace", "create", "z", "--protocol=leaderless", "--shards=1"]).await;
+    done(&cluster, &["keyspace", "create", "counts", "--protocol=leaderless", "--shards=1"]).await;
     let client = cluster.client(LONG).await;
     let mut rng = Rng::new(1);
     let mut damaged = Vec::new();
@@ -122,6 +123,20 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
             client.keyspace(name).put(format!("k{number:03}"), value).await.unwrap();
         }
     }
+    let stream = client.stream("log");
+    stream.create(StreamOptions::default()).await.unwrap();
+    for number in 0..60 {
+        let mut text =
+            || -> String { (0..800).map(|_| char::from(b'0' + rng.below(64) as u8)).collect() };
+        let body = text();
+        let counter = format!("c{number:02}{}", text());
+        if [0, 30].contains(&number) {
+            damaged.extend([&body, &counter].map(|it| it[400..420].to_owned()));
+        }
+        stream.publish(NewMessage { body: body.into(), ..NewMessage::default() }).await.unwrap();
+        client.keyspace("counts").add(counter, 1).await.unwrap();
+    }
+    client.keyspace("counts").add("last", 7).await.unwrap();
     cluster.stop_node(1).await;
     for (path, at) in damaged.iter().flat_map(|it| places(&cluster.data(1).join("engine"), it)) {
         flip(&path, at);
@@ -131,7 +146,13 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
     let (code, said) = cluster.run(&["backup", "create", &rescued, &data]).await;
     assert_eq!(code, 6, "{said}");
     for name in ["default", "z"] {
-        assert!((165..198).any(|keys| said.contains(&format!("{name}: {keys} keys"))), "{said}");
+        assert!((182..198).any(|keys| said.contains(&format!("{name}: {keys} keys"))), "{said}");
     }
-    done(&Cluster::start(1, &[]).await, &["backup", "restore", &rescued]).await;
+    assert_eq!(said.matches("stream log: messages ").count(), 2, "{said}");
+    assert!(said.contains("of counts, counters from"), "{said}");
+    let restored = Cluster::start(1, &[]).await;
+    done(&restored, &["backup", "restore", &rescued]).await;
+    let client = restored.client(LONG).await;
+    assert_eq!(client.keyspace("counts").counter("last").await.unwrap(), 7);
+    assert_eq!(client.stream("log").info().await.unwrap().next, 61);
 }

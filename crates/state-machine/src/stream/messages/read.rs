@@ -17,9 +17,7 @@ use crate::overlay::with_placeholders;
 use crate::state_machine::StateMachine;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record;
-use crate::stream::records::stored::{
-    decode, decode_intact, next_message, offset_since, read_message,
-};
+use crate::stream::records::stored::{decode, decode_intact, offset_since, read_message};
 use crate::stream::table::not_joined;
 
 impl StateMachine {
@@ -58,7 +56,7 @@ impl StateMachine {
     /// `limit` of them; `Damaged` when the engine fails.
     pub fn list_deferred(
         &self,
-        engine: &dyn Engine,
+        view: &dyn ReadView,
         name: &Bytes,
         info: &mut StreamInfo,
         limit: usize,
@@ -73,7 +71,6 @@ impl StateMachine {
             );
             return Err(Failure::new(Code::TooLarge, text));
         }
-        let view: &dyn ReadView = &*engine.view();
         let lookup = Lookup { scope: &self.scope, reads: &view, name };
         for consumer in &mut info.consumers {
             let Some(found) = stream.consumers.get(&consumer.name) else { continue };
@@ -178,23 +175,32 @@ impl StateMachine {
         Ok(page)
     }
 
-    /// The first message from an offset on, for a rescue. If it is damaged, it has no body, and the
-    /// header `atoll-damaged`.
-    ///
-    /// # Errors
-    /// As [`StateMachine::messages`].
-    pub fn message_or_remains(
-        &self,
-        engine: &dyn Engine,
+    /// All messages that `view` has of a stream, for a rescue. A damaged one comes with its failure.
+    /// It has no body, and the header `atoll-damaged`.
+    pub fn rescue_messages<'a>(
+        &'a self,
+        view: &'a dyn ReadView,
         name: &Bytes,
-        from: u64,
-    ) -> Result<Option<Message>, Failure> {
-        let from = from.max(self.streams.live(name)?.first);
-        let found = next_message(&self.scope, &&*engine.view(), name, from);
-        let decoded = found.and_then(|found| {
-            found.map(|(offset, stored)| decode(&self.scope, offset, stored)).transpose()
-        });
-        Ok(decoded.map_err(|e| damaged(&e))?.map(|(message, _)| message))
+    ) -> impl Iterator<Item = Result<(Message, Option<Failure>), Failure>> + use<'a> {
+        let span = Scope::messages_from(name, self.streams.live(name).map_or(0, |it| it.first));
+        let pairs = view.scan(self.scope.messages(), borrowed(&span), Direction::Forward);
+        with_placeholders(pairs).map(|pair| {
+            let (key, stored) = pair.map_err(|e| damaged(&self.scope.engine(e)))?;
+            let offset = record::offset_of(&key).unwrap_or_default();
+            match self.decode(offset, stored.clone()) {
+                Ok(message) => Ok((message, None)),
+                Err(failure) => {
+                    let remains = decode(&self.scope, offset, stored).map_err(|e| damaged(&e))?;
+                    Ok((remains.0, Some(failure)))
+                }
+            }
+        })
+    }
+
+    /// What a rescue saves for a message of which nothing is left.
+    #[must_use]
+    pub fn lost_message(offset: u64, appended_at: Timestamp) -> Message {
+        record::lost_message(offset, appended_at)
     }
 
     fn decode(&self, offset: u64, stored: Bytes) -> Result<Message, Failure> {

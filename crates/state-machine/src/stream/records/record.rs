@@ -492,16 +492,16 @@ pub(crate) fn decode_lost_message(
 ) -> Result<(Message, Timestamp), DecodeError> {
     let mut r = Reader::new(known_part(placeholder));
     let (appended_at, sent) = decode_stamps(&mut r)?;
-    let message = Message {
-        offset,
-        appended_at,
-        delay_ms: r.varint("message delay")?,
-        subject: r.bytes("message subject").unwrap_or_default(),
-        key: Bytes::new(),
-        headers: vec![(Bytes::from(DAMAGED_HEADER), Bytes::from("true"))],
-        body: Bytes::new(),
-    };
-    Ok((message, sent))
+    let delay_ms = r.varint("message delay")?;
+    let subject = r.bytes("message subject").unwrap_or_default();
+    Ok((Message { delay_ms, subject, ..lost_message(offset, appended_at) }, sent))
+}
+
+/// An empty message with the header that marks it as lost.
+pub(crate) fn lost_message(offset: u64, appended_at: Timestamp) -> Message {
+    let headers = vec![(Bytes::from(DAMAGED_HEADER), Bytes::from("true"))];
+    let (subject, key, body) = Default::default();
+    Message { offset, appended_at, delay_ms: 0, subject, key, headers, body }
 }
 
 /// The offset at the end of a message's key.

@@ -5,7 +5,7 @@ use atoll_state_machine::pull_load::PullLoad;
 use atoll_state_machine::stream::{DELAYED_MAX, UNACKNOWLEDGED_MAX};
 use atoll_state_machine::stream_view::{ViewQuery, ViewResponse};
 use atoll_state_machine::{ConsumerInfo, ConsumerPosition, KeyRange, LoadData, LoadOp};
-use atoll_storage::Tree;
+use atoll_storage::{Engine, Tree};
 
 use super::*;
 
@@ -16,7 +16,7 @@ const OPEN: u8 = 17;
 impl Shard {
     fn consumer(&self) -> ConsumerInfo {
         let (Replica { state_machine, engine, .. }, mut info) = (&self.steady, self.status().info);
-        state_machine.list_deferred(engine, &JOBS, &mut info, usize::MAX).unwrap();
+        state_machine.list_deferred(&*engine.view(), &JOBS, &mut info, usize::MAX).unwrap();
         info.consumers.remove(0)
     }
 
@@ -77,7 +77,7 @@ fn offsets_are_listed_whole_or_refused() {
     let Replica { state_machine, engine, .. } = &shard.steady;
     let list = |limit| {
         let mut info = shard.status().info;
-        let listed = state_machine.list_deferred(engine, &JOBS, &mut info, limit);
+        let listed = state_machine.list_deferred(&*engine.view(), &JOBS, &mut info, limit);
         listed.map(|()| info.consumers.remove(1).unacknowledged).map_err(|it| it.code)
     };
     assert_eq!((list(4), list(3)), (Ok(vec![1, 2]), Err(Code::TooLarge)));
