@@ -119,7 +119,7 @@ impl SearchedReplica {
             let (tree, range) = borrowed(span);
             // A forward scan may be served from a cache, which a rebuild does not have.
             let pairs = view.scan(tree, range, Direction::Backward);
-            let (_, (_, end)) = span;
+            let mut first_read = None;
             let mut result = Ok(());
             for pair in pairs {
                 let pair = match self.source {
@@ -130,7 +130,7 @@ impl SearchedReplica {
                     Ok((key, value)) => {
                         bytes += key.len() + value.len() + PAIR_BYTES;
                         if result.is_ok() {
-                            *end = Bound::Excluded(key);
+                            first_read = Some(key);
                         }
                     }
                     // The page goes on, so that its damaged values are fetched together.
@@ -141,11 +141,21 @@ impl SearchedReplica {
                     Err(error) => return Err(error),
                 }
                 if bytes >= PAGE_BYTES {
-                    return result;
+                    break;
                 }
             }
-            result?;
-            self.unread.pop();
+            // The scan may have had its blocks from a cache too.
+            if result.is_ok() && bytes < PAGE_BYTES {
+                engine.verify_blocks(tree, range)?;
+                self.unread.pop();
+                continue;
+            }
+            if let Some(key) = first_read {
+                engine.verify_blocks(tree, (Bound::Included(&key), range.1))?;
+                let (_, (_, end)) = span;
+                *end = Bound::Excluded(key);
+            }
+            return result;
         }
         Ok(())
     }

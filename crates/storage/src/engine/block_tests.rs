@@ -60,3 +60,17 @@ fn rescue_loses_only_the_keys_of_damaged_blocks() {
     let bounds = gaps.take().into_iter().map(|it| (it.from[0], it.to.map(|to| to[0])));
     assert_eq!(Vec::from_iter(bounds), [(0, Some(5)), (39, Some(50)), (54, Some(60)), (94, None)]);
 }
+
+#[test]
+fn verification_finds_the_damage_of_a_cached_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = with_one_table(dir.path());
+    let all = (Unbounded, Unbounded);
+    let scanned = || engine.view().scan(TREE, all, Direction::Backward).flatten().count();
+    assert_eq!(scanned(), 100);
+    engine.verify_blocks(TREE, all).unwrap();
+    damage_block_of(dir.path(), 41);
+    assert_eq!(scanned(), 100);
+    assert!(engine.verify_blocks(TREE, all).unwrap_err().is_damage());
+    engine.verify_blocks(TREE, (std::ops::Bound::Included(&[50]), Unbounded)).unwrap();
+}

@@ -31,7 +31,7 @@ use super::rescue_view::RescueView;
 use super::tables::Tables;
 use super::tables_view::TablesView;
 use super::tree::{KeyRange, Tree, can_exist};
-use super::verify::{FileVerifier, TableVerifier};
+use super::verify::{FileVerifier, TableVerifier, verify_blocks};
 use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
 
 /// Ordered keys on disk.
@@ -298,6 +298,11 @@ impl Engine for LsmEngine {
         self.persist()?;
         self.store.flush_postponed()?;
         self.store.tables().compactions.defragment()
+    }
+
+    fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
+        let trees = self.store.tables().trees();
+        trees.get(&tree).map_or(Ok(()), |it| verify_blocks(it, range).map_err(|e| error("scan", e)))
     }
 
     fn verify_files(&self) -> FileVerifier {

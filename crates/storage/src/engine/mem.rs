@@ -8,7 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use atoll_base::checksum::crc32c;
@@ -56,6 +56,8 @@ struct State {
     damaged: BTreeMap<(Tree, Bytes), Bytes>,
     /// Reads of these keys fail, whatever their values.
     in_damaged_tables: BTreeSet<(Tree, Bytes)>,
+    /// Only [`Engine::verify_blocks`] fails at these keys.
+    in_cached_damaged_blocks: BTreeSet<(Tree, Bytes)>,
     has_met_damaged_table: Cell<bool>,
     is_damage_hidden: bool,
     failed_reads: RefCell<Vec<DamagedValue>>,
@@ -137,6 +139,11 @@ impl MemEngine {
         self.lock().in_damaged_tables.insert((tree, Bytes::copy_from_slice(key)));
     }
 
+    /// Damages the block of `key` in its file, while reads still get it from the cache.
+    pub fn damage_cached_block(&self, tree: Tree, key: &[u8]) {
+        self.lock().in_cached_damaged_blocks.insert((tree, Bytes::copy_from_slice(key)));
+    }
+
     /// Ends [`Self::damage_table`] for all keys.
     pub fn repair_tables(&self) {
         self.lock().in_damaged_tables.clear();
@@ -208,6 +215,16 @@ impl Engine for MemEngine {
 
     fn table_to_rebuild(&self) -> Option<String> {
         self.lock().has_met_damaged_table.get().then(|| "simulated damage".to_owned())
+    }
+
+    fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
+        let is_in_range = |key: &[u8]| RangeBounds::<[u8]>::contains(&range, key);
+        if self.lock().in_cached_damaged_blocks.iter().any(|it| it.0 == tree && is_in_range(&it.1))
+        {
+            let reason = "simulated damage".to_owned();
+            return Err(EngineError::Damaged { during: "read", reason });
+        }
+        Ok(())
     }
 
     fn stalled_keyspaces(&self) -> Vec<KeyspaceId> {

@@ -258,6 +258,15 @@ pub trait Engine: Send + Sync {
         None
     }
 
+    /// Reads the blocks that a scan of `range` needs from their files, past the engine's caches.
+    ///
+    /// # Errors
+    /// Those that the scan would meet in tables after a restart.
+    fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
+        let _ = (tree, range);
+        Ok(())
+    }
+
     /// Starts to verify the files that the engine has now.
     fn verify_files(&self) -> FileVerifier {
         Box::new(std::iter::empty())

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use lsm_tree::AbstractTree;
+use lsm_tree::{AbstractTree, Cache, Table, UserKey};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::EngineError;
 use super::lsm_errors::is_damage;
-use super::tree::Tree;
+use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::tree_list::{StoredTree, Trees};
 use super::value_files::READ_ATTEMPTS;
 
@@ -99,6 +99,26 @@ impl Iterator for TableVerifier {
             Err(error) => Err(EngineError::Failed { during: "check", source: error.into() }),
         })
     }
+}
+
+/// The library can't empty or bypass its cache, so each table is opened again without one.
+pub(super) fn verify_blocks(tree: &StoredTree, range: KeyRange<'_>) -> lsm_tree::Result<()> {
+    let range = with_short_bounds(range);
+    if is_empty_range(&range) {
+        return Ok(());
+    }
+    let no_cache = Arc::new(Cache::with_capacity_bytes(0));
+    let version = tree.current_version();
+    for table in
+        version.iter_tables().filter(|it| it.metadata.key_range.overlaps_with_bounds(&range))
+    {
+        let path = table.path.to_path_buf();
+        let reopened =
+            Table::recover(path, table.checksum(), 0, 0, no_cache.clone(), None, false, false)?;
+        let mut entries = reopened.range((range.0.map(UserKey::from), range.1.map(UserKey::from)));
+        entries.try_for_each(|entry| entry.map(drop))?;
+    }
+    Ok(())
 }
 
 fn files(tree: &StoredTree) -> Vec<TableFile> {

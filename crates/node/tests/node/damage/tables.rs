@@ -57,3 +57,17 @@ fn only_copy_holds_up_a_rebuild_only_if_that_would_discard_it() {
         assert_eq!(scene.restarts(tree, b"k"), !is_unreadable);
     }
 }
+
+#[test]
+fn only_copy_holds_up_a_rebuild_while_its_damaged_block_is_cached() {
+    // The search reads backward, and the large value ends its first page.
+    for key in ["a", "c"] {
+        let mut scene = Scene::new(Protocol::Raft, 1);
+        scene.put_bytes("c", 300 << 10).unwrap();
+        let [own, other] =
+            [SHARD, DATA].map(|it| Tree::Current(scene.cluster.descriptor(it).keyspace));
+        scene.engine().damage_cached_block(own, key.as_bytes());
+        scene.engine().damage_table(other, b"k");
+        assert!(!scene.restarts(other, b"k"), "{key}");
+    }
+}

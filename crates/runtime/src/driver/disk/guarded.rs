@@ -322,6 +322,10 @@ impl Engine for GuardedEngine {
         self.damaged_table().filter(|_| self.guard.has_peers.load(Relaxed))
     }
 
+    fn verify_blocks(&self, tree: Tree, range: KeyRange<'_>) -> Result<(), EngineError> {
+        self.guard.watch(self.inner.verify_blocks(tree, range), Restart::WhenSafe)
+    }
+
     fn verify_files(&self) -> FileVerifier {
         self.inner.verify_files()
     }
