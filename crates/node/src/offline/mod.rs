@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_base::{Entry, KeyspaceId, LogIndex, NodeId, ShardId};
-use atoll_cluster::{Descriptor, Protocol};
+use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_state_machine::{StateMachine, VersionStore};
 use atoll_storage::{Engine, Recovered, ShardLog};
 
@@ -74,19 +74,51 @@ impl OfflineCluster {
         engine: Arc<dyn Engine>,
         log: Recovered,
     ) -> Result<(), RecordsError> {
-        let data = NodeData { node, engine, log };
+        let mut descriptors = records::descriptors(&*engine)?;
+        self.note_descriptors(&descriptors);
+        // The catalog's log may be durable before its descriptor is.
+        if descriptors.iter().all(|descriptor| descriptor.shard != ShardId::SYSTEM) {
+            descriptors.push(Catalog::system_descriptor(&[]));
+        }
+        self.add_replicas(descriptors, &NodeData { node, engine, log });
+        Ok(())
+    }
+
+    /// Adds the `shards` that a rebuild has left behind in a damaged engine. Its other replicas were
+    /// moved out, and lack keys.
+    ///
+    /// # Errors
+    /// As [`Self::add`].
+    pub fn add_set_aside(
+        &mut self,
+        node: NodeId,
+        engine: Arc<dyn Engine>,
+        log: Recovered,
+        shards: &[ShardId],
+    ) -> Result<(), RecordsError> {
+        let mut descriptors = records::descriptors(&*engine)?;
+        descriptors.retain(|it| shards.contains(&it.shard));
+        self.add_replicas(descriptors, &NodeData { node, engine, log });
+        Ok(())
+    }
+
+    fn note_descriptors(&mut self, descriptors: &[Descriptor]) {
+        for it in descriptors {
+            self.descriptors.entry(it.keyspace).or_default().insert(it.shard, it.clone());
+        }
+    }
+
+    fn add_replicas(&mut self, descriptors: Vec<Descriptor>, data: &NodeData) {
         let mut strict = Vec::new();
-        for descriptor in records::descriptors(&*data.engine)? {
+        for descriptor in descriptors {
             let shard = descriptor.shard;
             if descriptor.protocol != Protocol::Leaderless {
-                strict.push(descriptor.clone());
-            } else if let Err(cause) = self.add_leaderless(&descriptor, &data) {
-                self.warn(shard, node, &cause);
+                strict.push(descriptor);
+            } else if let Err(cause) = self.add_leaderless(&descriptor, data) {
+                self.warn(shard, data.node, &cause);
             }
-            self.descriptors.entry(descriptor.keyspace).or_default().insert(shard, descriptor);
         }
-        self.add_strict(strict, &data);
-        Ok(())
+        self.add_strict(strict, data);
     }
 
     fn warn(&mut self, shard: ShardId, node: NodeId, cause: &Cause) {

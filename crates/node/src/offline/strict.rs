@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_base::{Entry, KeyspaceId, LogIndex, Role, ShardId};
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::Descriptor;
 use atoll_state_machine::{
     AbsorbOp, Applied, Chunk, KeyRange, MachineError, MachineLimits, SnapshotWriter, StateMachine,
 };
@@ -23,11 +23,7 @@ struct Replay<'a> {
 }
 
 impl OfflineCluster {
-    pub(super) fn add_strict(&mut self, mut descriptors: Vec<Descriptor>, data: &NodeData) {
-        // The catalog's log may be durable before its descriptor is.
-        if descriptors.iter().all(|descriptor| descriptor.shard != ShardId::SYSTEM) {
-            descriptors.push(Catalog::system_descriptor(&[]));
-        }
+    pub(super) fn add_strict(&mut self, descriptors: Vec<Descriptor>, data: &NodeData) {
         let (waiting, done, failed) = Default::default();
         let mut replay = Replay { data, waiting, done, failed };
         for descriptor in descriptors {

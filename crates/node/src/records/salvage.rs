@@ -193,7 +193,9 @@ impl StoredReplica {
     fn mark_as_lost(&self, new: &dyn Engine) -> Result<LostReplica, RecordsError> {
         let Self { shard, keys, descriptor, spans } = self;
         let members = descriptor.iter().flat_map(|it| &it.members);
-        let is_last_copy = members.filter(|it| it.role == Role::Voter).count() == 1;
+        let described = members.filter(|it| it.role == Role::Voter).count();
+        let applied = self.members(new)?.iter().filter(|it| it.role == Role::Voter).count();
+        let is_last_copy = described == 1 || applied == 1;
         // An interrupted run may have copied a part.
         clear(new, spans.clone())?;
         // A log with a split or merge must not be replayed: that would overwrite the other shard.

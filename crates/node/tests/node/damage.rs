@@ -4,6 +4,7 @@
 
 mod own_work;
 mod replay;
+mod rescue;
 mod tables;
 
 use std::collections::BTreeSet;

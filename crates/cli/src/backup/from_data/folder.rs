@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use atoll_backup_files::blocks::failed;
-use atoll_client::{ClusterFormat, NodeId};
+use atoll_client::{ClusterFormat, NodeId, ShardId};
 use atoll_node::offline::OfflineCluster;
 use atoll_storage::{LogOptions, LogWriter, LsmEngine, LsmOptions, RealDisk};
 
@@ -55,16 +55,48 @@ impl StoppedNode {
 
     /// Copies log and engine to `copy`, and adds their replicas to `cluster`.
     pub(super) fn read(&self, copy: &Path, cluster: &mut OfflineCluster) -> Result<(), Problem> {
-        let (log, engine) = (copy.join("log"), copy.join("engine"));
+        let log = copy.join("log");
         copy_tree(&self.path.join("log"), &log)?;
-        copy_tree(&self.path.join("engine"), &engine)?;
         let unreadable = |error: &dyn std::error::Error| {
             Problem::local(format!("read of {}", self.path.display()), error)
         };
-        let engine = LsmEngine::open(&engine, LsmOptions::default()).map_err(|e| unreadable(&e))?;
-        let opened = LogWriter::open(Arc::new(RealDisk), &log, LogOptions::default());
-        let (_writer, recovered) = opened.map_err(|e| unreadable(&e))?;
-        cluster.add(self.node, Arc::new(engine), recovered).map_err(|e| unreadable(&e))
+        let open = |name: &str| {
+            copy_tree(&self.path.join(name), &copy.join(name))?;
+            let engine = LsmEngine::open(&copy.join(name), LsmOptions::default());
+            let engine = Arc::new(engine.map_err(|e| unreadable(&e))?);
+            let opened = LogWriter::open(Arc::new(RealDisk), &log, LogOptions::default());
+            Ok::<_, Problem>((engine, opened.map_err(|e| unreadable(&e))?))
+        };
+        let (engine, (writer, recovered)) = open("engine")?;
+        cluster.add(self.node, engine, recovered).map_err(|e| unreadable(&e))?;
+        drop(writer);
+        for (name, shards) in self.set_aside()? {
+            let added = open(&name).and_then(|(engine, (_writer, recovered))| {
+                cluster
+                    .add_set_aside(self.node, engine, recovered, &shards)
+                    .map_err(|e| unreadable(&e))
+            });
+            if let Err(problem) = added {
+                cluster.warnings.push(format!("{name} is left out: {problem}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The engines in which a rebuild has left the last copies of shards, with those shards.
+    fn set_aside(&self) -> Result<Vec<(String, Vec<ShardId>)>, Problem> {
+        let mut engines = Vec::new();
+        for entry in
+            atoll_storage::disk::own_entries(&self.path).map_err(failed("read", &self.path))?
+        {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let list = self.path.join(&name).join("LAST-COPY");
+            if name.starts_with("engine.damaged") && list.exists() {
+                let text = fs::read_to_string(&list).map_err(failed("read", &list))?;
+                engines.push((name, text.lines().flat_map(str::parse).map(ShardId).collect()));
+            }
+        }
+        Ok(engines)
     }
 }
 

@@ -138,8 +138,11 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
     }
     client.keyspace("counts").add("last", 7).await.unwrap();
     cluster.stop_node(1).await;
-    for (path, at) in damaged.iter().flat_map(|it| places(&cluster.data(1).join("engine"), it)) {
-        flip(&path, at);
+    for text in &damaged {
+        let mut places = places(&cluster.data(1).join("engine"), text);
+        // A table repeats some keys in its index, after the blocks.
+        places.dedup_by(|a, b| a.0 == b.0);
+        places.into_iter().for_each(|(path, at)| flip(&path, at));
     }
     let rescued = cluster.folder().join("rescued").display().to_string();
     let data = format!("--from-data={}", cluster.data(1).display());
@@ -150,6 +153,13 @@ async fn rescue_saves_the_keys_around_damaged_blocks() {
     }
     assert_eq!(said.matches("stream log: messages ").count(), 2, "{said}");
     assert!(said.contains("of counts, counters from"), "{said}");
+    // The same replicas, as a rebuild leaves them behind.
+    let aside = cluster.data(1).join("engine.damaged");
+    std::fs::rename(cluster.data(1).join("engine"), &aside).unwrap();
+    std::fs::create_dir(cluster.data(1).join("engine")).unwrap();
+    std::fs::write(aside.join("LAST-COPY"), "1\n2\n3\n4\n").unwrap();
+    let (_, again) = cluster.run(&["backup", "create", &format!("{rescued}-2"), &data]).await;
+    assert!(again.contains("stream log: messages 1 to "), "{again}");
     let restored = Cluster::start(1, &[]).await;
     done(&restored, &["backup", "restore", &rescued]).await;
     let client = restored.client(LONG).await;
