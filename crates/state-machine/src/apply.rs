@@ -271,10 +271,20 @@ impl ApplyBatch<'_> {
     }
 
     fn execute(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
+        if self.replayed == Some(self.applied().next()) {
+            return self.replay(op, id);
+        }
+        self.dispatch(op, id)
+    }
+
+    pub(crate) fn dispatch(
+        &mut self,
+        op: Op,
+        id: Option<CommandId>,
+    ) -> Result<Reply, MachineError> {
         match op {
             Op::Intent(op) => self.intent(op, id),
             Op::CommitOnce(op) => self.commit_once(*op, id),
-            op if self.replayed == Some(self.applied().next()) => self.replay(op),
             op => self.unless_locked(op),
         }
     }

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::{Command, Op, Reply};
+use atoll_api::{Command, CommandId, Op, Reply};
 use atoll_base::{Code, Failure, Happened, LogIndex, Retry};
 use atoll_storage::Tree;
 use atoll_storage::engine::DamagedValue;
@@ -99,9 +99,9 @@ impl ApplyBatch<'_> {
     }
 
     /// A retry must not get a reply without the previous value: it would say that there was none.
-    pub(crate) fn replay(&mut self, op: Op) -> Result<Reply, MachineError> {
+    pub(crate) fn replay(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
         self.kv.lost_previous.set(LostPrevious::MayOmit);
-        let reply = self.unless_locked(op)?;
+        let reply = self.dispatch(op, id)?;
         let has_omitted = self.kv.lost_previous.take() == LostPrevious::HasOmitted;
         if !has_omitted || matches!(reply, Reply::Failed(_)) {
             return Ok(reply);

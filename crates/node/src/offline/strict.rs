@@ -110,6 +110,9 @@ pub(super) fn apply(
         batch.give_up_damaged_values();
     }
     for entry in entries {
+        if is_only_copy {
+            batch.mark_replayed(entry.index);
+        }
         batch.apply(entry, &mut Vec::new())?;
     }
     let mut applied = batch.finish()?;

@@ -478,6 +478,10 @@ impl Replica {
             }
             let has_refused = damage::note_refusals(shard, entry, &replies, term, turn)
                 || self.skipped.has_command_of(entry.index);
+            if has_refused {
+                self.skipped.on_refused(entry.index);
+            }
+            self.skipped.withhold_aborts(&mut replies, self.persisted);
             let callers = self.writes.applied(entry.term, entry.index, turn);
             let deleting = callers.iter().zip(&replies).filter(|(_, reply)| has_deleted(reply));
             deleters.extend(deleting.map(|(caller, _)| caller.origin));

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{LogIndex, Time};
-use atoll_state_machine::{ApplyBatch, OwnWork};
+use atoll_base::{Code, Failure, LogIndex, Time};
+use atoll_state_machine::{ApplyBatch, IntentReply, OwnWork, Reply};
 
 /// How soon a shard tries its own work again. Each failure costs opening its state machine.
 pub(super) const OWN_WORK_PAUSE: Duration = Duration::from_secs(10);
@@ -15,6 +15,8 @@ pub(super) struct SkippedWork {
     /// The commands to refuse, by their entries and their places in those.
     commands: BTreeSet<(LogIndex, usize)>,
     pauses: BTreeMap<OwnWork, Pause>,
+    /// The last entry in which a command was refused because of damage.
+    refused_in: LogIndex,
 }
 
 struct Pause {
@@ -41,6 +43,24 @@ impl SkippedWork {
 
     pub(super) fn has_command_of(&self, entry: LogIndex) -> bool {
         self.commands.iter().any(|(index, _)| *index == entry)
+    }
+
+    pub(super) fn on_refused(&mut self, index: LogIndex) {
+        self.refused_in = index;
+    }
+
+    /// A refused commit may take effect in a replay. So no transaction is reported as aborted until
+    /// the refusal is persisted (DAMAGE-8).
+    pub(super) fn withhold_aborts(&self, replies: &mut [Reply], persisted: LogIndex) {
+        if self.refused_in <= persisted {
+            return;
+        }
+        for reply in replies {
+            if matches!(reply, Reply::Intent(IntentReply::Outcome(None))) {
+                let text = "the outcome of the transaction is not durable yet";
+                *reply = Reply::Failed(Failure::new(Code::Overloaded, text));
+            }
+        }
     }
 
     pub(super) fn leave_out_of(&self, batch: &mut ApplyBatch<'_>) {

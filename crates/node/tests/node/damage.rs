@@ -6,6 +6,7 @@ mod own_work;
 mod replay;
 mod rescue;
 mod tables;
+mod transactions;
 
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;

@@ -4,12 +4,12 @@ use atoll_base::Happened;
 
 use super::*;
 
-fn returning_put() -> PutOp {
+pub(super) fn returning_put() -> PutOp {
     PutOp { key: "a".into(), value: "new".into(), prev_kv: true, ..PutOp::default() }
 }
 
 /// A shard that applies all later writes again after a crash.
-fn without_persists() -> Scene {
+pub(super) fn without_persists() -> Scene {
     let mut scene = Scene::new(Protocol::Raft, 1);
     scene.cluster.persist(scene.node);
     scene.cluster.keeps_nothing = true;

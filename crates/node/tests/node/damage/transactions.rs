@@ -1,0 +1,78 @@
+//! A transaction over several shards stays atomic when an only copy is damaged.
+
+use atoll_base::{Happened, KeyspaceId};
+use atoll_state_machine::{Decision, IntentOp, PartKey, TxnId};
+
+use super::replay::{returning_put, without_persists};
+use super::*;
+
+const TXN: TxnId = TxnId { client: ClientId(9), sequence: Sequence(1) };
+
+fn anchor() -> PartKey {
+    PartKey { keyspace: KeyspaceId::DEFAULT, key: "a".into() }
+}
+
+fn part() -> TxnOp {
+    TxnOp { then: vec![TxnStep::Put(returning_put())], ..TxnOp::default() }
+}
+
+fn numbered(op: IntentOp) -> RequestBody {
+    let TxnId { client, sequence } = TXN;
+    let id = CommandId { client, sequence, first_unacknowledged: sequence, checksum: None };
+    RequestBody::Command(Command { id: Some(id), op: Op::Intent(op) })
+}
+
+pub(super) fn prepare() -> RequestBody {
+    numbered(IntentOp::Prepare {
+        txn: TXN,
+        key: "a".into(),
+        anchor: anchor(),
+        part: part(),
+        guards: Vec::new(),
+    })
+}
+
+fn commit() -> RequestBody {
+    numbered(IntentOp::Commit {
+        anchor: anchor(),
+        intents: vec![anchor()],
+        part: part(),
+        guards: Vec::new(),
+        after: None,
+    })
+}
+
+pub(super) fn resolve() -> RequestBody {
+    let decision = Decision::Commit;
+    command(Op::Intent(IntentOp::Resolve { txn: TXN, key: "a".into(), decision, time: None }))
+}
+
+#[test]
+fn replayed_part_takes_effect_without_its_previous_value() {
+    for steps in [vec![prepare(), resolve()], vec![commit()]] {
+        let mut scene = without_persists();
+        for step in &steps {
+            scene.cluster.ask_leader(SHARD, step).unwrap();
+        }
+        scene.cluster.crash(scene.node);
+        scene.damage();
+        scene.cluster.keeps_nothing = false;
+        scene.cluster.start(scene.node);
+        assert!(scene.has_new_value("a"));
+        let retried = scene.cluster.ask_leader(SHARD, &steps[0]).unwrap_err();
+        assert_eq!((retried.code, retried.happened), (Code::Damaged, Happened::Yes));
+    }
+}
+
+#[test]
+fn abort_is_not_reported_while_a_replay_could_commit() {
+    for persists in [false, true] {
+        let mut scene = without_persists();
+        scene.cluster.keeps_nothing = !persists;
+        scene.damage();
+        scene.cluster.call(scene.node, SHARD, commit());
+        scene.cluster.run(SECOND);
+        let outcome = command(Op::Intent(IntentOp::Outcome { txn: TXN, key: "a".into() }));
+        assert_eq!(scene.cluster.ask_leader(SHARD, &outcome).is_ok(), persists);
+    }
+}
