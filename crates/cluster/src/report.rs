@@ -16,6 +16,8 @@ pub const WAITING_FOR_ANOTHER_SNAPSHOT: &str = "another snapshot: the log outgre
 
 /// What every replica of a node waits for, according to its status, while the node's disk hangs.
 pub const WAITING_FOR_DISK: &str = "a disk that hangs";
+/// The only copy of a shard can't serve, split or merge.
+pub const WAITING_FOR_DAMAGED_DATA: &str = "damaged data that has no other copy";
 
 /// The planner looks for it in the reports of other builds, so the text must not change.
 const SILENT_NODES: &str = ", silent: node ";

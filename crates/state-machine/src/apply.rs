@@ -168,7 +168,11 @@ impl ApplyBatch<'_> {
             let changes = self.kv.events.len() - events_before;
             if changes > 0 {
                 self.kv.note_changed();
-                self.kv.continue_move(changes)?;
+                if !self.kv.own_work.skips(OwnWork::Reshaping, applied) {
+                    self.kv
+                        .continue_move(changes)
+                        .inspect_err(|_| self.kv.own_work.failed = Some(OwnWork::Reshaping))?;
+                }
             }
             self.kv.collect(changes)?;
             if !self.kv.own_work.skips(OwnWork::Streams, applied) {

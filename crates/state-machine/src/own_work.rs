@@ -13,6 +13,8 @@ pub enum OwnWork {
     History,
     /// The cleanup of streams at the end of an entry.
     Streams,
+    /// Preparing a split or a merge.
+    Reshaping,
 }
 
 /// The own work of one batch.

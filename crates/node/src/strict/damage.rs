@@ -20,13 +20,15 @@ use atoll_base::{
     Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, ShardId, Term, Time, injected_bug,
 };
 use atoll_raft::{Progress, Role, SendState};
+use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{
-    BatchReader, IntentOp, LeaseOp, MachineError, Op, OwnWork, Proposer, Reply, StateMachine,
-    StreamOp,
+    BatchReader, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op, OwnWork, Proposer, Reply,
+    StateMachine, StreamOp,
 };
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
 
+use super::leases::Due;
 use super::replica::{Replica, ReplicaState};
 use super::skipped_work::OWN_WORK_PAUSE;
 use crate::error_text::text_of;
@@ -125,7 +127,6 @@ impl Replica {
             self.skipped.pause(work, entry.index, now);
             return true;
         }
-        // There is no such command if the preparation of a split has failed.
         let Some(op) = op_at(entry, place) else { return false };
         // A dropped batch of this term has already sent its replies. Its reads have succeeded a
         // moment ago, so the error may pass. `note_refusals` reports an entry of an earlier term.
@@ -142,6 +143,19 @@ impl Replica {
                     self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
                 }
             }
+            _ if let Some(due) = control_timer(&op) => {
+                self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
+            }
+            Op::History(HistoryOp::MoveChanges { .. }) => {
+                self.skipped.pause(OwnWork::Reshaping, entry.index, now)
+            }
+            // After a step of an earlier term, the other shard may already have taken writes.
+            Op::Split(_) | Op::Merge(MergeOp::Close(_)) if self.led() == Some(entry.term) => {
+                self.skipped.pause(OwnWork::Reshaping, entry.index, now);
+            }
+            // No other shard has acted on this step. A refused commit aborts its transaction. A part
+            // that is not resolved keeps its locks, and the anchor keeps the decision (TXN-4).
+            Op::Intent(_) if self.writes.awaits(entry.index) => {}
             _ if is_answered || !is_refusable(&op) => return false,
             _ => {}
         }
@@ -201,6 +215,17 @@ fn op_at(entry: &Entry, place: usize) -> Option<Op> {
         return None;
     }
     Some(BatchReader::new(entry.payload.clone()).ok()?.nth(place)?.ok()?.op)
+}
+
+/// The timer that proposes `op`, if that wakes a consumer or runs a schedule.
+fn control_timer(op: &Op) -> Option<Due> {
+    let Op::Stream(StreamOp::Control { stream, name, op }) = op else { return None };
+    let kind = match op {
+        ControlOp::Wake => ControlKind::Consumer,
+        ControlOp::Advance(_) => ControlKind::Schedule,
+        _ => return None,
+    };
+    Some(Due::Control(ControlId::new(stream, kind, name)))
 }
 
 /// A leader would propose its own command again at once, and a transaction that is prepared must be

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, Feature, LogIndex, Time, injected_bug};
-use atoll_cluster::report::WAITING_FOR_RESIZE;
+use atoll_cluster::report::{WAITING_FOR_DAMAGED_DATA, WAITING_FOR_RESIZE};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
-use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, Reply, Target};
+use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, OwnWork, Reply, Target};
 
 use super::replica::Replica;
 use crate::turn::TurnContext;
@@ -35,6 +35,10 @@ impl Replica {
             Op::Merge(MergeOp::Close(_)) => Some(&self.held.range.start),
             _ => None,
         };
+        if leaving.is_some() && self.skipped.paused_until(OwnWork::Reshaping, turn.now).is_some() {
+            self.members.waits_for = WAITING_FOR_DAMAGED_DATA.to_owned();
+            return true;
+        }
         // Otherwise the split or merge would move all of the history in one entry.
         let moves = turn.format.has(Feature::ChangeSegments) && !state_machine.is_closed();
         let (moved, epoch) = (leaving.filter(|_| moves).cloned(), self.descriptor.epoch);

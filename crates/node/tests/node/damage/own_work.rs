@@ -1,7 +1,11 @@
 //! An only copy goes on serving while its own work needs a damaged table.
 
 use atoll_base::LeaseId;
-use atoll_state_machine::{LeaseOp, NewMessage, StreamOp, StreamOptions};
+use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
+use atoll_state_machine::control_op::ControlOp;
+use atoll_state_machine::pull_op::PullOp;
+use atoll_state_machine::schedule::Schedule;
+use atoll_state_machine::{JoinOp, LeaseOp, NewMessage, StreamOp, StreamOptions, Worker};
 
 use super::*;
 
@@ -153,4 +157,81 @@ fn shard_loads_without_the_first_message_of_a_stream() {
     scene.assert_goes_on();
     scene.repair();
     assert!(scene.stored_keys(tree).contains(&first), "it was removed before its time");
+}
+
+fn control(op: ControlOp) -> Op {
+    Op::Stream(StreamOp::Control { stream: "s".into(), name: "c".into(), op })
+}
+
+/// Adds a worker to the consumer `c`, which reads each message for its key.
+fn join(scene: &mut Scene) {
+    let lease = LeaseId(1);
+    scene.apply(Op::Lease(LeaseOp::Grant { id: Some(lease), ttl_ms: 600_000, lock_delay_ms: 0 }));
+    scene.apply(Op::Stream(StreamOp::Join(JoinOp {
+        stream: "s".into(),
+        consumer: "c".into(),
+        worker: Worker { lease, number: 1 },
+        prefetch: 10,
+        from: Some(1),
+        by_key: true,
+        tries: None,
+        hold_ms: None,
+        reports: false,
+    })));
+}
+
+#[test]
+fn shard_goes_on_beside_a_consumer_that_can_not_wake() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.create_stream(StreamOptions::default());
+    scene.apply(control(ControlOp::Pause(Some(Expiry::After(2000)))));
+    join(&mut scene);
+    scene.damage_first_message();
+    scene.assert_goes_on();
+}
+
+#[test]
+fn schedule_waits_while_it_needs_a_damaged_table() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    // A publish reads the index of subjects.
+    let (options, extras) = Default::default();
+    let op = PullOp::Configure { options, extras, creates: true };
+    scene.apply(Op::Stream(StreamOp::Pull { stream: "s".into(), op }));
+    let message = NewMessage { subject: "x".into(), ..NewMessage::default() };
+    scene.apply(Op::Stream(StreamOp::Publish {
+        stream: "s".into(),
+        messages: vec![message.clone()],
+    }));
+    let schedule = Schedule::every(5 * SECOND, message);
+    scene.apply(control(ControlOp::SetSchedule(Box::new(schedule))));
+    scene.cluster.persist(scene.node);
+    let tree = Tree::Messages(scene.cluster.descriptor(SHARD).keyspace);
+    let before = scene.stored_keys(tree);
+    before.iter().for_each(|key| scene.engine().damage_table(tree, key));
+    scene.assert_goes_on();
+    scene.engine().repair_tables();
+    assert_eq!(scene.stored_keys(tree), before);
+    scene.repair();
+    assert!(scene.stored_keys(tree).len() > before.len());
+}
+
+#[test]
+fn split_waits_while_it_needs_a_damaged_table() {
+    for is_in_changes in [false, true] {
+        let mut scene = Scene::new(Protocol::Raft, 1);
+        let index = Tree::Messages(scene.cluster.descriptor(SHARD).keyspace);
+        scene.apply(Op::ExpiringPut(new_value("y"), Expiry::After(3_600_000)));
+        let before = scene.stored_keys(Tree::Meta);
+        scene.apply(Op::Put(new_value("x")));
+        let tree = if is_in_changes { Tree::Meta } else { index };
+        for key in scene.stored_keys(tree).difference(&before) {
+            scene.engine().damage_table(tree, key);
+        }
+        scene.cluster.change(|it| Ok(plan::split(it, "photos", &"m".into())?.map(|it| it.txn)));
+        scene.cluster.run(SECOND);
+        assert_eq!(scene.cluster.status(scene.node, SHARD).waits_for, WAITING_FOR_DAMAGED_DATA);
+        scene.assert_goes_on();
+        scene.repair();
+        assert_eq!(scene.cluster.get(ShardId(4), "x").unwrap(), "new");
+    }
 }

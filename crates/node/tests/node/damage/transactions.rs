@@ -76,3 +76,27 @@ fn abort_is_not_reported_while_a_replay_could_commit() {
         assert_eq!(scene.cluster.ask_leader(SHARD, &outcome).is_ok(), persists);
     }
 }
+
+#[test]
+fn part_stays_prepared_while_it_needs_a_damaged_table() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.cluster.ask_leader(SHARD, &prepare()).unwrap();
+    scene.damage_table("a");
+    assert_eq!(scene.cluster.ask_leader(SHARD, &resolve()).unwrap_err().code, Code::Damaged);
+    scene.put("b").unwrap();
+    scene.engine().repair_tables();
+    scene.cluster.ask_leader(SHARD, &resolve()).unwrap();
+    assert!(scene.has_new_value("a"));
+}
+
+#[test]
+fn commit_that_needs_a_damaged_table_is_refused_for_good() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.damage_table("a");
+    for _ in 0..2 {
+        let refusal = scene.cluster.ask_leader(SHARD, &commit()).unwrap_err();
+        assert_eq!((refusal.code, refusal.happened), (Code::Damaged, Happened::No));
+        scene.put("b").unwrap();
+        scene.engine().repair_tables();
+    }
+}
