@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{InSyncRecord, NodeId, Role, ShardId};
 use atoll_client_lite::ClusterStatus;
 use atoll_cluster::descriptor::votes;
+use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus};
 use atoll_text::finding::{Finding, Level};
 
@@ -24,6 +25,16 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
     for shard in catalog.keyspaces().flat_map(|it| catalog.shards_in(it.id, b"", None)) {
         count += 1;
         let replicas = replicas.remove(&shard.shard).unwrap_or_default();
+        let keyspace = catalog.keyspace_name(shard.keyspace).unwrap_or("unknown");
+        if let Some(text) = check_only_copy(keyspace, &replicas) {
+            // The other findings would advise to wait, or to start nodes.
+            problems
+                .entry(("shards", text))
+                .or_insert((Level::Bad, Vec::new()))
+                .1
+                .push(shard.shard);
+            continue;
+        }
         let min_in_sync = catalog.in_sync(shard.shard).map_or(0, |it| it.min_in_sync as usize);
         let availability = check_availability(shard, &replicas, min_in_sync);
         // With fewer nodes, the check of the nodes has said that no failure is survived.
@@ -48,6 +59,14 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
         message: format!("{text} (shard {})", list(&shards, " ")),
     }));
     findings
+}
+
+fn check_only_copy(keyspace: &str, replicas: &[&ReplicaStatus]) -> Option<String> {
+    let node = replicas.iter().find(|it| it.waits_for == WAITING_FOR_DAMAGED_DATA)?.node;
+    Some(format!(
+        "keyspace {keyspace} is damaged on node {node}, and has no other copy: if a restart does \
+         not help, save it with atoll backup create --from-data, then drop and restore it"
+    ))
 }
 
 fn check_availability(
@@ -177,6 +196,14 @@ mod tests {
     use atoll_base::LogIndex;
 
     use super::*;
+
+    #[test]
+    fn keyspace_of_a_stopped_only_copy_is_named() {
+        let mut replica = ReplicaStatus { state: "rebuilding", ..Default::default() };
+        assert_eq!(check_only_copy("photos", &[&replica]), None);
+        replica.waits_for = WAITING_FOR_DAMAGED_DATA.to_owned();
+        assert!(check_only_copy("photos", &[&replica]).unwrap().starts_with("keyspace photos "));
+    }
 
     #[test]
     fn shard_below_min_in_sync_is_bad() {

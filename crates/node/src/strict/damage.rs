@@ -14,16 +14,20 @@
 //!
 //! A command may meet a damaged table after it has changed something. So the only replica with data
 //! drops the batch, and refuses that command when it applies the entry again. It skips its own work in
-//! the same way, and tries that again after a pause.
+//! the same way, and tries that again after a pause. If that is not safe, it refuses all requests
+//! until the read succeeds.
 
 use atoll_base::{
-    Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, ShardId, Term, Time, injected_bug,
+    Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, Retry, ShardId, Term, Time,
+    injected_bug,
 };
+use atoll_cluster::RequestBody;
+use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_raft::{Progress, Role, SendState};
 use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{
-    BatchReader, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op, OwnWork, Proposer, Reply,
-    StateMachine, StreamOp,
+    BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op, OwnWork,
+    Proposer, Reply, StateMachine, StreamOp,
 };
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
@@ -96,15 +100,20 @@ impl Replica {
         place: usize,
         work: Option<OwnWork>,
         error: &MachineError,
-        turn: &TurnContext,
+        turn: &mut TurnContext,
     ) -> Result<(), MachineError> {
         let Some(limits) = self.state_machine().map(|it| it.limits().clone()) else {
             return Ok(());
         };
-        if error.is_table_damage()
-            && self.may_give_up_values(turn)
-            && self.try_skip(entry, place, work, turn.now)
-        {
+        let has_no_remedy = error.is_table_damage() && self.may_give_up_values(turn);
+        let is_skipped = has_no_remedy && self.try_skip(entry, place, work, turn.now);
+        if has_no_remedy && !is_skipped {
+            self.skipped.stopped_by = Some(text_of(error));
+            // Their clients ask again, and then learn the reason.
+            self.writes.leadership_lost(None, turn);
+            self.reads.stop(turn);
+        }
+        if is_skipped {
             self.read_retry_at = Some(turn.now);
         } else if self.read_retry_at.replace(turn.now.after(READ_RETRY_PAUSE)).is_none() {
             let error = text_of(error);
@@ -161,6 +170,41 @@ impl Replica {
         }
         self.skipped.refuse(entry.index, place);
         true
+    }
+
+    /// Why this replica serves nothing, if it is the only copy. No other one can then take over.
+    fn stop_reason(&self) -> Option<&str> {
+        let reason = match &self.condition {
+            ReplicaState::Serving(_) => self.skipped.stopped_by.as_ref()?,
+            ReplicaState::Rebuilding { reason } if self.incoming.is_none() => reason,
+            _ => return None,
+        };
+        let core = self.group.core();
+        let mut described = self.descriptor.members.iter().filter(|it| it.role != Role::Witness);
+        let is_only_copy = core.membership().can_lead(core.id())
+            && self.data_peers().next().is_none()
+            && described.all(|it| it.node == core.id());
+        let awaits_split = self.descriptor.parent.is_some() && core.last_index() <= CHILD_START;
+        (is_only_copy && !awaits_split).then_some(reason)
+    }
+
+    /// Tells clients not to wait for an only copy that has stopped.
+    pub(super) fn check_not_stopped(&self, body: &RequestBody) -> Result<(), Failure> {
+        let Some(reason) = self.stop_reason() else { return Ok(()) };
+        if matches!(body, RequestBody::CancelWatch { .. }) {
+            return Ok(());
+        }
+        let text = format!(
+            "the only copy of shard {} has stopped: {reason}; if a restart does not help, save \
+             what can be read, then drop and restore the keyspace",
+            self.shard()
+        );
+        Err(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) })
+    }
+
+    /// What its status shows as the cause of a wait.
+    pub(super) fn waits_for(&self) -> &str {
+        self.stop_reason().map_or(&self.members.waits_for, |_| WAITING_FOR_DAMAGED_DATA)
     }
 
     /// Ends the pause after a failed read.

@@ -30,6 +30,7 @@ use super::usage::{LoadSample, SizeCount};
 use super::watches::Watches;
 use super::writes::{Writes, hold_replies};
 use crate::config::Limits;
+use crate::error_text::text_of;
 use crate::flow_control::POLL_INTERVAL;
 use crate::health::TimeTrust;
 use crate::log_hold::LogHold;
@@ -424,7 +425,7 @@ impl Replica {
             self.give_up_data(blank.index, turn);
             return false;
         } else if let Err(e) = self.apply_entries(&entries, absorbed.is_some(), turn) {
-            self.damaged(format!("committed entries can't be applied: {e}"), turn);
+            self.damaged(format!("committed entries can't be applied: {}", text_of(&e)), turn);
             return false;
         }
         if self.read_retry_at.is_some() != has_waited {

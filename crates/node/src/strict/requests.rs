@@ -229,6 +229,7 @@ impl Replica {
     }
 
     fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
+        self.check_not_stopped(&request.body)?;
         let shard = self.descriptor.shard;
         let epoch = self.descriptor.epoch;
         let core = self.group.core();
@@ -575,7 +576,7 @@ impl Replica {
                 .map(|it| it.etcd_compact_revision())
                 .unwrap_or_default(),
             members: members.map(|(node, role)| Member { node: *node, role: *role }).collect(),
-            waits_for: self.members.waits_for.clone(),
+            waits_for: self.waits_for().to_owned(),
             progress: progress.collect(),
         }
     }

@@ -17,6 +17,8 @@ pub(super) struct SkippedWork {
     pauses: BTreeMap<OwnWork, Pause>,
     /// The last entry in which a command was refused because of damage.
     refused_in: LogIndex,
+    /// The error of the next entry, if that can be neither applied nor left out.
+    pub(super) stopped_by: Option<String>,
 }
 
 struct Pause {
@@ -72,6 +74,7 @@ impl SkippedWork {
 
     /// A pause ends only here, so that a dropped batch is repeated with the same pauses.
     pub(super) fn on_applied(&mut self, applied: LogIndex, now: Time) {
+        self.stopped_by = None;
         self.commands.retain(|(index, _)| *index > applied);
         self.pauses.retain(|_, it| now < it.until);
     }

@@ -5,6 +5,7 @@
 mod own_work;
 mod replay;
 mod rescue;
+mod stopped;
 mod tables;
 mod transactions;
 

@@ -334,7 +334,8 @@ fn reshape_unpersisted_split_is_caught() {
 #[test]
 fn reshape_unpersisted_merge_is_caught() {
     let script = "power_lost_during_merges.txt";
-    is_caught_by_script(script, InjectedBug::MergedUnpersisted, &["liveness"]);
+    let checkers = ["liveness", "continuity: the only copy"];
+    is_caught_by_script(script, InjectedBug::MergedUnpersisted, &checkers);
 }
 
 #[test]

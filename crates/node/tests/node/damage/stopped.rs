@@ -1,0 +1,54 @@
+//! An only copy that can't go on says so at once.
+
+use atoll_base::Retry;
+use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
+
+use super::transactions::{prepare, resolve};
+use super::*;
+
+fn assert_stopped(scene: &mut Scene) {
+    scene.cluster.run(3 * SECOND);
+    let refusal = scene.put("b").unwrap_err();
+    assert_eq!((refusal.code, refusal.retry), (Code::Damaged, Retry::Never));
+    assert!(refusal.message.contains("simulated damage"), "{refusal}");
+    assert_eq!(scene.get("b"), Err(Code::Damaged));
+    assert_eq!(scene.cluster.status(scene.node, SHARD).waits_for, WAITING_FOR_DAMAGED_DATA);
+}
+
+#[test]
+fn shard_without_its_own_records_refuses_with_the_reason() {
+    for restarts in [true, false] {
+        let mut scene = Scene::new(Protocol::Raft, 1);
+        scene.cluster.persist(scene.node);
+        let view = scene.engine().view();
+        let records = view.scan(Tree::Meta, (Unbounded, Unbounded), Direction::Forward).flatten();
+        for (key, _) in records.filter(|(key, _)| key.starts_with(&SHARD.0.to_be_bytes())) {
+            scene.engine().damage_table(Tree::Meta, &key);
+        }
+        if restarts {
+            scene.cluster.crash(scene.node);
+            scene.cluster.start(scene.node);
+        } else {
+            // The failed write makes the replica load its records again.
+            scene.damage_table("a");
+            assert_ne!(scene.put("a").unwrap_err().code, Code::DeadlineExceeded);
+        }
+        assert_stopped(&mut scene);
+    }
+}
+
+#[test]
+fn replayed_end_of_a_transaction_is_not_left_out() {
+    let mut scene = Scene::new(Protocol::Raft, 1);
+    scene.cluster.ask_leader(SHARD, &prepare()).unwrap();
+    scene.cluster.persist(scene.node);
+    scene.cluster.keeps_nothing = true;
+    scene.cluster.ask_leader(SHARD, &resolve()).unwrap();
+    scene.cluster.crash(scene.node);
+    scene.damage_table("a");
+    scene.cluster.start(scene.node);
+    assert_stopped(&mut scene);
+    scene.engine().repair_tables();
+    scene.cluster.run(3 * SECOND);
+    assert!(scene.has_new_value("a"));
+}
