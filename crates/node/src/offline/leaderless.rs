@@ -1,12 +1,13 @@
 //! Replays leaderless replicas and merges them, since each may have writes that the others lack.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::versions::{Area, Lifecycle, RowChunk};
 use atoll_state_machine::{MachineLimits, UpdatePlace, VersionStore};
-use atoll_storage::engine::is_placeholder;
+use atoll_storage::engine::{Gaps, is_placeholder};
 use atoll_storage::{Direction, Tree, WriteBatch};
 use bytes::Bytes;
 
@@ -18,6 +19,8 @@ impl OfflineCluster {
     /// Returns what was lost.
     pub fn merge_damaged_replicas(&mut self) -> Vec<String> {
         let mut lost = Vec::new();
+        let trees: BTreeMap<_, _> =
+            self.damaged.iter().map(|(it, _)| (it.shard, Tree::Current(it.keyspace))).collect();
         for (descriptor, replica) in std::mem::take(&mut self.damaged) {
             let shard = descriptor.shard;
             let Some(merged) = self.leaderless.get_mut(&shard).filter(|it| it.has_updates()) else {
@@ -28,6 +31,11 @@ impl OfflineCluster {
                 let cause = text_of(cause.as_ref());
                 lost.push(format!("writes on a damaged replica of shard {shard}: {cause}"));
             }
+        }
+        for (shard, tree) in trees {
+            let dropped = self.leaderless[&shard].drop_damaged_collection_rows(tree);
+            let lines = dropped.unwrap_or_else(|cause| vec![text_of(cause.as_ref())]);
+            lost.extend(lines.iter().map(|line| format!("of shard {shard}: {line}")));
         }
         lost
     }
@@ -46,7 +54,7 @@ impl OfflineCluster {
         let state = VersionStore::new(*shard, *keyspace, MachineLimits::default(), state);
         let mut replica = Stored { state, engine };
         replica.finish_merge()?;
-        let replayed = replica.replay(descriptor, data);
+        let replayed = replica.replay(descriptor, data, &mut self.lost_writes);
         if is_ready && (replayed.is_ok() || replica.has_updates()) {
             self.caught_up.insert(*shard);
         }
@@ -69,7 +77,14 @@ impl OfflineCluster {
 }
 
 impl Stored<VersionStore> {
-    fn replay(&mut self, descriptor: &Descriptor, data: &NodeData) -> Result<(), Cause> {
+    /// An only copy leaves out the updates that need a damaged table. Other replicas must not: a
+    /// merge would take the writes of such an update as deleted.
+    fn replay(
+        &mut self,
+        descriptor: &Descriptor,
+        data: &NodeData,
+        lost: &mut Vec<String>,
+    ) -> Result<(), Cause> {
         loop {
             let entries = data.entries_after(descriptor.shard, self.state.state().applied)?;
             if entries.is_empty() {
@@ -82,10 +97,36 @@ impl Stored<VersionStore> {
                     return Err(format!("entry {index} does not continue its rows").into());
                 }
                 let mut batch = self.state.begin(&*self.engine);
-                batch.apply(UpdatePlace { index, origin, number, before: &before }, body)?;
-                self.engine.write(batch.finish())?;
+                let mut writes = WriteBatch::new();
+                match batch.apply(UpdatePlace { index, origin, number, before: &before }, body) {
+                    Ok(_) => writes = batch.finish(),
+                    Err(error) if error.is_table_damage() && descriptor.members.len() == 1 => {
+                        batch.abort();
+                        lost.push(format!("the writes in entry {index}: {}", text_of(&error)));
+                        self.state.save(&mut writes, |state| {
+                            state.applied = index;
+                            state.has.advance(origin, number);
+                        });
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+                self.engine.write(writes)?;
             }
         }
+    }
+
+    /// A list of counters or elements would end at such a row. Returns what was lost.
+    fn drop_damaged_collection_rows(&self, tree: Tree) -> Result<Vec<String>, Cause> {
+        let rows = self.state.damaged_collection_rows(&*self.engine.rescue_view(&Gaps::default()));
+        let mut lost = Vec::new();
+        for row in rows {
+            let key = VersionStore::key_of_row(&row);
+            lost.push(format!("a counter or element of \"{}\" is damaged", key.escape_ascii()));
+            let mut batch = WriteBatch::new();
+            batch.delete(tree, row);
+            self.engine.write(batch)?;
+        }
+        Ok(lost)
     }
 
     /// Merges two replicas of which both may have damaged values.

@@ -113,7 +113,7 @@ impl OfflineCluster {
             }
             let (term, index) = (state.applied_term(), state.applied().next());
             let entry = Entry { term, index, kind: EntryKind::Commands, payload: batch.finish() };
-            if let Err(cause) = apply(state, &[entry], &**engine) {
+            if let Err(cause) = apply(state, &[entry], &**engine, &mut lost) {
                 let cause = text_of(cause.as_ref());
                 lost.push(format!("streams and committed transactions of shard {shard}: {cause}"));
             }

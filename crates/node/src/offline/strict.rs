@@ -1,16 +1,19 @@
 //! Replays the logs of one node's strict replicas, through their splits and merges.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Entry, KeyspaceId, LogIndex, Role, ShardId};
 use atoll_cluster::Descriptor;
 use atoll_state_machine::{
-    AbsorbOp, Applied, Chunk, KeyRange, MachineError, MachineLimits, SnapshotWriter, StateMachine,
+    AbsorbOp, Applied, Chunk, KeyRange, MachineError, MachineLimits, Op, SnapshotWriter,
+    StateMachine,
 };
 use atoll_storage::Engine;
 
 use super::{Cause, NodeData, OfflineCluster, Stored};
+use crate::error_text::text_of;
 use crate::records;
+use crate::strict::damage::op_at;
 use crate::strict::snapshot::staged as staged_snapshot;
 use crate::strict::state::is_blank;
 
@@ -20,12 +23,13 @@ struct Replay<'a> {
     waiting: BTreeMap<ShardId, StateMachine>,
     done: BTreeMap<ShardId, StateMachine>,
     failed: BTreeMap<ShardId, Cause>,
+    lost: Vec<String>,
 }
 
 impl OfflineCluster {
     pub(super) fn add_strict(&mut self, descriptors: Vec<Descriptor>, data: &NodeData) {
         let (waiting, done, failed) = Default::default();
-        let mut replay = Replay { data, waiting, done, failed };
+        let mut replay = Replay { data, waiting, done, failed, lost: Vec::new() };
         for descriptor in descriptors {
             match open_replica(&descriptor, &*data.engine) {
                 Ok(opened) => replay.waiting.extend(opened.map(|it| (descriptor.shard, it))),
@@ -33,6 +37,7 @@ impl OfflineCluster {
             }
         }
         replay.run();
+        self.lost_writes.append(&mut replay.lost);
         for (shard, cause) in &replay.failed {
             self.warn(*shard, data.node, cause);
         }
@@ -84,7 +89,7 @@ impl Replay<'_> {
         let absorbed =
             entries.first().and_then(AbsorbOp::of_entry).filter(|op| state.would_absorb(op));
         let mut end = state.key_range().end.clone();
-        for split in apply(state, &entries, engine)?.splits {
+        for split in apply(state, &entries, engine, &mut self.lost)?.splits {
             let range = KeyRange { start: split.op.key.clone(), end: end.replace(split.op.key) };
             self.waiting
                 .insert(split.op.child, open(split.op.child, state.keyspace(), range, engine)?);
@@ -96,28 +101,57 @@ impl Replay<'_> {
     }
 }
 
-/// Applies entries and writes their batch.
+/// Applies entries and writes their batch. An only copy leaves out the commands that need a damaged
+/// table, and adds a line to `lost` for each.
 pub(super) fn apply(
     state: &mut StateMachine,
     entries: &[Entry],
     engine: &dyn Engine,
+    lost: &mut Vec<String>,
 ) -> Result<Applied, Cause> {
-    let described = records::descriptor(engine, state.shard())?;
+    let shard = state.shard();
+    let described = records::descriptor(engine, shard)?;
     let members = described.iter().flat_map(|it| &it.members);
     let is_only_copy = members.filter(|it| it.role != Role::Witness).count() == 1;
-    let mut batch = state.begin(engine);
-    if is_only_copy {
-        batch.give_up_damaged_values();
-    }
-    for entry in entries {
+    let mut commands = BTreeSet::new();
+    let mut own_work = BTreeSet::new();
+    loop {
+        let mut batch = state.begin(engine);
         if is_only_copy {
-            batch.mark_replayed(entry.index);
+            batch.give_up_damaged_values();
+            batch.give_up_commands(&commands);
+            own_work.iter().for_each(|work| batch.skip_work(*work, LogIndex::ZERO));
         }
-        batch.apply(entry, &mut Vec::new())?;
+        let result = entries.iter().try_for_each(|entry| {
+            if is_only_copy {
+                batch.mark_replayed(entry.index);
+            }
+            let mut replies = Vec::new();
+            batch.apply(entry, &mut replies).map_err(|error| (entry, replies.len(), error))
+        });
+        let Err((entry, place, error)) = result else {
+            let mut applied = batch.finish()?;
+            engine.write(std::mem::take(&mut applied.writes))?;
+            return Ok(applied);
+        };
+        if !is_only_copy || !error.is_table_damage() {
+            return Err(error.into());
+        }
+        // Later entries rely on the range that a split or merge has left.
+        let keeps_range =
+            op_at(entry, place).is_some_and(|op| !matches!(op, Op::Split(_) | Op::Merge(_)));
+        match batch.into_failed_work() {
+            Some(work) if own_work.insert(work) => {}
+            None if keeps_range && commands.insert((entry.index, place)) => {
+                let (index, cause) = (entry.index, text_of(&error));
+                lost.push(format!(
+                    "a write in entry {index}, and those that depend on it: {cause}"
+                ));
+            }
+            _ => return Err(error.into()),
+        }
+        *state = open(shard, state.keyspace(), state.key_range().clone(), engine)?;
     }
-    let mut applied = batch.finish()?;
-    engine.write(std::mem::take(&mut applied.writes))?;
-    Ok(applied)
 }
 
 fn open(

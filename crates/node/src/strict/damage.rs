@@ -254,7 +254,7 @@ impl Replica {
     }
 }
 
-fn op_at(entry: &Entry, place: usize) -> Option<Op> {
+pub(crate) fn op_at(entry: &Entry, place: usize) -> Option<Op> {
     if entry.kind != EntryKind::Commands {
         return None;
     }

@@ -238,6 +238,15 @@ impl VersionStore {
         Ok(page)
     }
 
+    /// The engine keys of the counters and elements whose rows are damaged. Reads all of them.
+    #[must_use]
+    pub fn damaged_collection_rows(&self, view: &dyn ReadView) -> Vec<Bytes> {
+        let [from, to] = [Kind::Counter, Kind::Expiry].map(|it| self.engine_key(&[it as u8]));
+        let pairs = view.scan(self.tree(), bounds(&from, &to), Direction::Forward);
+        let rows = with_placeholders(pairs).map_while(Result::ok);
+        rows.filter(|(_, row)| is_placeholder(row)).map(|(key, _)| key).collect()
+    }
+
     /// A hash over all rows: equal where replicas have applied the same updates (LEADERLESS-1).
     /// Reads everything that the shard holds.
     ///

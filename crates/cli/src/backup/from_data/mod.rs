@@ -99,6 +99,7 @@ fn write(
         manifest.cluster = node.cluster;
     }
     let mut missing = cluster.settle_transactions();
+    missing.append(&mut cluster.lost_writes);
     missing.extend(cluster.merge_damaged_replicas());
     manifest.warnings.append(&mut cluster.warnings);
     manifest.taken_at = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
