@@ -204,13 +204,15 @@ impl ChangeArgs {
             Change::Remove => changing.remove().await.inspect_err(|failure| {
                 if self.shard.is_none() && failure.code != atoll_client::Code::NotFound {
                     note!(
-                        "keep the data folder of node {} until its removal has succeeded; it may \
-                         have left only some of its shards",
+                        "keep the data folder of node {} until its removal has succeeded",
                         self.node
                     );
                 }
             })?,
         };
+        if matches!(change, Change::Remove) && self.shard.is_none() {
+            note!("node {} has left the cluster; you can delete its data folder", self.node);
+        }
         match self.connect.output {
             Format::Json => print_line(Value::from_iter(shards.iter().map(members_json))),
             Format::Table => {

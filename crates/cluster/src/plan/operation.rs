@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature, NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Feature, Happened, NodeId, Role, ShardId, injected_bug};
 
 use super::balance::{update_node, with_pin};
 use super::txn::unchanged_shard;
@@ -199,7 +199,7 @@ pub fn changing_members(catalog: &Catalog, shard: ShardId) -> Option<&Operation>
 /// shard. A node that has become a learner or witness stays manual.
 pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) -> TxnOp {
     let (is_done, is_begun) = (outcome.is_ok(), it.stage > Stage::Unchanged);
-    it.outcome = Some(outcome);
+    it.outcome = Some(outcome.map_err(|failure| with_earlier_steps(it, failure)));
     let Goal::Members(node, only, goal) = it.goal else {
         let is_undone = matches!(it.goal, Goal::Merge(..)) && is_begun && !is_done;
         return merge::cancel(catalog, it.shard).filter(|_| is_undone).unwrap_or_default();
@@ -235,6 +235,15 @@ pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) 
         join(&mut txn, release.ok().flatten().unwrap_or_default());
     }
     txn
+}
+
+/// A removal reports each step that changes a shard, and its failure takes none of them back.
+fn with_earlier_steps(operation: &Operation, failure: Failure) -> Failure {
+    let is_removal = matches!(operation.goal, Goal::Members(.., MemberGoal::Remove));
+    if is_removal && operation.reports > 0 && failure.happened == Happened::No {
+        return failure.with_happened(Happened::Maybe);
+    }
+    failure
 }
 
 /// Removes a node that was half added, unless the shard needs its vote. A plan that keeps the node

@@ -53,12 +53,16 @@ impl Pass<'_> {
         let first = self.operation.shard;
         shards.retain(|d| d.shard >= first || is_back(d));
         shards.sort_by_key(|d| d.shard < first);
+        let leaves = goal == MemberGoal::Remove && only.is_none();
         for shard in shards {
             if shard.shard != self.operation.shard {
                 (self.operation.shard, self.operation.stage) = (shard.shard, Stage::Unchanged);
             }
             if goal == MemberGoal::Remove && !self.may_have_replica(shard, node)? {
                 continue;
+            }
+            if leaves && self.operation.reports == 0 {
+                self.check_removal_from_all(node)?;
             }
             if let Some(txn) = self.change_shard(shard, node, goal)? {
                 self.operation.report(shard.shard, "updating the catalog");
@@ -80,7 +84,6 @@ impl Pass<'_> {
                 return Ok(TxnOp::default());
             }
         }
-        let leaves = goal == MemberGoal::Remove && only.is_none();
         let last = if leaves { members::forget_node(catalog, node)? } else { None };
         Ok(self.finish(last))
     }
@@ -254,7 +257,9 @@ impl Pass<'_> {
         }
         self.memory.is_down = is_down;
         let remedy = match self.operation.goal {
-            Goal::Members(_, None, _) => "delete its data folder".to_owned(),
+            Goal::Members(_, None, _) => {
+                "keep its data folder until the removal has succeeded".to_owned()
+            }
             _ => format!("repeat the command once node {node} is up"),
         };
         let text = format!("node {node} keeps its replica, which is no longer used: {message}");

@@ -124,8 +124,8 @@ impl OperationPlanner {
             // The record shows whether a step took effect.
             (Err(it), _)
                 if is_recorded && (it.happened, it.retry) != (Happened::No, Retry::Never) => {}
-            (Err(_), _) if !is_recorded && self.refusal.is_some() => {
-                self.operation.outcome = self.refusal.take().map(Err);
+            (Err(_), Some(ended)) if !is_recorded && self.refusal.is_some() => {
+                self.operation.outcome = ended.outcome;
             }
             (Err(failure), _) => self.refusal = Some(failure),
             (Ok(_), _) => {}

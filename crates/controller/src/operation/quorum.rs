@@ -3,21 +3,47 @@
 //! The leader of a group makes no such change either (MEMBER-3). But a descriptor that it can't
 //! follow keeps every other change of the shard waiting, and a leaderless shard has no leader.
 
-use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_base::{Code, Failure, NodeId, Role, ShardId};
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::descriptor::Descriptor;
-use atoll_cluster::plan::members::quorum;
+use atoll_cluster::plan::members::{self, quorum};
 use atoll_cluster::report::WAITING_FOR_DISK;
 use atoll_cluster::request::ResponseBody;
 
 use super::pass::{CONNECT_TIMEOUT, NODE_TIMEOUT, Pass, Planned, Query, Response, Stop, wait};
 
 impl Pass<'_> {
+    /// Stops the removal of a node that any of its shards would refuse. A shard that is being moved,
+    /// split or merged can be judged only afterwards.
+    pub(super) fn check_removal_from_all(&mut self, node: NodeId) -> Planned<()> {
+        let catalog = self.catalog;
+        let mut shards = Vec::new();
+        for shard in catalog.descriptors().filter(|it| !it.dropped) {
+            let votes = shard.role_of(node).is_some_and(Role::votes);
+            if !votes || catalog.balance().move_of(shard.shard).is_some() {
+                continue;
+            }
+            match members::remove(catalog, shard.shard, node) {
+                Ok(_) => shards.push(shard),
+                Err(busy) if busy.code == Code::Overloaded => {}
+                Err(refusal) => return Err(refusal.into()),
+            }
+        }
+        // One round of requests serves all checks.
+        self.ask_all(shards.iter().flat_map(|shard| {
+            other_voters(shard, node).map(|voter| (shard.shard, Some(voter), Query::Status))
+        }))?;
+        for shard in shards {
+            self.check_removal(shard, node)?;
+        }
+        self.memory.timers.remove("quorum");
+        Ok(())
+    }
+
     /// Stops the removal of a voter without which the shard would not serve any more.
     pub(super) fn check_removal(&mut self, shard: &Descriptor, node: NodeId) -> Planned<()> {
         let id = shard.shard;
-        let voters = shard.members.iter().filter(|m| m.role.votes()).map(|m| m.node);
-        let remaining: Vec<NodeId> = voters.filter(|it| *it != node).collect();
+        let remaining: Vec<NodeId> = other_voters(shard, node).collect();
         let responses = self.ask_all(remaining.iter().map(|it| (id, Some(*it), Query::Status)))?;
         let faults = remaining.iter().zip(responses).filter_map(|(node, it)| fault(*node, it));
         let faults: Vec<String> = faults.collect();
@@ -67,6 +93,10 @@ impl Pass<'_> {
         let text = format!("shard {shard} {text}; nothing was changed");
         Stop::Fail(Failure::new(Code::PreconditionFailed, text))
     }
+}
+
+fn other_voters(shard: &Descriptor, node: NodeId) -> impl Iterator<Item = NodeId> + Clone {
+    shard.members.iter().filter(move |m| m.role.votes() && m.node != node).map(|m| m.node)
 }
 
 /// Why the replica with this status can't acknowledge entries, if it can't.

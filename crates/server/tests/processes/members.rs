@@ -49,6 +49,7 @@ async fn three_nodes_become_five_and_three_others_under_load() {
     for node in ["1", "2"] {
         let said = done(&cluster, &["cluster", "remove", node]).await;
         assert!(!said.contains("keeps its replica"), "{said}");
+        assert!(said.contains("you can delete its data folder"), "{said}");
         load.advances(enough).await;
     }
     for shard in &shards {

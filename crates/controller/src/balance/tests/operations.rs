@@ -1,7 +1,7 @@
 //! Operations in the same model, while the balancer runs. Each step has a new planner.
 
 use atoll_api::TxnStep;
-use atoll_base::{Code, LogIndex};
+use atoll_base::{Code, Happened, LogIndex};
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation::{self, *};
 use atoll_cluster::{ConfirmedMembers, ReplicaStatus, ResponseBody};
@@ -345,4 +345,47 @@ fn records_are_bounded_and_keep_the_reason() {
     let refusal = operation::submit(&model.catalog, &unknown(99), WAIT).unwrap_err();
     let records = model.catalog.balance().operations().count();
     assert_eq!((refusal.code, records), (Code::Overloaded, RECORDS_MAX));
+}
+
+/// Five nodes, of which only `nodes` hold the last shard.
+fn with_last_shard_on(nodes: &[u64]) -> Model {
+    let mut model = Model::new(5);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    let spec = KeyspaceSpec { replicas: Some(5), ..KeyspaceSpec::new("last") };
+    model.apply(|c| Ok(Some(plan::create_keyspace(c, &spec)?.txn)));
+    for node in (1..=5).filter(|it| !nodes.contains(it)) {
+        model.apply(|c| members::remove(c, ShardId(3), NodeId(node)));
+    }
+    model.rounds(4);
+    model
+}
+
+#[test]
+fn removal_that_the_last_shard_refuses_changes_no_shard() {
+    for (nodes, reason) in [(&[2][..], "leave shard 3"), (&[1, 2, 5], "shard 3 would stop")] {
+        let mut model = with_last_shard_on(nodes);
+        model.down.insert(5);
+        let before = model.shards();
+        let id = model.submit(&members(2, None, MemberGoal::Remove));
+        let refusal = model.operate(id, 9).unwrap().unwrap_err();
+        assert!(refusal.message.contains(reason), "{refusal}");
+        assert_eq!((refusal.happened, model.shards()), (Happened::No, before));
+    }
+}
+
+#[test]
+fn removal_that_ends_half_done_says_so_and_advises_to_keep_the_folder() {
+    for is_cancelled in [false, true] {
+        let mut model = with_last_shard_on(&[1, 2]);
+        model.down.insert(2);
+        let id = model.submit(&members(2, None, MemberGoal::Remove));
+        assert_eq!(model.operate(id, 3), None);
+        model.apply(|c| match is_cancelled {
+            true => operation::cancel(c, id),
+            false => members::remove(c, ShardId(3), NodeId(1)),
+        });
+        assert_eq!(model.operate(id, 9).unwrap().unwrap_err().happened, Happened::Maybe);
+        let progress = &model.catalog.balance().operation(id).unwrap().progress;
+        assert!(progress.iter().any(|it| it.1.contains("keep its data folder")), "{progress:?}");
+    }
 }
