@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use atoll_api::LeaseOp;
 use atoll_base::{Code, Failure, ShardId};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
@@ -18,6 +20,8 @@ use crate::rpc::call::Inner;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_ROUNDS_MAX: u32 = 12;
+/// Keepalives in flight for the leases of a batch that has timed out.
+const SINGLE_RENEWALS_MAX: usize = 64;
 
 /// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
@@ -172,15 +176,46 @@ async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<Tr
         if failure.code == Code::PermissionDenied && batch.len() > 1 {
             batches.extend(batch.chunks(batch.len().div_ceil(2)));
         }
+        if failure.code == Code::DeadlineExceeded && batch.len() > 1 {
+            renew_singly(&inner, batch).await;
+        }
     }
+}
+
+/// Sends a keepalive for each lease, for at most one interval. A leader that may have missed a merge
+/// refuses a whole batch for one lease that has ended. Halving would take a timeout for each step.
+async fn renew_singly(inner: &Inner, batch: &[Arc<TrackedLease>]) {
+    let end = Instant::now() + shortest_interval(batch);
+    // A refused lease occupies its place for the whole interval, so it goes last in the next round.
+    let mut batch = batch.to_vec();
+    batch.sort_by_cached_key(|tracked_lease| tracked_lease.single_attempts());
+    let mut in_flight = FuturesUnordered::new();
+    for tracked_lease in &batch {
+        if in_flight.len() >= SINGLE_RENEWALS_MAX {
+            in_flight.next().await;
+        }
+        if Instant::now() >= end {
+            break;
+        }
+        // The next round may have succeeded meanwhile.
+        let is_due = tracked_lease.age() >= tracked_lease.interval() / 2;
+        if is_due && tracked_lease.lease_state() != LeaseState::Lost {
+            tracked_lease.note_single_attempt();
+            in_flight.push(renew(inner, std::slice::from_ref(tracked_lease)));
+        }
+    }
+    // The next round retries what has failed.
+    while in_flight.next().await.is_some() {}
+}
+
+fn shortest_interval(batch: &[Arc<TrackedLease>]) -> Duration {
+    batch.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default()
 }
 
 /// Sends one keepalive.
 async fn renew(inner: &Inner, renewals: &[Arc<TrackedLease>]) -> Result<(), Failure> {
     let leases = renewals.iter().map(|tracked_lease| tracked_lease.lease).collect();
-    let interval =
-        renewals.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default();
-    let deadline = Instant::now() + interval;
+    let deadline = Instant::now() + shortest_interval(renewals);
     let sent = Moment::now();
     let Some(first) = renewals.first() else { return Ok(()) };
     let kept = inner.keep_alive(&first.home, leases, deadline).await?;

@@ -9,6 +9,7 @@ use atoll_client::{
     Client, Code, Failure, Happened, HeldLock, Include, Keys, LeaseState, Options, PutOp, Token,
     TryAcquireResult,
 };
+use atoll_cluster::RequestBody;
 use tokio::task::JoinHandle;
 
 /// The shard of the keyspace `default`.
@@ -263,6 +264,47 @@ async fn many_may_wait_on_one_connection() {
     for waiter in waiters {
         waiter.await.unwrap().unwrap().release().await.unwrap();
     }
+}
+
+/// A leader that may have missed a merge refuses every keepalive that names a lease which it lacks.
+#[tokio::test(start_paused = true)]
+async fn refused_lease_does_not_end_the_others_of_its_batch() {
+    let fake = Fake::new(1);
+    let client = fake.client().await;
+    let leases = client.keyspace("default").leases();
+    let ended = leases.grant(TTL).await.unwrap();
+    let mut living = Vec::new();
+    for _ in 0..100 {
+        living.push(leases.grant(TTL).await.unwrap());
+    }
+    let id = ended.id();
+    fake.filter(move |request| {
+        let RequestBody::KeepAlive { leases } = &request.body else { return None };
+        leases.contains(&id).then_some(Fault::Refuse(Code::NoLeader))
+    });
+    pass(TTL * 2).await;
+    assert_eq!(ended.lease_state(), LeaseState::Lost);
+    assert!(living.iter().all(|lease| lease.lease_state() == LeaseState::Held));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_refused_leases_do_not_starve_a_living_one() {
+    let fake = Fake::new(1);
+    let client = fake.client().await;
+    let leases = client.keyspace("default").leases();
+    let mut ended = Vec::new();
+    for _ in 0..150 {
+        ended.push(leases.grant(TTL).await.unwrap());
+    }
+    let living = leases.grant(TTL).await.unwrap();
+    let id = living.id();
+    fake.filter(move |request| {
+        let RequestBody::KeepAlive { leases } = &request.body else { return None };
+        leases.iter().any(|it| *it != id).then_some(Fault::Refuse(Code::NoLeader))
+    });
+    pass(TTL * 2).await;
+    assert!(ended.iter().all(|lease| lease.lease_state() == LeaseState::Lost));
+    assert_eq!(living.lease_state(), LeaseState::Held);
 }
 
 /// All leases of a shard share one keepalive, and an idle session is revoked.
