@@ -65,6 +65,13 @@ impl RaftCore {
         self.sync_time(node) <= self.failure_timeout() + self.step_time_without(node)
     }
 
+    /// How long a step waits for the slowest disk among the members, apart from disks that hang.
+    pub(crate) fn slowest_step_time(&self) -> Duration {
+        let counts = |node| self.membership().contains(node) && !self.has_hanging_disk(node);
+        let times = self.sync_times.iter().filter(|(node, _)| counts(**node));
+        times.map(|(_, time)| *time).max().unwrap_or_default().saturating_mul(SYNCS_PER_STEP)
+    }
+
     /// How long a step waits for the quickest disk among the other voters that are up.
     fn step_time_without(&self, node: NodeId) -> Duration {
         let membership = self.membership();

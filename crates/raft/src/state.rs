@@ -203,7 +203,8 @@ pub(super) struct Backup {
     /// The index that the backup must reach next, and when it was the primary's durable index.
     pub(crate) goal: Option<(LogIndex, Time)>,
     pub(crate) is_joining: bool,
-    /// A change of members is about to drop it. That holds until `join_after`.
+    /// A change of members is about to drop it. That holds until `join_after`, or longer with slow
+    /// disks.
     pub(crate) is_leaving: bool,
     failures: u32,
     pub(crate) join_after: Time,

@@ -154,6 +154,8 @@ impl RaftCore {
     fn check_backups(&mut self, now: Time) {
         let (timeout, durable) = (self.failure_timeout(), self.durable());
         let disk_waits: Vec<_> = self.progress.iter().map(|it| self.disk_wait_for(it.0)).collect();
+        // The driver does not repeat a change of members while it waits for an entry of its own.
+        let probe_wait = self.slowest_step_time();
         let backups = &mut self.primary_backup.backups;
         backups.retain(|node, _| self.history.current().contains(*node));
         for ((node, progress), disk_wait) in self.progress.iter().zip(disk_waits) {
@@ -176,7 +178,7 @@ impl RaftCore {
                 (false, true) => Health::KeepsUp,
                 (false, false) => Health::Behind,
             };
-            backup.is_leaving &= now < backup.join_after;
+            backup.is_leaving &= now < backup.join_after.after(probe_wait);
             backup.is_joining &= !self.primary_backup.record.nodes.contains(node);
             if has_failed && backup.is_joining {
                 backup.back_off(now, timeout);

@@ -17,6 +17,14 @@ fn with_sync_times(cluster: &mut Cluster, times: &[(NodeId, Duration)]) {
     tell_all(cluster, &Health { sync_times: times.iter().copied().collect(), ..Health::default() });
 }
 
+/// Loses the appends for which `is_lost` holds, given their receiver and shard.
+fn lose_appends(cluster: &mut Cluster, is_lost: impl Fn(NodeId, ShardId) -> bool + 'static) {
+    cluster.loses = Box::new(move |_, to, message| {
+        let PeerBody::Raft(raft) = &message.body else { return false };
+        is_lost(to, message.shard) && matches!(raft.body, Body::Append { .. })
+    });
+}
+
 /// Begins a write, which `backup` does not acknowledge, and lets time pass.
 fn write_without(cluster: &mut Cluster, backup: NodeId, time: Duration) {
     let primary = cluster.leader(SHARD);
@@ -43,6 +51,31 @@ fn move_to_a_slow_node_keeps_a_backup() {
         }
         assert_in_sync(&mut cluster, &[primary, new]);
     }
+}
+
+#[test]
+fn slow_replacement_is_still_awaited_during_a_slow_probe() {
+    let (mut cluster, [primary, old, new, ..]) = start(2, 2);
+    let timeout = RaftSettings::default().election_timeout_min;
+    let faults = [(new, NodeFaults { disk: DiskState::Slow, ..NodeFaults::default() })].into();
+    let sync_times = [(new, 2 * timeout)].into();
+    tell_all(&mut cluster, &Health { faults, sync_times, ..Health::default() });
+    cluster.change(|c| members::add(c, SHARD, new, Role::Learner));
+    cluster.settle(SHARD);
+    cluster.change(|c| members::promote(c, SHARD, new));
+    assert_in_sync(&mut cluster, &[primary, old]);
+    lose_appends(&mut cluster, move |to, _| to == new);
+    cluster.change(|c| members::remove(c, SHARD, old));
+    lose_appends(&mut cluster, |_, shard| shard == ShardId::SYSTEM);
+    cluster.run(timeout);
+    let awaited = |it: &Cluster| it.nodes[&primary].lane.core(SHARD).unwrap().returning_backup();
+    assert_eq!(awaited(&cluster), Some(new));
+    // The first probe expires before the catalog has answered, and the second one takes long.
+    lose_appends(&mut cluster, move |to, shard| to == new || shard == ShardId::SYSTEM);
+    cluster.run(6 * timeout);
+    assert_eq!(awaited(&cluster), Some(new));
+    cluster.loses = Box::new(|_, _, _| false);
+    assert_in_sync(&mut cluster, &[primary, new]);
 }
 
 #[test]
