@@ -29,6 +29,12 @@ impl RaftCore {
         }
     }
 
+    /// Changes [`Config::uncommitted_bytes_max`](crate::Config::uncommitted_bytes_max), for an entry
+    /// that a change of members needs while the group can't commit.
+    pub fn limit_uncommitted_bytes(&mut self, max: usize) {
+        self.config.uncommitted_bytes_max = max;
+    }
+
     pub(crate) fn on_change(&mut self, t: &mut StepContext<'_>, target: Membership) {
         t.out.proposal = Some(self.change(t, target));
     }

@@ -112,8 +112,14 @@ impl Replica {
     fn propose_probe(&mut self, turn: &mut TurnContext) {
         self.members.waits_for = WAITING_FOR_PROBE.to_owned();
         let repeats = self.evidence(turn).probe.map_or(0, |it| it.repeats + 1);
+        // Below min-in-sync no commit makes room for the probe.
+        if self.group.core().in_sync_shortage().is_some() {
+            self.group.limit_uncommitted_bytes(usize::MAX);
+        }
+        let proposed = self.propose(vec![BatchWriter::new(turn.wall).finish()], turn);
+        self.group.limit_uncommitted_bytes(turn.config.raft.uncommitted_bytes_max);
         // A rejected proposal is repeated with the next heartbeat.
-        if let Ok((term, index)) = self.propose(vec![BatchWriter::new(turn.wall).finish()], turn) {
+        if let Ok((term, index)) = proposed {
             self.members.probe = Some(Probe { term, index, at: turn.now, repeats });
         }
     }

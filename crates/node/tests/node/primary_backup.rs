@@ -118,6 +118,26 @@ fn silent_voter_gets_time_to_return_if_the_others_are_below_the_minimum() {
 }
 
 #[test]
+fn dead_voter_is_removed_at_the_limit_of_uncommitted_bytes() {
+    let (mut cluster, [primary, staying, leaving, ..]) = start(3, 2);
+    cluster.raft.uncommitted_bytes_max = 1;
+    cluster.crash(primary);
+    cluster.start(primary);
+    cluster.run(5 * SECOND);
+    cluster.crash(leaving);
+    assert_in_sync(&mut cluster, &[primary, staying]);
+    cluster.crash(staying);
+    let put = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
+    cluster.call(primary, SHARD, RequestBody::Command(Command::anonymous(put)));
+    cluster.run(3 * SECOND);
+    let status = cluster.status(primary, SHARD);
+    assert!(status.commit_index < status.last_index);
+    cluster.change(|c| members::remove(c, SHARD, leaving));
+    cluster.run(15 * SECOND);
+    assert_eq!(cluster.status(primary, SHARD).members.len(), 2);
+}
+
+#[test]
 fn promotion_and_removal_that_reach_the_primary_together_keep_enough_in_sync() {
     let (mut cluster, [primary, old, new, ..]) = start(2, 2);
     cluster.change(|c| members::add(c, SHARD, new, Role::Learner));

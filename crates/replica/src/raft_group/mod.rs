@@ -203,6 +203,11 @@ impl RaftGroup {
         self.core.prepare_witnesses(now, nodes);
     }
 
+    /// As [`RaftCore::limit_uncommitted_bytes`].
+    pub fn limit_uncommitted_bytes(&mut self, max: usize) {
+        self.core.limit_uncommitted_bytes(max);
+    }
+
     /// As [`RaftCore::coalesce_heartbeats`].
     pub fn coalesce_heartbeats(&mut self) {
         self.core.coalesce_heartbeats();

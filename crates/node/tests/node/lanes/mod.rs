@@ -62,6 +62,8 @@ pub struct Cluster {
     /// Nodes that are not told the cluster's format.
     pub misses_format: BTreeSet<NodeId>,
     pub loses: Loses,
+    /// The settings of nodes that start from now on.
+    pub raft: RaftSettings,
     /// Ignores persist requests, so that a crash loses recent engine writes.
     pub keeps_nothing: bool,
     answers: Vec<ShardResponse>,
@@ -93,6 +95,7 @@ impl Cluster {
             loses: Box::new(|_, _, _| false),
             answers: Vec::new(),
             next_call: 0,
+            raft: RaftSettings::default(),
             maintenance,
             limits,
             bootstrap_replicas: bootstrap_replicas.clone(),
@@ -145,7 +148,7 @@ impl Cluster {
             lane: LaneId(0),
             lanes: 1,
             seed: id.0,
-            raft: RaftSettings::default(),
+            raft: self.raft.clone(),
             limits: self.limits.clone(),
             maintenance: self.maintenance.clone(),
         };
