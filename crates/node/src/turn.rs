@@ -70,6 +70,8 @@ pub(crate) struct TurnContext {
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     pub(crate) health: Health,
+    /// The members of shard 1 that vote.
+    pub(crate) catalog_voters: Vec<NodeId>,
     /// The shards whose leaders need the size of their keys.
     pub(crate) sizes_wanted: BTreeSet<ShardId>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
@@ -126,6 +128,7 @@ impl TurnContext {
             bytes_read: 0,
             peers: BTreeMap::new(),
             health: Health::default(),
+            catalog_voters: Vec::new(),
             sizes_wanted: BTreeSet::new(),
             format: ClusterFormat::FIRST,
             catalog_format: ClusterFormat::FIRST,

@@ -112,6 +112,8 @@ pub struct RaftCore {
     pub(crate) slow_disks: BTreeSet<NodeId>,
     /// How long a sync takes on the nodes whose syncs are not quick.
     pub(crate) sync_times: BTreeMap<NodeId, Duration>,
+    /// The voters of the group that stores the in-sync record.
+    pub(crate) catalog_voters: Vec<NodeId>,
     /// Leader: nodes that get the log of a witness before they are members.
     pub(crate) future_witnesses: BTreeSet<NodeId>,
     /// Consecutive idle heartbeat intervals.
@@ -202,6 +204,7 @@ impl RaftCore {
             avoided: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
             sync_times: BTreeMap::new(),
+            catalog_voters: Vec::new(),
             future_witnesses: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,

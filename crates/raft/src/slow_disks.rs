@@ -35,6 +35,20 @@ impl RaftCore {
         self.sync_times = times;
     }
 
+    /// Names the voters of the group that stores the in-sync record, until the next call.
+    pub fn set_catalog_voters(&mut self, nodes: Vec<NodeId>) {
+        self.catalog_voters = nodes;
+    }
+
+    /// How long a change of the in-sync record waits for disks; zero if no majority is reachable.
+    pub(crate) fn catalog_wait(&self) -> Duration {
+        let up = self.catalog_voters.iter().filter(|node| !self.down.contains(node));
+        let mut times: Vec<Duration> = up.map(|node| self.sync_time(*node)).collect();
+        times.sort_unstable();
+        let slowest_needed = times.get(majority(self.catalog_voters.len()) - 1);
+        slowest_needed.map_or(Duration::ZERO, |time| time.saturating_mul(SYNCS_PER_STEP))
+    }
+
     /// How much longer a step may take because it waits for the disks that the group needs.
     #[must_use]
     pub fn disk_wait(&self) -> Duration {

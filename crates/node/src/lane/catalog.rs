@@ -117,6 +117,9 @@ impl Lane {
         let is_new_child = |it: &&Descriptor| it.parent.is_some() && it.epoch == CHILD_EPOCH;
         let children: Vec<Descriptor> = descriptors.iter().filter(is_new_child).cloned().collect();
         for descriptor in descriptors {
+            if descriptor.shard == ShardId::SYSTEM {
+                self.note_catalog_voters(&descriptor);
+            }
             if descriptor.merged_into().is_some() {
                 self.on_merged(descriptor);
                 continue;
@@ -138,6 +141,14 @@ impl Lane {
         self.retry_waiting();
         dropped.retain(|keyspace| !self.keyspace_drops.is_in_progress(*keyspace));
         output.dropped.extend(dropped);
+    }
+
+    fn note_catalog_voters(&mut self, system: &Descriptor) {
+        let voters = system.members.iter().filter(|m| m.role.votes());
+        self.turn.catalog_voters = voters.map(|m| m.node).collect();
+        for replica in self.replicas.values_mut() {
+            replica.group.set_catalog_voters(self.turn.catalog_voters.clone());
+        }
     }
 
     pub(crate) fn describe(&mut self, descriptor: Descriptor) {

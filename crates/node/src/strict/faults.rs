@@ -43,6 +43,7 @@ impl Replica {
         };
         self.group.set_slow_disks(slow);
         self.group.set_sync_times(turn.health.sync_times.clone());
+        self.group.set_catalog_voters(turn.catalog_voters.clone());
         self.group.avoid_as_leaders(avoided);
         if must_wake {
             self.step(Input::Wake, turn);

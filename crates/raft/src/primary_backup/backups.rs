@@ -92,7 +92,8 @@ impl RaftCore {
     /// been replaced, and steps down so that its clients look for the successor.
     pub(crate) fn is_isolated(&self, now: Time) -> bool {
         let pending = self.primary_backup.pending.as_ref();
-        pending.is_some_and(|it| now >= it.since.after(self.failure_timeout() + self.disk_wait()))
+        let timeout = || self.failure_timeout() + self.disk_wait().max(self.catalog_wait());
+        pending.is_some_and(|it| now >= it.since.after(timeout()))
             && self.required().any(|node| self.health(node) == Health::Failed)
     }
 

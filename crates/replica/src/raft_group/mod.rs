@@ -198,6 +198,11 @@ impl RaftGroup {
         self.core.set_sync_times(times);
     }
 
+    /// As [`RaftCore::set_catalog_voters`].
+    pub fn set_catalog_voters(&mut self, nodes: Vec<NodeId>) {
+        self.core.set_catalog_voters(nodes);
+    }
+
     /// As [`RaftCore::prepare_witnesses`].
     pub fn prepare_witnesses(&mut self, now: Time, nodes: BTreeSet<NodeId>) {
         self.core.prepare_witnesses(now, nodes);

@@ -116,3 +116,16 @@ fn transfer_waits_until_its_target_has_learned_that_it_is_in_sync() {
     cluster.loses = Box::new(|_, _, _| false);
     cluster.answer(transfer).unwrap();
 }
+
+#[test]
+fn primary_waits_for_the_catalog_only_if_its_majority_needs_a_slow_disk() {
+    for (slow, waits) in [(1, false), (3, true)] {
+        let (mut cluster, [primary, backup, others @ ..]) = start(2, 1);
+        with_sync_times(&mut cluster, &others.map(|node| (node, 2 * SECOND))[..slow]);
+        cluster.stalled.extend(others);
+        write_without(&mut cluster, backup, 6 * SECOND);
+        assert_eq!(cluster.nodes[&primary].lane.leads(SHARD), waits);
+        cluster.run(6 * SECOND);
+        assert!(!cluster.nodes[&primary].lane.leads(SHARD));
+    }
+}
