@@ -296,6 +296,8 @@ features! {
         ExactCounterDeletes = "exact deletes of counters",
         /// Replicas tell each other which entries to keep for a member that catches up.
         SharedLogHolds = "logs that are kept for the next leader",
+        /// A node's record tells its data folder from others that have had the same node id.
+        JoinRevisions = "join revisions",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

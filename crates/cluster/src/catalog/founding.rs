@@ -7,7 +7,7 @@
 use std::fmt;
 
 use atoll_base::codec::{Reader, Writer};
-use atoll_base::{Incarnation, NodeId};
+use atoll_base::{Incarnation, NodeId, Revision};
 use bytes::Bytes;
 
 use super::{Catalog, ClusterRecord, NodeRecord};
@@ -102,6 +102,27 @@ impl NodeRecord {
         Self { unknown: w.finish().into(), ..self }
     }
 
+    /// The catalog's revision at which the node's data folder found its node id free. Zero for an
+    /// initial member, and for a node that joined before format 6.
+    #[must_use]
+    pub fn join_revision(&self) -> Revision {
+        let Some((_, rest)) = self.after_founding() else { return Revision::ZERO };
+        Reader::new(rest).u64_fixed("join revision").map_or(Revision::ZERO, Revision)
+    }
+
+    /// The same record with this join revision, if it has a founding id.
+    #[must_use]
+    pub fn with_join_revision(self, revision: Revision) -> Self {
+        if revision == self.join_revision() {
+            return self;
+        }
+        let Some((address, rest)) = self.after_founding() else { return self };
+        let mut w = Writer::default();
+        w.varint(self.format().0).u64_fixed(self.founding().0).bytes(address.as_bytes());
+        w.u64_fixed(revision.0).raw(rest.get(8..).unwrap_or_default());
+        Self { unknown: w.finish().into(), ..self }
+    }
+
     fn after_founding(&self) -> Option<(String, Bytes)> {
         let mut r = Reader::new(self.later_fields().1);
         r.u64_fixed("founding id").ok().filter(|_| self.founding().is_id())?;
@@ -122,6 +143,15 @@ impl Catalog {
     #[must_use]
     pub fn unique_id(&self) -> u64 {
         self.cluster().map_or(0, |it| it.cluster_id) ^ self.founding().unwrap_or_default().0
+    }
+
+    /// Whether `node` belongs to another data folder than the one with `join_revision` (FOUND-4).
+    /// A record from before that revision only shows that this view is stale.
+    #[must_use]
+    pub fn has_other_folder(&self, node: NodeId, join_revision: Revision) -> bool {
+        self.node_at(node).is_some_and(|at| {
+            at.revision > join_revision && at.record.join_revision() != join_revision
+        })
     }
 
     /// Whether a data folder of `node` with `founding` belongs to this catalog's cluster.
@@ -168,6 +198,34 @@ mod tests {
         assert_eq!(admitted(Founding(9)), [false; 4]);
         assert_eq!(admitted(Founding::PENDING), [true, false, false, false]);
         assert_eq!(admitted(Founding::NONE), [false, true, false, false]);
+    }
+
+    #[test]
+    fn only_the_folder_that_joined_changes_its_record() {
+        let (mut catalog, mut present) = cluster(3);
+        let node = NodeId(4);
+        let old = NodeRecord {
+            id: node,
+            incarnation: Incarnation(1),
+            client_address: "new:1".to_owned(),
+            peer_address: "new:2".to_owned(),
+            http_address: String::new(),
+            unknown: Bytes::new(),
+        };
+        let old = old.with_format(Feature::JoinRevisions.format()).with_founding(Founding(7));
+        let golden = old.clone().with_join_revision(Revision(9));
+        assert_eq!(golden.unknown[..], [6, 7, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+        let joined = catalog.revision();
+        let new = old.clone().with_join_revision(joined);
+        let moved = NodeRecord { peer_address: "moved:2".to_owned(), ..new.clone() };
+        for record in [new, moved.with_nats_address("moved:3")] {
+            let txn = members::put_node(&catalog, &record).unwrap().unwrap();
+            assert!(carry_out(&mut catalog, &txn, &mut present));
+            assert!(!catalog.has_other_folder(node, joined));
+            assert!(members::put_node(&catalog, &old).is_err());
+        }
+        let later = Revision(catalog.revision().0 + 1);
+        assert!(!catalog.has_other_folder(node, later), "a stale view refuses no newer folder");
     }
 
     #[test]

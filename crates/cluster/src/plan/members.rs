@@ -239,10 +239,17 @@ pub fn forget_node(catalog: &Catalog, node: NodeId) -> Result<Option<TxnOp>, Fai
 /// lost node, which then has no client address.
 ///
 /// # Errors
-/// `InvalidArgument` for node 0, `AlreadyExists` where another node has one of its addresses.
+/// `InvalidArgument` for node 0, `AlreadyExists` where another node has one of its addresses, or
+/// another data folder has its id.
 pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>, Failure> {
     if record.id.0 == 0 {
         return Err(Failure::new(Code::InvalidArgument, "node ids begin at 1, this is node 0"));
+    }
+    // A record without a founding id does not say which folder it is from.
+    if record.founding().is_id() && catalog.has_other_folder(record.id, record.join_revision()) {
+        let text =
+            format!("node {} refused: another data folder has joined with its id", record.id);
+        return Err(Failure::new(Code::AlreadyExists, text));
     }
     let mut txn = take_addresses(catalog, record)?;
     let known = node_of(catalog, record.id).ok();

@@ -36,6 +36,8 @@ pub struct Readiness {
     pub format: ClusterFormat,
     /// This node was removed from the cluster.
     pub(crate) is_removed: bool,
+    /// Another data folder has joined with this node's id (FOUND-4).
+    pub(crate) is_id_taken: bool,
 }
 
 impl Readiness {
@@ -87,6 +89,7 @@ impl CatalogView {
             is_member: true,
             is_followed: false,
             is_removed: false,
+            is_id_taken: false,
             format: ClusterFormat::FIRST,
         };
         Self {
@@ -180,19 +183,20 @@ impl CatalogView {
         let format = state.catalog.format();
         self.notify_gateways(&state.catalog);
         let is_listed = state.catalog.node(self.node).is_some();
-        state.was_listed |= is_listed;
+        let join_revision = links.foundings().borrow().join_revision;
+        // An older record is that of a removed node with the same id.
+        state.was_listed |=
+            state.catalog.node_at(self.node).is_some_and(|at| at.revision > join_revision);
         let is_removed = is_bootstrapped && state.was_listed && !is_listed;
         let system = state.catalog.shard(ShardId::SYSTEM).map(|s| &s.record.descriptor);
         // Only voters count: a learner notices neither its removal nor a missing leader, and a
         // witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == self.node && m.role == Role::Voter;
         let is_member = system.is_none_or(|d| d.members.iter().any(votes));
-        let recorded: BTreeMap<_, _> =
-            state.catalog.nodes().map(|n| (n.id, n.founding())).collect();
-        let is_unmarked = recorded.get(&self.node) == Some(&Founding::PENDING);
-        links.foundings().send_if_modified(|known| {
-            std::mem::replace(&mut known.recorded, recorded) != known.recorded
-        });
+        let is_unmarked =
+            state.catalog.node(self.node).is_some_and(|n| n.founding() == Founding::PENDING);
+        Self::notify_links(&state.catalog, links);
+        let is_id_taken = state.catalog.has_other_folder(self.node, join_revision);
         state.withheld.append(&mut changed);
         // REGION-1: what was placed for the node's earlier region must not be stored in this one.
         let has_moved = state
@@ -200,7 +204,7 @@ impl CatalogView {
             .balance()
             .region(self.node)
             .is_some_and(|it| Some(it) != self.region.as_ref());
-        if !is_unmarked && !has_moved {
+        if !is_unmarked && !has_moved && !is_id_taken {
             changed = std::mem::take(&mut state.withheld);
         }
         let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);
@@ -228,6 +232,18 @@ impl CatalogView {
             r.is_member = is_member;
             r.format = format;
             r.is_removed = is_removed;
+            r.is_id_taken = is_id_taken;
+        });
+    }
+
+    /// Tells the links what the catalog records of each node's data folder.
+    fn notify_links(catalog: &Catalog, links: &Links) {
+        let recorded: BTreeMap<_, _> = catalog.nodes().map(|n| (n.id, n.founding())).collect();
+        links.foundings().send_if_modified(|known| {
+            let joins = catalog.nodes().map(|n| (n.id, n.join_revision())).collect();
+            let has_join =
+                std::mem::replace(&mut known.recorded_joins, joins) != known.recorded_joins;
+            std::mem::replace(&mut known.recorded, recorded) != known.recorded || has_join
         });
     }
 

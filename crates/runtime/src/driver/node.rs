@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Feature, LaneId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Feature, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
@@ -145,6 +145,7 @@ impl Node {
             ctx.disk_full.set(Observer::Maintenance, Some(failure), &ctx.lanes);
         }
         ctx.set_founding(identity.founding);
+        ctx.links.foundings().send_modify(|known| known.join_revision = identity.join_revision);
         ctx.set_format(identity.format);
         let initial_members = match identity.origin {
             Origin::Bootstrapped => initial_members(config),
@@ -293,13 +294,14 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
         if !RecordsFile::new(folder.path()).read().is_ok_and(|kept| kept == Default::default()) {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
-        let (cluster, founding) = cluster_to_join(config).await?;
-        let new = Identity { node, cluster, founding, origin: Origin::Joined, format };
+        let (cluster, founding, join_revision) = cluster_to_join(config).await?;
+        let new =
+            Identity { node, cluster, founding, origin: Origin::Joined, join_revision, format };
         return Ok(Identified { identity: folder.claim(new)?, is_verified: true });
     }
     let cluster = config.bootstrap.cluster_id(&config.cluster_name);
     let (founding, origin) = (Founding::PENDING, Origin::Bootstrapped);
-    let new = Identity { node, cluster, founding, origin, format };
+    let new = Identity { node, cluster, founding, origin, join_revision: Revision::ZERO, format };
     if config.bootstrap.members.len() > 1 {
         return Ok(Identified { identity: new, is_verified: false });
     }
@@ -329,6 +331,7 @@ async fn begin(
         bootstrap_catalog(ctx.clone(), initial_members),
         founding::add_after_upgrade(&ctx),
         founding::stop_if_replaced(&ctx, nodes),
+        founding::stop_if_id_is_taken(&ctx),
         leave(&ctx, &folder),
     );
 }

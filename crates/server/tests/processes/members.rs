@@ -229,6 +229,34 @@ async fn wiped_initial_member_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_folder_of_a_reused_id_is_refused() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    let node = cluster.join_node(&client).await;
+    cluster.kill_node(node);
+    done(&cluster, &["cluster", "remove", "4"]).await;
+    let [old, new] = ["old", "new"].map(|name| cluster.folder().join(name));
+    std::fs::rename(cluster.data(node), &old).expect("it is there");
+    cluster.start_node(node);
+    let record = eventually("the new folder has joined", LONG, async || {
+        let catalog = client.newest_catalog().await.map_err(|f| f.to_string())?;
+        catalog.node(NodeId(4)).cloned().ok_or_else(|| "it has no record".to_owned())
+    })
+    .await;
+    cluster.kill_node(node);
+
+    std::fs::rename(cluster.data(node), &new).expect("it is there");
+    std::fs::rename(&old, cluster.data(node)).expect("it is there");
+    cluster.change_ports(node);
+    cluster.start_node(node);
+    assert_eq!(cluster.node(node).exit_code(LONG).await, 1);
+    let said = cluster.node(node).said();
+    assert!(said.contains("no longer belongs to node 4"), "{said}");
+    let catalog = client.newest_catalog().await.expect("the catalog is there");
+    assert_eq!(catalog.node(NodeId(4)), Some(&record));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_initial_member_joins() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(1);

@@ -54,6 +54,11 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
+        if known.join_revision() != ctx.join_revision() {
+            // The record is another folder's: the view is stale, or this node stops (FOUND-4).
+            backoff.wait().await;
+            continue;
+        }
         if is_current(&known, member, nats) && known.founding() == ctx.founding() {
             if ctx.format() == ClusterFormat::NEWEST {
                 return;
@@ -81,6 +86,7 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
 /// Writes a joining node's record, or updates it after a restart with other addresses.
 async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
     let record = member.record(ctx.founding()).with_nats_address(nats);
+    let record = record.with_join_revision(ctx.join_revision());
     let mut backoff = Backoff::up_to(PAUSE);
     while !ctx.is_stopping() {
         match client.put_node(&record).await {

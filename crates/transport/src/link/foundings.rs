@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::NodeId;
+use atoll_base::{NodeId, Revision};
 use atoll_cluster::catalog::Founding;
 use atoll_wire::peer_v1::Hello;
 
@@ -18,6 +18,10 @@ pub struct Foundings {
     pub recorded: BTreeMap<NodeId, Founding>,
     /// Peers at whose address a node of another cluster runs.
     pub foreign: BTreeSet<NodeId>,
+    /// The join revision of its data folder.
+    pub join_revision: Revision,
+    /// The join revisions in the catalog's node records.
+    pub recorded_joins: BTreeMap<NodeId, Revision>,
 }
 
 impl Foundings {
@@ -27,7 +31,7 @@ impl Foundings {
         let (own, theirs) = (self.own, Founding(hello.founding));
         let recorded = self.recorded.get(&NodeId(hello.from));
         if theirs == own || recorded == Some(&theirs) || hello.recipient_founding == Some(own.0) {
-            return None;
+            return self.refusal_of_folder(hello);
         }
         // A new folder may have stored the id since it sent this hello.
         let is_older = theirs == Founding::NONE && recorded == Some(&Founding::PENDING);
@@ -35,11 +39,28 @@ impl Foundings {
         let start = if is_sure { FOREIGN } else { "peer link refused" };
         Some(format!("{start}: node {} has {theirs}, node {} has {own}", hello.from, hello.to))
     }
+
+    /// FOUND-4. A later folder than the recorded one is accepted, since the catalog may be stale.
+    pub(super) fn refusal_of_folder(&self, hello: &Hello) -> Option<String> {
+        let recorded = self.recorded_joins.get(&NodeId(hello.from))?;
+        (hello.join_revision < recorded.0).then(|| {
+            format!("peer link refused: another data folder has joined as node {}", hello.from)
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_earlier_folder_of_a_node_is_refused() {
+        let recorded_joins = [(NodeId(0), Revision(5))].into();
+        let known = Foundings { recorded_joins, ..Foundings::default() };
+        let refuses =
+            |join_revision| known.refusal(&Hello { join_revision, ..Hello::default() }).is_some();
+        assert_eq!([0, 4, 5, 6].map(refuses), [true, true, false, false]);
+    }
 
     #[test]
     fn nodes_differ_only_as_a_catalog_expects() {

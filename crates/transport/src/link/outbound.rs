@@ -509,6 +509,7 @@ impl Owner {
         let foundings = self.foundings.borrow();
         let hello = Hello {
             founding: foundings.own.0,
+            join_revision: foundings.join_revision.0,
             recipient_founding: foundings.recorded.get(&self.to).map(|it| it.0),
             cluster: self.identity.cluster,
             from: self.identity.node.0,

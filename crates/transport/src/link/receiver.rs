@@ -140,9 +140,10 @@ impl Receiver {
         let refused = async {
             let (mut own, mut why) = (None, None);
             let refuses = |known: &super::Foundings| {
-                if own.replace(known.own) != Some(known.own) {
-                    why = known.refusal(&hello);
-                }
+                why = match own.replace(known.own) == Some(known.own) {
+                    true => known.refusal_of_folder(&hello),
+                    false => known.refusal(&hello),
+                };
                 why.is_some()
             };
             let _ = foundings.wait_for(refuses).await;

@@ -5,12 +5,14 @@
 //!   marked. It stores the id before that, so a folder with users' data names its cluster.
 //! - **FOUND-3** A node stops if another cluster has replaced the majority of its own, because the
 //!   clients of that cluster would read from it.
+//! - **FOUND-4** A node stops if another data folder has joined with its id, because the two would
+//!   act as one voter. Until then it can't change the record, and peers refuse its links.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_client::link::{Credentials, RemoteLinks};
 use atoll_client::{Client, ClientBuilder, Options};
 use atoll_cluster::catalog::Founding;
@@ -29,6 +31,11 @@ impl NodeContext {
     /// What this node's data folder records.
     pub fn founding(&self) -> Founding {
         self.links.foundings().borrow().own
+    }
+
+    /// The join revision that this node's data folder records.
+    pub fn join_revision(&self) -> Revision {
+        self.links.foundings().borrow().join_revision
     }
 
     pub(crate) fn set_founding(&self, founding: Founding) {
@@ -111,6 +118,20 @@ pub(crate) async fn add_after_upgrade(ctx: &Arc<NodeContext>) {
             return;
         }
     }
+}
+
+/// FOUND-4. The folder gets no mark, so each start asks the catalog again.
+pub(crate) async fn stop_if_id_is_taken(ctx: &NodeContext) {
+    if ctx.catalog.readiness().wait_for(|r| r.is_id_taken).await.is_err() {
+        return;
+    }
+    ctx.fatal_error.send_replace(Some(format!(
+        "data folder {} no longer belongs to node {}: another folder has joined the cluster with \
+         that id. Start the node with that folder, or join with a new folder and an id that was \
+         never used (atoll serve --node-id NEW --join HOST:PORT)",
+        ctx.data_folder.display(),
+        ctx.node
+    )));
 }
 
 /// FOUND-3. `initial` are the voters of shard 1 while the catalog is unknown.

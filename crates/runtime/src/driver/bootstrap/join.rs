@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry};
+use atoll_base::{ClusterFormat, Code, Failure, Feature, NodeId, Retry, Revision};
 use atoll_client::Client;
 use atoll_cluster::Catalog;
 use atoll_cluster::catalog::Founding;
@@ -31,8 +31,10 @@ pub enum JoinError {
     TooNew { format: ClusterFormat },
 }
 
-/// Fetches the ids of the cluster at the `join` addresses.
-pub(crate) async fn cluster_to_join(config: &NodeConfig) -> Result<(u64, Founding), JoinError> {
+/// Fetches the ids of the cluster at the `join` addresses, and the new folder's join revision.
+pub(crate) async fn cluster_to_join(
+    config: &NodeConfig,
+) -> Result<(u64, Founding, Revision), JoinError> {
     let unreachable = |source| JoinError::Unreachable { join: config.join.join(","), source };
     let client = Client::builder().addresses(&config.join).tls(config.tls.clone()).as_node();
     let client = client.start().map_err(unreachable)?;
@@ -46,7 +48,11 @@ pub(crate) async fn cluster_to_join(config: &NodeConfig) -> Result<(u64, Foundin
         return Err(JoinError::Taken { node, address });
     }
     let cluster = catalog.cluster().map(|c| c.cluster_id).zip(catalog.founding());
-    Ok(cluster.expect("a client that is connected knows the cluster"))
+    let (cluster, founding) = cluster.expect("a client that is connected knows the cluster");
+    // In the node's record, the revision follows the founding id.
+    let can_record = format.has(Feature::JoinRevisions) && founding.is_id();
+    let join_revision = if can_record { catalog.revision() } else { Revision::ZERO };
+    Ok((cluster, founding, join_revision))
 }
 
 /// Each attempt lasts for the client's timeout.

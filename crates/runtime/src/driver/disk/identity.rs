@@ -9,7 +9,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use atoll_base::{ClusterFormat, NodeId};
+use atoll_base::{ClusterFormat, NodeId, Revision};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::catalog::region::Region;
 use atoll_storage::{Disk, RealDisk};
@@ -21,6 +21,8 @@ pub(crate) struct Identity {
     pub(crate) cluster: u64,
     pub(crate) founding: Founding,
     pub(crate) origin: Origin,
+    /// Tells this folder from others with the same node id (FOUND-4).
+    pub(crate) join_revision: Revision,
     /// The newest format that the folder may contain.
     pub(crate) format: ClusterFormat,
 }
@@ -186,11 +188,14 @@ impl DataFolder {
             Origin::Bootstrapped => "founded",
             Origin::Joined => "joined",
         };
-        let text = format!(
+        let mut text = format!(
             "atoll data folder\nformat {}\nnode {}\ncluster {:016x}\norigin {origin}\n\
              founding {:016x}\n",
             identity.format, identity.node, identity.cluster, identity.founding.0
         );
+        if identity.join_revision > Revision::ZERO {
+            text = format!("{text}join-revision {}\n", identity.join_revision.0);
+        }
         let written = replace_file(&self.path, "IDENTITY", text.as_bytes());
         written.map_err(|source| self.failed("writing IDENTITY", source))
     }
@@ -214,6 +219,10 @@ impl DataFolder {
             founding: match (field("founding"), number("founding", 16)) {
                 (Some(_), None) => return Err(unreadable("its founding id is not a number")),
                 (_, id) => id.map_or(Founding::NONE, Founding),
+            },
+            join_revision: match (field("join-revision"), number("join-revision", 10)) {
+                (Some(_), None) => return Err(unreadable("its join revision is not a number")),
+                (_, revision) => revision.map_or(Revision::ZERO, Revision),
             },
             origin: match field("origin").map(str::trim) {
                 None | Some("founded") => Origin::Bootstrapped,
@@ -254,6 +263,7 @@ mod tests {
             cluster: 0xabc,
             founding: Founding::PENDING,
             origin: Origin::Joined,
+            join_revision: Revision(12),
             format: ClusterFormat::FIRST,
         };
         assert_eq!(folder.claim(identity).unwrap(), identity);
