@@ -132,6 +132,7 @@ pub const ALL: &[&str] = &[
     "a snapshot widened a replica",
     "a snapshot's sender no longer had it",
     "a snapshot's sending was given up",
+    "a split began without one of the replicas",
     "a staged snapshot is installed after a restart",
     "a stale read was too old and asked for a confirmation",
     "a takeover was refused to protect the primary",

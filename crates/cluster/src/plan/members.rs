@@ -183,6 +183,16 @@ pub fn quorum(catalog: &Catalog, shard: &Descriptor, voters: usize) -> usize {
     }
 }
 
+/// Whether the members that work can commit an entry: a majority, or the whole in-sync set.
+pub fn can_commit(catalog: &Catalog, shard: &Descriptor, works: impl Fn(NodeId) -> bool) -> bool {
+    if let Some(set) = catalog.in_sync(shard.shard) {
+        let count = set.nodes.len();
+        return count >= quorum(catalog, shard, count) && set.nodes.iter().all(|it| works(*it));
+    }
+    let voters = shard.members.iter().filter(|it| it.role.votes());
+    voters.clone().filter(|it| works(it.node)).count() > voters.count() / 2
+}
+
 /// Plans to prefer `node` as the leader: it becomes the first member.
 ///
 /// # Errors

@@ -13,7 +13,9 @@ use atoll_cluster::catalog::balance::Pin;
 use atoll_cluster::descriptor::{Descriptor, ReplicaMember, voters};
 use atoll_cluster::placement::Rules;
 use atoll_cluster::plan;
-use atoll_cluster::report::Reports;
+use atoll_cluster::report::{
+    ReplicaReport, Reports, WAITING_FOR_ANOTHER_SNAPSHOT, waits_for_backup,
+};
 
 use super::round::{Action, Round, SplitAt};
 use super::timers::{Condition, Rates};
@@ -108,7 +110,7 @@ impl Round<'_> {
                 let may_start = slots > 0 && !paused.contains(&shard.shard);
                 let rank = spread.as_ref().and_then(|it| it.split_rank(i));
                 if let Some(at) = self.split_point(shard, rates, rank) {
-                    if may_start && may_split && self.can_resize(shard) {
+                    if may_start && may_split && self.can_split(shard, &at) {
                         self.taken.insert(shard.shard);
                         self.actions.push(Action::Split { shard: shard.clone(), at });
                         (slots, count) = (slots - 1, count + 1);
@@ -138,6 +140,23 @@ impl Round<'_> {
         }
     }
 
+    /// A shard grows while a replica is away, so a split for bytes or keys does not wait for it.
+    fn can_split(&self, shard: &Descriptor, at: &SplitAt) -> bool {
+        if let SplitAt::Key(_) = at {
+            return self.can_resize(shard);
+        }
+        let is_settled = |leader: &ReplicaReport| {
+            matches!(leader.waiting_for.as_str(), "" | WAITING_FOR_ANOTHER_SNAPSHOT)
+                || waits_for_backup(&leader.waiting_for)
+        };
+        let is_ready = |node| self.view.is_ready(shard, node);
+        self.is_free(shard)
+            && self.view.leader(shard).is_some_and(is_settled)
+            && plan::members::can_commit(self.view.catalog, shard, is_ready)
+ // CATCH-UP-4: a replica that misses the split may lose the child's keys to a snapshot.
+ && voters(shard).filter(|it| is_ready(*it)).count() >= voters(shard).count().min(2)
+    }
+
     fn can_resize(&self, shard: &Descriptor) -> bool {
         self.is_free(shard) && self.view.is_healthy(shard) && self.view.size(shard).is_some()
     }
@@ -149,12 +168,14 @@ impl Round<'_> {
         let is_hot = is_busy
             && !self.taken.contains(&id)
             && self.timers.observe(Condition::Hot(id)) >= settings.split_after;
+        let size = self.view.size(d)?;
+        let is_large = size.bytes > settings.split_size && size.keys >= 2;
         if let Some(rank) = rank {
             let time = self.timers.observe(Condition::Uneven(id));
-            return (time >= SPREAD_AFTER.min(settings.split_after)).then_some(SplitAt::Rank(rank));
+            let is_due = is_large || time >= SPREAD_AFTER.min(settings.split_after);
+            return is_due.then_some(SplitAt::Rank(rank));
         }
-        let size = self.view.size(d)?;
-        if size.bytes > settings.split_size && size.keys >= 2 {
+        if is_large {
             return Some(SplitAt::Rank(size.keys / 2));
         }
         let key = self.view.leader(d)?.load_key.as_ref().filter(|_| is_hot)?;

@@ -4,6 +4,7 @@ mod copies;
 mod operations;
 mod regions;
 mod scale;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -84,7 +84,7 @@ pub(super) struct Memory {
     pub(super) timers: BTreeMap<&'static str, Time>,
     /// The operation's node did not respond for one shard; the others don't wait for it again.
     pub(super) is_down: bool,
-    /// The balancer may merge the shard that is split off.
+    /// See [`OperationPlanner::mergeable`](super::OperationPlanner::mergeable).
     pub(super) is_mergeable: bool,
 }
 

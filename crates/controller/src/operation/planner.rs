@@ -53,7 +53,7 @@ impl OperationPlanner {
         Self { operation, planned: None, refusal: None, memory, revisions, changed_at: None }
     }
 
-    /// Marks the shard that this planner splits off as one that the balancer may merge again.
+    /// Marks a split as the balancer's: it needs only a quorum, and its parts may be merged again.
     #[must_use]
     pub fn mergeable(mut self) -> Self {
         self.memory.is_mergeable = true;

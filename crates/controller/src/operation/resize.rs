@@ -10,7 +10,8 @@ use atoll_cluster::descriptor::{Descriptor, Merge};
 use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::merge::{self, MemberStep, Step};
 use atoll_cluster::plan::{self, balance, members, operation};
-use atoll_cluster::request::ResponseBody;
+use atoll_cluster::report::waits_for_backup;
+use atoll_cluster::request::{ReplicaStatus, ResponseBody};
 use bytes::Bytes;
 
 use super::pass::{
@@ -49,7 +50,11 @@ impl Pass<'_> {
         let Some(mut split) = self.unless_busy(plan::split(catalog, keyspace, key))? else {
             return Ok(self.finish(None));
         };
-        sides.iter().take(1).try_for_each(|whole| self.check_members(whole, "split"))?;
+        match sides.first() {
+            Some(whole) if self.memory.is_mergeable => self.check_split_quorum(whole)?,
+            Some(whole) => self.check_members(whole, "split")?,
+            None => {}
+        }
         if self.memory.is_mergeable {
             let mark = balance::mark_mergeable(catalog, split.child.shard)?;
             plan::txn::join(&mut split.txn, mark.unwrap_or_default());
@@ -164,19 +169,7 @@ impl Pass<'_> {
                 format!("shard {id} can't be {verb} now: {why}"),
             )
         };
-        // A new shard would inherit a member that is half added.
-        let is_changing = |it: &&Operation| {
-            matches!(it.goal, Goal::Members(..)) && it.shard == id && it.stage > Stage::Unchanged
-        };
-        let other = self.catalog.balance().running().find(is_changing);
-        let waiting = match other {
-            Some(other) => Some(format!("waits for operation {}: {}", other.id, other.goal)),
-            None => self.confirm(shard)?.err(),
-        };
-        if let Some(text) = waiting {
-            let late = Failure::new(Code::DeadlineExceeded, format!("shard {id} {text}"));
-            return Err(self.retry(id, late.with_happened(Happened::No)));
-        }
+        self.check_settled(shard)?;
         let statuses = self.statuses(&replicas(shard))?;
         for node in shard.members.iter().map(|member| member.node) {
             let Err(failure) = self.ask((id, Some(node), Query::Status))?.clone() else { continue };
@@ -196,6 +189,53 @@ impl Pass<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Waits for the members that commit and finish a split. The others learn of it later.
+    fn check_split_quorum(&mut self, shard: &Descriptor) -> Planned<()> {
+        self.check_settled(shard)?;
+        let statuses = self.statuses(&replicas(shard))?;
+        let commit = statuses.iter().map(|it| it.commit_index.0).max().unwrap_or_default();
+        let is_current = |it: &ReplicaStatus| {
+            matches!(it.state, "leader" | "follower" | "learner" | "witness")
+                && commit.saturating_sub(it.applied_index.0) <= LAG_MAX
+        };
+        let works = |node| statuses.iter().any(|it| it.node == node && is_current(it));
+        if !members::can_commit(self.catalog, shard, works) {
+            let id = shard.shard;
+            let text = format!("shard {id} can't be split now: too few replicas are up to date");
+            return Err(self.retry(id, Failure::new(Code::PreconditionFailed, text)));
+        }
+        if !shard.members.iter().all(|it| works(it.node)) {
+            atoll_base::cov_mark!("a split began without one of the replicas");
+        }
+        Ok(())
+    }
+
+    /// Waits for the end of a change of members.
+    fn check_settled(&mut self, shard: &Descriptor) -> Planned<()> {
+        let id = shard.shard;
+        // A new shard would inherit a member that is half added.
+        let is_changing = |it: &&Operation| {
+            matches!(it.goal, Goal::Members(..)) && it.shard == id && it.stage > Stage::Unchanged
+        };
+        let other = self.catalog.balance().running().find(is_changing);
+        let waiting = match other {
+            Some(other) => Some(format!("waits for operation {}: {}", other.id, other.goal)),
+            None if self.memory.is_mergeable && self.lacks_only_backup(shard)? => None,
+            None => self.confirm(shard)?.err(),
+        };
+        if let Some(text) = waiting {
+            let late = Failure::new(Code::DeadlineExceeded, format!("shard {id} {text}"));
+            return Err(self.retry(id, late.with_happened(Happened::No)));
+        }
+        Ok(())
+    }
+
+    /// A primary does not confirm its members while a backup catches up, although they are settled.
+    fn lacks_only_backup(&self, shard: &Descriptor) -> Planned<bool> {
+        let statuses = self.statuses(&replicas(shard))?;
+        Ok(statuses.iter().any(|it| it.epoch == shard.epoch && waits_for_backup(&it.waits_for)))
     }
 
     /// Clients may choose lease ids. Two leases with the same one would become one lease.

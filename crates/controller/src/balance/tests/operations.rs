@@ -4,6 +4,7 @@ use atoll_api::TxnStep;
 use atoll_base::{Code, Happened, LogIndex};
 use atoll_cluster::catalog::check::check_change;
 use atoll_cluster::plan::operation::{self, *};
+use atoll_cluster::report::waits_for_backup;
 use atoll_cluster::{ConfirmedMembers, ReplicaStatus, ResponseBody};
 
 use super::*;
@@ -38,8 +39,11 @@ impl Model {
 
     fn respond(&mut self, (shard, node, query): Request) -> Response {
         let d = self.catalog.live_shard(shard).unwrap();
-        let is_settled =
-            self.waiting_for.is_empty() && voters(d).all(|node| self.has_data(node, shard));
+        let missed_split = |node: NodeId| {
+            self.down.contains(&node.0) && d.parent.is_some_and(|it| self.has_data(node, it))
+        };
+        let is_settled = self.waiting_for.is_empty()
+            && voters(d).all(|node| self.has_data(node, shard) || missed_split(node));
         let node = node.unwrap_or_default();
         Ok(match query {
             _ if self.down.contains(&node.0) => {
@@ -58,6 +62,10 @@ impl Model {
                     state,
                     shape_epoch,
                     persisted_index,
+                    epoch: d.epoch,
+                    waits_for: Some(self.waiting_for.clone())
+                        .filter(|it| waits_for_backup(it))
+                        .unwrap_or_default(),
                     ..Default::default()
                 })
             }
