@@ -31,7 +31,7 @@ groups:
           summary: "The check {{ $labels.check }} finds availability or redundancy reduced"
           description: Run atoll doctor, which names the nodes and shards.
       - alert: AtollAtRisk
-        expr: max by (check) (atoll_health_problems{level="warn",check!="unreplicated"}) > 0
+        expr: max by (check) (atoll_health_problems{level="warn",check!~"unreplicated|catch-up"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -110,7 +110,9 @@ pub use atoll_cluster::placement::{Placement, PlacementProblem};
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
 pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
-pub use atoll_cluster::usage::{ClusterUsage, NodeUsage, ShardUsage, StoredSize, Traffic};
+pub use atoll_cluster::usage::{
+    ClusterUsage, NodeCatchUp, NodeUsage, ShardUsage, StoredSize, Traffic,
+};
 pub use atoll_cluster::watch_position::WatchPosition;
 pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,

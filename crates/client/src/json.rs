@@ -8,7 +8,7 @@ use atoll_client_lite::{
 use atoll_cluster::catalog::region::Region;
 use atoll_cluster::job::{JobId, JobState};
 use atoll_cluster::placement::Placement;
-use atoll_cluster::usage::ClusterUsage;
+use atoll_cluster::usage::{ClusterUsage, NodeCatchUp};
 use atoll_cluster::{Catalog, ReplicaStatus};
 use serde_json::{Value, json};
 
@@ -142,12 +142,28 @@ pub fn status_json(status: &ClusterStatus) -> Value {
 }
 
 /// Adds `load` and `bytes` to the nodes of [`status_json`]; they are null where unknown.
+/// A node that is catching up also gets `catch_up`.
 pub fn add_usage(status: &mut Value, usage: &ClusterUsage) {
     for node in status["nodes"].as_array_mut().into_iter().flatten() {
+        let catch_up = node["id"].as_u64().and_then(|id| usage.catch_ups.get(&NodeId(id)));
         let usage = node["id"].as_u64().and_then(|id| usage.nodes.get(&NodeId(id)));
         node["load"] = json!(usage.map(|it| it.load));
         node["bytes"] = json!(usage.map(|it| it.bytes));
+        if let Some(it) = catch_up {
+            node["catch_up"] = catch_up_json(it);
+        }
     }
+}
+
+fn catch_up_json(it: &NodeCatchUp) -> Value {
+    json!({
+        "shards": it.shards,
+        "shards_left": it.shards_left,
+        "done_bytes": it.done_bytes,
+        "left_bytes": it.left_bytes,
+        "bytes_per_second": it.bytes_per_second,
+        "seconds_left": it.time_left.map(|time| time.as_secs()),
+    })
 }
 
 /// Adds `region` to the nodes of [`status_json`]; it is null for a node without one.

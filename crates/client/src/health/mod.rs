@@ -2,6 +2,7 @@
 //! read all report these, so that they can't disagree.
 
 mod backups;
+pub mod catch_up;
 mod damage;
 mod history;
 mod links;
@@ -36,12 +37,14 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     let catalog = client.catalog();
     let (status, links, lanes) =
         tokio::join!(client.cluster_status(), links(client), lanes(client, &catalog));
-    let usage = by_keyspace(&catalog, &ClusterUsage::new(&catalog, &lanes));
+    let measured = ClusterUsage::new(&catalog, &lanes);
+    let usage = by_keyspace(&catalog, &measured);
     let status = status?;
     let mut findings = nodes::check(&status);
     findings.extend(links.check(&catalog));
     findings.extend(links.check_faults());
     findings.extend(shards::check(&status, &catalog, &links));
+    findings.extend(catch_up::check(&measured));
     findings.extend(nodes::check_hosts(&status));
     findings.extend(regions::check(&status, &catalog));
     findings.extend(damage::check(&links));

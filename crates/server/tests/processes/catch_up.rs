@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_client::{Keys, Keyspace};
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, eventually, leader, sized};
+use crate::harness::{Cluster, eventually, http_get, leader, sized};
 
 /// A short log, so that it is compacted past a follower that is down.
 const SETTINGS: &[&str] = &[
@@ -83,6 +83,13 @@ async fn a_follower_away_for_long_catches_up_by_snapshot() {
         before.last_index,
         back.first_index
     );
+    eventually("/caught-up succeeds", LONG, async || {
+        match http_get(&cluster.http_address(away), "/caught-up")? {
+            (200, _) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
     going_on.await.expect("the clients are well");
     assert!(most < RESIDENT_MAX, "a node took {} MiB", most >> 20);
 

@@ -3,12 +3,14 @@
 //! A restarted follower can't know how far behind it is, so each replica is compared with its
 //! leader. Nodes that lead none of this node's shards need not be up.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId};
+use atoll_base::{Feature, NodeId, ShardId};
 use atoll_client::{Client, ClusterStatus};
+use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
+use atoll_cluster::usage::{CatchUp, LAG_BYTES_MAX};
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_runtime::driver::NodeContext;
 use axum::Router;
@@ -26,11 +28,14 @@ struct Probe {
     client: Client,
     /// Nodes that did not respond during the current check.
     unreachable: BTreeSet<NodeId>,
+    /// What this node lacks, by sender and shard, for the lanes that the current check has asked.
+    transfers: BTreeMap<(NodeId, ShardId), Option<CatchUp>>,
 }
 
 pub(super) fn routes(ctx: Arc<NodeContext>, client: Client) -> Router {
     // One check at a time: the route needs no login and sends requests to other nodes.
-    let probe = Mutex::new(Probe { ctx, client, unreachable: BTreeSet::new() });
+    let probe =
+        Mutex::new(Probe { ctx, client, unreachable: BTreeSet::new(), transfers: BTreeMap::new() });
     Router::new().route("/caught-up", get(caught_up)).with_state(Arc::new(probe))
 }
 
@@ -46,6 +51,7 @@ impl Probe {
             return Err(reason);
         }
         self.unreachable.clear();
+        self.transfers.clear();
         // The local catalog may lack shards that were created while the node was down.
         let catalog = self.client.newest_catalog().await.map_err(|failure| failure.message)?;
         for shard in catalog.descriptors() {
@@ -74,7 +80,33 @@ impl Probe {
         }
         let leader = replica.leader.ok_or("no leader")?;
         let leader = self.status(leader, shard.shard).await?;
-        compare(&replica, &leader)
+        compare(&replica, &leader)?;
+        let is_measured = self.ctx.catalog.with(|it| it.format().has(Feature::UsageMeasurements));
+        if replica.applied_index >= leader.commit_index || !is_measured {
+            return Ok(());
+        }
+        self.transfer(leader.node, shard.shard).await?.map_or(Ok(()), check_bytes)
+    }
+
+    /// `None` if this node keeps pace with the leader, however much is being written, or if the
+    /// leader's build does not report that.
+    async fn transfer(
+        &mut self,
+        leader: NodeId,
+        shard: ShardId,
+    ) -> Result<Option<CatchUp>, String> {
+        if !self.transfers.contains_key(&(leader, shard)) {
+            let request = RequestBody::Scrub(ScrubRequest::Usage);
+            let lane = match self.client.ask_node(leader, shard, request, STATUS_TIMEOUT).await {
+                Ok(ResponseBody::Scrub(ScrubResponse::Usage(lane))) => lane,
+                Ok(_) => return Err(format!("node {leader} returned no usage")),
+                Err(failure) => return Err(format!("node {leader}: {}", failure.message)),
+            };
+            self.transfers.extend(lane.replicas.iter().map(|it| ((leader, it.shard), None)));
+            let own = lane.catch_ups.iter().filter(|it| it.node == self.ctx.node);
+            self.transfers.extend(own.map(|it| ((leader, it.shard), Some(*it))));
+        }
+        Ok(self.transfers.get(&(leader, shard)).copied().flatten())
     }
 
     async fn check_majority(&mut self, shard: &Descriptor) -> Result<(), String> {
@@ -117,11 +149,31 @@ fn compare(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Result<(), String
     }
 }
 
+/// A few entries can hold hundreds of megabytes.
+fn check_bytes(transfer: CatchUp) -> Result<(), String> {
+    match transfer.left_bytes.filter(|_| !transfer.needs_snapshot) {
+        Some(0..=LAG_BYTES_MAX) => Ok(()),
+        Some(bytes) => Err(format!("{bytes} bytes behind, limit {LAG_BYTES_MAX}")),
+        None => Err("the replica needs a snapshot".to_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use atoll_base::LogIndex;
 
     use super::*;
+
+    #[test]
+    fn replica_that_lacks_many_bytes_or_a_snapshot_is_not_caught_up() {
+        let mut transfer = CatchUp::default();
+        transfer.left_bytes = Some(LAG_BYTES_MAX + 1);
+        assert_eq!(check_bytes(transfer).unwrap_err(), "16777217 bytes behind, limit 16777216");
+        transfer.left_bytes = Some(LAG_BYTES_MAX);
+        assert_eq!(check_bytes(transfer), Ok(()));
+        transfer.needs_snapshot = true;
+        assert!(check_bytes(transfer).is_err());
+    }
 
     #[test]
     fn lagging_or_rebuilding_replica_is_not_caught_up() {

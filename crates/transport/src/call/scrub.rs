@@ -3,7 +3,7 @@
 use atoll_api::KeyRange;
 use atoll_base::{Failure, KeyspaceId, LogIndex, NodeId, ShardId, VersionVector};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
-use atoll_cluster::usage::{LaneUsage, ReplicaUsage, Traffic};
+use atoll_cluster::usage::{CatchUp, LaneUsage, ReplicaUsage, Traffic};
 use atoll_wire::v1 as pb;
 use pb::scrub_request::{Empty, Read, Step};
 use pb::scrub_response::{Damaged, Hash, State};
@@ -97,6 +97,7 @@ fn encode_usage(lane: LaneUsage) -> pb::LaneUsage {
         lanes: lane.lanes.into(),
         capacity_bytes: lane.capacity_bytes,
         replicas: lane.replicas.into_iter().map(replica).collect(),
+        catch_ups: lane.catch_ups.into_iter().map(encode_catch_up).collect(),
         traffic: lane.traffic.into_iter().flatten().map(traffic).collect(),
     }
 }
@@ -117,7 +118,32 @@ fn decode_usage(wire: pb::LaneUsage) -> LaneUsage {
     lane.lanes = u16::try_from(wire.lanes).unwrap_or(u16::MAX);
     lane.traffic = (!wire.traffic.is_empty()).then(|| traffic.collect());
     lane.replicas = wire.replicas.into_iter().map(replica).collect();
+    lane.catch_ups = wire.catch_ups.into_iter().map(decode_catch_up).collect();
     lane
+}
+
+fn encode_catch_up(it: CatchUp) -> pb::lane_usage::CatchUp {
+    pb::lane_usage::CatchUp {
+        shard: it.shard.0,
+        node: it.node.0,
+        needs_snapshot: it.needs_snapshot,
+        waiting: it.is_waiting,
+        done_bytes: it.done_bytes,
+        left_bytes: it.left_bytes,
+        bytes_per_second: it.bytes_per_second,
+    }
+}
+
+fn decode_catch_up(wire: pb::lane_usage::CatchUp) -> CatchUp {
+    let mut it = CatchUp::default();
+    it.shard = ShardId(wire.shard);
+    it.node = NodeId(wire.node);
+    it.needs_snapshot = wire.needs_snapshot;
+    it.is_waiting = wire.waiting;
+    it.done_bytes = wire.done_bytes;
+    it.left_bytes = wire.left_bytes;
+    it.bytes_per_second = wire.bytes_per_second;
+    it
 }
 
 fn encode_position(at: &ScrubPosition) -> pb::ScrubPosition {
@@ -128,4 +154,25 @@ fn decode_position(wire: pb::ScrubPosition) -> Result<ScrubPosition, Failure> {
     let updates = VersionVector::decode(wire.updates);
     let updates = updates.map_err(|_| malformed("the position has no valid version vector"))?;
     Ok(ScrubPosition { index: LogIndex(wire.index), updates })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn catch_ups_survive_the_wire() {
+        let catch_up = |waiting: bool| pb::lane_usage::CatchUp {
+            shard: 1,
+            node: 2,
+            needs_snapshot: !waiting,
+            waiting,
+            done_bytes: 3,
+            left_bytes: waiting.then_some(4),
+            bytes_per_second: 5,
+        };
+        let catch_ups = vec![catch_up(true), catch_up(false)];
+        let wire = pb::LaneUsage { catch_ups, ..Default::default() };
+        assert_eq!(encode_usage(decode_usage(wire.clone())), wire);
+    }
 }
