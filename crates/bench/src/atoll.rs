@@ -62,6 +62,11 @@ impl Atoll {
         self.ports.iter().map(|[client, ..]| *client).collect()
     }
 
+    pub(crate) fn http_port(&self, node: usize) -> u16 {
+        let [.., http] = self.ports[node];
+        http
+    }
+
     /// The command line, connected to this cluster.
     pub(crate) fn cli(&self) -> Command {
         let mut command = Command::new(&self.binary);

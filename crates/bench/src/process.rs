@@ -88,6 +88,11 @@ impl Server {
         Ok(number_in(self.child.id(), "status", "VmHWM:")? << 10)
     }
 
+    /// An upper bound of the bytes that it has written to disks; see [`written_bytes`].
+    pub(crate) fn written_bytes(&self) -> Result<u64> {
+        number_in(self.child.id(), "io", "write_bytes:")
+    }
+
     /// Bytes that it has read from files, also from the page cache.
     pub(crate) fn read_bytes(&self) -> Result<u64> {
         number_in(self.child.id(), "io", "rchar:")

@@ -12,18 +12,18 @@ use super::phases::{Amount, Cluster};
 use crate::target::SERVERS;
 use crate::workload::Workload;
 
-const KEYSPACE: &str = "bulk";
+pub(super) const KEYSPACE: &str = "bulk";
 /// A request has the adjacent keys of about this many bytes.
 const REQUEST_BYTES: u64 = 100_000;
 const REQUESTS_IN_FLIGHT: usize = 16;
 /// Values are slices of this much random data, which is more than compression looks back.
 const POOL_BYTES: u64 = 32 << 20;
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Keys in groups that one request writes, and their values.
 pub(super) struct DataSet {
-    groups: u64,
-    keys_per_group: u64,
+    pub(super) groups: u64,
+    pub(super) keys_per_group: u64,
     value_bytes: u64,
     pool: Bytes,
 }
@@ -37,12 +37,12 @@ impl DataSet {
         Self { groups, keys_per_group, value_bytes, pool: pool.collect() }
     }
 
-    fn amount(&self, groups: usize) -> Amount {
+    pub(super) fn amount(&self, groups: usize) -> Amount {
         let items = groups as u64 * self.keys_per_group;
         Amount { items, bytes: items * self.value_bytes, copies: SERVERS as u64 }
     }
 
-    fn title(&self, what: &str) -> String {
+    pub(super) fn title(&self, what: &str) -> String {
         let megabytes = self.amount(self.groups as usize).bytes / 1_000_000;
         format!("{megabytes} MB in {what} of {} bytes", self.value_bytes)
     }
@@ -57,7 +57,7 @@ impl DataSet {
         (group * self.keys_per_group..(group + 1) * self.keys_per_group).map(Workload::key)
     }
 
-    fn value(&self, rng: &mut Rng) -> Bytes {
+    pub(super) fn value(&self, rng: &mut Rng) -> Bytes {
         let from = rng.below(POOL_BYTES - 8) as usize;
         self.pool.slice(from..from + self.value_bytes as usize)
     }
@@ -122,7 +122,7 @@ async fn create_keyspace(cluster: &Cluster) -> Result<Keyspace> {
     Ok(cluster.atoll.library().await?.keyspace(KEYSPACE).with_timeout(TIMEOUT))
 }
 
-async fn run_all<T: Send + 'static>(
+pub(super) async fn run_all<T: Send + 'static>(
     requests: impl Iterator<Item: Future<Output = Result<T, atoll_client::Failure>> + Send + 'static>,
 ) -> Result<()> {
     let mut running = JoinSet::new();

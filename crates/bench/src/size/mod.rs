@@ -3,9 +3,11 @@
 //!
 //! [`phases`] runs a piece of bulk work and prints what it has cost. [`bulk`] has that work,
 //! [`light_client`] the client that must not notice it, and [`beside_etcd`] the comparison.
+//! [`catch_up`] has a node that returns under load.
 
 mod beside_etcd;
 mod bulk;
+mod catch_up;
 mod light_client;
 mod phases;
 
@@ -26,7 +28,8 @@ pub(crate) struct SizeArgs {
     /// The etcd program.
     #[arg(long, env = "ETCD_BIN", default_value = "etcd")]
     etcd: PathBuf,
-    /// The sizes of the data. The disk needs five times the largest. Streams get the smallest.
+    /// The sizes of the data. The disk needs five times the largest. Streams and catching up get
+    /// the smallest.
     #[arg(long, value_delimiter = ',', default_value = "1000,10000")]
     megabytes: Vec<u64>,
     /// The sizes of the values, in bytes.
@@ -38,6 +41,11 @@ pub(crate) struct SizeArgs {
     /// The run fails when a node has had more resident memory.
     #[arg(long, default_value_t = 1024)]
     memory_mib: u64,
+    /// Measures only the node that returns under load.
+    #[arg(long)]
+    only_catch_up: bool,
+    #[command(flatten)]
+    catch_up: catch_up::CatchUpArgs,
 }
 
 impl SizeArgs {
@@ -49,6 +57,12 @@ impl SizeArgs {
             ensure!((1..=1_000_000).contains(&value_bytes), "values have 1 to 1,000,000 bytes");
             for megabytes in &self.megabytes {
                 let data = DataSet::new(megabytes * 1_000_000, value_bytes);
+                if Some(megabytes) == smallest {
+                    self.catch_up.run(atoll, &data, plan, memory_bytes_max).await?;
+                }
+                if self.only_catch_up {
+                    continue;
+                }
                 bulk::keys(phases::start(atoll()?, plan, memory_bytes_max).await?, &data).await?;
                 if Some(megabytes) == smallest {
                     let cluster = phases::start(atoll()?, plan, memory_bytes_max).await?;
@@ -56,7 +70,7 @@ impl SizeArgs {
                 }
             }
         }
-        if self.peer_megabytes > 0 {
+        if self.peer_megabytes > 0 && !self.only_catch_up {
             let bytes = self.peer_megabytes * 1_000_000;
             beside_etcd::measure(&mut Etcd::new(&self.etcd)?, bytes, plan).await?;
             beside_etcd::measure(&mut AtollEtcd(atoll()?), bytes, plan).await?;
