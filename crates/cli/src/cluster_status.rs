@@ -71,7 +71,7 @@ pub(crate) fn print(
     nodes.add_rows(status.nodes.iter().map(node_row));
     print_line(fit(nodes, width, 2))?;
     usage_lines(usage).iter().try_for_each(print_line)?;
-    catch_up::check(usage).try_for_each(|it| print_line(wrap(&it.message)))?;
+    catch_up::check(usage).try_for_each(|it| print_line(it.message))?;
     region_lines(catalog, trips).iter().try_for_each(|line| print_line(wrap(line)))?;
     notes(status, catalog).iter().try_for_each(|note| print_line(wrap(note)))?;
     let mut shards = table([

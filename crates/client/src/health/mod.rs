@@ -43,7 +43,7 @@ pub async fn check(client: &Client) -> Result<(ClusterStatus, Vec<Finding>), Fai
     let mut findings = nodes::check(&status);
     findings.extend(links.check(&catalog));
     findings.extend(links.check_faults());
-    findings.extend(shards::check(&status, &catalog, &links));
+    findings.extend(shards::check(&status, &catalog, &links, &measured));
     findings.extend(catch_up::check(&measured));
     findings.extend(nodes::check_hosts(&status));
     findings.extend(regions::check(&status, &catalog));

@@ -6,6 +6,7 @@ use atoll_base::{InSyncRecord, NodeId, Role, ShardId};
 use atoll_client_lite::ClusterStatus;
 use atoll_cluster::descriptor::votes;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
+use atoll_cluster::usage::ClusterUsage;
 use atoll_cluster::{Catalog, Descriptor, Protocol, ReplicaStatus};
 use atoll_text::finding::{Finding, Level};
 
@@ -15,7 +16,12 @@ use super::list::list;
 const LAG_MAX: u64 = ClusterStatus::LAG_MAX;
 
 /// Reports each problem once, with the shards that have it.
-pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) -> Vec<Finding> {
+pub(super) fn check(
+    status: &ClusterStatus,
+    catalog: &Catalog,
+    links: &Links,
+    usage: &ClusterUsage,
+) -> Vec<Finding> {
     let mut replicas = BTreeMap::<_, Vec<_>>::new();
     for replica in status.nodes.iter().flat_map(|node| node.replicas.iter().flatten()) {
         replicas.entry(replica.shard).or_default().push(replica);
@@ -40,7 +46,7 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog, links: &Links) ->
         // With fewer nodes, the check of the nodes has said that no failure is survived.
         let may_survive = status.nodes.len() >= 3 && !matches!(availability, Some((Level::Bad, _)));
         let risk = may_survive.then(|| check_next_failure(shard, catalog, &replicas, links));
-        let found = availability.into_iter().chain(check_replicas(&replicas));
+        let found = availability.into_iter().chain(check_replicas(&replicas, usage));
         let found = found.chain(check_copies(shard, catalog)).map(|it| ("shards", it));
         // One replica may be intended, so the alerts leave its check out.
         let is_single = catalog.replicas_wanted(shard.keyspace) == Some(1);
@@ -77,6 +83,9 @@ fn check_availability(
     let protocol = shard.protocol;
     let total = votes(shard);
     let up = voters(shard).filter(|node| replicas.iter().any(|it| it.node == *node)).count();
+    let is_installing =
+        |node| replicas.iter().any(|it| it.node == node && it.state == "installing");
+    let installing = voters(shard).filter(|node| is_installing(*node)).count();
     let counts = format!("{up} of {total} replicas are up");
     if up == 0 || (protocol == Protocol::Raft && up <= total / 2) {
         Some((Level::Bad, format!("no quorum, {counts}: start the other nodes")))
@@ -84,6 +93,8 @@ fn check_availability(
         Some((Level::Bad, "no leader: start its nodes and check their peer ports".to_owned()))
     } else if replicas.len() < min_in_sync {
         Some((Level::Bad, format!("{counts}, min-in-sync is {min_in_sync}: start the other nodes")))
+    } else if protocol == Protocol::Raft && up - installing <= total / 2 {
+        Some((Level::Bad, format!("no quorum until a copy has ended, {counts}")))
     } else {
         (up < total).then_some((Level::Warn, counts))
     }
@@ -93,9 +104,10 @@ fn leader<'a>(replicas: &[&'a ReplicaStatus]) -> Option<&'a ReplicaStatus> {
     replicas.iter().copied().filter(|r| r.state == "leader").max_by_key(|r| r.term)
 }
 
-fn check_replicas(replicas: &[&ReplicaStatus]) -> Vec<(Level, String)> {
+fn check_replicas(replicas: &[&ReplicaStatus], usage: &ClusterUsage) -> Vec<(Level, String)> {
     let leader = leader(replicas);
     let commit = leader.map(|leader| leader.commit_index.0);
+    let is_gaining = |node| usage.catch_ups.get(&node).is_some_and(|it| it.time_left.is_some());
     let check = |replica: &&ReplicaStatus| {
         let lag = commit.unwrap_or(0).saturating_sub(replica.applied_index.0);
         let (level, text) = match replica.state {
@@ -110,6 +122,10 @@ fn check_replicas(replicas: &[&ReplicaStatus]) -> Vec<(Level, String)> {
                     format!("does not reach the leader, node {leader}: check their peer ports"),
                 )
             }
+            _ if lag > LAG_MAX && is_gaining(replica.node) => (
+                Level::Bad,
+                "is far behind, and catching up: wait before you stop a node".to_owned(),
+            ),
             _ if lag > LAG_MAX => {
                 (Level::Bad, format!("is {lag} entries behind: check its disk and network"))
             }
@@ -206,6 +222,17 @@ mod tests {
     }
 
     #[test]
+    fn quorum_that_needs_a_replica_without_its_snapshot_is_bad() {
+        let shard = Catalog::system_descriptor(&[1, 2, 3].map(NodeId));
+        let replica =
+            |node, state| ReplicaStatus { node: NodeId(node), state, ..Default::default() };
+        let level = |state| {
+            check_availability(&shard, &[&replica(1, "leader"), &replica(3, state)], 1).unwrap().0
+        };
+        assert_eq!(["follower", "installing"].map(level), [Level::Warn, Level::Bad]);
+    }
+
+    #[test]
     fn shard_below_min_in_sync_is_bad() {
         let mut shard = Catalog::system_descriptor(&[NodeId(1), NodeId(2)]);
         shard.protocol = Protocol::PrimaryBackup;
@@ -224,16 +251,20 @@ mod tests {
             applied_index: LogIndex(index),
             ..ReplicaStatus::default()
         };
-        let problems = check_replicas(&[
+        let replicas = [
             &replica(1, "leader", 5000),
             &replica(2, "follower", 4000),
             &replica(3, "follower", 3999),
             &replica(4, "quarantined", 5000),
-        ]);
+        ];
+        let mut usage = ClusterUsage::default();
+        let problems = check_replicas(&replicas, &usage);
         let expected = [
             "node 3 is 1001 entries behind: check its disk and network",
             "node 4 has a quarantined replica: see its log",
         ];
         assert_eq!(problems, expected.map(|text| (Level::Bad, text.to_owned())));
+        usage.catch_ups.entry(NodeId(3)).or_default().time_left = Some(Default::default());
+        assert!(check_replicas(&replicas, &usage)[0].1.contains("catching up"));
     }
 }
