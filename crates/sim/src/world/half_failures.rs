@@ -63,7 +63,10 @@ impl World {
         let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
         let catalog = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
         // If they have all restarted and no replica of the catalog is up, it has the last catalog.
-        let catalog = catalog.unwrap_or(&self.record.catalog).clone();
+        // Without a keyspace in its map, the prober would send that keyspace nothing.
+        let (read, newest) = (&*self.record.catalog, &self.observer.catalog);
+        let has_all = newest.keyspaces().all(|it| read.keyspace_name(it.id).is_some());
+        let catalog = catalog.unwrap_or(if has_all { read } else { newest }).clone();
         let (due, blocked) = self.shards_that_must_serve(&catalog);
         let (agents, mut ctx) = self.ctx();
         let prober = agents.prober.as_mut().expect("a world with phases has a prober");
