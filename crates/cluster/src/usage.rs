@@ -196,12 +196,14 @@ impl ClusterUsage {
 }
 
 /// A leader, and a former leader that still sends a snapshot, report the same replica. This takes
-/// the report that shows progress.
+/// the report that shows progress, and otherwise the one with the most bytes left.
 fn transfers_by_node(lanes: &[LaneUsage]) -> BTreeMap<NodeId, BTreeMap<ShardId, CatchUp>> {
     let mut nodes = BTreeMap::<NodeId, BTreeMap<ShardId, CatchUp>>::new();
     for new in lanes.iter().flat_map(|lane| &lane.catch_ups) {
         let best = nodes.entry(new.node).or_default().entry(new.shard).or_insert(*new);
-        *best = std::cmp::max_by_key(*best, *new, |it| (it.bytes_per_second, it.done_bytes));
+        *best = std::cmp::max_by_key(*best, *new, |it| {
+            (it.bytes_per_second, it.done_bytes, it.left_bytes.unwrap_or(u64::MAX))
+        });
     }
     nodes
 }
@@ -253,6 +255,7 @@ mod tests {
         };
         assert_eq!(progress(&[transfer(100, 0), transfer(40, 10)]), Some(expected));
         assert_eq!(progress(&[transfer(40, 10), transfer(100, 0)]), Some(expected));
+        assert_eq!(progress(&[transfer(100, 0), transfer(40, 0)]).unwrap().left_bytes, 100 * MIB);
         assert_eq!(progress(&[transfer(40, 2)]).unwrap().time_left, None);
     }
 

@@ -43,6 +43,8 @@ pub(crate) struct Lag {
     pub(crate) is_ready: bool,
     /// Whether it must not wait for other transfers.
     pub(crate) is_urgent: bool,
+    /// Whether it is a voter without which the shard has no quorum.
+    pub(crate) blocks_quorum: bool,
     /// Whether it has all chunks.
     pub(crate) is_installing: bool,
     /// See [`LogHold::pressure`](crate::log_hold::LogHold::pressure).
@@ -167,13 +169,14 @@ impl CatchUps {
         let describe = |(&(shard, node), transfer): (&Receiver, &Transfer)| {
             let mut it = CatchUp::default();
             (it.shard, it.node, it.needs_snapshot) = (shard, node, transfer.lag.needs_snapshot);
-            (it.done_bytes, it.left_bytes) = (transfer.done_bytes, transfer.lag.left_bytes);
-            it.bytes_per_second = transfer.bytes_per_second;
-            it.is_waiting = !transfer.is_admitted();
+            (it.left_bytes, it.is_waiting) = (transfer.lag.left_bytes, !transfer.is_admitted());
+            // Only its sender knows how far a leaderless replica of this node is.
+            if node != self.node {
+                (it.done_bytes, it.bytes_per_second) =
+                    (transfer.done_bytes, transfer.bytes_per_second);
+            }
             it
         };
-        // Once a leaderless replica of this node fetches, its sender knows more.
-        let all = self.transfers.iter().map(describe);
-        all.filter(|it| it.node != self.node || it.is_waiting).collect()
+        self.transfers.iter().map(describe).collect()
     }
 }

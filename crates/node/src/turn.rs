@@ -189,6 +189,15 @@ impl TurnContext {
         self.peers.get(&node) == Some(&false)
     }
 
+    /// Whether the voters that are up, apart from `node`, are no majority.
+    pub(crate) fn majority_needs(
+        &self,
+        node: NodeId,
+        voters: impl Iterator<Item = NodeId> + Clone,
+    ) -> bool {
+        voters.clone().filter(|it| *it != node && !self.is_down(*it)).count() <= voters.count() / 2
+    }
+
     /// Whether this node's disk hangs.
     pub(crate) fn is_disk_hanging(&self) -> bool {
         self.health.of(self.config.node).disk == DiskState::Hanging

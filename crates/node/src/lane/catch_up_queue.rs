@@ -59,6 +59,14 @@ impl CatchUpQueue {
         CatchUpLoad { log_pressure: log_pressure.unwrap_or(0), is_bulk: now < self.bulk_until }
     }
 
+    /// Whether a limit on the rate of snapshots would slow writers down, or keep a shard without a quorum.
+    #[must_use]
+    pub fn delays_writers(&self, now: Time) -> bool {
+        let blocks =
+            |it: &Transfer| it.lag.needs_snapshot && it.lag.blocks_quorum && it.is_running(now);
+        self.transfers.values().any(blocks) || self.load(now).log_pressure > 0
+    }
+
     fn count(&mut self, bytes: u64, now: Time) {
         if now.since(self.window.0) > BULK_WINDOW {
             self.window = (now, 0);

@@ -45,6 +45,12 @@ pub struct StoredCounts {
 }
 
 impl Lane {
+    /// Whether a leaderless replica has stopped serving, to merge a snapshot into its rows.
+    #[must_use]
+    pub fn merges_snapshot(&self, shard: ShardId) -> bool {
+        self.leaderless.merges_snapshot(shard)
+    }
+
     /// Sums what the replicas store. Takes time linear in their number.
     #[must_use]
     pub fn stored_counts(&self) -> StoredCounts {

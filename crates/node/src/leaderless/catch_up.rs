@@ -3,7 +3,7 @@
 //! The receiver chooses its sender, so it is the receiver that waits for its turn. The sender knows
 //! how much is left, and keeps the log.
 
-use atoll_base::NodeId;
+use atoll_base::{NodeId, Time};
 use atoll_replica::DiskState;
 
 use super::running::Running;
@@ -22,9 +22,7 @@ impl Running {
             turn.catch_ups.end(receiver);
             return false;
         }
-        let voters = &self.group.members().voters;
-        let others = voters.iter().filter(|it| **it != turn.config.node && !turn.is_down(**it));
-        let is_needed = others.count() <= voters.len() / 2;
+        let is_needed = self.majority_needs(turn.config.node, turn);
         let lag = Lag {
             needs_snapshot: true,
             position: Some(self.snapshots.handled_bytes),
@@ -34,6 +32,17 @@ impl Running {
             ..Lag::default()
         };
         turn.catch_ups.report(receiver, lag, turn.now)
+    }
+
+    fn majority_needs(&self, node: NodeId, turn: &TurnContext) -> bool {
+        turn.majority_needs(node, self.group.members().voters.iter().copied())
+    }
+
+    /// Whether it lacks updates that only a snapshot can supply. It then takes no later update of the
+    /// others, so it counts for none of their quorums.
+    pub(super) fn needs_snapshot(&self, now: Time) -> bool {
+        matches!(self.snapshots.incoming, Incoming::Fetching(_))
+            || self.group.snapshot_sources(now).next().is_some()
     }
 
     /// Reports the receivers of this replica's snapshots, until they have its log too.
@@ -70,6 +79,8 @@ impl Running {
             position: sent,
             left_bytes: self.size.counted.map(|it| unsent(it) + missed),
             is_installing: sent.is_none(),
+            blocks_quorum: self.group.members().voters.contains(&node)
+                && self.majority_needs(node, turn),
             ..lag
         })
     }

@@ -196,6 +196,11 @@ impl LeaderlessReplicas {
         })
     }
 
+    pub(crate) fn merges_snapshot(&self, shard: ShardId) -> bool {
+        let phase = self.replicas.get(&shard).map(|it| &it.phase);
+        matches!(phase, Some(Phase::Running(it)) if it.state() == "installing")
+    }
+
     fn phase_mut(&mut self, shard: ShardId) -> Option<&mut Phase> {
         self.replicas.get_mut(&shard).map(|replica| &mut replica.phase)
     }

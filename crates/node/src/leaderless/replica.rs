@@ -266,6 +266,7 @@ impl Replica {
         let Descriptor { shard, epoch, ref members, .. } = self.descriptor;
         let members = members.iter().map(|m| Member { node: m.node, role: m.role }).collect();
         let state = match &self.phase {
+            Phase::Running(it) if it.is_serving() && it.needs_snapshot(turn.now) => "installing",
             Phase::Running(running) => running.state(),
             Phase::Opening(..) => "joining",
             Phase::Stopped(_) => "quarantined",

@@ -249,6 +249,7 @@ impl Running {
     /// Resumes the replica once the merge is persisted.
     pub(super) fn finish_snapshot(&mut self) {
         if self.snapshots.is_merged() {
+            tracing::info!(shard = self.shard.0, "leaderless replica has merged a snapshot");
             self.group.resume(&self.store.state().has);
             self.size = RowBytes::default();
             (self.snapshots.incoming, self.snapshots.timeouts) = (Incoming::Idle, 0);

@@ -7,7 +7,7 @@
 //!
 //! * **CATCH-UP-1** A replica gets one snapshot, whoever leads meanwhile, as long as its sender runs.
 
-use atoll_base::{Entry, Feature, LogIndex, NodeId, ShardId, injected_bug};
+use atoll_base::{Entry, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
 use atoll_raft::{Body, Progress, SendState};
 use atoll_replica::{DiskState, PeerBody, PeerMessage};
 
@@ -132,9 +132,12 @@ impl Replica {
             < turn.config.raft.election_timeout_min * SILENT_TIMEOUTS;
         let is_unknown = |it: &Progress| it.alive && matches!(it.state, SendState::Probe { .. });
         let may_work = |it: &Progress| works(it) || is_new && is_unknown(it);
-        lag.is_urgent |= self.shard() == ShardId::SYSTEM
-            || !core.is_quorum_of(may_work)
-            || core.in_sync_shortage().is_some();
+        let lacks_quorum = !core.is_quorum_of(may_work) || core.in_sync_shortage().is_some();
+        lag.is_urgent |= self.shard() == ShardId::SYSTEM || lacks_quorum;
+        let is_voter = core.membership().role(node) == Some(Role::Voter);
+        let voters = core.membership().members.iter().filter(|(_, role)| role.votes());
+        let is_needed = turn.majority_needs(node, voters.map(|(it, _)| *it));
+        lag.blocks_quorum = is_voter && if self.leads() { lacks_quorum } else { is_needed };
         let hold = self.log_holds.get(&node);
         let hold = hold.filter(|_| turn.health.of(node).disk == DiskState::Healthy);
         lag.log_pressure = hold.map_or(0, |it| it.pressure(turn.log_budget));

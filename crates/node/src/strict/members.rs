@@ -207,7 +207,10 @@ impl Replica {
             );
             return Some(Failure::new(Code::PreconditionFailed, text));
         }
-        None
+        super::catch_up::needs_snapshot(follower).then(|| {
+            let text = format!("node {to} is copying shard {shard} and can't take it over yet");
+            Failure::new(Code::PreconditionFailed, text)
+        })
     }
 
     /// Responds to a pending transfer request once its outcome is known.

@@ -72,7 +72,9 @@ impl World {
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let node = self.rng.pick(&shard.members).expect("a shard has members").node;
         self.leak_descriptor(&shard);
-        let is_merging = |id: &&NodeId| self.status(**id).is_some_and(|s| s.state == "installing");
+        let is_merging = |id: &&NodeId| {
+            self.nodes[index(**id)].lanes().any(|it| it.merges_snapshot(shard.shard))
+        };
         let merging = ids.iter().find(is_merging).copied();
         match (self.rng.below(30), merging) {
             (0..8, Some(node)) if self.may_inject(FaultKind::Crash) => {

@@ -39,7 +39,8 @@ impl NodeContext {
         let (wall, backlog) = (Clock::wall(), self.engine.backlog().percent());
         let seen = Observation { wall, log, is_out_of_connections, backlog, has_peers };
         let load = lock(&self.catch_up_queue).load(self.now());
-        self.snapshots.is_suspended.store(load.log_pressure > 0, Relaxed);
+        let delays_writers = lock(&self.catch_up_queue).delays_writers(self.now());
+        self.snapshots.is_suspended.store(delays_writers, Relaxed);
         let changed = self.health.observe(seen, load);
         let correction = self.health.time().0.wrapping_sub(Clock::wall().0).cast_signed();
         // Two readings of a good clock differ by a little.

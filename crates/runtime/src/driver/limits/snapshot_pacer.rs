@@ -31,7 +31,7 @@ const REPEAT_WITHIN: Duration = Duration::from_secs(600);
 pub struct SnapshotPacer {
     /// Bytes per second; 0: no limit.
     pub(crate) rate: AtomicU64,
-    /// Writers are being slowed down for a snapshot, so the limit would harm them.
+    /// Writers wait for a snapshot, so the limit would harm them.
     pub(crate) is_suspended: AtomicBool,
     pub sent_bytes: AtomicU64,
     queue: Mutex<VecDeque<(Instant, NodeId, PeerMessage)>>,
