@@ -298,6 +298,8 @@ features! {
         SharedLogHolds = "logs that are kept for the next leader",
         /// A node's record tells its data folder from others that have had the same node id.
         JoinRevisions = "join revisions",
+        /// The log has copies of old entries, so that their segments can be recycled.
+        LogRewrites = "copies of log entries",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

@@ -37,6 +37,8 @@ bugs! {
     LogCutTooFar,
     /// The log is compacted although the receiver of a snapshot still needs it.
     LogNotHeld,
+    /// A few old entries keep all later segments of the log.
+    LogNotRewritten,
     /// Only the sender of a snapshot keeps the log after it.
     LogHoldNotShared,
     /// A snapshot is discarded when its sender stops leading.

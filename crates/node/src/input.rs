@@ -57,8 +57,13 @@ pub enum Input {
         /// The number of the lane's request.
         request: u64,
     },
-    /// Old log segments can't be recycled until these shards compact through these indexes.
-    LogPinned(Vec<(ShardId, LogIndex)>),
+    /// Old log segments can't be recycled, or their number has fallen.
+    LogPinned {
+        /// The shards that have to compact first, and through which indexes.
+        shards: Vec<(ShardId, LogIndex)>,
+        /// The number of these segments.
+        segments: usize,
+    },
     /// How many further segments of the log may be kept for replicas that lag or are down. None are
     /// until this input arrives.
     LogBudget(usize),

@@ -93,6 +93,11 @@ impl LogHold {
         }
     }
 
+    /// The log has only so many old segments: it recycles those of a quiet shard all the same (WAL-8).
+    pub(crate) fn on_old_segments(&mut self, old_segments: usize) {
+        self.segments.drain(..self.segments.len().saturating_sub(old_segments));
+    }
+
     /// Returns whether the hold ends, because it keeps more segments than these.
     pub(crate) fn limit_to(&mut self, segments_max: usize) -> bool {
         let ends = self.segments() > segments_max;

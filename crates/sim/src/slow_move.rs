@@ -54,3 +54,12 @@ impl MoveOptions {
 pub fn run(options: &MoveOptions) -> Result<MoveCost, Violation> {
     errors::kept_during(|| LargeCluster::add_distant_replica(options))
 }
+
+/// The false alarm of CATCH-UP-3: the shard that is copied takes few of the writes. The checker requires
+/// that those of another shard are not slowed down (WAL-8).
+///
+/// # Errors
+/// The first violation.
+pub fn run_beside_busy_shard(options: &MoveOptions) -> Result<(), Violation> {
+    errors::kept_during(|| LargeCluster::copy_quiet_shard(options))
+}

@@ -9,7 +9,7 @@ const HELD_ENTRIES_MAX: u64 = 1 << 20;
 
 impl Lane {
     /// Requests a persist, after which the logs that pin a segment are compacted.
-    pub(super) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)]) {
+    pub(super) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)], segments: usize) {
         for (shard, through) in pins {
             let mut holds = self.leaderless.pin_log(*shard, self.turn.now);
             if let Some(replica) = self.replicas.get_mut(shard) {
@@ -20,6 +20,10 @@ impl Lane {
             }
             self.maintenance.pinned |= holds.is_some();
             holds.into_iter().flatten().for_each(|(_, hold)| hold.on_pinned(*through));
+        }
+        let strict = self.replicas.values_mut().map(|it| &mut it.log_holds);
+        for holds in strict.chain(self.leaderless.log_holds().map(|(_, holds)| holds)) {
+            holds.values_mut().for_each(|hold| hold.on_old_segments(segments));
         }
         self.enforce_log_budget();
     }

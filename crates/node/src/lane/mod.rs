@@ -321,7 +321,7 @@ impl Lane {
                 (self.turn.catalog_format, self.turn.jobs_keyspace) = (format, jobs);
             }
             Input::Persisted { request } => self.on_persisted(request),
-            Input::LogPinned(shards) => self.on_log_pinned(&shards),
+            Input::LogPinned { shards, segments } => self.on_log_pinned(&shards, segments),
             Input::LogBudget(segments) => {
                 self.maintenance.log_budget = segments;
                 self.enforce_log_budget();

@@ -82,7 +82,7 @@ fn fill_segments(cluster: &mut Cluster, segments: usize) {
     for _ in 0..segments {
         write(cluster, 1);
         let applied = cluster.status(NodeId(1), DATA).applied_index;
-        give_all(cluster, || Input::LogPinned(vec![(DATA, applied)]));
+        give_all(cluster, || Input::LogPinned { shards: vec![(DATA, applied)], segments });
     }
 }
 
@@ -199,4 +199,26 @@ fn old_state_stays_while_the_sender_has_the_only_other_copy() {
     cluster.run(2 * SECOND);
     assert_eq!(cluster.status(AWAY, DATA).state, "installing");
     assert!(cluster.nodes[&AWAY].lane.state_machine(DATA).is_some());
+}
+
+#[test]
+fn snapshot_is_urgent_once_the_quorum_needs_it() {
+    let mut cluster = with_dead_node(0);
+    limit_chunks(&mut cluster, 10);
+    bring_back(&mut cluster);
+    let delays = |it: &Cluster| it.nodes[&NodeId(1)].catch_up_queue.delays_writers(it.now);
+    assert!(!delays(&cluster));
+    cluster.crash(NodeId(2));
+    set_link(&mut cluster, NodeId(2), false);
+    cluster.run(SECOND);
+    assert!(delays(&cluster));
+}
+
+#[test]
+fn replica_that_fetches_a_snapshot_is_refused_as_leader() {
+    let mut cluster = with_dead_node(0);
+    limit_chunks(&mut cluster, 10);
+    bring_back(&mut cluster);
+    let refusal = cluster.ask(NodeId(1), DATA, RequestBody::Transfer(AWAY)).unwrap_err();
+    assert_eq!(refusal.message, "node 3 is copying shard 2 and can't take it over yet");
 }

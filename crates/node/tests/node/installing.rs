@@ -96,7 +96,12 @@ fn log_is_held_for_a_snapshot_within_its_budget() {
     for segments in 1..=25 {
         cluster.put(DATA, "more", "writes");
         let pins = vec![(DATA, cluster.nodes[&leader].lane.applied(DATA).expect("a replica"))];
-        cluster.nodes.get_mut(&leader).expect("a node").inputs.push(Input::LogPinned(pins));
+        cluster
+            .nodes
+            .get_mut(&leader)
+            .expect("a node")
+            .inputs
+            .push(Input::LogPinned { shards: pins, segments: usize::MAX });
         cluster.run(Duration::from_millis(10));
         let Ok(ResponseBody::Report(report)) = cluster.ask(leader, DATA, RequestBody::Report)
         else {

@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{LaneId, LogIndex, Rng, ShardId};
+use atoll_base::{LaneId, LogIndex, NodeId, Rng, ShardId};
 use atoll_node::LogWrite;
 use atoll_node::health::LogProgress;
+use atoll_storage::log::SEGMENTS_BEFORE_REWRITE;
 use atoll_storage::{
     Disk, Location, LogBatch, LogError, LogOptions, LogReaderHandle, LogRecord, LogWriter, MemDisk,
     Recovered, WrittenEntry,
 };
+
+use crate::shell::Shell;
 
 /// Where a node keeps its log.
 pub(crate) fn log_dir() -> PathBuf {
@@ -137,9 +140,19 @@ impl SimLog {
         }
     }
 
-    /// See [`LogWriter::take_pins`].
-    pub(crate) fn take_pins(&mut self) -> Vec<(ShardId, LogIndex)> {
-        self.writer.take_pins()
+    /// See [`LogWriter::take_pins`] and [`LogWriter::excess_segments`].
+    pub(crate) fn take_pins(&mut self) -> Option<(Vec<(ShardId, LogIndex)>, usize)> {
+        let pins = self.writer.take_pins();
+        (self.writer.take_shrunk() || !pins.is_empty())
+            .then(|| (pins, self.writer.excess_segments()))
+    }
+
+    /// Lets the writer copy old entries. Random runs are too short to reach the real threshold, so
+    /// every second node with small segments has none.
+    pub(crate) fn allow_rewrites(&mut self, node: NodeId, shell: &Shell) {
+        let is_eager = shell.shape.log.segment_bytes <= 32 << 10 && node.0.is_multiple_of(2);
+        let usual = SEGMENTS_BEFORE_REWRITE + shell.mix.log_budget;
+        self.writer.rewrite_beyond(if is_eager { 0 } else { usual });
     }
 
     /// Runs log maintenance if no write is pending. After an error the process must abort.

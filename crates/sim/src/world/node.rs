@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time, Timestamp,
+    ClusterFormat, Code, Epoch, Failure, Feature, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
+    Timestamp,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::health::Monitor;
@@ -479,6 +480,9 @@ impl SimNode {
             WriteEnd::Done(done) => {
                 let was_full = std::mem::take(&mut running.disk_full);
                 let pins = running.log.take_pins();
+                if self.format.has(Feature::LogRewrites) {
+                    running.log.allow_rewrites(self.id, shell);
+                }
                 for (lane, write, entries) in done {
                     fabric.trace.fold(&[5, fabric.now().0, self.id.0, write.ticket.0]);
                     observer.durable(self.id, &write)?;
@@ -487,8 +491,8 @@ impl SimNode {
                         self.give(lane, Input::Written { ticket: write.ticket, entries }, fabric);
                     }
                 }
-                if !pins.is_empty() {
-                    self.give_all(|| Input::LogPinned(pins.clone()), fabric);
+                if let Some((pins, segments)) = pins {
+                    self.give_all(|| Input::LogPinned { shards: pins.clone(), segments }, fabric);
                 }
                 if was_full {
                     self.give_all(|| Input::DiskFull(None), fabric);

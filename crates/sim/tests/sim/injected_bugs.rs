@@ -93,6 +93,16 @@ fn snapshots_and_chunks_that_are_sent_again_are_caught() {
 }
 
 #[test]
+fn quiet_shard_that_keeps_a_long_log_is_caught() {
+    let mut options = slow_move::MoveOptions::new(1_000_000, 100_000);
+    options.rate = 200;
+    atoll_base::injected_bug::inject(Some(InjectedBug::LogNotRewritten));
+    let caught = slow_move::run_beside_busy_shard(&options);
+    atoll_base::injected_bug::inject(None);
+    assert_eq!(caught.expect_err("a violation").checker, "one snapshot");
+}
+
+#[test]
 fn wasteful_ways_to_catch_up_are_caught() {
     for (bug, seed) in [
         (InjectedBug::SnapshotEndsWithLeadership, 0),

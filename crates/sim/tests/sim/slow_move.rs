@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_cluster::Protocol;
-use atoll_sim::slow_move::{MoveOptions, run};
+use atoll_sim::slow_move::{MoveOptions, run, run_beside_busy_shard};
 
 const MB: u64 = 1_000_000;
 const PROTOCOLS: [Protocol; 3] = [Protocol::Raft, Protocol::PrimaryBackup, Protocol::Leaderless];
@@ -47,5 +47,14 @@ fn shard_that_takes_writes_needs_one_snapshot() {
         let cost = run(&options);
         println!("{protocol:?}: {cost:?}");
         cost.unwrap();
+    }
+}
+
+#[test]
+fn slow_copy_of_a_quiet_shard_does_not_slow_a_busy_one() {
+    for protocol in PROTOCOLS {
+        let mut options = options(protocol, MB, MB / 10);
+        options.rate = 200;
+        assert_eq!(run_beside_busy_shard(&options).err(), None, "{protocol:?}");
     }
 }

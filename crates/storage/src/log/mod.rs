@@ -43,11 +43,16 @@
 //!   find some of its records, as after a crash.
 //! - WAL-7 A shard stays damaged until a snapshot replaces its log or it is removed. Its next
 //!   record is a damage mark, which is rewritten before its segment is recycled.
+//! - WAL-8 A few entries don't keep a long log: they are copied to its end. A copy changes only the
+//!   location of its entry, and is durable before the original's segment is recycled.
 //!
 //! A torn frame and a corrupt last frame look the same, and both are truncated. Distinguishing them
 //! would need a second sync per write.
 
+mod contents;
+mod copies;
 mod error;
+mod options;
 mod pool;
 mod reader;
 pub mod record;
@@ -65,11 +70,12 @@ use std::time::Duration;
 use atoll_base::{LogIndex, ShardId, Term};
 
 pub use error::LogError;
+pub use options::LogOptions;
 pub use reader::LogReaderHandle;
 pub use record::{LogHardState, LogRecord, StartReason, StoredLogLoss};
 pub use recover::{Recovered, RecoveredShard};
 pub use shard::ShardLog;
-pub use writer::{LogOptions, LogWriter};
+pub use writer::{LogWriter, SEGMENTS_BEFORE_REWRITE};
 
 /// Records that one lane wants written together.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -111,4 +117,6 @@ pub struct WrittenAt {
     pub bytes: u64,
     /// Real time spent in syncs. For metrics only: it differs between runs of a simulation.
     pub sync_time: Duration,
+    /// Why the log grows, for the operator.
+    pub warning: Option<String>,
 }

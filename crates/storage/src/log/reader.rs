@@ -25,8 +25,12 @@ impl LogReaderHandle {
     /// [`LogError::Damaged`] when the record is corrupt or another entry, [`LogError::Io`] when the
     /// read fails.
     pub fn read(&self, shard: ShardId, index: LogIndex, at: Location) -> Result<Entry, LogError> {
-        let bytes = self.read_bytes(at.segment, at.offset, at.len as usize)?;
-        entry_in(bytes, shard, index, at)
+        let bytes = self.read_bytes(at.segment, at.offset, at.len as usize);
+        bytes.and_then(|bytes| entry_in(bytes, shard, index, at)).or_else(|error| {
+            // The writer may have copied the entry and recycled its segment, even during this read.
+            let copy = self.files.copies.get(shard, index).filter(|copy| *copy > at);
+            self.read(shard, index, copy.ok_or(error)?)
+        })
     }
 
     /// The entries from `first` on at `places`, which lie in one segment in this order, with one
@@ -43,16 +47,28 @@ impl LogReaderHandle {
     ) -> Result<(), LogError> {
         let (Some(head), Some(tail)) = (places.first(), places.last()) else { return Ok(()) };
         let end = tail.offset as usize + tail.len as usize;
-        let bytes = self.read_bytes(head.segment, head.offset, end - head.offset as usize)?;
+        let bytes = self.read_bytes(head.segment, head.offset, end - head.offset as usize);
+        let bytes = match bytes {
+            Err(_) if self.files.copies.get(shard, first).is_some() => None,
+            other => Some(other?),
+        };
         for (i, at) in places.iter().enumerate() {
-            let start = (at.offset - head.offset) as usize;
-            let record = bytes.slice(start..start + at.len as usize);
-            out.push(entry_in(record, shard, first.plus(i as u64), *at)?);
+            let (index, start) = (first.plus(i as u64), (at.offset - head.offset) as usize);
+            let record = bytes.as_ref().map(|it| it.slice(start..start + at.len as usize));
+            match record.map(|it| entry_in(it, shard, index, *at)) {
+                Some(Ok(entry)) => out.push(entry),
+                _ => out.push(self.read(shard, index, *at)?),
+            }
         }
         Ok(())
     }
 
-    fn read_bytes(&self, segment: u64, offset: u32, len: usize) -> Result<Bytes, LogError> {
+    pub(super) fn read_bytes(
+        &self,
+        segment: u64,
+        offset: u32,
+        len: usize,
+    ) -> Result<Bytes, LogError> {
         let file = self.files.get(segment)?;
         let mut buf = vec![0; len];
         file.read_at(u64::from(offset), &mut buf)

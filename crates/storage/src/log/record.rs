@@ -137,6 +137,17 @@ impl Kind {
     }
 }
 
+/// Whether a record is written for the first time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Origin {
+    New,
+    /// A copy of an entry, which replaces no other entry (WAL-8).
+    Copy,
+}
+
+/// The bit of an entry's detail byte that marks a copy.
+const COPY_BIT: u8 = 0x80;
+
 /// `len` rounded up to where the next record may start.
 pub(crate) fn aligned(len: usize) -> usize {
     len.next_multiple_of(ALIGN_BYTES)
@@ -171,6 +182,10 @@ pub(crate) struct RecordHeader {
 }
 
 impl RecordHeader {
+    pub(crate) fn origin(&self) -> Origin {
+        if self.detail & COPY_BIT == 0 { Origin::New } else { Origin::Copy }
+    }
+
     /// Bytes up to the next record.
     pub(crate) fn stored_bytes(&self) -> u32 {
         aligned(self.len as usize) as u32
@@ -180,6 +195,7 @@ impl RecordHeader {
 /// Appends `record`, padded, to `out`, and returns its length without the padding.
 pub(crate) fn encode(
     record: &LogRecord,
+    origin: Origin,
     place: Place,
     frame: u32,
     sequence: u32,
@@ -188,7 +204,8 @@ pub(crate) fn encode(
     let mut vote_bytes = [0; 16];
     let (kind, detail, term, index, payload): (_, u8, _, _, &[u8]) = match record {
         LogRecord::Entry { entry, .. } => {
-            (Kind::Entry, entry.kind as u8, entry.term, entry.index, &entry.payload)
+            let mark = if origin == Origin::Copy { COPY_BIT } else { 0 };
+            (Kind::Entry, entry.kind as u8 | mark, entry.term, entry.index, &entry.payload)
         }
         LogRecord::HardState { state, .. } => {
             vote_bytes[..8].copy_from_slice(&state.vote.unwrap_or_default().0.to_le_bytes());
@@ -286,7 +303,7 @@ pub(crate) fn decode(header: &RecordHeader, payload: Bytes) -> Option<LogRecord>
     let RecordHeader { shard, term, index, .. } = *header;
     Some(match header.kind {
         Kind::Entry => {
-            let kind = EntryKind::from_u8(header.detail)?;
+            let kind = EntryKind::from_u8(header.detail & !COPY_BIT)?;
             LogRecord::Entry { shard, entry: Entry { term, index, kind, payload } }
         }
         Kind::HardState => {
@@ -347,7 +364,7 @@ mod tests {
         ];
         let samples = records.map(|record| {
             let mut bytes = Vec::new();
-            encode(&record, place, 0, 0, &mut bytes);
+            encode(&record, Origin::New, place, 0, 0, &mut bytes);
             bytes
         });
         atoll_fuzz::check_from(samples, |bytes| {

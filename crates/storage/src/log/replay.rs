@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use atoll_base::{EntryKind, LogIndex, ShardId, Term};
 
+use super::contents::{self, Contents};
 use super::record::{
-    self, HEADER_BYTES, Kind, LogHardState, LogRecord, RecordHeader, StartReason, StoredLogLoss,
+    self, HEADER_BYTES, Kind, LogHardState, LogRecord, Origin, RecordHeader, StartReason,
+    StoredLogLoss,
 };
 use super::scan::{Found, Hole};
 use super::{Location, LogReaderHandle, ShardLog};
@@ -28,9 +30,18 @@ pub(crate) struct ShardState {
     pub(crate) start: Option<(LogIndex, Term, u64)>,
     /// The segment with the shard's damage mark.
     pub(crate) marked: Option<u64>,
+    /// No entry of its log is above this index.
+    last: LogIndex,
 }
 
 impl ShardState {
+    /// Returns whether the entry may replace others.
+    pub(crate) fn on_entry(&mut self, index: LogIndex, origin: Origin) -> bool {
+        let replaces = origin == Origin::New && index <= self.last;
+        self.last = if replaces { index } else { self.last.max(index) };
+        replaces
+    }
+
     /// The first index and the term before it.
     pub(crate) fn beginning(&self) -> (LogIndex, Term) {
         self.start.map_or((LogIndex(1), Term::ZERO), |(first, prev_term, _)| (first, prev_term))
@@ -66,8 +77,8 @@ pub(crate) struct Replay {
     pub(crate) shards: BTreeMap<ShardId, ShardReplay>,
     /// A corrupt section of unknown shards, which may have held a shard's first records.
     pub(crate) unexplained: Option<String>,
-    /// The highest index of each shard in each segment, sound or not.
-    pub(crate) highest: BTreeMap<u64, BTreeMap<ShardId, LogIndex>>,
+    /// By the number of the segment.
+    pub(crate) contents: BTreeMap<u64, Contents>,
 }
 
 impl Replay {
@@ -88,13 +99,16 @@ impl Replay {
         };
         match &decoded {
             LogRecord::Entry { entry, .. } => {
-                let highest = self.highest.entry(segment).or_default().entry(shard).or_default();
-                *highest = (*highest).max(entry.index);
+                if replay.state.on_entry(entry.index, found.header.origin()) {
+                    contents::truncate(self.contents.values_mut(), shard, entry.index);
+                }
+                let entries = self.contents.entry(segment).or_default().entry(shard).or_default();
+                entries.add(entry.index, found.header.len);
             }
             LogRecord::ShardRemoved { .. }
             | LogRecord::LogStart { reason: StartReason::Snapshot, .. } => {
-                for highest in self.highest.values_mut() {
-                    highest.remove(&shard);
+                for contents in self.contents.values_mut() {
+                    contents.remove(&shard);
                 }
             }
             LogRecord::HardState { .. } | LogRecord::LogStart { .. } => {}
@@ -110,8 +124,11 @@ impl Replay {
         {
             atoll_base::cov_mark!("damage in the log was laid to whose records it hit");
             for claim in claims {
-                let state = self.shards.entry(claim.shard).or_default();
-                state.on_corrupt_record(claim, &text);
+                let replay = self.shards.entry(claim.shard).or_default();
+                if claim.kind == Kind::Entry && replay.state.on_entry(claim.index, claim.origin()) {
+                    contents::truncate(self.contents.values_mut(), claim.shard, claim.index);
+                }
+                replay.on_corrupt_record(claim, &text);
             }
             return;
         }
@@ -155,7 +172,7 @@ impl ShardReplay {
             LogRecord::Entry { entry, .. } => {
                 let location = Location { segment, offset: found.offset, len: found.header.len };
                 let (term, kind) = (entry.term, entry.kind);
-                self.set_entry(entry.index, ReplayedEntry::Intact { term, kind, location });
+                self.set_entry(&found.header, ReplayedEntry::Intact { term, kind, location });
             }
             LogRecord::HardState { state, .. } => {
                 self.state.hard_state = Some((state, segment));
@@ -196,15 +213,28 @@ impl ShardReplay {
         self.state.sequence = claim.sequence;
         self.is_removed = false;
         match claim.kind {
-            Kind::Entry => self.set_entry(claim.index, ReplayedEntry::Damaged),
+            Kind::Entry => self.set_entry(claim, ReplayedEntry::Damaged),
             Kind::HardState => self.hard_state_damage = Some(text.to_owned()),
             Kind::LogStart | Kind::ShardRemoved => self.damage = Some(text.to_owned()),
         }
     }
 
-    fn set_entry(&mut self, index: LogIndex, entry: ReplayedEntry) {
-        self.entries.split_off(&index);
-        self.entries.insert(index, entry);
+    fn set_entry(&mut self, header: &RecordHeader, entry: ReplayedEntry) {
+        if header.origin() == Origin::New {
+            self.entries.split_off(&header.index);
+        }
+        match entry {
+            ReplayedEntry::Intact { .. } => _ = self.entries.insert(header.index, entry),
+            // The original of a damaged copy may still be there.
+            ReplayedEntry::Damaged => _ = self.entries.entry(header.index).or_insert(entry),
+        }
+    }
+
+    pub(crate) fn intact_entries(&self) -> impl Iterator<Item = (LogIndex, Location)> {
+        self.entries.iter().filter_map(|(index, entry)| match entry {
+            ReplayedEntry::Intact { location, .. } => Some((*index, *location)),
+            ReplayedEntry::Damaged => None,
+        })
     }
 
     /// Returns the shard's log up to the first missing entry, and the extent and cause of any loss.

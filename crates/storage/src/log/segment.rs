@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use atoll_base::checksum::crc32c;
 
+use super::copies::Copies;
 use super::error::{LogError, io_error};
 use super::record;
 use crate::disk::{Disk, DiskFile, OpenMode};
@@ -110,12 +111,13 @@ pub(crate) fn file_role(path: &Path) -> FileRole {
 pub(crate) struct SegmentFiles {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
+    pub(super) copies: Copies,
     open: Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>,
 }
 
 impl SegmentFiles {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
-        Self { disk, dir, open: Mutex::default() }
+        Self { disk, dir, copies: Copies::default(), open: Mutex::default() }
     }
 
     pub(crate) fn get(&self, number: u64) -> Result<Arc<dyn DiskFile>, LogError> {
@@ -133,7 +135,7 @@ impl SegmentFiles {
         Ok(file)
     }
 
-    /// Closes a segment before its file is recycled.
+    /// Closes a segment whose file is recycled.
     pub(crate) fn close(&self, number: u64) {
         self.open.lock().expect("no code panics while it holds this lock").remove(&number);
     }

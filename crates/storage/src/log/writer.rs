@@ -1,5 +1,7 @@
 //! The log writer: encodes batches into frames and makes them durable.
 
+mod rewrite;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
@@ -7,65 +9,30 @@ use std::time::{Duration, Instant};
 
 use atoll_base::{LogIndex, ShardId, Term};
 
+use super::contents::{self, Contents};
 use super::error::{LogError, io_error, sync_error};
 use super::pool::SegmentPool;
-use super::record::{self, LogRecord, Place, StartReason, StoredLogLoss};
+use super::record::{self, LogRecord, Origin, Place, StartReason, StoredLogLoss};
 use super::recover::{self, Opened, Recovered, RecoveredShard};
 use super::replay::ShardState;
 use super::segment::{SEGMENT_HEADER_BYTES, SegmentFiles, SegmentHeader, segment_path};
-use super::{Location, LogBatch, LogReaderHandle, WrittenAt, WrittenEntry};
+use super::{Location, LogBatch, LogOptions, LogReaderHandle, WrittenAt, WrittenEntry};
 use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
 
 /// Segments that may hold entries which are kept only for lagging followers.
 const SEGMENTS_KEPT: usize = 8;
+/// The least that a node passes to [`LogWriter::rewrite_beyond`]. Replicas that can cut their logs have
+/// done so by then.
+pub const SEGMENTS_BEFORE_REWRITE: usize = 2 * SEGMENTS_KEPT;
 /// The bytes of segments that one write recycles. Deleting a long log at once would delay it.
 const RECYCLED_BYTES_MAX: u32 = 128 << 20;
-
-/// Settings of a log.
-#[derive(Clone, Debug)]
-pub struct LogOptions {
-    /// Bytes of a new segment, a multiple of 8. Segments of another size are used up as they are.
-    pub segment_bytes: u32,
-    /// Prepared segments to keep ready.
-    pub spare_segments: usize,
-    /// The most that one record may take in a segment, header included.
-    pub record_bytes_max: usize,
-    /// Payloads that a recovered [`ShardLog`](super::ShardLog) keeps in memory.
-    pub shard_payload_bytes_max: usize,
-}
-
-impl Default for LogOptions {
-    fn default() -> Self {
-        Self {
-            segment_bytes: 64 << 20,
-            spare_segments: 1,
-            record_bytes_max: 16 << 20,
-            shard_payload_bytes_max: 1 << 20,
-        }
-    }
-}
-
-impl LogOptions {
-    fn check(&self) -> Result<(), LogError> {
-        let space = (self.segment_bytes as usize).saturating_sub(SEGMENT_HEADER_BYTES as usize);
-        let reason = if !self.segment_bytes.is_multiple_of(8) || self.segment_bytes > 1 << 30 {
-            format!("segment_bytes {} is not a multiple of 8 up to 2^30", self.segment_bytes)
-        } else if self.record_bytes_max > space || self.record_bytes_max < 256 {
-            format!("record_bytes_max {} is not within 256..={space}", self.record_bytes_max)
-        } else {
-            return Ok(());
-        };
-        Err(LogError::BadOptions { reason })
-    }
-}
 
 struct Segment {
     number: u64,
     /// Where the next frame goes; 0 before the header is written.
     end: u32,
     capacity: u32,
-    /// The highest index that each shard has in it.
-    highest: BTreeMap<ShardId, LogIndex>,
+    contents: Contents,
 }
 
 impl Segment {
@@ -95,10 +62,12 @@ pub struct LogWriter {
     pins: BTreeSet<ShardId>,
     /// The tail when pins were last reported.
     pins_taken_at: Option<u64>,
+    excess_taken: usize,
     /// Compactions to record with the next write.
     cuts: BTreeMap<ShardId, (LogIndex, Term)>,
     /// The end of the bytes that a failed write may have left after the tail.
     remnants_end: Option<u32>,
+    rewrite: rewrite::Rewrite,
     is_poisoned: bool,
     buffer: Vec<u8>,
 }
@@ -134,8 +103,10 @@ impl LogWriter {
             unmarked: BTreeSet::new(),
             pins: BTreeSet::new(),
             pins_taken_at: None,
+            excess_taken: 0,
             cuts: BTreeMap::new(),
             remnants_end: None,
+            rewrite: rewrite::Rewrite::default(),
             is_poisoned: false,
             buffer: Vec::new(),
         };
@@ -193,6 +164,18 @@ impl LogWriter {
         self.segments.len()
     }
 
+    /// The number of segments beyond the eight that are kept in any case.
+    #[must_use]
+    pub fn excess_segments(&self) -> usize {
+        self.segments.len().saturating_sub(SEGMENTS_KEPT)
+    }
+
+    /// Whether [`Self::excess_segments`] has fallen since the last call.
+    pub fn take_shrunk(&mut self) -> bool {
+        let excess = self.excess_segments();
+        std::mem::replace(&mut self.excess_taken, excess) > excess
+    }
+
     /// The shards that keep more than eight segments from being recycled, each with the index through
     /// which its log must be cut. Reported once per new segment; empty in between. The first report
     /// has a shard once for each such segment, since it stands for all reports before the restart.
@@ -202,16 +185,16 @@ impl LogWriter {
         if last == tail {
             return Vec::new();
         }
-        let excess = self.segments.iter().take(self.segments.len().saturating_sub(SEGMENTS_KEPT));
+        let excess = self.segments.iter().take(self.excess_segments());
         let (mut pins, mut earlier) = (BTreeMap::new(), Vec::new());
         for segment in excess {
             if last.is_none() {
                 earlier.extend(pins.clone());
             }
-            for (shard, highest) in &segment.highest {
-                if self.shards.get(shard).is_some_and(|state| *highest >= state.first_kept()) {
+            for (shard, entries) in &segment.contents {
+                if self.keeps(*shard, entries.highest) {
                     let through = pins.entry(*shard).or_default();
-                    *through = LogIndex::max(*through, *highest);
+                    *through = LogIndex::max(*through, entries.highest);
                 }
             }
         }
@@ -223,7 +206,7 @@ impl LogWriter {
         opened: Opened,
         shard_payload_bytes_max: usize,
     ) -> Result<Recovered, LogError> {
-        let mut highest = opened.replay.highest;
+        let mut contents = opened.replay.contents;
         for state in opened.segments {
             let path = segment_path(&self.files.dir, state.number);
             let file =
@@ -235,7 +218,7 @@ impl LogWriter {
                 // A truncated file gets no more writes.
                 capacity: if state.is_truncated { state.end } else { len as u32 }
                     .max(SEGMENT_HEADER_BYTES),
-                highest: highest.remove(&state.number).unwrap_or_default(),
+                contents: contents.remove(&state.number).unwrap_or_default(),
             });
             self.tail = Some(file.into());
         }
@@ -264,27 +247,43 @@ impl LogWriter {
     }
 
     fn write_frames(&mut self, batches: &[LogBatch]) -> Result<WrittenAt, LogError> {
+        let mut written = WrittenAt::default();
+        let given = || batches.iter().flat_map(|batch| &batch.records);
+        let bytes = given().map(LogRecord::stored_bytes).sum();
+        if bytes > 0 {
+            self.rewrite_some(bytes, &mut written)?;
+        }
         let own = self.own_records();
-        let mut records: Vec<&LogRecord> = own.iter().collect();
-        records.extend(batches.iter().flat_map(|batch| &batch.records));
-        self.check_sizes(&records)?;
-        let frames = self.plan(&records);
+        self.append(&own.iter().chain(given()).collect::<Vec<_>>(), Origin::New, &mut written)?;
+        if bytes > 0 {
+            self.finish_rewrite();
+        }
+        self.cuts.clear();
+        self.reclaim()?;
+        Ok(written)
+    }
+
+    fn append(
+        &mut self,
+        records: &[&LogRecord],
+        origin: Origin,
+        written: &mut WrittenAt,
+    ) -> Result<(), LogError> {
+        self.check_sizes(records)?;
+        let frames = self.plan(records);
         let new_segments = frames.iter().filter(|frame| frame.in_new_segment).count();
         self.pool.ensure(new_segments)?;
         self.scrub_failed_write()?;
-        let mut written = WrittenAt::default();
-        let mut rest = &records[..];
+        let mut rest = records;
         for frame in frames {
             let (now, later) = rest.split_at(frame.count);
             if frame.in_new_segment {
                 self.start_segment()?;
             }
-            self.write_frame(now, &mut written)?;
+            self.write_frame(now, origin, written)?;
             rest = later;
         }
-        self.cuts.clear();
-        self.reclaim()?;
-        Ok(written)
+        Ok(())
     }
 
     /// Records that the writer adds: compactions, damage marks, and copies of the state that only
@@ -379,7 +378,7 @@ impl LogWriter {
             number,
             end: 0,
             capacity: self.pool.segment_bytes(),
-            highest: BTreeMap::new(),
+            contents: Contents::new(),
         });
         if self.segments.len() == 2 {
             // Only now is the oldest segment complete.
@@ -391,6 +390,7 @@ impl LogWriter {
     fn write_frame(
         &mut self,
         records: &[&LogRecord],
+        origin: Origin,
         written: &mut WrittenAt,
     ) -> Result<(), LogError> {
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -400,7 +400,7 @@ impl LogWriter {
         if start == 0 {
             self.header_of_tail().encode(&mut buffer);
         }
-        let places = self.encode(records, number, start, frame, &mut buffer);
+        let places = self.encode(records, origin, number, start, frame, &mut buffer);
         let result = self.put(start, &buffer);
         let len = buffer.len() as u32;
         self.buffer = buffer;
@@ -413,7 +413,7 @@ impl LogWriter {
         let tail = self.segments.back_mut().expect("a frame goes into a segment");
         tail.end = start + len;
         for (record, location) in records.iter().zip(places) {
-            self.commit(record, location, written);
+            self.commit(record, origin, location, written);
         }
         Ok(())
     }
@@ -432,6 +432,7 @@ impl LogWriter {
     fn encode(
         &self,
         records: &[&LogRecord],
+        origin: Origin,
         segment: u64,
         start: u32,
         frame: u32,
@@ -445,7 +446,8 @@ impl LogWriter {
             let sequence = sequences.entry(shard).or_insert_with(known);
             *sequence = sequence.wrapping_add(1);
             let offset = start + buffer.len() as u32;
-            let len = record::encode(record, Place { segment, offset }, frame, *sequence, buffer);
+            let len =
+                record::encode(record, origin, Place { segment, offset }, frame, *sequence, buffer);
             places.push(Location { segment, offset, len });
             if matches!(record, LogRecord::ShardRemoved { .. }) {
                 *sequence = 0;
@@ -468,7 +470,13 @@ impl LogWriter {
     }
 
     /// Updates the writer's state for a durable record.
-    fn commit(&mut self, record: &LogRecord, location: Location, written: &mut WrittenAt) {
+    fn commit(
+        &mut self,
+        record: &LogRecord,
+        origin: Origin,
+        location: Location,
+        written: &mut WrittenAt,
+    ) {
         let shard = record.shard();
         let segment = location.segment;
         let state = self.shards.entry(shard).or_default();
@@ -476,10 +484,23 @@ impl LogWriter {
         match record {
             LogRecord::Entry { entry, .. } => {
                 let (index, term) = (entry.index, entry.term);
-                written.entries.push(WrittenEntry { shard, index, term, location });
+                if state.on_entry(index, origin) {
+                    contents::truncate(
+                        self.segments.iter_mut().map(|it| &mut it.contents),
+                        shard,
+                        index,
+                    );
+                    self.files.copies.retain(shard, |it| it < index);
+                    self.unpin(shard);
+                }
+                match origin {
+                    Origin::New => {
+                        written.entries.push(WrittenEntry { shard, index, term, location })
+                    }
+                    Origin::Copy => self.files.copies.insert(shard, index, location),
+                }
                 if let Some(tail) = self.segments.back_mut() {
-                    let highest = tail.highest.entry(shard).or_default();
-                    *highest = (*highest).max(index);
+                    tail.contents.entry(shard).or_default().add(index, location.len);
                 }
             }
             LogRecord::HardState { state: hard_state, .. } => {
@@ -487,17 +508,18 @@ impl LogWriter {
             }
             LogRecord::LogStart { first, prev_term, reason, .. } => {
                 state.start = Some((*first, *prev_term, segment));
+                self.files.copies.retain(shard, |it| it >= *first);
                 match reason {
                     StartReason::Snapshot => {
                         state.marked = None;
                         self.unmarked.remove(&shard);
                         self.forget_entries(shard);
                     }
-                    StartReason::Cut => self.unpin(shard, *first),
+                    StartReason::Cut => self.unpin(shard),
                     StartReason::Damaged => {
                         state.marked = Some(segment);
                         self.unmarked.remove(&shard);
-                        self.unpin(shard, *first);
+                        self.unpin(shard);
                     }
                 }
             }
@@ -511,14 +533,20 @@ impl LogWriter {
 
     fn forget_entries(&mut self, shard: ShardId) {
         for segment in &mut self.segments {
-            segment.highest.remove(&shard);
+            segment.contents.remove(&shard);
         }
+        self.files.copies.retain(shard, |_| false);
         self.pins.remove(&shard);
     }
 
-    fn unpin(&mut self, shard: ShardId, first: LogIndex) {
-        let highest = self.segments.front().and_then(|oldest| oldest.highest.get(&shard));
-        if highest.is_none_or(|highest| *highest < first) {
+    /// Whether the shard's log begins at or before this index.
+    fn keeps(&self, shard: ShardId, index: LogIndex) -> bool {
+        self.shards.get(&shard).is_some_and(|state| index >= state.first_kept())
+    }
+
+    fn unpin(&mut self, shard: ShardId) {
+        let entries = self.segments.front().and_then(|oldest| oldest.contents.get(&shard));
+        if !entries.is_some_and(|it| self.keeps(shard, it.highest)) {
             self.pins.remove(&shard);
         }
     }
@@ -538,8 +566,9 @@ impl LogWriter {
             if is_needed {
                 return Ok(());
             }
-            self.files.close(oldest);
             self.pool.recycle(oldest)?;
+            // Until now, the reader of a copied entry could have opened it again.
+            self.files.close(oldest);
             self.segments.pop_front();
             self.find_pins();
         }
@@ -548,10 +577,8 @@ impl LogWriter {
 
     fn find_pins(&mut self) {
         let Some(oldest) = self.segments.front() else { return };
-        let needs = |(shard, highest): &(&ShardId, &LogIndex)| {
-            self.shards.get(shard).is_some_and(|state| **highest >= state.first_kept())
-        };
-        self.pins = oldest.highest.iter().filter(needs).map(|(shard, _)| *shard).collect();
+        let needed = oldest.contents.iter().filter(|(shard, it)| self.keeps(**shard, it.highest));
+        self.pins = needed.map(|(shard, _)| *shard).collect();
     }
 }
 

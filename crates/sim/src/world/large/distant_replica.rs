@@ -11,6 +11,7 @@ use atoll_raft::Role;
 use atoll_state_machine::{Op, PutOp};
 use bytes::Bytes;
 
+use super::returning_node::shrink_limits;
 use super::{FOUNDERS, LargeCluster, SHORT_BOUND, index};
 use crate::check::{Violation, require};
 use crate::client::jobs;
@@ -66,6 +67,30 @@ impl LargeCluster {
                 return this.verify().map(|()| cost);
             }
         }
+    }
+
+    pub(crate) fn copy_quiet_shard(options: &MoveOptions) -> Result<(), Violation> {
+        let scale = ScaleOptions::new(FOUNDERS + 1, 1);
+        let mut this = Self::start_with(&scale, FOUNDERS, |shell| shrink_limits(shell, false))?;
+        let quiet = this.create_filled("quiet", options)?;
+        let busy = this.create_filled("busy", &MoveOptions::new(0, 0))?;
+        this.world.fabric.network.use_distances(distances(options));
+        this.join(FOUNDERS + 1)?;
+        let (load, mut ctx) = this.load();
+        (load.shards, load.value) = ([vec![busy; 49], vec![quiet]].concat(), vec![7; 4_000].into());
+        load.run_at(options.rate, &mut ctx);
+        this.run_for(Duration::from_secs(2))?;
+        this.change(|it| plan::members::add(it, quiet, DISTANT, Role::Learner))?;
+        let (began, wanted) = (this.world.fabric.now(), this.progress(NodeId(1), quiet));
+        let bound = Duration::from_secs(2 * options.shard_bytes / options.bytes_per_second);
+        while this.progress(DISTANT, quiet) < wanted {
+            this.run_for(STEP)?;
+            let (took, latency) = (this.world.fabric.now().since(began), this.load().0.latency_max);
+            require(took < bound && latency < 2 * STEP, CHECKER, || {
+                format!("CATCH-UP-3: after {took:?} of the copy, the slowest put took {latency:?}")
+            })?;
+        }
+        this.verify()
     }
 
     /// Creates a keyspace of one shard on the first nodes, and writes its values.

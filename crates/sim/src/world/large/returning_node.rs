@@ -29,9 +29,9 @@ const STEP: Duration = Duration::from_millis(250);
 const BOUND: Duration = Duration::from_secs(120);
 
 /// Makes the limits of logs as small as the shards are.
-fn shrink_limits(shell: &mut Shell, options: &ReturnOptions) {
+pub(super) fn shrink_limits(shell: &mut Shell, keeps_log: bool) {
     (shell.shape.log.segment_bytes, shell.shape.log.record_bytes_max) = (64 << 10, 48 << 10);
-    shell.mix.log_budget = if options.keeps_log { 32 } else { 0 };
+    shell.mix.log_budget = if keeps_log { 32 } else { 0 };
     let (raft, limits, maintenance) = &mut shell.settings;
     (raft.append_bytes_max, raft.inflight_bytes_max) = (8 << 10, 32 << 10);
     raft.tail_bytes_max = 64 << 10;
@@ -59,7 +59,8 @@ fn distances() -> Distances {
 impl LargeCluster {
     pub(crate) fn return_node(options: &ReturnOptions) -> Result<ReturnCost, Violation> {
         let scale = ScaleOptions { seed: options.seed, ..ScaleOptions::new(FOUNDERS, 1) };
-        let mut this = Self::start_with(&scale, FOUNDERS, |shell| shrink_limits(shell, options))?;
+        let mut this =
+            Self::start_with(&scale, FOUNDERS, |shell| shrink_limits(shell, options.keeps_log))?;
         let mut contents = MoveOptions::new(SHARD_BYTES, LINK_BYTES_PER_SECOND);
         contents.protocol = options.protocol;
         let shards = (0..SHARDS).map(|it| this.create_filled(&format!("busy{it}"), &contents));
@@ -96,19 +97,19 @@ impl LargeCluster {
     ) -> Result<ReturnCost, Violation> {
         let (missed, mut rng) = (self.load().0.puts, Rng::new(options.seed));
         let (began, before) = (self.world.fabric.now(), self.world.fabric.limited_bytes);
-        let mut behind = shards.to_vec();
         loop {
-            let wanted: Vec<_> = behind.iter().map(|it| self.progress(NodeId(1), *it)).collect();
+            let wanted: Vec<_> =
+                shards.iter().map(|it| (*it, self.progress(NodeId(1), *it))).collect();
             self.run_for(STEP)?;
-            let mut wanted = wanted.into_iter();
-            behind.retain(|it| Some(self.progress(RETURNING, *it)) < wanted.next());
+            let behind = wanted.into_iter().filter(|(it, at)| self.progress(RETURNING, *it) < *at);
+            let behind: Vec<_> = behind.map(|(shard, _)| shard).collect();
             let cost = ReturnCost {
                 duration: self.world.fabric.now().since(began),
                 bytes: self.world.fabric.limited_bytes - before,
                 chunk_bytes: self.world.fabric.chunk_bytes,
                 puts: self.load().0.puts - missed,
             };
-            self.check_cost(options, cost, missed)?;
+            self.check_cost(options, shards, cost, missed)?;
             let Some(&shard) = rng.pick(&behind) else { return Ok(cost) };
             if rng.chance(1, 3) {
                 let leads = self.world.nodes[0].lanes().any(|it| it.leads(shard));
@@ -121,19 +122,19 @@ impl LargeCluster {
     fn check_cost(
         &self,
         options: &ReturnOptions,
+        shards: &[ShardId],
         cost: ReturnCost,
         missed: u64,
     ) -> Result<(), Violation> {
         let lanes = || self.world.nodes[index(RETURNING)].lanes();
-        let snapshots: u64 = lanes().map(|it| it.counters().snapshots_installed).sum();
-        let of_catalog = lanes().find_map(|it| it.core(ShardId::SYSTEM));
-        let snapshots = snapshots - of_catalog.map_or(0, |it| it.counters().snapshots_installed);
-        let copied = if options.keeps_log { 0 } else { SHARDS as u64 };
-        let lacked = copied * SHARD_BYTES + (missed + cost.puts) * VALUE_BYTES as u64;
-        // The idle shard that every run has may need a snapshot too.
-        let is_once = snapshots <= copied + u64::from(copied > 0) && cost.bytes <= lacked * 5 / 4;
+        let cores = shards.iter().filter_map(|shard| lanes().find_map(|it| it.core(*shard)));
+        let snapshots: Vec<_> = cores.map(|it| it.counters().snapshots_installed).collect();
+        let copies = u64::from(!options.keeps_log);
+        let lacked =
+            copies * SHARDS as u64 * SHARD_BYTES + (missed + cost.puts) * VALUE_BYTES as u64;
+        let is_once = snapshots.iter().all(|it| *it <= copies) && cost.bytes <= lacked * 5 / 4;
         require(is_once && cost.duration < BOUND, CHECKER, || {
-            format!("CATCH-UP-1: {snapshots} snapshots and {cost:?} for {lacked} bytes")
+            format!("CATCH-UP-1: {snapshots:?} snapshots and {cost:?} for {lacked} bytes")
         })?;
         for node in &self.world.nodes {
             let large = node.lanes().flat_map(Lane::catch_ups).filter(|it| {

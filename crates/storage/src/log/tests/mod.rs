@@ -4,6 +4,7 @@ mod faults;
 mod golden;
 mod model;
 mod recycling;
+mod rewrite;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -53,11 +53,11 @@ fn seen(recovered: &Recovered) -> Model {
 }
 
 /// Records that a replica might write next, given what it has.
-fn next_records(model: &Model, rng: &mut Rng) -> Vec<LogRecord> {
+fn next_records(model: &Model, has_quiet_shards: bool, rng: &mut Rng) -> Vec<LogRecord> {
     let mut ahead = model.clone();
     let mut records = Vec::new();
     for _ in 0..rng.range(1, 8) {
-        let shard = rng.range(1, 5);
+        let shard = if has_quiet_shards && rng.chance(9, 10) { 1 } else { rng.range(1, 5) };
         let fresh = ModelShard { first: 1, ..ModelShard::default() };
         let state = ahead.get(&shard).cloned().unwrap_or(fresh);
         let last = state.entries.keys().next_back().copied().unwrap_or(state.first - 1);
@@ -86,13 +86,16 @@ fn next_records(model: &Model, rng: &mut Rng) -> Vec<LogRecord> {
     records
 }
 
-fn live(seed: u64, steps: usize) {
+fn live(seed: u64, steps: usize, rewrites: bool) {
     let mut rng = Rng::new(seed);
     let disk = MemDisk::new(seed);
     let mut log = open(&disk).0;
     let mut model = Model::new();
     for step in 0..steps {
-        let records = next_records(&model, &mut rng);
+        if rewrites {
+            log.rewrite_beyond(1);
+        }
+        let records = next_records(&model, rewrites, &mut rng);
         let fate = rng.below(10);
         if fate == 0 {
             // Power fails during the write: any prefix of it may survive.
@@ -124,7 +127,11 @@ fn live(seed: u64, steps: usize) {
             // The write stops half way; one of a single frame then never happened (WAL-6).
             let small = &records[..1];
             disk.cut_writes_short(rng.range(1, 3));
-            let refused = log.write(&batch(small)).unwrap_err();
+            let Err(refused) = log.write(&batch(small)) else {
+                assert!(rewrites, "only the write of copies was cut short");
+                apply(&mut model, &small[0]);
+                continue;
+            };
             assert!(matches!(refused, LogError::DiskFull { .. }), "seed {seed} step {step}");
             if rng.chance(1, 2) {
                 let refused = log.write(&batch(small));
@@ -153,6 +160,13 @@ fn live(seed: u64, steps: usize) {
 #[test]
 fn random_operations_match_the_model() {
     for seed in 0..60 {
-        live(seed, 120);
+        live(seed, 120, false);
+    }
+}
+
+#[test]
+fn copied_entries_match_the_model() {
+    for seed in 0..30 {
+        live(seed, 400, true);
     }
 }

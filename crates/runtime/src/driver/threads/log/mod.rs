@@ -14,9 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
+use atoll_base::{Code, Failure, Feature, LaneId, LogWriteId, NodeId};
 use atoll_node::Input;
 use atoll_replica::PeerMessage;
+use atoll_storage::log::SEGMENTS_BEFORE_REWRITE;
 use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, WrittenEntry};
 use atoll_transport::fatal::{AbortOnPanic, abort};
 
@@ -165,6 +166,9 @@ impl Worker {
         metrics.log_bytes.inc_by(written.bytes);
         metrics.log_segments.set(self.writer.segment_count() as i64);
         metrics.log_group.observe(group.lanes.len() as f64);
+        if let Some(warning) = &written.warning {
+            tracing::warn!("{warning}");
+        }
         self.wrote = true;
         self.unchecked = self.unchecked.map(|(at, bytes)| (at, bytes + written.bytes));
         self.full(None);
@@ -173,8 +177,12 @@ impl Worker {
         }
         self.notify_lanes(group, written.entries);
         let pins = self.writer.take_pins();
-        if !pins.is_empty() {
-            self.ctx.lanes.broadcast(|| Input::LogPinned(pins.clone()));
+        if self.writer.take_shrunk() || !pins.is_empty() {
+            let segments = self.writer.excess_segments();
+            self.ctx.lanes.broadcast(|| Input::LogPinned { shards: pins.clone(), segments });
+            if self.ctx.format().has(Feature::LogRewrites) {
+                self.writer.rewrite_beyond(SEGMENTS_BEFORE_REWRITE + self.ctx.log_budget());
+            }
         }
     }
 
