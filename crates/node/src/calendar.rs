@@ -3,6 +3,8 @@
 //! The rules of time zones are part of the binary, so nothing here reads a file. Times are
 //! milliseconds since 1970.
 
+mod cron_search;
+
 use std::ops::{Range, RangeInclusive};
 
 use atoll_base::{Code, Failure, injected_bug};
@@ -67,7 +69,11 @@ impl Calendar {
     /// Checks a schedule before it is set.
     pub(crate) fn check(schedule: &Schedule, now: u64) -> Result<(), Failure> {
         schedule.check()?;
-        match (Self::of(&schedule.timing)?.first_from(now), &schedule.timing) {
+        let first = match Self::of(&schedule.timing)? {
+            Self::Cron(cron, _) if !cron_search::matches_a_date(&cron) => None,
+            calendar => calendar.first_from(now),
+        };
+        match (first, &schedule.timing) {
             (None, Timing::Cron { expression, .. }) => {
                 Err(invalid(format!("cron expression {expression:?} matches no date")))
             }
@@ -81,10 +87,8 @@ impl Calendar {
         match self {
             Self::Every(ms) => time.checked_next_multiple_of(*ms),
             Self::Cron(cron, zone) => {
-                let start =
-                    instant(time.checked_next_multiple_of(1000)?)?.to_zoned_datetime(zone.clone());
-                let found = cron.find_next_occurrence(&start, true).ok()?;
-                u64::try_from(found.timestamp().as_millisecond()).ok().filter(|it| *it >= time)
+                let found = cron_search::first_from(cron, zone, time.div_ceil(1000) as i64)?;
+                u64::try_from(found * 1000).ok()
             }
         }
     }
@@ -95,9 +99,8 @@ impl Calendar {
         match self {
             Self::Every(ms) => Some(latest - latest % ms),
             Self::Cron(cron, zone) => {
-                let start = instant(latest - latest % 1000)?.to_zoned_datetime(zone.clone());
-                let found = cron.find_previous_occurrence(&start, true).ok()?;
-                u64::try_from(found.timestamp().as_millisecond()).ok().filter(|it| *it < time)
+                let found = cron_search::last_until(cron, zone, (latest / 1000) as i64)?;
+                u64::try_from(found * 1000).ok()
             }
         }
     }

@@ -78,6 +78,8 @@ fn daily_time_is_published_once_on_the_days_on_which_the_clocks_change() {
     assert_eq!(spring, ["2027-03-28T03:00:00+02:00", "2027-03-29T02:30:00+02:00"]);
     let autumn = two_days("30 2 * * *", "Europe/Berlin", "2027-10-30T12:00Z");
     assert_eq!(autumn, ["2027-10-31T02:30:00+02:00", "2027-11-01T02:30:00+01:00"]);
+    let next_day = two_days("30 23 * * SAT", "America/Nuuk", "2027-03-27T12:00Z");
+    assert_eq!(next_day, ["2027-03-28T00:00:00-01:00"]);
     let midnight = two_days("@daily", "America/Santiago", "2027-09-04T12:00Z");
     assert_eq!(midnight, ["2027-09-05T01:00:00-03:00", "2027-09-06T00:00:00-03:00"]);
 }
@@ -92,6 +94,28 @@ fn hourly_time_is_published_in_each_hour_that_passes() {
 }
 
 #[test]
+fn search_by_periods_finds_the_times_of_the_search_by_seconds() {
+    let zones = ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Antarctica/Troll"];
+    let lines =
+        ["30 2 * * *", "@daily", "15 * * * *", "*/20 2 25-31 3,10 *", "0 1 29 2 *", "0 3 * * *"];
+    for (name, line) in zones.into_iter().flat_map(|zone| lines.map(|line| (zone, line))) {
+        let calendar = Calendar::of(&cron(line, name).timing).unwrap();
+        let Calendar::Cron(cron, zone) = &calendar else { unreachable!() };
+        for change in zone.following(instant(at("2027-01-01T00:00Z")).unwrap()).take(2) {
+            for seconds in [-900_000, -3600, -600, -1, 0, 1, 600, 3600, 7200, 900_000] {
+                let time = (change.timestamp().as_second() + seconds) as u64 * SECOND;
+                let zoned = |time| instant(time).unwrap().to_zoned_datetime(zone.clone());
+                let next = cron.find_next_occurrence(&zoned(time - SECOND), false).unwrap();
+                let last = cron.find_previous_occurrence(&zoned(time), true).unwrap();
+                let expected = [next, last].map(|it| Some(it.timestamp().as_millisecond() as u64));
+                let found = [calendar.first_from(time), calendar.last_before(time + 1)];
+                assert_eq!(found, expected, "{line} at {}", zoned(time));
+            }
+        }
+    }
+}
+
+#[test]
 fn bad_schedule_is_refused_with_its_cause() {
     let now = at("2027-01-01T00:00Z");
     for (schedule, cause) in [
@@ -102,6 +126,8 @@ fn bad_schedule_is_refused_with_its_cause() {
         (cron("0 0 0 1 1 * 2030", "UTC"), "is refused"),
         (cron("*/90 * * * *", "UTC"), "a step of 90 minutes, 60 is the most"),
         (cron("0 0 30 2 *", "UTC"), "matches no date"),
+        (cron("0 0 1 * +MON#2", "UTC"), "matches no date"),
+        (cron("* * 2 * 3 SUN#L", "Europe/Berlin"), "matches no date"),
         (cron("0 9 * * *", "Europe/Berln"), "time zone \"Europe/Berln\" is not known"),
         (every(0), "interval is 0 ms"),
         (every(1).grace(Duration::ZERO), "grace period is 0 ms"),
