@@ -300,6 +300,8 @@ features! {
         JoinRevisions = "join revisions",
         /// The log has copies of old entries, so that their segments can be recycled.
         LogRewrites = "copies of log entries",
+        /// Client sessions that don't fit into memory are kept in the engine.
+        SessionArchive = "archived sessions",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

@@ -199,6 +199,8 @@ bugs! {
     LeaseCopyForgotten,
     /// A merge drops the stored replies of the right shard.
     SessionsNotMerged,
+    /// A client whose session is not in memory counts as a new one.
+    ArchiveNotRead,
     /// A split leaves the child's keys in the parent's expiry index.
     ExpiryNotSplit,
     /// A put without a TTL keeps the expiry time of the version before.

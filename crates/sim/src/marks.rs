@@ -114,6 +114,8 @@ pub const ALL: &[&str] = &[
     "a retry got the first answer",
     "a segment could not be prepared",
     "a segment was recycled",
+    "a session came back from the archive",
+    "a session was archived",
     "a session was forgotten",
     "a shard found that its time had been set back wrongly",
     "a shard was merged",

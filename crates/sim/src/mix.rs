@@ -97,8 +97,9 @@ impl Mix {
             settings.1.write_weight = HEAVY_WRITE_WEIGHT;
         }
         if shape.reshapes {
-            // Its clients repeat a command until they have its result.
-            settings.1.state_machine.clients_max = 100_000;
+            // These runs have the newest format, so all further sessions are in the archive.
+            settings.1.state_machine.clients_max =
+                if options.seed.is_multiple_of(2) { 2 } else { 100_000 };
             mix.operator_pause = Duration::from_millis(50);
         }
         mix

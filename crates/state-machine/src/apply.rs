@@ -18,7 +18,7 @@ use crate::kv::{ChangeWriter, ENTRY_BYTES_MAX, KvBatch, Stop, TxnTimes};
 use crate::lock::LockTable;
 use crate::overlay::Overlay;
 use crate::own_work::OwnWork;
-use crate::session::{Admission, SessionTable};
+use crate::session::{Admission, BUCKET_CLIENTS_MAX, SessionTable};
 use crate::shape::AppliedSplit;
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
@@ -160,6 +160,7 @@ impl ApplyBatch<'_> {
             }
         }
         self.kv.flush_changes();
+        self.archive_excess_sessions()?;
         if self.streams.is_touched {
             self.state_machine.streams_changed_at = entry.index;
         }
@@ -255,6 +256,9 @@ impl ApplyBatch<'_> {
         if matches!(&command.op, Op::Intent(op) if crate::apply::bypasses_session(op)) {
             return self.execute(command.op, Some(id));
         }
+        if let Some(refusal) = self.load_session(id.client, BUCKET_CLIENTS_MAX)? {
+            return Ok(refusal);
+        }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
             Admission::Known(reply) => Ok(command.op.reply_to_retry(reply)),
@@ -304,8 +308,9 @@ impl ApplyBatch<'_> {
             Op::DropHistory => self.kv.drop_history(),
             Op::Compact { revision } => self.kv.compact(revision),
             Op::ExpireSessions { unused_since } => {
+                let archived = self.expire_archived_sessions(unused_since)?;
                 let next = &mut self.kv.state.forgotten_next;
-                let count = self.sessions.expire(unused_since, &self.kv.limits, next);
+                let count = archived + self.sessions.expire(unused_since, &self.kv.limits, next);
                 Ok(Reply::SessionsExpired { count })
             }
             Op::Lease(op) => self.lease(op),

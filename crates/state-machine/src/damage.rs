@@ -118,9 +118,13 @@ impl ApplyBatch<'_> {
              and restore the keyspace",
             self.kv.scope.shard
         );
-        let refusal =
-            Reply::Failed(Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) });
-        let Some(id) = command.id else { return refusal };
+        let failure = Failure { retry: Retry::Never, ..Failure::new(Code::Damaged, text) };
+        let Some(id) = command.id else { return Reply::Failed(failure) };
+        if self.load_session(id.client, usize::MAX).is_err() {
+            // It may be the retry of a command that was applied.
+            return Reply::Failed(Failure { happened: Happened::Maybe, ..failure });
+        }
+        let refusal = Reply::Failed(failure);
         let (state, limits) = (&mut self.kv.state, &self.kv.limits);
         match self.sessions.admit(&id, state.clock, limits, &mut state.forgotten_next) {
             Admission::Known(reply) => command.op.reply_to_retry(reply),

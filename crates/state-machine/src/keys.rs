@@ -68,6 +68,8 @@ pub(crate) const FOREIGN_MINIMUM: u8 = 27;
 pub(crate) const RETENTION: u8 = 30;
 /// `(shard, SEGMENTS)`: the list of the change records that are stored by key.
 pub(crate) const SEGMENTS: u8 = 31;
+/// `(shard, ARCHIVE, bucket)`: sessions that are not in memory.
+const ARCHIVE: u8 = 32;
 /// Tags from here on are reserved for the node.
 pub(crate) const FOREIGN: u8 = 0x80;
 
@@ -102,6 +104,10 @@ impl Scope {
 
     pub(crate) fn session_key(&self, client: ClientId) -> Vec<u8> {
         self.meta(SESSION).u64(client.0).finish()
+    }
+
+    pub(crate) fn bucket_key(&self, number: u64) -> Vec<u8> {
+        self.meta(ARCHIVE).u64(number).finish()
     }
 
     pub(crate) fn forgotten_key(&self, number: u64) -> Vec<u8> {
@@ -256,7 +262,7 @@ pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<TxnId> {
     r.tail().is_empty().then_some(txn)
 }
 
-/// Parses the number after the tag in a `SESSION`, `FORGOTTEN` or `LEASE` key.
+/// Parses the number after the tag in a `SESSION`, `FORGOTTEN`, `ARCHIVE` or `LEASE` key.
 pub(crate) fn parse_number_key(bytes: &[u8]) -> Option<u64> {
     KeyReader::new(bytes.get(9..)?).u64()
 }

@@ -68,6 +68,7 @@ pub use kv::{KeySize, replacement_bytes};
 pub use lease::Lease;
 pub use limits::MachineLimits;
 pub use own_work::OwnWork;
+pub use session::ARCHIVE_SWEEP_INTERVAL;
 pub use shape::AppliedSplit;
 pub use snapshot::{Chunk, SnapshotHead, SnapshotReader, SnapshotWriter};
 pub use state_machine::StateMachine;

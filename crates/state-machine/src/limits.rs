@@ -72,7 +72,7 @@ limits! {
         page_bytes_max = 4 << 20;
         /// Keys that one page of a range may visit.
         page_visits_max = 20_000;
-        /// Client sessions; a new one evicts the least recently used.
+        /// Client sessions in memory; a new one evicts the least recently used.
         clients_max = 4096;
         /// Dropped sessions whose client ids are kept. Beyond this, a client's retry looks like a
         /// new client's request.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, ShardId, Timestamp, injected_bug};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::Op;
+use atoll_state_machine::{ARCHIVE_SWEEP_INTERVAL, Op, StateMachine};
 
 use super::state::AfterPersist;
 use crate::lane::Lane;
@@ -20,8 +20,9 @@ use crate::turn::TurnContext;
 
 /// Sessions expire when unused for this long, by log timestamps.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// How often a leader proposes to expire sessions.
-const SESSION_SWEEP: Duration = Duration::from_secs(300);
+/// How often a leader with few clients proposes to expire sessions. It is an odd multiple of
+/// [`ARCHIVE_SWEEP_INTERVAL`], so that all parts of an archive have their turn.
+const SESSION_SWEEP: Duration = Duration::from_secs(295);
 
 impl Lane {
     pub(crate) fn run_lane_maintenance(&mut self, output: &mut Output) {
@@ -98,14 +99,27 @@ impl Lane {
     }
 
     fn sweep_sessions(&mut self) {
-        if self.turn.now.since(self.maintenance.sessions_at) < SESSION_SWEEP {
+        let now = self.turn.now;
+        if now.since(self.maintenance.archives_at) < ARCHIVE_SWEEP_INTERVAL {
             return;
         }
-        self.maintenance.sessions_at = self.turn.now;
-        let leading = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        self.maintenance.archives_at = now;
+        let are_all_due = now.since(self.maintenance.sessions_at) >= SESSION_SWEEP;
+        if are_all_due {
+            self.maintenance.sessions_at = now;
+            self.maintenance.sessions_time = Some(self.turn.expiry_time());
+        }
+        // The frequent sweeps don't follow the wall clock, or each short jump of it would end all sessions.
+        let Some(then) = self.maintenance.sessions_time else { return };
+        let elapsed_ms = now.since(self.maintenance.sessions_at).as_millis() as u64;
+        let time = self.turn.expiry_time().min(Timestamp(then.0.saturating_add(elapsed_ms)));
+        let leading = self.replicas.iter().filter(|(_, it)| {
+            it.leads()
+                && (are_all_due || it.state_machine().is_some_and(StateMachine::archives_sessions))
+        });
         let leading: Vec<ShardId> = leading.map(|(shard, _)| *shard).collect();
         for shard in leading {
-            self.guarded(shard, Replica::expire_sessions);
+            self.guarded(shard, |replica, turn| replica.expire_sessions(time, turn));
         }
     }
 }
@@ -145,10 +159,10 @@ impl Replica {
     }
 
     /// Proposes to expire idle sessions.
-    fn expire_sessions(&mut self, turn: &mut TurnContext) {
-        if self.state_machine().is_some() && turn.expiry_time().0 > 0 {
+    fn expire_sessions(&mut self, time: Timestamp, turn: &mut TurnContext) {
+        if self.state_machine().is_some() && time.0 > 0 {
             let ttl = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
-            let unused_since = Timestamp(turn.expiry_time().0.saturating_sub(ttl));
+            let unused_since = Timestamp(time.0.saturating_sub(ttl));
             self.propose_cleanup(Op::ExpireSessions { unused_since }, turn);
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use atoll_base::{Epoch, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId, Time};
+use atoll_base::{Epoch, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId, Time, Timestamp};
 use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::{Descriptor, ShardResponse};
 use atoll_state_machine::SnapshotWriter;
@@ -118,6 +118,9 @@ pub(crate) struct LaneMaintenance {
     pub(crate) next: AfterPersist,
     pub(crate) release: Vec<(ShardId, LogIndex)>,
     pub(crate) sessions_at: Time,
+    /// The time by which sessions have expired at `sessions_at`.
+    pub(crate) sessions_time: Option<Timestamp>,
+    pub(crate) archives_at: Time,
     /// Persist without delay, for example because a shard's log pins a segment.
     pub(crate) pinned: bool,
     /// See `Input::LogBudget`.
@@ -129,7 +132,14 @@ pub(crate) struct LaneMaintenance {
 
 impl LaneMaintenance {
     pub(crate) fn new(now: Time, interval: Duration) -> Self {
-        Self { grown_at: now, requested_at: now, sessions_at: now, interval, ..Self::default() }
+        Self {
+            grown_at: now,
+            requested_at: now,
+            sessions_at: now,
+            archives_at: now,
+            interval,
+            ..Self::default()
+        }
     }
 
     /// Requests a persist at the next opportunity.

@@ -70,7 +70,7 @@ impl Replica {
         if let Err(failure) = self.admit(&request, turn) {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
-            let stored = self.stored_response(&request.body, &failure);
+            let stored = self.stored_response(&request.body, &failure, turn);
             turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
             return;
         }

@@ -9,6 +9,7 @@ use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_state_machine::{Command, HistoryOp, IntentOp, MergeOp, Op, OwnWork, Reply, Target};
 
 use super::replica::Replica;
+use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
 /// A split or merge that waits for transactions refuses new ones for one second in this many.
@@ -145,6 +146,7 @@ impl Replica {
         &self,
         body: &RequestBody,
         refusal: &Failure,
+        turn: &TurnContext,
     ) -> Option<Result<ResponseBody, Failure>> {
         let RequestBody::Command(Command { id: Some(id), op }) = body else { return None };
         let has_many_keys = matches!(op, Op::Guarded(_))
@@ -152,7 +154,9 @@ impl Replica {
         if refusal.code != Code::StaleEpoch || !has_many_keys {
             return None;
         }
-        Some(match op.reply_to_retry(self.state_machine()?.stored_reply(id)?) {
+        let stored = self.state_machine()?.stored_reply(turn.engine.as_ref(), id).transpose()?;
+        let unknown = |error| Reply::Failed(Failure::new(Code::Indeterminate, text_of(&error)));
+        Some(match stored.map_or_else(unknown, |reply| op.reply_to_retry(reply)) {
             Reply::Failed(failure) => Err(failure),
             reply => Ok(ResponseBody::Command(reply)),
         })

@@ -12,7 +12,7 @@ use atoll_storage::{Direction, Engine, Tree};
 const RECORDS_PER_REPLICA: usize = 12;
 /// The tags of the records that have a limit of their own, and go later than a run ends: sessions
 /// after an hour, and fencing marks when there are thousands (`docs/formats/commands.md`).
-const BOUNDED_TAGS: [u8; 6] = [3, 4, 12, 13, 27, 29];
+const BOUNDED_TAGS: [u8; 7] = [3, 4, 12, 13, 27, 29, 32];
 
 /// Describes what `engine` holds beyond the constant size of its `replicas`. Each has one key.
 pub(crate) fn excess(
@@ -53,7 +53,7 @@ pub(crate) fn excess(
         let is_held = replicas.contains_key(&shard);
         let max = if is_held { RECORDS_PER_REPLICA } else { 0 };
         if is_held && tags.len() > max {
-            // Allowed by docs/design/bounds.md: "after an hour without use; at the bound the oldest goes"
+            // Allowed by docs/design/bounds.md: "after an hour without use"
             atoll_base::cov_mark!("exempt: sessions and fencing marks outlast a run");
             tags.retain(|tag| !BOUNDED_TAGS.contains(tag));
         }

@@ -302,6 +302,11 @@ fn reshape_forgotten_lease_copy_is_caught() {
 }
 
 #[test]
+fn repeat_that_counts_twice_after_many_clients_is_caught() {
+    is_caught_by_script(RESHAPES, InjectedBug::ArchiveNotRead, &["continuity", "exactly once"]);
+}
+
+#[test]
 fn reshape_lost_sessions_at_merge_is_caught() {
     is_caught_by_script(RESHAPES, InjectedBug::SessionsNotMerged, &["continuity"]);
 }

@@ -57,7 +57,7 @@ use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::metered::{Meter, VISITED_BYTES_MAX};
-use crate::session::Admission;
+use crate::session::{Admission, BUCKET_CLIENTS_MAX};
 use crate::state_machine::StateMachine;
 
 /// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
@@ -123,6 +123,11 @@ impl ApplyBatch<'_> {
         if let Err(failure) = check_holds(&self.kv.scope, key) {
             return Ok(Reply::Failed(failure));
         }
+        if let IntentOp::Outcome { txn, .. } = &op
+            && let Some(refusal) = self.load_session_for_outcome(*txn)?
+        {
+            return Ok(refusal);
+        }
         let done = match op {
             IntentOp::Prepare { txn, key, anchor, part, guards } => {
                 let (leases, time) =
@@ -167,6 +172,10 @@ impl ApplyBatch<'_> {
         // After a split, the request's reply may be stored in the other half only.
         if let Err(failure) = check_holds(&self.kv.scope, &anchor.key) {
             return Ok(Reply::Failed(failure));
+        }
+        if let Some(Reply::Failed(full)) = self.load_session(request.client, BUCKET_CLIENTS_MAX)? {
+            // This reply is stored, so it has to end the attempt.
+            return refused(Code::Conflict, &full.message);
         }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         let next = &mut self.kv.state.forgotten_next;

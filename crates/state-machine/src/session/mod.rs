@@ -13,17 +13,23 @@
 //!   until the floor passes it.
 //! - **SESSION-2** The floor never decreases. It rises with `first_unacknowledged`, and past the
 //!   oldest reply when a client has too many.
-//! - **SESSION-3** A client whose session was dropped (idle, or too many clients) is recorded as
-//!   *forgotten*. Its requests are refused, since they may be retries of applied ones, and it must
-//!   use a new client id. These records are bounded too, oldest evicted first: a retry after that
-//!   many further sessions were dropped (16,384 by default) would be applied again.
+//! - **SESSION-3** A client whose session was dropped is recorded as *forgotten*. Its requests are
+//!   refused, since they may be retries of applied ones, and it must use a new client id. These
+//!   records are bounded, oldest evicted first: a retry after that many further sessions were dropped
+//!   (16,384 by default) would be applied again.
 //! - **SESSION-4** Eviction is a function of the log: by log time of last use, then by client id.
 //! - **SESSION-5** A request gets no reply that was stored with another checksum. It is refused,
 //!   and the stored reply stays.
+//! - **SESSION-6** From cluster format 6 on, only an idle session is dropped. One that does not fit
+//!   into memory moves to the `archive`, and a shard whose archive is full refuses new clients.
 //!
-//! Sessions are kept in memory. A batch writes one record per active client, not one per command.
+//! A batch writes one record per active client, not one per command.
 
+mod archive;
+mod bucket;
 mod replies;
 mod table;
 
+pub use archive::ARCHIVE_SWEEP_INTERVAL;
+pub(crate) use archive::BUCKET_CLIENTS_MAX;
 pub(crate) use table::{Admission, SessionTable};

@@ -95,16 +95,19 @@ impl Session {
         self.bytes + 16 * self.replies.len() as u64
     }
 
-    pub(super) fn floor(&self) -> Sequence {
-        self.floor
-    }
-
     /// Drops replies below `floor` (SESSION-2).
     pub(super) fn acknowledge(&mut self, floor: Sequence) {
         while self.replies.front().is_some_and(|it| it.sequence < floor) {
             self.pop();
         }
         self.floor = self.floor.max(floor);
+    }
+
+    /// Drops the oldest replies until it costs at most this.
+    pub(super) fn shrink_to(&mut self, cost: u64) {
+        while self.cost() > cost {
+            self.pop();
+        }
     }
 
     fn pop(&mut self) {
@@ -124,9 +127,18 @@ impl Session {
         }
     }
 
-    /// The reply to the request with this id, if the id was used (SESSION-5).
-    pub(super) fn find(&self, id: &CommandId) -> Option<Reply> {
+    /// The reply to the request with this id, if the id was or may have been used (SESSION-5).
+    pub(super) fn reply_to_retry(&self, id: &CommandId) -> Option<Reply> {
+        if id.sequence < self.floor {
+            atoll_base::cov_mark!("a request below the session's floor was refused");
+            let message = format!(
+                "request {} of client {} is below {}, its reply is not kept",
+                id.sequence, id.client, self.floor
+            );
+            return Some(Reply::Failed(Failure::new(Code::SessionExpired, message)));
+        }
         let Request { checksum, kept, .. } = &self.replies[self.place(id.sequence).ok()?];
+        atoll_base::cov_mark!("a retry got the first answer");
         if checksum.zip(id.checksum).is_some_and(|(first, now)| first != now) {
             let (client, sequence) = (id.client.0, id.sequence.0);
             return Some(Reply::Failed(Refusal::IdReused { sequence, client }.into()));

@@ -8,6 +8,7 @@ use atoll_base::{ClientId, Code, Failure, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::bucket::SESSION_BYTES_MAX;
 use super::replies::Session;
 use crate::keys::{self, Scope};
 use crate::limits::MachineLimits;
@@ -34,6 +35,10 @@ pub(crate) struct SessionTable {
     forgotten_changes: Vec<(u64, Option<ClientId>)>,
     /// The total size of all sessions.
     cost: u64,
+    /// It evicts nothing by itself, and is over its limits until [`Self::take_excess`].
+    pub(super) has_archive: bool,
+    /// The last sweep of the archive has left buckets for the next one. Only a hint for the leader.
+    pub(super) has_unswept_buckets: bool,
 }
 
 impl SessionTable {
@@ -77,9 +82,12 @@ impl SessionTable {
             if self.forgotten.contains_key(&id.client) {
                 atoll_base::cov_mark!("a forgotten client came back");
                 let message = format!("session of client {} has expired", id.client);
-                return refused(message);
+                return Admission::Known(Reply::Failed(Failure::new(
+                    Code::SessionExpired,
+                    message,
+                )));
             }
-            if self.clients.len() as u64 >= limits.clients_max.max(1) {
+            if !self.has_archive && self.clients.len() as u64 >= limits.clients_max.max(1) {
                 let count = (limits.clients_max / 16).max(1);
                 self.forget_oldest(count, None, limits, forgotten_next);
             }
@@ -93,21 +101,7 @@ impl SessionTable {
         session.last_used = clock;
         session.acknowledge(id.first_unacknowledged);
         self.cost = self.cost - cost + session.cost();
-        if id.sequence < session.floor() {
-            let (client, floor) = (id.client, session.floor());
-            atoll_base::cov_mark!("a request below the session's floor was refused");
-            return refused(format!(
-                "request {} of client {client} is below {floor}, its reply is not kept",
-                id.sequence
-            ));
-        }
-        match session.find(id) {
-            Some(reply) => {
-                atoll_base::cov_mark!("a retry got the first answer");
-                Admission::Known(reply)
-            }
-            None => Admission::New,
-        }
+        session.reply_to_retry(id).map_or(Admission::New, Admission::Known)
     }
 
     /// Keeps the reply to a command that was admitted as new.
@@ -123,7 +117,7 @@ impl SessionTable {
         let cost = session.cost();
         session.keep(id, reply, limits);
         self.cost = self.cost - cost + session.cost();
-        while self.cost > limits.replies_bytes_max && self.clients.len() > 1 {
+        while !self.has_archive && self.cost > limits.replies_bytes_max && self.clients.len() > 1 {
             self.forget_oldest(1, Some(id.client), limits, forgotten_next);
         }
     }
@@ -161,22 +155,99 @@ impl SessionTable {
         limits: &MachineLimits,
         forgotten_next: &mut u64,
     ) {
-        let all = self.clients.iter().filter(|(client, _)| Some(**client) != spare);
-        let mut by_use: Vec<_> = all.map(|(client, s)| (s.last_used, *client)).collect();
-        by_use.sort_unstable();
-        for (_, client) in by_use.into_iter().take(usize::try_from(count).unwrap_or(usize::MAX)) {
+        let others = self.oldest_first().filter(|client| Some(*client) != spare);
+        for client in others.take(usize::try_from(count).unwrap_or(usize::MAX)) {
             self.forget(client, limits, forgotten_next);
         }
     }
 
-    /// Drops a session and records its client as forgotten (SESSION-3).
-    fn forget(&mut self, client: ClientId, limits: &MachineLimits, next: &mut u64) {
-        let Some(session) = self.clients.remove(&client) else { return };
-        atoll_base::cov_mark!("a session was forgotten");
+    fn oldest_first(&self) -> impl Iterator<Item = ClientId> + use<> {
+        let mut by_use: Vec<_> =
+            self.clients.iter().map(|(client, s)| (s.last_used, *client)).collect();
+        by_use.sort_unstable();
+        by_use.into_iter().map(|(_, client)| client)
+    }
+
+    /// Whether it has the client's session, or has forgotten it.
+    pub(super) fn knows(&self, client: ClientId) -> bool {
+        self.clients.contains_key(&client) || self.has_forgotten(client)
+    }
+
+    pub(super) fn has_forgotten(&self, client: ClientId) -> bool {
+        self.forgotten.contains_key(&client)
+    }
+
+    pub(super) fn clients(&self) -> Vec<ClientId> {
+        self.clients.keys().copied().collect()
+    }
+
+    pub(super) fn is_half_full(&self, limits: &MachineLimits) -> bool {
+        self.exceeds(limits, |limit| limit / 2)
+    }
+
+    fn exceeds(&self, limits: &MachineLimits, part: fn(u64) -> u64) -> bool {
+        self.clients.len() as u64 > part(limits.clients_max)
+            || self.cost > part(limits.replies_bytes_max)
+    }
+
+    /// Removes the least recently used sessions if it is over a limit, and a few more.
+    pub(super) fn take_excess(&mut self, limits: &MachineLimits) -> Vec<(ClientId, Session)> {
+        if !self.exceeds(limits, |limit| limit) {
+            return Vec::new();
+        }
+        // A large session would lose replies in the archive, so it stays while there is much room.
+        let has_room = self.cost <= limits.replies_bytes_max / 8;
+        let may_leave =
+            |client: &ClientId| !has_room || self.clients[client].cost() <= SESSION_BYTES_MAX;
+        let candidates: Vec<_> = self.oldest_first().filter(may_leave).collect();
+        let oldest = candidates.into_iter().map_while(|client| {
+            self.exceeds(limits, |limit| limit - limit / 64).then(|| self.remove(client))?
+        });
+        oldest.collect()
+    }
+
+    /// Removes the sessions of the clients that another table has forgotten.
+    pub(super) fn take_forgotten_by(&mut self, other: &Self) -> Vec<(ClientId, Session)> {
+        other.forgotten.keys().filter_map(|client| self.remove(*client)).collect()
+    }
+
+    /// Adds a session, or combines it with the one that the client has here.
+    pub(super) fn add(&mut self, client: ClientId, other: Session) {
+        let session = self.clients.entry(client).or_default();
+        let cost = session.cost();
+        session.absorb(other);
+        self.cost = self.cost - cost + session.cost();
+        if !std::mem::replace(&mut session.is_dirty, true) {
+            self.dirty.push(client);
+        }
+    }
+
+    fn remove(&mut self, client: ClientId) -> Option<(ClientId, Session)> {
+        let session = self.clients.remove(&client)?;
         self.cost -= session.cost();
         if !session.is_dirty {
             self.dirty.push(client);
         }
+        Some((client, session))
+    }
+
+    /// Drops a session and records its client as forgotten (SESSION-3).
+    fn forget(&mut self, client: ClientId, limits: &MachineLimits, next: &mut u64) {
+        if self.remove(client).is_some() {
+            self.note_forgotten(client, limits, next);
+        }
+    }
+
+    pub(super) fn note_forgotten(
+        &mut self,
+        client: ClientId,
+        limits: &MachineLimits,
+        next: &mut u64,
+    ) {
+        if self.knows(client) {
+            return;
+        }
+        atoll_base::cov_mark!("a session was forgotten");
         let number = *next;
         *next += 1;
         self.forgotten.insert(client, number);
@@ -222,13 +293,7 @@ impl SessionTable {
     pub(crate) fn absorb(&mut self, mut other: Self, limits: &MachineLimits, next: &mut u64) {
         other.clients.retain(|client, _| !self.forgotten.contains_key(client));
         for (client, theirs) in other.clients {
-            let session = self.clients.entry(client).or_default();
-            let cost = session.cost();
-            session.absorb(theirs);
-            self.cost = self.cost - cost + session.cost();
-            if !std::mem::replace(&mut session.is_dirty, true) {
-                self.dirty.push(client);
-            }
+            self.add(client, theirs);
         }
         for (_, client) in other.forgotten_order {
             if !self.forgotten.contains_key(&client) {
@@ -236,22 +301,20 @@ impl SessionTable {
                 self.forget(client, limits, next);
             }
         }
-        let excess = (self.clients.len() as u64).saturating_sub(limits.clients_max);
-        self.forget_oldest(excess, None, limits, next);
+        if !self.has_archive {
+            let excess = (self.clients.len() as u64).saturating_sub(limits.clients_max);
+            self.forget_oldest(excess, None, limits, next);
+        }
     }
 
     pub(crate) fn stored_reply(&self, id: &CommandId) -> Option<Reply> {
-        self.clients.get(&id.client)?.find(id)
+        self.clients.get(&id.client)?.reply_to_retry(id)
     }
 
     /// The records that the engine should hold, for checks.
     pub(crate) fn records(&self) -> impl Iterator<Item = (ClientId, Vec<u8>)> {
         self.clients.iter().map(|(client, session)| (*client, session.encode()))
     }
-}
-
-fn refused(message: String) -> Admission {
-    Admission::Known(Reply::Failed(Failure::new(Code::SessionExpired, message)))
 }
 
 #[cfg(test)]

@@ -78,13 +78,9 @@ impl ApplyBatch<'_> {
         kv.scope.range.end.clone_from(&op.range.end);
         kv.leases.absorb(&right.leases, kv.counters.rules);
         if !injected_bug!(SessionsNotMerged) {
-            self.sessions.absorb(
-                std::mem::take(&mut right.sessions),
-                &kv.limits,
-                &mut kv.state.forgotten_next,
-            );
+            self.absorb_sessions(&right.scope, std::mem::take(&mut right.sessions))?;
         }
-        TokenMinimums::absorb(&kv.scope, &right.scope, &mut kv.overlay)?;
+        TokenMinimums::absorb(&self.kv.scope, &right.scope, &mut self.kv.overlay)?;
         self.flush_tables();
         match self.kv.counters.rules.has(Feature::ChangeSegments) {
             true => self.kv.absorb_segments(&right)?,

@@ -26,7 +26,7 @@ mod split;
 
 use std::ops::Range;
 
-use atoll_api::{CommandId, KeyEnd, KeyRange, Reply};
+use atoll_api::{KeyEnd, KeyRange, Reply};
 use atoll_base::{Code, Epoch, Failure, LogIndex};
 use atoll_storage::Tree;
 use atoll_storage::engine::Pair;
@@ -87,12 +87,6 @@ impl StateMachine {
     #[must_use]
     pub fn has_open_transactions(&self) -> bool {
         self.intents.has_intents()
-    }
-
-    /// The reply to a command that was applied here, or in a shard that this one came from.
-    #[must_use]
-    pub fn stored_reply(&self, id: &CommandId) -> Option<Reply> {
-        self.sessions.stored_reply(id)
     }
 }
 

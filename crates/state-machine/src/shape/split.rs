@@ -32,6 +32,7 @@ impl ApplyBatch<'_> {
 
         if !injected_bug!(SessionsNotSplit) {
             self.sessions.copy_to(&child, &mut self.kv.overlay);
+            self.copy_archived_sessions(&child)?;
         }
         self.kv.leases.copy_to(&child, &mut self.kv.overlay);
         if !injected_bug!(FloorsNotSplit) {

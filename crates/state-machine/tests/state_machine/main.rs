@@ -22,6 +22,7 @@ mod pull;
 mod replicas;
 mod retention;
 mod segments;
+mod session_archive;
 mod sessions;
 mod split;
 mod stream_delays;

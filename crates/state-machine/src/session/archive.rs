@@ -1,0 +1,256 @@
+//! The sessions that don't fit into memory, which the engine keeps until they expire (SESSION-6).
+//!
+//! They are grouped into a fixed number of buckets, so a split or a merge handles a bounded number of
+//! records. A client's session is either in memory or in the archive.
+
+use std::ops::Bound;
+use std::time::Duration;
+
+use atoll_api::{CommandId, Reply, TxnId};
+use atoll_base::codec::DecodeError;
+use atoll_base::{ClientId, Code, Failure, Feature, Sequence, Timestamp, injected_bug};
+use atoll_storage::{Engine, Tree};
+use bytes::Bytes;
+
+use super::SessionTable;
+use super::bucket::{BUCKETS, Bucket, bucket_of};
+use super::replies::Session;
+use crate::apply::ApplyBatch;
+use crate::error::MachineError;
+use crate::keys::{self, Scope};
+use crate::overlay::{Overlay, Reads};
+use crate::state_machine::StateMachine;
+
+/// A bucket with this many sessions takes no new client. They fill it even without their replies.
+pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
+/// How often a shard that archives sessions needs an [`Op::ExpireSessions`](crate::Op::ExpireSessions).
+pub const ARCHIVE_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The stored buckets that one such command visits. Its time decides where it begins.
+const SWEPT_BUCKETS: u64 = 256;
+
+impl StateMachine {
+    /// Whether it has so many clients that it moves sessions from memory to the engine.
+    #[must_use]
+    pub fn archives_sessions(&self) -> bool {
+        self.counters.rules.has(Feature::SessionArchive)
+            && (self.sessions.has_unswept_buckets || self.sessions.is_half_full(&self.limits))
+    }
+
+    /// The reply to a command that was applied here, or in a shard that this one came from.
+    ///
+    /// # Errors
+    /// When the archive of sessions can't be read.
+    pub fn stored_reply(
+        &self,
+        engine: &dyn Engine,
+        id: &CommandId,
+    ) -> Result<Option<Reply>, MachineError> {
+        if let Some(reply) = self.sessions.stored_reply(id) {
+            return Ok(Some(reply));
+        }
+        let mut bucket = read_bucket(&self.scope, &Overlay::new(engine), bucket_of(id.client))?;
+        Ok(bucket
+            .take(id.client)
+            .map_err(malformed(&self.scope))?
+            .and_then(|it| it.reply_to_retry(id)))
+    }
+}
+
+impl ApplyBatch<'_> {
+    /// Brings a client's session into memory. This must precede [`SessionTable::admit`]. Returns the
+    /// refusal of a new client whose bucket has `clients_max` sessions.
+    pub(crate) fn load_session(
+        &mut self,
+        client: ClientId,
+        clients_max: usize,
+    ) -> Result<Option<Reply>, MachineError> {
+        self.sessions.has_archive = self.has_archive();
+        if !self.has_archive() || self.sessions.knows(client) || injected_bug!(ArchiveNotRead) {
+            return Ok(None);
+        }
+        let others = self.unarchive(client)?;
+        Ok((others >= clients_max && !self.sessions.knows(client)).then(|| {
+            let text = format!(
+                "shard {} can't remember another client: it has had too many within an hour, the \
+                 limit is about 3 million; use one client id for all writes of a process",
+                self.kv.scope.shard
+            );
+            Reply::Failed(Failure::new(Code::Overloaded, text))
+        }))
+    }
+
+    /// As [`Self::load_session`], before a transaction may be aborted. Locks wait for that, so it has
+    /// room in a bucket that takes no new writer.
+    pub(crate) fn load_session_for_outcome(
+        &mut self,
+        txn: TxnId,
+    ) -> Result<Option<Reply>, MachineError> {
+        if self.has_archive() && self.sessions.has_forgotten(txn.client) {
+            // A late commit must still be refused when the record that its client is forgotten has gone.
+            let mut session = Session::default();
+            session.last_used = self.kv.state.clock;
+            session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
+            self.archive(txn.client, session)?;
+        }
+        self.load_session(txn.client, 8 * BUCKET_CLIENTS_MAX)
+    }
+
+    /// Moves the least recently used sessions to the archive, at the end of an entry.
+    pub(crate) fn archive_excess_sessions(&mut self) -> Result<(), MachineError> {
+        if !self.has_archive() {
+            return Ok(());
+        }
+        for (client, session) in self.sessions.take_excess(&self.kv.limits) {
+            atoll_base::cov_mark!("a session was archived");
+            let archived = self.archive(client, session).map(|()| true);
+            if !self.unless_lost(archived)? {
+                self.sessions.note_forgotten(
+                    client,
+                    &self.kv.limits,
+                    &mut self.kv.state.forgotten_next,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the expired sessions of some buckets; returns how many.
+    pub(crate) fn expire_archived_sessions(
+        &mut self,
+        unused_since: Timestamp,
+    ) -> Result<u64, MachineError> {
+        if !self.has_archive() {
+            return Ok(0);
+        }
+        let swept = self.sweep(unused_since);
+        self.unless_lost(swept)
+    }
+
+    /// Gives a new shard the archive.
+    pub(crate) fn copy_archived_sessions(&mut self, child: &Scope) -> Result<(), MachineError> {
+        for (number, record) in self.stored_buckets(&self.kv.scope, 0, BUCKETS)? {
+            self.kv.overlay.put(Tree::Meta, child.bucket_key(number), record);
+        }
+        Ok(())
+    }
+
+    /// Adds the sessions of another shard, and its archive.
+    pub(crate) fn absorb_sessions(
+        &mut self,
+        right: &Scope,
+        mut table: SessionTable,
+    ) -> Result<(), MachineError> {
+        self.sessions.has_archive = self.has_archive();
+        if self.has_archive() {
+            for (number, record) in self.stored_buckets(right, 0, BUCKETS)? {
+                let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, number)?;
+                bucket.absorb(Bucket::decode(record).map_err(malformed(right))?);
+                self.write_bucket(number, &bucket);
+            }
+            // The record that a client is forgotten may not last as long as its other session must.
+            let own = self.sessions.take_forgotten_by(&table);
+            for (client, session) in table.take_forgotten_by(&self.sessions).into_iter().chain(own)
+            {
+                self.archive(client, session)?;
+            }
+        }
+        self.sessions.absorb(table, &self.kv.limits, &mut self.kv.state.forgotten_next);
+        if self.has_archive() {
+            for client in self.sessions.clients() {
+                self.unarchive(client)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_archive(&self) -> bool {
+        self.kv.counters.rules.has(Feature::SessionArchive)
+    }
+
+    /// A shard's only copy goes on beside a damaged bucket. That bucket's clients are refused, since
+    /// their sessions can't be looked up.
+    fn unless_lost<T: Default>(&self, result: Result<T, MachineError>) -> Result<T, MachineError> {
+        match result {
+            Err(it) if it.is_table_damage() && self.kv.overlay.gives_up_damaged_values => {
+                Ok(T::default())
+            }
+            other => other,
+        }
+    }
+
+    fn archive(&mut self, client: ClientId, session: Session) -> Result<(), MachineError> {
+        let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(client))?;
+        bucket.add(client, session).map_err(malformed(&self.kv.scope))?;
+        self.write_bucket(bucket_of(client), &bucket);
+        Ok(())
+    }
+
+    /// Returns the number of sessions that stay in the client's bucket.
+    fn unarchive(&mut self, client: ClientId) -> Result<usize, MachineError> {
+        let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(client))?;
+        if let Some(session) = bucket.take(client).map_err(malformed(&self.kv.scope))? {
+            atoll_base::cov_mark!("a session came back from the archive");
+            self.sessions.add(client, session);
+            self.write_bucket(bucket_of(client), &bucket);
+        }
+        Ok(bucket.len())
+    }
+
+    fn sweep(&mut self, unused_since: Timestamp) -> Result<u64, MachineError> {
+        let step = unused_since.0 / ARCHIVE_SWEEP_INTERVAL.as_millis() as u64;
+        let (first, mut count) = (step * SWEPT_BUCKETS % BUCKETS, 0);
+        let buckets = self.stored_buckets(&self.kv.scope, first, SWEPT_BUCKETS)?;
+        self.sessions.has_unswept_buckets = buckets.len() as u64 == SWEPT_BUCKETS;
+        for (number, record) in buckets {
+            let before = Bucket::decode(record).map_err(malformed(&self.kv.scope))?;
+            let mut bucket = before.clone();
+            let expired = bucket.expire(unused_since, self.kv.state.clock);
+            for client in expired.map_err(malformed(&self.kv.scope))? {
+                // After a burst of clients, more would only displace each other.
+                if count < self.kv.limits.clients_max {
+                    let next = &mut self.kv.state.forgotten_next;
+                    self.sessions.note_forgotten(client, &self.kv.limits, next);
+                }
+                count += 1;
+            }
+            if bucket != before {
+                self.write_bucket(number, &bucket);
+            }
+        }
+        Ok(count)
+    }
+
+    /// At most `count` buckets with their numbers, from `first` on and then from the beginning.
+    fn stored_buckets(
+        &self,
+        scope: &Scope,
+        first: u64,
+        count: u64,
+    ) -> Result<Vec<(u64, Bytes)>, MachineError> {
+        let key = |number| Bytes::from(scope.bucket_key(number));
+        let spans = [first..BUCKETS, 0..first].into_iter().filter(|it| !it.is_empty());
+        let spans: Vec<_> = spans
+            .map(|it| (Bound::Included(key(it.start)), Bound::Excluded(key(it.end))))
+            .collect();
+        let pairs = spans.iter().flat_map(|span| scope.scan(&self.kv.overlay, Tree::Meta, span));
+        let numbered = pairs.take(count as usize).map(|pair| {
+            let (key, record) = pair?;
+            let bad_key = || scope.inconsistent("an archive key has no number".to_owned());
+            Ok((keys::parse_number_key(&key).ok_or_else(bad_key)?, record))
+        });
+        numbered.collect()
+    }
+
+    fn write_bucket(&mut self, number: u64, bucket: &Bucket) {
+        self.kv.overlay.set(Tree::Meta, self.kv.scope.bucket_key(number), bucket.encode());
+    }
+}
+
+fn read_bucket(scope: &Scope, overlay: &Overlay<'_>, number: u64) -> Result<Bucket, MachineError> {
+    let record = overlay.get(Tree::Meta, &scope.bucket_key(number)).map_err(|e| scope.engine(e))?;
+    record.map_or(Ok(Bucket::default()), Bucket::decode).map_err(malformed(scope))
+}
+
+fn malformed(scope: &Scope) -> impl FnOnce(DecodeError) -> MachineError {
+    move |error| scope.record("archived sessions", error)
+}

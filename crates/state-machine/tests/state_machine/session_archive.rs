@@ -1,0 +1,142 @@
+//! Exactly once with more clients than a shard keeps in memory (SESSION-6).
+
+use atoll_base::{Code, Epoch, Rng, Timestamp};
+use atoll_state_machine::{Command, HistoryOp, IntentOp, MachineLimits, Op, PutOp, Reply};
+
+use crate::support::{Replica, identified};
+
+const ARCHIVE_TAG: u8 = 32;
+const NOW: u64 = 1_800_000_000_000;
+
+fn new() -> Replica {
+    let limits =
+        MachineLimits { clients_max: 4, forgotten_clients_max: 3, ..MachineLimits::default() };
+    let mut shard = Replica::new(limits);
+    shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    shard
+}
+
+fn put(client: u64, sequence: u64, key: &'static str) -> Command {
+    identified(client, sequence, 1, Op::Put(PutOp { key: key.into(), ..PutOp::default() }))
+}
+
+fn code(reply: &Reply) -> Option<Code> {
+    let Reply::Failed(failure) = reply else { return None };
+    Some(failure.code)
+}
+
+fn expire(shard: &mut Replica, before: u64) {
+    shard.succeed(before, Op::ExpireSessions { unused_since: Timestamp(before) });
+}
+
+#[test]
+fn repeats_get_their_first_replies_through_splits_merges_and_snapshots() {
+    for seed in 0..6 {
+        let (mut rng, mut left, mut right) = (Rng::new(seed), new(), None::<Replica>);
+        let mut sent: Vec<(&str, Command, Reply)> = Vec::new();
+        for step in 1..400 {
+            let (now, epoch) = (NOW + step, Epoch(10 * step));
+            match (rng.below(40), right.take()) {
+                (0, Some(right)) => drop(left.merge(now, right, epoch)),
+                (0, None) => right = Some(left.split(now, &"m".into(), epoch)),
+                (1, None) => left = left.installed(),
+                (2, None) => left = left.reloaded(),
+                (_, same) => right = same,
+            }
+            let mut run = |key, command: &Command| {
+                right.as_mut().filter(|_| key > "m").unwrap_or(&mut left).run(now, command.clone())
+            };
+            let key = if rng.chance(1, 2) { "a" } else { "z" };
+            let command = put(rng.range(1, 60), step, key);
+            let reply = run(key, &command);
+            assert_eq!(code(&reply), None);
+            sent.push((key, command, reply));
+            let (key, command, reply) = rng.pick(&sent).unwrap();
+            assert_eq!(run(key, command), *reply, "seed {seed}, step {step}");
+            assert!(left.state_machine.session_count() <= 4);
+        }
+        left.check();
+        for (_, command, reply) in sent.into_iter().filter(|it| it.0 == "a") {
+            let stored = left.state_machine.stored_reply(&left.engine, &command.id.unwrap());
+            assert_eq!(stored.unwrap(), Some(reply));
+        }
+    }
+}
+
+#[test]
+fn batches_and_restarts_leave_no_trace() {
+    let (mut rng, mut single, mut log) = (Rng::new(1), new(), Vec::new());
+    for step in 1..200 {
+        let mut commands: Vec<_> =
+            (0..3).map(|_| put(rng.range(1, 40), step / 9 + 1, "a")).collect();
+        let unused_since = Timestamp(NOW + step - 20);
+        commands.push(Command::anonymous(Op::ExpireSessions { unused_since }));
+        log.push(single.entry(NOW + step, &commands));
+        single.apply(&log[log.len() - 1..]);
+        single.reopen();
+    }
+    let mut batched = new();
+    batched.apply(&log);
+    assert_eq!(batched.hash(), single.hash());
+}
+
+#[test]
+fn archived_sessions_expire_by_their_last_use() {
+    let mut shard = new();
+    let replies: Vec<_> = (1..=100).map(|it| shard.run(NOW + it, put(it, 1, "a"))).collect();
+    expire(&mut shard, NOW + 50);
+    assert_eq!(shard.run(NOW + 100, put(50, 1, "a")), replies[49]);
+    assert_eq!(shard.records_with_tag(ARCHIVE_TAG), 51 - shard.state_machine.session_count());
+    expire(&mut shard, NOW + 101);
+    assert_eq!(shard.records_with_tag(ARCHIVE_TAG), 0);
+}
+
+#[test]
+fn full_bucket_drops_replies_and_refuses_new_clients_but_repeats_nothing() {
+    // The inverse of the hash's factor puts all into the first bucket.
+    let command = |number: u64| put(number.wrapping_mul(0xf1de_83e1_9937_733d), 1, "a");
+    let mut shard = new();
+    let codes: Vec<_> = (1..=300).map(|it| code(&shard.run(NOW + it, command(it)))).collect();
+    assert_eq!(codes, [vec![None; 244], vec![Some(Code::Overloaded); 56]].concat());
+    let revision = shard.state_machine.revision();
+    assert_eq!(code(&shard.run(NOW, command(244))), None);
+    assert_eq!(code(&shard.run(NOW, command(1))), Some(Code::SessionExpired));
+    (1..=300).for_each(|it| drop(shard.run(NOW, command(it))));
+    assert_eq!(shard.state_machine.revision(), revision);
+    assert_eq!(code(&shard.run(NOW, put(7, 1, "a"))), None, "other buckets have room");
+    expire(&mut shard, NOW + 301);
+    assert_eq!(code(&shard.run(NOW, command(300))), None);
+}
+
+#[test]
+fn merge_keeps_a_session_that_the_other_shard_has_forgotten() {
+    let mut left = new();
+    left.run(NOW, put(1, 1, "a"));
+    let mut right = left.split(NOW, &"m".into(), Epoch(2));
+    expire(&mut left, NOW + 1);
+    (2..20).for_each(|client| drop(left.run(NOW + 1, put(client, 1, "a"))));
+    let reply = right.run(NOW + 9, put(1, 2, "z"));
+    left.merge(NOW + 9, right, Epoch(10));
+    expire(&mut left, NOW + 5);
+    assert_eq!(left.run(NOW + 9, put(1, 2, "z")), reply);
+}
+
+#[test]
+fn aborted_transaction_of_a_forgotten_client_stays_aborted() {
+    let (mut shard, late) = (new(), put(1, 2, "a"));
+    shard.run(NOW, put(1, 1, "a"));
+    expire(&mut shard, NOW + 1);
+    (2..20).for_each(|client| drop(shard.run(NOW + 1, put(client, 1, "a"))));
+    let txn = late.id.unwrap().into();
+    shard.succeed(NOW + 9, Op::Intent(IntentOp::Outcome { txn, key: "a".into() }));
+    expire(&mut shard, NOW + 5);
+    assert_eq!(code(&shard.run(NOW + 9, late)), Some(Code::SessionExpired));
+}
+
+#[test]
+fn short_lived_clients_cost_a_busy_one_no_replies() {
+    let mut shard = new();
+    let replies: Vec<_> = (1..500).map(|it| shard.run(NOW, put(1, it, "a"))).collect();
+    (2..20).for_each(|client| drop(shard.run(NOW + 1, put(client, 1, "a"))));
+    assert_eq!(shard.run(NOW + 2, put(1, 1, "a")), replies[0]);
+}
