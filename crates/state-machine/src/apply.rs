@@ -39,6 +39,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) unreadable: BTreeSet<(LogIndex, usize)>,
     /// The last entry that was marked as one from before a restart.
     pub(crate) replayed: Option<LogIndex>,
+    /// The last entry whose commands must not be refused because of a damaged value.
+    pub(crate) unrefusable: Option<LogIndex>,
 }
 
 /// The output of a batch.
@@ -95,6 +97,7 @@ impl StateMachine {
             term: Term::ZERO,
             unreadable: BTreeSet::new(),
             replayed: None,
+            unrefusable: None,
             state_machine: self,
         }
     }
@@ -279,8 +282,8 @@ impl ApplyBatch<'_> {
     }
 
     fn execute(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
-        if self.replayed == Some(self.applied().next()) {
-            return self.replay(op, id);
+        if self.unrefusable == Some(self.applied().next()) {
+            return self.execute_unrefusable(op, id);
         }
         self.dispatch(op, id)
     }

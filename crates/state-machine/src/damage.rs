@@ -8,13 +8,15 @@
 //!   state. Elsewhere it is an error, and the entry is not applied.
 //! - **DAMAGE-8** A refusal because of damage is sent only after the engine has persisted it. So no
 //!   client knows of a refusal in an entry that is replayed, and its writes may take effect.
+//! - **DAMAGE-9** A replayed write may have been acknowledged, so a failed read never makes it a
+//!   refusal. It takes effect, or its shard stops.
 
 use std::collections::BTreeSet;
 
 use atoll_api::{Command, CommandId, Op, Reply};
 use atoll_base::{Code, Failure, Happened, LogIndex, Retry};
-use atoll_storage::Tree;
 use atoll_storage::engine::DamagedValue;
+use atoll_storage::{EngineError, Tree};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
@@ -92,14 +94,41 @@ impl ApplyBatch<'_> {
         self.kv.own_work.failed
     }
 
-    /// Lets the writes of this entry take effect without their previous values, since they may have
-    /// been acknowledged before a restart. Only for an entry that no other replica applies.
+    /// Makes it an error, and no refusal, if a command of this entry needs a value that can't be
+    /// read. For an entry that may have been acknowledged (DAMAGE-9).
+    pub fn forbid_refusals(&mut self, index: LogIndex) {
+        self.unrefusable = Some(index);
+    }
+
+    /// As [`Self::forbid_refusals`], and lets the writes take effect without their previous values.
+    /// Only for an entry that no other replica applies.
     pub fn mark_replayed(&mut self, index: LogIndex) {
+        self.forbid_refusals(index);
         self.replayed = Some(index);
     }
 
+    /// A stored placeholder still causes a refusal, since no later read could bring its value back.
+    pub(crate) fn execute_unrefusable(
+        &mut self,
+        op: Op,
+        id: Option<CommandId>,
+    ) -> Result<Reply, MachineError> {
+        self.kv.overlay.given_up.set(None);
+        let reply = match self.replayed == Some(self.applied().next()) {
+            true => self.replay(op, id)?,
+            false => self.dispatch(op, id)?,
+        };
+        if let Reply::Failed(Failure { code: Code::Damaged, happened: Happened::No, .. }) = reply
+            && let Some(value) = self.kv.overlay.given_up.take()
+        {
+            let source = EngineError::DamagedValue(value);
+            return Err(MachineError::Engine { shard: self.kv.scope.shard, source });
+        }
+        Ok(reply)
+    }
+
     /// A retry must not get a reply without the previous value: it would say that there was none.
-    pub(crate) fn replay(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
+    fn replay(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
         self.kv.lost_previous.set(LostPrevious::MayOmit);
         let reply = self.dispatch(op, id)?;
         let has_omitted = self.kv.lost_previous.take() == LostPrevious::HasOmitted;

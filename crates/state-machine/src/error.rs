@@ -93,6 +93,12 @@ impl MachineError {
         matches!(self, Self::Engine { source: EngineError::Damaged { .. }, .. })
     }
 
+    /// Whether a read has met a damaged table or a damaged value.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Engine { source, .. } if source.is_damage())
+    }
+
     /// Whether a read has failed that may succeed later, or that only this replica can't make.
     /// Nothing was written, so the state machine can be opened again.
     #[must_use]

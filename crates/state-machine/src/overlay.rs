@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use atoll_base::{Failure, KeyspaceId};
-use atoll_storage::engine::{KeyRange, Scan, is_empty_range, merge_scans};
+use atoll_storage::engine::{DamagedValue, KeyRange, Scan, is_empty_range, merge_scans};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
 
@@ -165,6 +165,8 @@ pub(crate) struct Overlay<'e> {
     cost: Cell<u64>,
     /// A damaged value is read as its placeholder. Otherwise it is an error.
     pub(crate) gives_up_damaged_values: bool,
+    /// The last damaged value that was read as its placeholder.
+    pub(crate) given_up: Cell<Option<Box<DamagedValue>>>,
     /// An event lacks its previous version, because that value is lost.
     pub(crate) has_replaced_lost_value: bool,
 }
@@ -179,8 +181,17 @@ impl<'e> Overlay<'e> {
             buffer: Vec::new(),
             cost: Cell::new(0),
             gives_up_damaged_values: false,
+            given_up: Cell::new(None),
             has_replaced_lost_value: false,
         }
+    }
+
+    /// The key of a damaged value with its placeholder. Other errors are returned.
+    fn give_up(&self, error: EngineError) -> Result<(Bytes, Bytes), EngineError> {
+        if let EngineError::DamagedValue(value) = &error {
+            self.given_up.set(Some(value.clone()));
+        }
+        error.into_placeholder()
     }
 
     /// Adds to the batch's cost. That decides replies, so only reads may count that every replica
@@ -250,7 +261,9 @@ impl Reads for Overlay<'_> {
         let change = if changes.is_after_all(key) { None } else { changes.sorted().get(key) };
         match change {
             Some(value) => Ok(value.clone()),
-            None if self.gives_up_damaged_values => or_placeholder(self.engine.get(tree, key)),
+            None if self.gives_up_damaged_values => {
+                self.engine.get(tree, key).or_else(|error| Ok(Some(self.give_up(error)?.1)))
+            }
             None => self.engine.get(tree, key),
         }
     }
@@ -259,7 +272,7 @@ impl Reads for Overlay<'_> {
         let view = self.view.get_or_init(|| self.engine.view());
         let mut below = view.scan(tree, range, direction);
         if self.gives_up_damaged_values {
-            below = with_placeholders(below);
+            below = Box::new(below.map(|pair| pair.or_else(|error| self.give_up(error))));
         }
         let changes = &self.changes[slot(tree)];
         if changes.is_empty() {

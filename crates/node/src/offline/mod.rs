@@ -52,7 +52,7 @@ pub struct OfflineCluster {
     pub warnings: Vec<String>,
     /// The leaderless shards of which a replica was read that was neither joining nor rebuilding.
     pub caught_up: BTreeSet<ShardId>,
-    /// The commands in logs that need a damaged table.
+    /// The commands in logs that need a damaged table or value.
     pub lost_writes: Vec<String>,
     /// Damaged leaderless replicas, which are merged after the intact ones.
     damaged: Vec<(Descriptor, Stored<VersionStore>)>,

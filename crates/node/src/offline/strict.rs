@@ -102,7 +102,7 @@ impl Replay<'_> {
 }
 
 /// Applies entries and writes their batch. An only copy leaves out the commands that need a damaged
-/// table, and adds a line to `lost` for each.
+/// table or value, and adds a line to `lost` for each.
 pub(super) fn apply(
     state: &mut StateMachine,
     entries: &[Entry],
@@ -134,7 +134,7 @@ pub(super) fn apply(
             engine.write(std::mem::take(&mut applied.writes))?;
             return Ok(applied);
         };
-        if !is_only_copy || !error.is_table_damage() {
+        if !is_only_copy || !error.is_damage() {
             return Err(error.into());
         }
         // Later entries rely on the range that a split or merge has left.

@@ -15,19 +15,20 @@
 //! A command may meet a damaged table after it has changed something. So the only replica with data
 //! drops the batch, and refuses that command when it applies the entry again. It skips its own work in
 //! the same way, and tries that again after a pause. If that is not safe, it refuses all requests
-//! until the read succeeds.
+//! until the read succeeds. It is never safe for a write of an earlier term, which may have been
+//! acknowledged before a restart (DAMAGE-9).
 
 use atoll_base::{
-    Code, Entry, EntryKind, Failure, Feature, Happened, NodeId, Retry, ShardId, Term, Time,
-    injected_bug,
+    Code, Entry, EntryKind, Failure, Feature, Happened, LogIndex, NodeId, Retry, ShardId, Term,
+    Time, injected_bug,
 };
 use atoll_cluster::RequestBody;
 use atoll_cluster::report::WAITING_FOR_DAMAGED_DATA;
 use atoll_raft::{Progress, Role, SendState};
 use atoll_state_machine::control_op::{ControlId, ControlKind, ControlOp};
 use atoll_state_machine::{
-    BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op, OwnWork,
-    Proposer, Reply, StateMachine, StreamOp,
+    ApplyBatch, BatchReader, CHILD_START, HistoryOp, IntentOp, LeaseOp, MachineError, MergeOp, Op,
+    OwnWork, Proposer, Reply, StateMachine, StreamOp,
 };
 use atoll_storage::EngineError;
 use atoll_storage::engine::DamagedValue;
@@ -105,10 +106,19 @@ impl Replica {
         let Some(limits) = self.state_machine().map(|it| it.limits().clone()) else {
             return Ok(());
         };
-        let has_no_remedy = error.is_table_damage() && self.may_give_up_values(turn);
+        let is_replayed = self.is_replayed(entry);
+        let needs_damaged_data = error.is_table_damage() || is_replayed && error.is_damage();
+        let has_no_remedy = needs_damaged_data && self.may_give_up_values(turn);
         let is_skipped = has_no_remedy && self.try_skip(entry, place, work, turn.now);
         if has_no_remedy && !is_skipped {
-            self.skipped.stopped_by = Some(text_of(error));
+            let mut reason = text_of(error);
+            if is_replayed {
+                let index = entry.index;
+                reason = format!(
+                    "entry {index} may have been acknowledged, and can't be applied: {reason}"
+                );
+            }
+            self.skipped.stopped_by = Some(reason);
             // Their clients ask again, and then learn the reason.
             self.writes.leadership_lost(None, turn);
             self.reads.stop(turn);
@@ -130,6 +140,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether an earlier leader, such as this node before a restart, may have applied the entry.
+    fn is_replayed(&self, entry: &Entry) -> bool {
+        self.led() != Some(entry.term)
+    }
+
     /// Leaves out the work or the command that has met a damaged table. Returns whether it may.
     fn try_skip(&mut self, entry: &Entry, place: usize, work: Option<OwnWork>, now: Time) -> bool {
         if let Some(work) = work {
@@ -138,14 +153,19 @@ impl Replica {
         }
         let Some(op) = op_at(entry, place) else { return false };
         // A dropped batch of this term has already sent its replies. Its reads have succeeded a
-        // moment ago, so the error may pass. `note_refusals` reports an entry of an earlier term.
-        let is_answered =
-            entry.term == self.group.core().term() && !self.writes.awaits(entry.index);
+        // moment ago, so the error may pass.
+        let is_answered = !self.writes.awaits(entry.index);
         match op {
-            Op::ExpireKeys => self.skipped.pause(OwnWork::KeyExpiry, entry.index, now),
             Op::Compact { .. } | Op::DropHistory => {
                 self.skipped.pause(OwnWork::History, entry.index, now);
             }
+            Op::History(HistoryOp::MoveChanges { .. }) => {
+                self.skipped.pause(OwnWork::Reshaping, entry.index, now)
+            }
+            // Clients or other shards may have acted on its result. That includes timers: the end of
+            // a lease decides whether a later write gets a lock or creates a key.
+            _ if self.is_replayed(entry) => return false,
+            Op::ExpireKeys => self.skipped.pause(OwnWork::KeyExpiry, entry.index, now),
             Op::Lease(LeaseOp::Expire { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 if let Some(due) = self.leases.proposed_timer(entry.index, &op) {
@@ -155,11 +175,7 @@ impl Replica {
             _ if let Some(due) = control_timer(&op) => {
                 self.leases.rearm(&due, Some(now.after(OWN_WORK_PAUSE)), now);
             }
-            Op::History(HistoryOp::MoveChanges { .. }) => {
-                self.skipped.pause(OwnWork::Reshaping, entry.index, now)
-            }
-            // After a step of an earlier term, the other shard may already have taken writes.
-            Op::Split(_) | Op::Merge(MergeOp::Close(_)) if self.led() == Some(entry.term) => {
+            Op::Split(_) | Op::Merge(MergeOp::Close(_)) => {
                 self.skipped.pause(OwnWork::Reshaping, entry.index, now);
             }
             // No other shard has acted on this step. A refused commit aborts its transaction. A part
@@ -251,6 +267,20 @@ impl Replica {
             turn.wants_persist = true;
         }
         Ok(())
+    }
+}
+
+/// Prepares the batch of an only copy for an entry that may have been acknowledged. Other replicas
+/// may have applied the entries up to `members_since`, the last change of members.
+pub(super) fn mark_earlier_term(
+    batch: &mut ApplyBatch<'_>,
+    index: LogIndex,
+    members_since: LogIndex,
+) {
+    if index > members_since {
+        batch.mark_replayed(index);
+    } else {
+        batch.forbid_refusals(index);
     }
 }
 

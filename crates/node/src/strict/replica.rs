@@ -466,8 +466,8 @@ impl Replica {
         }
         let (mut deleters, mut membership) = (Vec::new(), None);
         for entry in entries {
-            if gives_up_values && Some(entry.term) != self.led && entry.index > members_since {
-                batch.mark_replayed(entry.index);
+            if gives_up_values && Some(entry.term) != self.led {
+                damage::mark_earlier_term(&mut batch, entry.index, members_since);
             }
             let mut replies = Vec::new();
             match batch.apply(entry, &mut replies) {

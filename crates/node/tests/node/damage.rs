@@ -506,14 +506,11 @@ fn damaged_table_of_the_only_copy_costs_only_the_commands_that_read_it() {
 }
 
 #[test]
-fn only_copy_goes_on_after_it_replays_a_write_to_a_damaged_table() {
+fn only_copy_goes_on_after_a_crash_that_follows_a_refusal() {
     let mut scene = Scene::new(Protocol::Raft, 1);
-    scene.cluster.persist(scene.node);
-    scene.cluster.keeps_nothing = true;
     scene.damage_table("a");
-    // Its refusal waits for a persist.
-    scene.cluster.call(scene.node, SHARD, numbered_put("a", 1));
-    scene.cluster.run(SECOND);
+    scene.cluster.ask_leader(SHARD, &numbered_put("a", 1)).unwrap_err();
+    scene.cluster.keeps_nothing = true;
     scene.cluster.ask_leader(SHARD, &numbered_put("c", 2)).unwrap();
     scene.cluster.crash(scene.node);
     scene.cluster.start(scene.node);

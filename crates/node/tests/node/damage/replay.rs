@@ -1,11 +1,21 @@
 //! After a crash, the writes of an only copy have the effect that their clients were told.
 
 use atoll_base::Happened;
+use atoll_state_machine::{Compare, CompareTarget, Relation};
 
 use super::*;
 
 pub(super) fn returning_put() -> PutOp {
     PutOp { key: "a".into(), value: "new".into(), prev_kv: true, ..PutOp::default() }
+}
+
+/// Reads the value of `a`, and then replaces it.
+pub(super) fn conditional_put() -> RequestBody {
+    let target = CompareTarget::Value("other".into());
+    let differs =
+        Compare { key: "a".into(), end: KeyEnd::Single, target, relation: Relation::NotEqual };
+    let then = vec![TxnStep::Put(returning_put())];
+    command(Op::Txn(TxnOp { compares: vec![differs], then, ..TxnOp::default() }))
 }
 
 /// A shard that applies all later writes again after a crash.

@@ -95,3 +95,16 @@ fn damaged_counter_does_not_end_the_list() {
     let all = ListQuery { start: Bytes::new(), end: KeyEnd::ToEnd, cursor: Bytes::new() };
     state.counters(&*engine.view(), &all).unwrap();
 }
+
+#[test]
+fn write_that_needs_a_damaged_value_is_named() {
+    let mut scene = replay::without_persists();
+    scene.cluster.ask_leader(SHARD, &replay::conditional_put()).unwrap();
+    scene.put("d").unwrap();
+    scene.cluster.crash(scene.node);
+    scene.damage();
+    let mut offline = OfflineCluster::default();
+    offline.add(scene.node, Arc::new(scene.engine()), scene.recovered_log()).unwrap();
+    assert!(rescued_value(&offline, "d").is_some());
+    assert_eq!(offline.lost_writes.len(), 1);
+}
