@@ -72,6 +72,11 @@ pub enum StartError {
     Folder(#[from] FolderError),
     #[error("the engine in {path} can't be opened: {source}")]
     Engine { path: String, source: EngineError },
+    #[error(
+        "the engine in {path} can't be opened: {source}; save its data with atoll backup create \
+         --from-data, then restore that or an earlier backup into a new data folder"
+    )]
+    DamagedEngine { path: String, source: EngineError },
     #[error("the log in {path} can't be opened: {source}")]
     Log { path: String, source: LogError },
     #[error(
@@ -366,8 +371,13 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     };
     let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;
     let peers = if has_peers { Peers::Some } else { Peers::None };
-    let engine = GuardedEngine::open(path, &options, peers, identity.format)
-        .map_err(|source| StartError::Engine { path: engine_path.display().to_string(), source })?;
+    let engine = GuardedEngine::open(path, &options, peers, identity.format).map_err(|source| {
+        let path = engine_path.display().to_string();
+        match source {
+            EngineError::Damaged { .. } => StartError::DamagedEngine { path, source },
+            _ => StartError::Engine { path, source },
+        }
+    })?;
     if is_log_lost {
         tracing::error!("the files of the log are missing; all replicas are rebuilt");
         atoll_node::records::persist_lost_log(&engine).map_err(OpenError::from)?;

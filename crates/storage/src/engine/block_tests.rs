@@ -2,7 +2,7 @@
 
 use std::ops::Bound::Unbounded;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::*;
 
@@ -73,4 +73,71 @@ fn verification_finds_the_damage_of_a_cached_block() {
     assert_eq!(scanned(), 100);
     assert!(engine.verify_blocks(TREE, all).unwrap_err().is_damage());
     engine.verify_blocks(TREE, (std::ops::Bound::Included(&[50]), Unbounded)).unwrap();
+}
+
+/// Writes a table that replaces the keys 0 to 99 of an older one, and deletes key 100. Returns its
+/// path within `dir`.
+fn newer_table(dir: &Path, compression: Compression) -> PathBuf {
+    let engine = LsmEngine::open(dir, LsmOptions { compression, ..LsmOptions::default() }).unwrap();
+    let mut batch = WriteBatch::new();
+    for key in 0..=100 {
+        batch.put(TREE, vec![key], "outdated");
+    }
+    engine.write(batch).and_then(|()| engine.defragment()).unwrap();
+    put(&engine, 0..100);
+    let mut batch = WriteBatch::new();
+    batch.delete(TREE, vec![100]);
+    engine.write(batch).and_then(|()| engine.persist()).unwrap();
+    drop(engine);
+    let trees = dir.join("fjall/keyspaces").read_dir().unwrap().flatten();
+    let tables = trees.flat_map(|it| it.path().join("tables").read_dir().unwrap().flatten());
+    let largest = tables.max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    largest.path().strip_prefix(dir).unwrap().to_owned()
+}
+
+/// Where the blocks start. The last three are the index, the filter and the metadata.
+fn block_offsets(table: &[u8]) -> Vec<usize> {
+    (0..table.len()).filter(|at| table[*at..].starts_with(&lsm_tree::file::MAGIC_BYTES)).collect()
+}
+
+#[test]
+fn table_that_is_damaged_behind_its_data_is_repaired_without_loss() {
+    for compression in [Compression::None, Compression::Lz4Everywhere] {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        let table = newer_table(dir, compression);
+        let intact = std::fs::read(dir.join(&table)).unwrap();
+        let blocks = block_offsets(&intact).into_iter().rev().take(3);
+        let in_trailer = intact.len() - 20;
+        for at in blocks.flat_map(|start| [start + 6, start + 40]).chain([in_trailer]) {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1;
+            std::fs::write(dir.join(&table), bytes).unwrap();
+            assert_eq!(repair_tables(dir).unwrap(), std::slice::from_ref(&table), "byte {at}");
+            let engine = LsmEngine::open(dir, LsmOptions::default()).unwrap();
+            for key in 0..100 {
+                assert_eq!(engine.get(TREE, &[key]).unwrap().unwrap(), vec![key; 900]);
+            }
+            assert_eq!(engine.get(TREE, &[100]).unwrap(), None);
+        }
+    }
+}
+
+#[test]
+fn table_that_may_lack_entries_is_named_and_not_repaired() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path();
+    let table = newer_table(dir, Compression::None);
+    let intact = std::fs::read(dir.join(&table)).unwrap();
+    let blocks = block_offsets(&intact);
+    let cut_between_blocks = intact[..blocks[5]].to_vec();
+    let mut in_data_and_metadata = intact;
+    in_data_and_metadata[blocks[5] + 40] ^= 1;
+    in_data_and_metadata[blocks[blocks.len() - 1] + 40] ^= 1;
+    for bytes in [cut_between_blocks, in_data_and_metadata] {
+        std::fs::write(dir.join(&table), bytes).unwrap();
+        assert!(repair_tables(dir).unwrap().is_empty());
+        let refusal = LsmEngine::open(dir, LsmOptions::default()).err().unwrap().to_string();
+        assert!(refusal.contains(table.to_str().unwrap()), "{refusal}");
+    }
 }

@@ -28,6 +28,7 @@ use super::merged::merge_scans;
 use super::options::LsmOptions;
 use super::reference::Reference;
 use super::rescue_view::RescueView;
+use super::table_repair::with_table_names;
 use super::tables::Tables;
 use super::tables_view::TablesView;
 use super::tree::{KeyRange, Tree, can_exist};
@@ -50,10 +51,11 @@ impl LsmEngine {
             let tables = Tables::open(dir, &options)?;
             tables.finish_flush().map(|postponed| (tables, postponed))
         });
-        let (tables, postponed) = opened.unwrap_or_else(|_| {
+        let opened = opened.unwrap_or_else(|_| {
             let reason = "the library panicked while opening".to_owned();
             Err(EngineError::Damaged { during: "open", reason })
-        })?;
+        });
+        let (tables, postponed) = opened.map_err(|cause| with_table_names(dir, cause))?;
         let store = LsmStore::start(tables, postponed, options.memtable_bytes.max(1))
             .map_err(|e| EngineError::Failed { during: "open", source: e.into() })?;
         Ok(Self { store })

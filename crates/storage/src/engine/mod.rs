@@ -55,6 +55,7 @@ mod row_cache;
 #[cfg(test)]
 mod size_tests;
 mod sorted;
+mod table_repair;
 mod table_scan;
 mod table_set;
 mod tables;
@@ -85,6 +86,7 @@ pub use lsm::LsmEngine;
 pub use mem::MemEngine;
 pub use merged::merge_scans;
 pub use options::{Compression, LsmOptions};
+pub use table_repair::repair_tables;
 pub use tables::cached_files_max;
 pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree, borrowed, is_empty_range};
 pub use verify::{FileVerifier, Verified};

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use atoll_backup_files::blocks::failed;
 use atoll_client::{ClusterFormat, NodeId, ShardId};
 use atoll_node::offline::OfflineCluster;
-use atoll_storage::{LogOptions, LogWriter, LsmEngine, LsmOptions, RealDisk};
+use atoll_storage::engine::repair_tables;
+use atoll_storage::{EngineError, LogOptions, LogWriter, LsmEngine, LsmOptions, RealDisk};
 
 use crate::exit::Problem;
 
@@ -61,9 +62,7 @@ impl StoppedNode {
             Problem::local(format!("read of {}", self.path.display()), error)
         };
         let open = |name: &str| {
-            copy_tree(&self.path.join(name), &copy.join(name))?;
-            let engine = LsmEngine::open(&copy.join(name), LsmOptions::default());
-            let engine = Arc::new(engine.map_err(|e| unreadable(&e))?);
+            let engine = Arc::new(open_copy(&self.path.join(name), &copy.join(name))?);
             let opened = LogWriter::open(Arc::new(RealDisk), &log, LogOptions::default());
             Ok::<_, Problem>((engine, opened.map_err(|e| unreadable(&e))?))
         };
@@ -98,6 +97,19 @@ impl StoppedNode {
         }
         Ok(engines)
     }
+}
+
+/// Copies an engine and opens the copy. Repairing its tables loses nothing, so that needs no warning.
+fn open_copy(original: &Path, copy: &Path) -> Result<LsmEngine, Problem> {
+    copy_tree(original, copy)?;
+    let opened = repair_tables(copy).and_then(|_| LsmEngine::open(copy, LsmOptions::default()));
+    opened.map_err(|error| {
+        let advice = match error {
+            EngineError::Damaged { .. } => "; use the folders of other nodes, or an earlier backup",
+            _ => "",
+        };
+        Problem::Local(format!("read of {} failed: {error}{advice}", original.display()))
+    })
 }
 
 /// The copies are writable even if the originals are not.
