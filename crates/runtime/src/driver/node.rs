@@ -81,8 +81,8 @@ pub enum StartError {
     Log { path: String, source: LogError },
     #[error(
         "the log in {path} is missing, and this node has run before: it would vote without \
-         knowing what it acknowledged. Restore the folder, or join with a new folder and an id \
-         that was never used, then drain and remove this id"
+         knowing what it acknowledged. Put the original folder back (never an older copy), or \
+         join with a new folder and an id that was never used, then drain and remove this id"
     )]
     LostLog { path: String },
     #[error(

@@ -43,9 +43,9 @@ const LOG_EVERY: u32 = 25;
 pub(crate) enum LostData {
     #[error(
         "node {node} was part of cluster {cluster:016x} and its data folder is new: it would vote \
-         without knowing what it acknowledged. Restore the folder, or join with an id that was \
-         never used (atoll serve --node-id NEW --join {join}), then run atoll cluster drain {node} \
-         and atoll cluster remove {node}"
+         without knowing what it acknowledged. Put the original folder back (never an older \
+         copy), or join with an id that was never used (atoll serve --node-id NEW --join {join}), \
+         then run atoll cluster drain {node} and atoll cluster remove {node}"
     )]
     Lost { node: NodeId, cluster: u64, join: String },
     #[error(
