@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_api::LeaseOp;
+use atoll_api::{LeaseOp, PartKey};
 use atoll_base::{Code, Failure, ShardId};
+use atoll_cluster::RequestBody;
+use atoll_cluster::call::Call;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -16,12 +18,13 @@ use tokio::time::Instant;
 use super::cleanup::{ATTEMPT_TIMEOUT, until_answered};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use super::tracked_session::{LockSession, SessionKey};
-use crate::rpc::call::Inner;
+use crate::rpc::call::{Inner, Where};
+use crate::rpc::map::Route;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_ROUNDS_MAX: u32 = 12;
-/// Keepalives in flight for the leases of a batch that has timed out.
-const SINGLE_RENEWALS_MAX: usize = 64;
+/// Keepalives in flight for the leases of a batch that has timed out, while their answers are prompt.
+const SINGLE_RENEWALS_AT_ONCE: usize = 64;
 
 /// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
@@ -182,30 +185,55 @@ async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<Tr
     }
 }
 
-/// Sends a keepalive for each lease, for at most one interval. A leader that may have missed a merge
+/// Sends a keepalive for each lease within half an interval. A leader that may have missed a merge
 /// refuses a whole batch for one lease that has ended. Halving would take a timeout for each step.
 async fn renew_singly(inner: &Inner, batch: &[Arc<TrackedLease>]) {
-    let end = Instant::now() + shortest_interval(batch);
-    // A refused lease occupies its place for the whole interval, so it goes last in the next round.
-    let mut batch = batch.to_vec();
-    batch.sort_by_cached_key(|tracked_lease| tracked_lease.single_attempts());
+    let interval = shortest_interval(batch);
+    let deadline = Instant::now() + interval;
+    let Some(first) = batch.first() else { return };
+    let Ok(leader) = find_leader(inner, &first.home, deadline).await else { return };
+    let spacing = interval / 2 / batch.len() as u32;
+    let mut send_by = Instant::now();
     let mut in_flight = FuturesUnordered::new();
-    for tracked_lease in &batch {
-        if in_flight.len() >= SINGLE_RENEWALS_MAX {
-            in_flight.next().await;
-        }
-        if Instant::now() >= end {
-            break;
+    for tracked_lease in batch {
+        send_by += spacing;
+        if in_flight.len() >= SINGLE_RENEWALS_AT_ONCE {
+            // A node that relays a refused lease, or checks the rights on it, answers late.
+            let _ = tokio::time::timeout_at(send_by, in_flight.next()).await;
         }
         // The next round may have succeeded meanwhile.
         let is_due = tracked_lease.age() >= tracked_lease.interval() / 2;
         if is_due && tracked_lease.lease_state() != LeaseState::Lost {
-            tracked_lease.note_single_attempt();
-            in_flight.push(renew(inner, std::slice::from_ref(tracked_lease)));
+            in_flight.push(renew_unless_refused(inner, &leader, tracked_lease));
         }
     }
     // The next round retries what has failed.
     while in_flight.next().await.is_some() {}
+}
+
+/// Finds the node that answers a keepalive without leases, which no missing lease can hold up.
+async fn find_leader(inner: &Inner, home: &PartKey, deadline: Instant) -> Result<Route, Failure> {
+    let mut call = Call::read();
+    loop {
+        let route = inner.locate(Where::Part(home), deadline).await?;
+        match inner.attempt(&route, RequestBody::KeepAlive { leases: Vec::new() }, deadline).await {
+            Ok(_) => return Ok(route),
+            Err(failure) => inner.after(failure, &mut call, &route, deadline).await?,
+        }
+    }
+}
+
+/// Asks the leader once, so that a refused lease costs one round trip and not a whole interval of
+/// retries. Any other lease is then renewed with all its copies.
+async fn renew_unless_refused(
+    inner: &Inner,
+    leader: &Route,
+    tracked_lease: &Arc<TrackedLease>,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + tracked_lease.interval();
+    let request = RequestBody::KeepAlive { leases: vec![tracked_lease.lease] };
+    inner.attempt(leader, request, deadline).await?;
+    renew(inner, std::slice::from_ref(tracked_lease)).await
 }
 
 fn shortest_interval(batch: &[Arc<TrackedLease>]) -> Duration {

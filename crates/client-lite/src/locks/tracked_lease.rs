@@ -55,14 +55,12 @@ struct State {
     /// Send time of the last acknowledged keepalive.
     renewed_at: Moment,
     lost: bool,
-    /// Keepalives for this lease alone since the last acknowledgement.
-    single_attempts: u32,
 }
 
 impl TrackedLease {
     /// Tracks a lease whose grant or renewal request was sent at `sent`.
     pub(crate) fn new(home: PartKey, lease: LeaseId, ttl: Duration, sent: Moment) -> Self {
-        let state = Mutex::new(State { renewed_at: sent, lost: false, single_attempts: 0 });
+        let state = Mutex::new(State { renewed_at: sent, lost: false });
         Self { home, lease, ttl, state, updates: watch::Sender::new(0) }
     }
 
@@ -78,15 +76,6 @@ impl TrackedLease {
     /// The time since the last acknowledged keepalive was sent.
     pub(crate) fn age(&self) -> Duration {
         self.lock().renewed_at.elapsed()
-    }
-
-    /// The number of keepalives for this lease alone since the last acknowledgement.
-    pub(crate) fn single_attempts(&self) -> u32 {
-        self.lock().single_attempts
-    }
-
-    pub(crate) fn note_single_attempt(&self) {
-        self.lock().single_attempts += 1;
     }
 
     /// The current state. `Lost` is final (HOLD-1).
@@ -118,7 +107,6 @@ impl TrackedLease {
         let mut state = self.lock();
         if sent.at > state.renewed_at.at {
             state.renewed_at = sent;
-            state.single_attempts = 0;
         }
         drop(state);
         self.updates.send_modify(|n| *n += 1);

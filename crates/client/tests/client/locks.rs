@@ -289,18 +289,28 @@ async fn refused_lease_does_not_end_the_others_of_its_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn many_refused_leases_do_not_starve_a_living_one() {
-    let fake = Fake::new(1);
+    assert_living_lease_is_kept(Fault::Refuse(Code::NoLeader)).await;
+}
+
+/// A node that relays a refused keepalive repeats it until the deadline.
+#[tokio::test(start_paused = true)]
+async fn many_unanswered_leases_do_not_starve_a_living_one() {
+    assert_living_lease_is_kept(Fault::DropResponse).await;
+}
+
+async fn assert_living_lease_is_kept(fault_of_others: Fault) {
+    let fake = Fake::new(3);
     let client = fake.client().await;
     let leases = client.keyspace("default").leases();
     let mut ended = Vec::new();
-    for _ in 0..150 {
+    for _ in 0..1000 {
         ended.push(leases.grant(TTL).await.unwrap());
     }
     let living = leases.grant(TTL).await.unwrap();
     let id = living.id();
     fake.filter(move |request| {
         let RequestBody::KeepAlive { leases } = &request.body else { return None };
-        leases.iter().any(|it| *it != id).then_some(Fault::Refuse(Code::NoLeader))
+        leases.iter().any(|it| *it != id).then_some(fault_of_others)
     });
     pass(TTL * 2).await;
     assert!(ended.iter().all(|lease| lease.lease_state() == LeaseState::Lost));
