@@ -237,10 +237,11 @@ pub fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) 
     txn
 }
 
-/// A removal reports each step that changes a shard, and its failure takes none of them back.
+/// A change of members reports each step that changes a shard. Its failure takes back at most the
+/// last shard's steps, and not even those if the shard needs the new vote.
 fn with_earlier_steps(operation: &Operation, failure: Failure) -> Failure {
-    let is_removal = matches!(operation.goal, Goal::Members(.., MemberGoal::Remove));
-    if is_removal && operation.reports > 0 && failure.happened == Happened::No {
+    let changes_members = matches!(operation.goal, Goal::Members(..));
+    if changes_members && operation.reports > 0 && failure.happened == Happened::No {
         return failure.with_happened(Happened::Maybe);
     }
     failure

@@ -397,3 +397,22 @@ fn removal_that_ends_half_done_says_so_and_advises_to_keep_the_folder() {
         assert!(progress.iter().any(|it| it.1.contains("keep its data folder")), "{progress:?}");
     }
 }
+
+#[test]
+fn addition_or_promotion_that_ends_half_done_says_so() {
+    for goal in [MemberGoal::Add(Role::Voter), MemberGoal::Promote] {
+        for (steps, happened) in [(1, Happened::No), (3, Happened::Maybe)] {
+            let mut model = with_last_shard_on(&[1, 2, 3]);
+            model.join(6);
+            for shard in [1, 2].map(ShardId) {
+                model.apply(|c| members::add(c, shard, NodeId(6), Role::Learner));
+            }
+            let before = model.shards();
+            let id = model.submit(&members(6, None, goal));
+            assert_eq!(model.operate(id, steps), None);
+            model.apply(|c| operation::cancel(c, id));
+            assert_eq!(model.operate(id, 0).unwrap().unwrap_err().happened, happened);
+            assert_eq!(model.shards() == before, happened == Happened::No);
+        }
+    }
+}
