@@ -62,9 +62,15 @@ pub(super) fn check(
     findings.extend(problems.into_iter().rev().map(|((check, text), (level, shards))| Finding {
         level,
         check,
-        message: format!("{text} (shard {})", list(&shards, " ")),
+        message: with_shards(&text, shards),
     }));
     findings
+}
+
+/// Names the shards in the order of their ids. The catalog lists them by keyspace and key.
+fn with_shards(text: &str, mut shards: Vec<ShardId>) -> String {
+    shards.sort_unstable();
+    format!("{text} (shard {})", list(&shards, " "))
 }
 
 fn check_only_copy(keyspace: &str, replicas: &[&ReplicaStatus]) -> Option<String> {
@@ -212,6 +218,12 @@ mod tests {
     use atoll_base::LogIndex;
 
     use super::*;
+
+    #[test]
+    fn shards_are_named_in_order() {
+        let shards = [2, 10, 1].map(ShardId).to_vec();
+        assert_eq!(with_shards("no leader", shards), "no leader (shard 1 2 10)");
+    }
 
     #[test]
     fn keyspace_of_a_stopped_only_copy_is_named() {
