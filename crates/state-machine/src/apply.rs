@@ -128,6 +128,9 @@ impl ApplyBatch<'_> {
             return Err(MachineError::OutOfOrder { shard, applied, index: entry.index });
         }
         (self.term, self.kv.changed_by) = (entry.term, self.kv.state.time());
+        if entry.term != self.kv.state.term && !self.kv.shape.is_closed {
+            self.kv.state.doubts.on_new_term();
+        }
         self.skip_lost_numbers();
         self.streams.begin_entry();
         let events_before = self.kv.events.len();

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   stamps                               suspicion     the dates were wrong if the stamps
-//!   may be too late, says the leader     ahead         go back, or jump ahead again
+//!   may be too late, says the leader     ahead         go back, pause, or jump ahead again
 //!   may be too early, says the leader    behind        step forward by that much
 //!   are far before the shard's time      behind        step forward by that much
 //! ```
@@ -36,6 +36,8 @@ pub(crate) struct Doubts {
     periods: [Option<Period>; PERIODS_MAX],
     /// The true time of the first stamp that may be ahead, if it is ahead.
     ahead_from: Option<Timestamp>,
+    /// The leader has changed since the last stamp that may be ahead.
+    has_new_leader: bool,
     /// The leader has said that its stamps may be behind.
     disputed: Option<Behind>,
     /// The stamps have gone back.
@@ -66,6 +68,15 @@ impl Doubts {
         dispute: TimeDispute,
         shard_time: Timestamp,
     ) -> Option<Timestamp> {
+        // The clocks may have gone back during an outage. If that was about as long as their jump, only
+        // a new leader that knows of no jump shows it.
+        let has_paused = stamp.0.saturating_sub(shard_time.0) > TIME_AHEAD_MAX_MS;
+        let is_unaware = std::mem::take(&mut self.has_new_leader) && dispute.earlier_ms == 0;
+        if let Some(from) =
+            self.ahead_from.filter(|from| *from < shard_time && (has_paused || is_unaware))
+        {
+            self.add((from, shard_time));
+        }
         if dispute.earlier_ms > 0 {
             let earliest = Timestamp(stamp.0.saturating_sub(dispute.earlier_ms));
             // After a second jump ahead, no stamp will show whether the first one was right.
@@ -102,6 +113,10 @@ impl Doubts {
             self.watch_setback(from, stamp, by_ms);
         }
         setback_from
+    }
+
+    pub(crate) fn on_new_term(&mut self) {
+        self.has_new_leader = self.ahead_from.is_some();
     }
 
     /// Suspects that `stamp` is so far behind, and that the dates after `from` are wrong therefore.
@@ -207,7 +222,10 @@ impl Doubts {
     }
 
     pub(crate) fn encode_suspicions(&self, w: &mut Writer) {
-        w.optional(self.ahead_from.map(|time| time.0), Writer::varint);
+        match self.ahead_from {
+            Some(time) => w.u8(1 + u8::from(self.has_new_leader)).varint(time.0),
+            None => w.u8(0),
+        };
         for behind in self.behind() {
             w.optional(behind, |w, it| {
                 w.varint(it.from.0).varint(it.last_stamp.0);
@@ -228,7 +246,11 @@ impl Doubts {
     }
 
     pub(crate) fn decode_suspicions(&mut self, r: &mut Reader) -> Result<(), DecodeError> {
-        self.ahead_from = r.optional("dates that may be ahead", Reader::varint)?.map(Timestamp);
+        let what = "dates that may be ahead";
+        if let Some(has_new_leader) = r.one_of(what, &[None, Some(false), Some(true)])? {
+            self.ahead_from = Some(Timestamp(r.varint(what)?));
+            self.has_new_leader = has_new_leader;
+        }
         for behind in [&mut self.disputed, &mut self.setback, &mut self.earlier_setback] {
             *behind = r.optional("dates that may be behind", |r, what| {
                 Ok(Behind {

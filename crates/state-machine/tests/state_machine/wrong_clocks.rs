@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, LeaseId, Timestamp};
+use atoll_base::{Code, EntryKind, LeaseId, Term, Timestamp};
 use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::{
     Command, Expiry, HistoryLimits, HistoryOp, JoinOp, LeaseOp, MachineLimits, NewMessage, Op,
@@ -270,8 +270,39 @@ fn dates_between_two_jumps_ahead_are_refused() {
     let mut shard = shard();
     run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[put()]);
     run(&mut shard, NOW + 2 * DAY + 9000, TimeDispute { earlier_ms: 2 * DAY, later_ms: 0 }, &[]);
+    run(&mut shard, NOW + 2 * DAY + 11_000, TimeDispute::default(), &[]);
     let ask = |time| revision_as_of(&shard, time, NOW + 3 * DAY);
     assert_eq!([NOW + 2500, NOW + 8000, NOW + 2 * DAY].map(ask), [Ok(3), REFUSED, Ok(4)]);
+}
+
+#[test]
+fn dates_of_a_transition_that_ends_in_an_outage_are_refused() {
+    let mut shard = shard();
+    run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[put()]);
+    run(&mut shard, NOW + 2 * DAY, TimeDispute::default(), &[]);
+    let ask = |time| revision_as_of(&shard, time, NOW + 3 * DAY);
+    assert_eq!([NOW + 2500, NOW + 8000, NOW + DAY + 4000].map(ask), [Ok(3), REFUSED, Ok(4)]);
+}
+
+#[test]
+fn outage_that_is_as_long_as_the_jump_is_noticed_by_its_new_leader() {
+    for (dispute, expected) in [(TimeDispute::default(), REFUSED), (MAY_BE_AHEAD, Ok(3))] {
+        let mut shard = shard();
+        run(&mut shard, NOW + DAY + 3000, MAY_BE_AHEAD, &[put()]);
+        let stamps = [
+            (EntryKind::Empty, dispute),
+            (EntryKind::Commands, dispute),
+            (EntryKind::Commands, TimeDispute::default()),
+        ];
+        for (kind, dispute) in stamps {
+            let mut entry = shard.entry(NOW + DAY + 5000, &[]);
+            (entry.term, entry.kind) = (Term(2), kind);
+            entry.payload = dispute.add_to(entry.payload);
+            shard.apply(&[entry]);
+            shard.reopen();
+        }
+        assert_eq!(revision_as_of(&shard, NOW + 8000, NOW + 2 * DAY), expected);
+    }
 }
 
 #[test]
@@ -321,6 +352,9 @@ fn sleep_is_refused_only_if_a_change_got_a_date_from_before_it() {
             run(&mut shard, NOW + 3000, MAY_BE_BEHIND, &[put()]);
         }
         run(&mut shard, NOW + DAY + 4000, MAY_BE_AHEAD, &[put()]);
+        for ms in (6000..70_000).step_by(2000) {
+            run(&mut shard, NOW + DAY + ms, MAY_BE_AHEAD, &[]);
+        }
         run(&mut shard, NOW + DAY + 70_000, TimeDispute::default(), &[]);
         let ask = |time| revision_as_of(&shard, time, NOW + DAY + 70_000);
         let in_sleep = if has_early_change { REFUSED } else { Ok(3) };
