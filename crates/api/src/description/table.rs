@@ -134,7 +134,6 @@ impl StreamOp {
             is_allowed_in_catalog: true,
             ..Description::new("streams", Target::Stream(self.stream()))
         };
-        let write = |space| base(Right::Write, Right::Write, space);
         let read_write = |space| base(Right::ReadWrite, Right::ReadWrite, space);
         let timer = || Description {
             proposer: LEADER_EXPIRES,
@@ -154,7 +153,7 @@ impl StreamOp {
             Self::Publish { stream, messages } => Description {
                 messages,
                 resource: Some(Resource::Tail(stream.clone())),
-                ..write(Space::Grows)
+                ..base(Right::Write, Right::Write, Space::Grows)
             },
             Self::Join(join) => Description {
                 lease: Some(join.worker.lease),
@@ -168,16 +167,16 @@ impl StreamOp {
                 lease: Some(worker.lease),
                 resource: (*state == WorkerState::Crashed)
                     .then(|| Resource::Workers(stream.clone(), consumer.clone())),
-                ..write(Space::Frees)
+                ..read_write(Space::Frees)
             },
             Self::Leave { stream, consumer, worker } => Description {
                 lease: Some(worker.lease),
                 resource: Some(Resource::Workers(stream.clone(), consumer.clone())),
-                ..write(Space::Frees)
+                ..read_write(Space::Frees)
             },
             Self::Ack(delivery) | Self::Nak { delivery, .. } => Description {
                 resource: Some(Resource::Delivery(delivery.clone())),
-                ..write(Space::Frees)
+                ..read_write(Space::Frees)
             },
             Self::EndPause { .. } => timer(),
             Self::EndHold { delivery, .. } => {

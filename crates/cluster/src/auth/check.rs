@@ -3,7 +3,8 @@
 use std::fmt;
 
 use atoll_api::{
-    Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, Target, TxnOp, TxnStep, stream_home,
+    Compare, DeleteOp, Guard, KeyEnd, Op, PutOp, Right, StreamStep, Target, TxnOp, TxnStep,
+    stream_home,
 };
 use atoll_base::Failure;
 use bytes::Bytes;
@@ -153,10 +154,17 @@ impl Check<'_> {
             let mut steps = txn.then.iter().chain(&txn.otherwise);
             !txn.compares.is_empty() || steps.any(|it| !matches!(it, TxnStep::Stream(_)))
         };
+        let consumes = |txn: &TxnOp| {
+            let mut steps = txn.then.iter().chain(&txn.otherwise);
+            steps.any(|it| matches!(it, TxnStep::Stream(it) if action_of(it) == Action::ReadWrite))
+        };
         let command = op.describe();
         self.guards(command.guards, catalog)?;
         match (command.partition_right, command.target) {
             (_, Target::Txn(txn) | Target::Part(txn)) if has_keys(txn) => self.root(),
+            (Right::Write, Target::Txn(txn) | Target::Part(txn)) if consumes(txn) => {
+                self.stream(Action::ReadWrite, stream)
+            }
             (Right::Write, _) => self.stream(Action::Write, stream),
             (Right::ReadWrite, _) => self.stream(Action::ReadWrite, stream),
             (Right::Part(_), _) => self.part_key(stream),
@@ -203,7 +211,7 @@ impl Check<'_> {
             TxnStep::Increment(increment) => self.key(Action::ReadWrite, &increment.key),
             TxnStep::Delete(delete) => self.delete(delete),
             TxnStep::Range(query) => self.keys(Action::Read, &query.start, &query.end),
-            TxnStep::Stream(step) => self.stream(Action::Write, step.stream()),
+            TxnStep::Stream(step) => self.stream(action_of(step), step.stream()),
             TxnStep::Txn(inner) => self.txn_keys(inner),
         })
     }
@@ -289,6 +297,14 @@ impl Check<'_> {
     /// Checks a request that needs the role `root`.
     pub fn root(self) -> Result<(), Denied> {
         if self.rights.level() > Level::User { Ok(()) } else { Err(Denied::Root) }
+    }
+}
+
+/// The token of a delivery is easy to guess, so only a user who may consume can settle one.
+fn action_of(step: &StreamStep) -> Action {
+    match step {
+        StreamStep::Publish { .. } => Action::Write,
+        StreamStep::Ack(_) | StreamStep::Nak { .. } => Action::ReadWrite,
     }
 }
 

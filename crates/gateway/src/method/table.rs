@@ -240,8 +240,8 @@ fn streams(method: &str) -> Option<Method> {
         }))
         .lasting(Waits),
         "Leave" => unary(field!(pb::StreamLeaveRequest, ReadWrite, stream)),
-        "Ack" => unary(field!(pb::StreamAckRequest, Write, stream)),
-        "Nak" => unary(field!(pb::StreamNakRequest, Write, stream)),
+        "Ack" => unary(field!(pb::StreamAckRequest, ReadWrite, stream)),
+        "Nak" => unary(field!(pb::StreamNakRequest, ReadWrite, stream)),
         // Later messages only settle deliveries of this call.
         "Consume" => stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {
             Some(Join(join)) => call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream),

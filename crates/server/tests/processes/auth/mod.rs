@@ -6,6 +6,7 @@ pub(crate) mod grpc;
 mod leases;
 mod library;
 pub(crate) mod nats;
+mod publishers;
 mod subjects;
 mod teams;
 mod transact;

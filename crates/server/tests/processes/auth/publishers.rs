@@ -1,0 +1,64 @@
+//! A user who may only publish to a stream.
+
+use atoll_client::{Bytes, NewMessage};
+use atoll_state_machine::{Command, Op, StreamOp, StreamStep, TxnOp, TxnStep};
+use serde_json::json;
+
+use super::grpc::Caller;
+use super::*;
+use crate::harness::{done, http_json, within};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publisher_cannot_settle_the_job_of_a_worker() {
+    let cluster = Cluster::start(1, &[]).await;
+    let address = cluster.client_address(1);
+    done(&cluster, &["stream", "create", "plain"]).await;
+    done(&cluster, &["stream", "create", "parts", "--partitions=2"]).await;
+    let root = enable(&cluster).await;
+    let permission = Permission {
+        keyspace: "default".into(),
+        start: "".into(),
+        end: KeyEnd::ToEnd,
+        action: Action::Write,
+    };
+    grant_guest(&root, permission).await;
+    let guest = log_in(&cluster, "guest").await;
+    let header = format!("authorization: {}\r\n", Caller::log_in(&address, "guest").await.token);
+    let mut names = root.keyspaces().await.unwrap().into_iter().map(|it| it.keyspace.name);
+    let partitions = names.find(|name| root.catalog().stream_in(name).is_some()).unwrap();
+    for (stream, home) in [("plain", "default"), ("parts", partitions.as_str())] {
+        guest.keyspace("default").stream(stream).publish(NewMessage::default()).await.unwrap();
+        let jobs = root.keyspace("default").stream(stream);
+        let mut worker = jobs.consumer("c").from(1).start().await.unwrap();
+        let job = within("the delivery", LONG, worker.next()).await.unwrap().unwrap();
+        let id = job.id();
+
+        let ack =
+            json!({ "stream": stream, "consumer": "c", "offset": id.offset, "token": id.token.0 });
+        let txn = json!({ "then": [{ "ack": ack }] });
+        let transact = json!({ "id": { "client": 7, "sequence": 1 }, "parts": [txn] });
+        for (route, body) in [
+            ("streams/ack", &ack),
+            ("streams/nak", &ack),
+            ("kv/txn", &txn),
+            ("kv/transact", &transact),
+        ] {
+            let (_, response) =
+                http_json(&address, &format!("POST /v1/{route}"), &header, body).unwrap();
+            assert_eq!(response["error"]["code"], "permission_denied", "{route}: {response}");
+        }
+
+        let home = guest.keyspace(home);
+        let ack = TxnStep::Stream(StreamStep::Ack(id.clone()));
+        let nak = TxnStep::Stream(StreamStep::Nak { delivery: id.clone(), pause_ms: None });
+        for op in [
+            Op::Stream(StreamOp::Ack(id.clone())),
+            Op::Stream(StreamOp::Nak { delivery: id.clone(), pause_ms: None }),
+            Op::Txn(TxnOp { then: vec![ack], ..Default::default() }),
+            Op::Txn(TxnOp { otherwise: vec![nak], ..Default::default() }),
+        ] {
+            assert_denied(home.carry_out(&Bytes::new(), Command::anonymous(op)).await);
+        }
+        job.ack().await.unwrap();
+    }
+}
