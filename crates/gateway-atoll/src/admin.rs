@@ -8,6 +8,7 @@ use atoll_client::{
     Placement, Role, RoundTrips,
 };
 use atoll_cluster::{Catalog, auth, plan};
+use atoll_gateway::access::Stage;
 use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::cut_off::{Awaited, cut_off};
 use atoll_gateway::response::RpcResult;
@@ -235,9 +236,12 @@ impl admin_server::Admin for Services {
 
     async fn list_keyspaces(
         &self,
-        _: Request<pb::ListKeyspacesRequest>,
+        request: Request<pb::ListKeyspacesRequest>,
     ) -> RpcResult<pb::ListKeyspacesResponse> {
-        let keyspaces = self.client.keyspaces().await.map_err(refused)?;
+        let mut keyspaces = self.client.keyspaces().await.map_err(refused)?;
+        // The access check has waited for the stage that this call needs.
+        let viewer = login_of(&request)?.viewer(Stage::Starting).map_err(refused)?;
+        keyspaces.retain(|it| viewer.sees_keyspace(&it.keyspace.name));
         let keyspaces = keyspaces.into_iter().map(|it| encode_keyspace(it, &self.client)).collect();
         Ok(Response::new(pb::ListKeyspacesResponse { keyspaces }))
     }

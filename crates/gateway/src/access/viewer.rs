@@ -1,10 +1,10 @@
-//! What a caller may see of the records of `diagnostics`.
+//! What a caller may see of the keyspaces, and of the records of `diagnostics`.
 
 use std::sync::Arc;
 
 use atoll_base::Failure;
 use atoll_client::diagnostics::end_of;
-use atoll_cluster::auth::{Action, Check, Level};
+use atoll_cluster::auth::{Action, AuthMode, Check, Level};
 use atoll_wire::v1 as pb;
 
 use super::Stage;
@@ -27,6 +27,11 @@ impl Viewer {
     /// Whether it may see and close the connections of this user.
     pub fn sees_user(&self, user: &str) -> bool {
         self.0.rights.level() > Level::User || self.0.user.as_deref() == Some(user)
+    }
+
+    /// Whether it may use this keyspace in any way.
+    pub fn sees_keyspace(&self, keyspace: &str) -> bool {
+        self.0.mode != AuthMode::On || Check { rights: &self.0.rights, keyspace }.member().is_ok()
     }
 
     /// Whether it may read the keys. Shortened keys could be any of their keyspace.

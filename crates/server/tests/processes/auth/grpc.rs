@@ -82,6 +82,13 @@ impl Caller {
     }
 }
 
+async fn keyspaces(caller: &Caller) -> BTreeSet<String> {
+    let mut admin = stub::admin_client::AdminClient::new(caller.channel.clone());
+    let list = admin.list_keyspaces(caller.request(pb::ListKeyspacesRequest::default())).await;
+    let all = list.expect("a list").into_inner().keyspaces;
+    all.into_iter().filter_map(|it| Some(it.spec?.name)).collect()
+}
+
 /// Whether the caller can list the services.
 async fn reflects(caller: &Caller) -> bool {
     #[derive(prost::Message)]
@@ -106,6 +113,11 @@ async fn every_method_refuses_callers_without_rights() {
     let names = |list: &str| list.split(' ').map(str::to_owned).collect::<BTreeSet<_>>();
     let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
     assert_eq!(guest.admitted(PermissionDenied).await, names(ANY_USER));
+    assert_eq!(keyspaces(&guest).await, BTreeSet::new());
+    let app = keyspaces(&Caller::log_in(&cluster.client_address(1), "app").await).await;
+    assert!(app.contains("default") && !app.contains("system"), "{app:?}");
+    let root = keyspaces(&Caller::log_in(&cluster.client_address(1), "root").await).await;
+    assert!(root.contains("system"), "{root:?}");
     for token in ["", "node", &guest.token[1..]] {
         let stranger = Caller { token: token.to_owned(), ..guest.clone() };
         assert_eq!(stranger.admitted(Unauthenticated).await, names("Auth/AuthStatus"));
