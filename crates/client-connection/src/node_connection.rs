@@ -155,8 +155,7 @@ impl NodeConnection {
             }
             Err(failure) => (Err(failure), StageTimes::default()),
         };
-        attempt.end(&response, stages);
-        response
+        attempt.end(response, stages)
     }
 
     /// Returns the last notice of a call.

@@ -17,6 +17,11 @@ pub trait Observer: Send + Sync {
     /// An attempt begins.
     fn on_request(&self, shard: ShardId, body: &RequestBody) -> Option<OnResponse>;
 
+    /// Returns the failure that replaces a response for which the node has no memory.
+    fn refusal(&self, _shard: ShardId, _response: &ResponseBody) -> Option<Failure> {
+        None
+    }
+
     /// An attempt has ended. It has no response if it was cancelled.
     fn on_end(&self, response: Option<&Response>, stages: StageTimes);
 
@@ -60,6 +65,7 @@ fn current() -> Option<Arc<dyn Observer>> {
 
 /// An attempt that is reported when it ends or is dropped.
 pub(crate) struct Attempt {
+    shard: ShardId,
     observer: Option<Arc<dyn Observer>>,
     on_response: Option<OnResponse>,
 }
@@ -68,16 +74,22 @@ impl Attempt {
     pub(crate) fn begin(shard: ShardId, body: &RequestBody) -> Self {
         let observer = current();
         let on_response = observer.as_ref().and_then(|it| it.on_request(shard, body));
-        Self { observer, on_response }
+        Self { shard, observer, on_response }
     }
 
-    pub(crate) fn end(mut self, response: &Response, stages: StageTimes) {
+    pub(crate) fn end(mut self, mut response: Response, stages: StageTimes) -> Response {
         if let Some(on_response) = self.on_response.take() {
-            on_response(response);
+            on_response(&response);
         }
         if let Some(observer) = self.observer.take() {
-            observer.on_end(Some(response), stages);
+            if let Ok(body) = &response
+                && let Some(failure) = observer.refusal(self.shard, body)
+            {
+                response = Err(failure);
+            }
+            observer.on_end(Some(&response), stages);
         }
+        response
     }
 }
 

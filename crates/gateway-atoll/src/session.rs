@@ -33,9 +33,9 @@ use atoll_gateway::access::{Login, SessionAccess, Verdict};
 use atoll_gateway::in_flight::InFlightGuard;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::{Requester, Role, WatchGuard};
+use atoll_runtime::diagnostics::{CallerMemory, Requester, ResponseMemory, Role, WatchGuard};
 use atoll_runtime::driver::{
-    Batch, NodeContext, Pool, Reservation, ResponseMemory, WatchCredit, member_of, observe,
+    Batch, NodeContext, Pool, Reservation, WatchCredit, member_of, observe,
 };
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
@@ -81,6 +81,7 @@ struct Session {
     long: Mutex<LongCalls>,
     /// By the ids of calls in flight.
     reservations: Mutex<BTreeMap<u64, Reservation>>,
+    response_memory: Arc<CallerMemory>,
     /// The client claims to be a node. That node records the requests, and gets their stages.
     is_member: bool,
     records: Records,
@@ -145,6 +146,7 @@ impl session_server::Session for Services {
             is_closing: AtomicBool::new(false),
             long: Mutex::default(),
             reservations: Mutex::default(),
+            response_memory: attached.memory,
             is_member: relayed_user.is_none() && request.metadata().contains_key(MEMBER_METADATA),
             records: Records::default(),
         });
@@ -292,6 +294,10 @@ impl Session {
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
         let began = Instant::now();
         let now = self.ctx.clock.at(began);
+        // The user of a session is unknown while the node is starting.
+        if let Some(known) = access.requester() {
+            self.response_memory.requester.get_or_init(|| known.clone());
+        }
         let requester = access.requester().filter(|it| !self.is_member || it.role != Role::Node);
         let mut requests = Vec::with_capacity(calls.len());
         for (call, bytes) in calls {
@@ -299,13 +305,11 @@ impl Session {
             let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
                 let verdict = access.check(&mut request)?;
                 if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
-                    let keyspace = || {
-                        self.ctx.catalog.with(|it| {
-                            Some(it.owner(it.shard(request.shard)?.record.descriptor.keyspace))
-                        })
-                    };
+                    let keyspace = || self.ctx.diagnostics.keyspace_of(request.shard);
                     let budget = &self.ctx.request_budget;
-                    let reservation = budget.reserve_for(Pool::Sessions, bytes, keyspace)?;
+                    let sender = access.requester().map(Arc::as_ref);
+                    let mut reservation = budget.reserve(Pool::Sessions, bytes, sender)?;
+                    budget.assign(Pool::Sessions, &mut reservation, keyspace)?;
                     lock(&self.reservations).insert(id, reservation);
                 }
                 self.admit(&request, requester)?;

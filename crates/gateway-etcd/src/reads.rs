@@ -26,7 +26,7 @@ use atoll_gateway::recorded::{Began, set_name, traceparent};
 use atoll_gateway::response::{Whole, grpc_head};
 use atoll_gateway::service::{CallBatch, Service};
 use atoll_gateway::stream::IncomingCall;
-use atoll_runtime::diagnostics::{Api, Record, RequestKind, Requester};
+use atoll_runtime::diagnostics::{Api, Recipient, Record, RequestKind, Requester};
 use atoll_runtime::driver::{Attached, Batch, NodeContext, observe};
 use atoll_wire::etcd::etcdserverpb as pb;
 use atoll_wire::v1::StageTimes;
@@ -68,7 +68,7 @@ struct ResponseQueue {
 impl ResponseQueue {
     fn open(ctx: &NodeContext) -> Self {
         // Only the node holds the sender, so that the queue closes when it disconnects.
-        let Attached { origin, answers, sender: _ } = ctx.attach();
+        let Attached { origin, answers, .. } = ctx.attach();
         Self { origin, answers }
     }
 }
@@ -194,14 +194,20 @@ impl Reads {
     ) {
         let Some(mut waiting) = self.take(answer.id) else { return };
         let Some(store) = &self.store else { return };
+        let requester = waiting.record.requester().clone();
+        let recipient = Recipient { requester: Some(&requester), shard: Some(store.shard) };
+        if answer.body.as_ref().is_ok_and(|body| recipient.refusal(body).is_some()) {
+            return waiting.fall_back(service);
+        }
         waiting.record.on_response(&answer.body, stages);
         let Some(response) = response(store, &waiting.plan, answer.body) else {
             return waiting.fall_back(service);
         };
         waiting.record.finish_direct(times);
         service.handled.count(RANGE, tonic::Code::Ok);
+        let whole = Whole::new(&response).counted(|bytes| recipient.count(bytes));
         // Fails only if the client has cancelled the call.
-        let _ = Whole::new(&response).send(grpc_head(), waiting.call.respond);
+        let _ = whole.send(grpc_head(), waiting.call.respond);
     }
 
     fn detach(&mut self) {

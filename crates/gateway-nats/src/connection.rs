@@ -207,7 +207,9 @@ impl Connection {
             if buffer.len() > READ_BYTES_MAX && reservation.is_none() {
                 // The buffer of the largest message may have twice its size.
                 let bytes = 2 * atoll_cluster::subjects::MESSAGE_BYTES_MAX;
-                reservation = Some(self.budget.wait_for(Pool::Calls, bytes).await);
+                let requester = self.login.requester();
+                reservation =
+                    Some(self.budget.wait_for(Pool::Calls, bytes, Some(&requester)).await);
             }
             buffer.reserve(read_bytes);
             tokio::select! {

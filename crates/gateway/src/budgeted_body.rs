@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 
 use atoll_base::Failure;
+use atoll_runtime::diagnostics::Requester;
 use atoll_runtime::driver::{Pool, RequestBudget, Reservation};
 use atoll_transport::status::to_status;
 use bytes::Bytes;
@@ -17,15 +18,32 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use super::frames::PREFIX;
+use super::keyspace_name::{KeyspaceName, START_BYTES};
 
 /// Holds the reservation for a call's first message. It is dropped when the response begins.
 pub(super) type CallReservation = Arc<OnceLock<Reservation>>;
 
+/// The node's budget, as one caller uses it.
+#[derive(Clone)]
+pub(super) struct CallerBudget {
+    pub(super) node: Arc<RequestBudget>,
+    pub(super) requester: Option<Arc<Requester>>,
+}
+
+impl CallerBudget {
+    pub(super) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
+        self.node.reserve(pool, bytes, self.requester.as_deref())
+    }
+}
+
 /// The body of a gRPC request.
 pub(super) struct BudgetedBody<B> {
     body: B,
-    budget: Arc<RequestBudget>,
+    budget: CallerBudget,
     call: Weak<OnceLock<Reservation>>,
+    keyspace: Option<KeyspaceName>,
+    /// The reservation for the first message and the start of that, until its keyspace is known.
+    unassigned: Option<(Reservation, Vec<u8>)>,
     /// For the message of a stream that is arriving.
     arriving: Option<Reservation>,
     prefix: [u8; PREFIX],
@@ -37,12 +55,19 @@ pub(super) struct BudgetedBody<B> {
 }
 
 impl<B> BudgetedBody<B> {
-    pub(super) fn new(body: B, budget: Arc<RequestBudget>, call: &CallReservation) -> Self {
+    pub(super) fn new(
+        body: B,
+        budget: CallerBudget,
+        call: &CallReservation,
+        keyspace: Option<KeyspaceName>,
+    ) -> Self {
         let call = Arc::downgrade(call);
         Self {
             body,
             budget,
             call,
+            keyspace,
+            unassigned: None,
             arriving: None,
             prefix: [0; PREFIX],
             prefix_read: 0,
@@ -55,6 +80,7 @@ impl<B> BudgetedBody<B> {
         loop {
             let arrived = self.missing.min(data.len());
             self.missing -= arrived;
+            self.assign(&data[..arrived])?;
             self.arriving.take_if(|_| self.missing == 0);
             let Some((byte, rest)) = data[arrived..].split_first() else { return Ok(()) };
             (self.prefix[self.prefix_read], data) = (*byte, rest);
@@ -65,12 +91,32 @@ impl<B> BudgetedBody<B> {
             self.deadline = None;
             let [_, length @ ..] = self.prefix;
             self.missing = u32::from_be_bytes(length) as usize;
-            if let Some(call) = std::mem::take(&mut self.call).upgrade() {
-                let _ = call.set(self.budget.reserve(Pool::Calls, self.missing)?);
+            if self.call.strong_count() > 0 {
+                self.unassigned =
+                    Some((self.budget.reserve(Pool::Calls, self.missing)?, Vec::new()));
             } else if self.missing > data.len() {
                 self.arriving = Some(self.budget.reserve(Pool::Streams, self.missing)?);
             }
         }
+    }
+
+    /// Passes the first reservation to the call, once enough has `arrived` to know its keyspace.
+    fn assign(&mut self, arrived: &[u8]) -> Result<(), Failure> {
+        let Some((mut reservation, mut start)) = self.unassigned.take() else { return Ok(()) };
+        if reservation.needs_keyspace() {
+            start.extend(arrived.iter().take(START_BYTES - start.len()));
+            if start.len() < START_BYTES && self.missing > 0 {
+                self.unassigned = Some((reservation, start));
+                return Ok(());
+            }
+        }
+        let keyspace = self.keyspace.take();
+        self.budget.node.assign(Pool::Calls, &mut reservation, || keyspace?.read(&start))?;
+        match std::mem::take(&mut self.call).upgrade() {
+            Some(call) => drop(call.set(reservation)),
+            None => self.arriving = Some(reservation),
+        }
+        Ok(())
     }
 }
 
@@ -112,10 +158,11 @@ mod tests {
         let message = [&[0][..], &(BYTES as u32).to_be_bytes(), &[7; BYTES]].concat();
         let stream = [&message[..], &[0; PREFIX], &message[..BYTES]].concat();
         for chunk in [1, 3, 16 << 10, stream.len()] {
-            let budget = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
+            let node = Arc::new(RequestBudget::new(4 * BYTES, 1 << 20, Default::default()));
+            let budget = CallerBudget { node, requester: None };
             let is_free = |pool| budget.reserve(pool, BYTES).is_ok();
             let call = CallReservation::default();
-            let mut body = BudgetedBody::new((), budget.clone(), &call);
+            let mut body = BudgetedBody::new((), budget.clone(), &call, None);
             stream.chunks(chunk).for_each(|data| body.on_data(data).unwrap());
             assert!(!is_free(Pool::Calls) && !is_free(Pool::Streams));
             assert!(is_free(Pool::Sessions) && budget.reserve(Pool::Calls, 100).is_ok());

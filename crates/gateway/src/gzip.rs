@@ -5,9 +5,7 @@
 //! A message whose content has another size fails its call.
 
 use std::io::{self, BufRead, ErrorKind, Read};
-use std::sync::Arc;
 
-use atoll_runtime::driver::RequestBudget;
 use bytes::{Buf as _, Bytes};
 use flate2::bufread::GzDecoder;
 use futures_util::stream::try_unfold;
@@ -15,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderMap;
 
-use super::budgeted_body::{BudgetedBody, CallReservation};
+use super::budgeted_body::{BudgetedBody, CallReservation, CallerBudget};
 use super::frames::{ReadAhead, body_of};
 
 const ENCODING: &str = "grpc-encoding";
@@ -29,9 +27,10 @@ pub(super) fn take_header(headers: &mut HeaderMap) -> bool {
 }
 
 /// Returns the body with plain messages. `bytes_max` limits each message as it is sent.
-pub(super) fn decompress(body: Body, budget: Arc<RequestBudget>, bytes_max: usize) -> Body {
+pub(super) fn decompress(body: Body, budget: CallerBudget, bytes_max: usize) -> Body {
     // Without a call that holds it, a reservation lasts while its message arrives.
-    let messages = ReadAhead::new(BudgetedBody::new(body, budget, &CallReservation::default()));
+    let messages =
+        ReadAhead::new(BudgetedBody::new(body, budget, &CallReservation::default(), None));
     let state = Decompressor { messages, bytes_max, current: None };
     body_of(try_unfold(state, |mut state| async {
         Ok::<_, Status>(state.next_chunk().await?.map(|chunk| (chunk, state)))
@@ -152,7 +151,9 @@ mod tests {
             [&[1][..], &(gzip.len() as u32).to_be_bytes(), &gzip, b"\0\0\0\0\x01a"].concat();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         atoll_fuzz::check_from([sample], |bytes| {
-            let budget = Arc::new(RequestBudget::new(1 << 20, 1 << 20, Default::default()));
+            let node =
+                atoll_runtime::driver::RequestBudget::new(1 << 20, 1 << 20, Default::default());
+            let budget = CallerBudget { node: node.into(), requester: None };
             let body = decompress(Body::new(axum::body::Body::from(bytes)), budget, 1 << 16);
             runtime.block_on(axum::body::to_bytes(axum::body::Body::new(body), 1 << 16))
         });

@@ -42,6 +42,7 @@ impl PeerPort {
             return Status::unavailable("the node is starting or stopping").into_http();
         };
         let service = service.for_caller(caller.clone());
-        service.answer_grpc(request).await.into_response()
+        let (response, _) = service.answer_grpc(request);
+        response.await.into_response()
     }
 }

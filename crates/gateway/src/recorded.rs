@@ -1,10 +1,10 @@
 //! Makes the record of a gRPC call.
 
-use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use atoll_runtime::diagnostics::{Api, Connection, Record, RequestKind, Role, Scope};
+use atoll_runtime::diagnostics::{Api, Connection, Record, RequestKind, Requester, Role, Scope};
 use atoll_transport::limits::CLIENT_NAME;
 use atoll_transport::node_token::MEMBER_METADATA;
 use foldhash::HashMap;
@@ -12,7 +12,6 @@ use tonic::codegen::http::header::USER_AGENT;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 
-use super::access::Remote;
 use super::etcd::methods::SCHEMA;
 use super::method::describe;
 
@@ -41,9 +40,8 @@ static CALLS: LazyLock<HashMap<String, (RequestKind, Scope)>> = LazyLock::new(||
 });
 
 /// Returns the record of a call, unless another node makes it for a client of its own.
-pub(super) fn begin<B>(remote: &Remote, request: &Request<B>) -> Option<(Record, Scope)> {
-    let (headers, connection) = (request.headers(), &remote.connection);
-    let requester = remote.requester(headers);
+pub(super) fn begin<B>(requester: Arc<Requester>, request: &Request<B>) -> Option<(Record, Scope)> {
+    let (headers, connection) = (request.headers(), &requester.connection);
     if matches!(requester.role, Role::Node | Role::Pending) && headers.contains_key(MEMBER_METADATA)
     {
         connection.claims_membership.store(true, Relaxed);

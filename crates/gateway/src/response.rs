@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use atoll_runtime::driver::ResponseMemory;
+use atoll_runtime::diagnostics::ResponseMemory;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Frame};
@@ -105,7 +105,13 @@ impl Whole {
 
     /// Encodes the only message of a response.
     pub fn new(message: &impl Message) -> Self {
-        Self { message: Some(ResponseMemory::track(framed(message))), is_over: false }
+        Self { message: Some(framed(message)), is_over: false }
+    }
+
+    /// Holds the memory that `count` returns for the message's size until the message is sent.
+    #[must_use]
+    pub fn counted(self, count: impl FnOnce(usize) -> ResponseMemory) -> Self {
+        Self { message: self.message.map(|it| count(it.len()).attach_to(it)), ..self }
     }
 
     fn next(&mut self) -> Option<Frame<Bytes>> {

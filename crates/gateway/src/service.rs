@@ -18,14 +18,16 @@ use tonic::codegen::{Service as _, StdError, http};
 use tonic::service::Routes;
 
 use super::access::{self, Access, Remote};
-use super::budgeted_body::{BudgetedBody, CallReservation};
+use super::budgeted_body::{BudgetedBody, CallReservation, CallerBudget};
 use super::deadline::{GRPC_TIMEOUT, timeout_in};
 use super::etcd::handled::HandledCalls;
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
+use super::keyspace_name::KeyspaceName;
 use super::response::{OutgoingBody, ResponseFuture};
+use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, answer};
 use super::{gzip, recorded};
 
@@ -99,7 +101,10 @@ impl Service {
             {
                 spawn_call(std::future::ready(refusal), respond, held);
             }
-            None => spawn_call(self.answer_grpc(request), respond, held),
+            None => {
+                let (call, _) = self.answer_grpc(request);
+                spawn_call(call, respond, held);
+            }
         }
     }
 
@@ -124,45 +129,51 @@ impl Service {
             let access = &this.remote.access;
             let bytes_max =
                 |path: &str| access::grpc::message_bytes_max(access, path).min(dialect_bytes_max);
-            let budget = access.ctx.request_budget.clone();
-            json::serve(dialect, request, budget, bytes_max, |call| this.answer_grpc(call)).await
+            json::serve(dialect, request, &this.remote, bytes_max, |call| this.answer_grpc(call))
+                .await
         })
     }
 
-    /// Responds to a call, whose messages count against the node's budget.
+    /// Responds to a call, whose messages count against the node's budget. The counter is for a
+    /// caller that converts the responses.
     pub(super) fn answer_grpc<B>(
         &self,
         mut request: http::Request<B>,
-    ) -> impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>
+    ) -> (impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>, ResponseCounter)
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let counted = self.handled.begin(request.uri().path());
-        let record = recorded::begin(&self.remote, &request);
+        let requester = self.remote.requester(request.headers());
+        let record = recorded::begin(requester.clone(), &request);
+        let observed = record.map(|(record, scope)| ObservedCall::new(record, scope));
+        let counter = ResponseCounter(observed.clone());
         let reservation = CallReservation::default();
         let access = &self.remote.access;
-        let budget = access.ctx.request_budget.clone();
+        let budget =
+            CallerBudget { node: access.ctx.request_budget.clone(), requester: Some(requester) };
+        let keyspace = KeyspaceName::of(&request, access);
         let call = if gzip::take_header(request.headers_mut()) {
             let bytes_max = access::grpc::message_bytes_max(access, request.uri().path());
             let plain =
                 request.map(|it| gzip::decompress(Body::new(it), budget.clone(), bytes_max));
-            self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation)))
+            self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
         } else {
-            self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation)))
+            self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
         };
-        async move {
+        let response = async move {
             let _reservation = reservation;
-            let response = match record {
-                Some((record, scope)) => {
-                    ObservedCall::run(record, scope, call, recorded::failure).await
-                }
+            let response = match observed.clone() {
+                Some(observed) => observed.run(call, recorded::failure).await,
                 None => call.await,
             };
+            let response = response.map(|body| ResponseCounter(observed).track_body(body));
             match counted {
                 Some(counted) => counted.end_with(response),
                 None => response,
             }
-        }
+        };
+        (response, counter)
     }
 
     /// Responds to any request, after checking the caller's permissions.
@@ -233,7 +244,10 @@ impl hyper::service::Service<http::Request<Incoming>> for Service {
         let answered: ResponseFuture = match (refusal, Dialect::of(request.uri().path())) {
             (Some(refusal), _) => Box::pin(std::future::ready(refusal)),
             (None, Some(dialect)) => self.answer_json(dialect, request),
-            (None, None) => Box::pin(self.answer_grpc(request)),
+            (None, None) => {
+                let (call, _) = self.answer_grpc(request);
+                Box::pin(call)
+            }
         };
         Box::pin(async move { Ok(answered.await) })
     }

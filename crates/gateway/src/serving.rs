@@ -62,6 +62,8 @@ pub async fn serve(
 async fn serve_http1(accepted: Accepted, service: Service, stop: watch::Receiver<bool>) {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
+    // A copy of a response would not count against the memory for responses.
+    builder.writev(true);
     let connection = builder.serve_connection(TokioIo::new(accepted), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {

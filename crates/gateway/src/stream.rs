@@ -6,7 +6,6 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use atoll_runtime::driver::ResponseMemory;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
@@ -70,7 +69,7 @@ async fn send_body(
         };
         match frame.into_data() {
             Ok(data) => {
-                let (data, is_last) = (ResponseMemory::track(data), body.is_end_stream());
+                let is_last = body.is_end_stream();
                 if !data.is_empty() {
                     send_capacity(&mut stream).await?;
                 }

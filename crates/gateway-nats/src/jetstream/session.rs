@@ -372,7 +372,7 @@ async fn recorded<T>(
     let name = description.map_or(OTHER, |it| it.name);
     let kind = diagnostics::RequestKind { api: Api::Nats, name, waits: false };
     let record = Record::new(login.requester(), kind, envelope.arrived_at.into_std());
-    ObservedCall::run(record, Scope::WholeCall, call, |_, of_shard| of_shard).await
+    ObservedCall::new(record, Scope::WholeCall).run(call, |_, of_shard| of_shard).await
 }
 
 /// Whether a call need not wait for the commit of the acknowledgements before it: a pull request

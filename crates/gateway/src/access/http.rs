@@ -20,6 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::login::after_scheme;
 use super::{Access, Login, Remote, Stage};
 use crate::http_route::{HttpRight, HttpRoute};
+use crate::response_counter::{CountedChunks, ResponseCounter};
 
 const METRICS: &str = "/metrics";
 
@@ -83,7 +84,10 @@ async fn run_recorded(login: &Login, request: Request, next: Next) -> Response {
     let call = RequestKind { api: Api::Console, name: "Request", waits: false };
     login.remote().connection.set_name(|| b"console");
     let record = Record::new(login.requester(), call, Instant::now());
-    ObservedCall::run(record, Scope::EachRequest, next.run(request), |_, _| None).await
+    let call = ObservedCall::new(record, Scope::EachRequest);
+    let counter = ResponseCounter(Some(call.clone()));
+    let response = call.run(next.run(request), |_, _| None).await;
+    response.map(|body| axum::body::Body::new(CountedChunks { body, counter }))
 }
 
 /// Makes `/metrics` require a role, unless that is empty. Both ports attach the `Login` before.

@@ -65,7 +65,7 @@ pub struct Access {
     /// A client with all rights.
     pub client: Client,
     peer_address: String,
-    etcd_keyspace: String,
+    pub(crate) etcd_keyspace: String,
     unconfirmed_writes: bool,
     tls_allow_anonymous: bool,
     /// No service accepts a larger message.

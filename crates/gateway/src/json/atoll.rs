@@ -183,9 +183,14 @@ fn read_bytes(json: Json) -> Option<Bytes> {
     }
 }
 
-/// Writes a response, as one line.
-pub(super) fn write(message: &DynamicMessage) -> Bytes {
-    format!("{}\n", write_message(message)).into()
+/// Writes a response, as one line. `capacity` is an estimate of its length.
+pub(super) fn write(message: &DynamicMessage, capacity: usize) -> Bytes {
+    let mut line = Vec::with_capacity(capacity);
+    serde_json::to_writer(&mut line, &write_message(message)).expect("a vector takes any JSON");
+    line.push(b'\n');
+    // Only its length counts against the memory for responses.
+    line.shrink_to_fit();
+    line.into()
 }
 
 fn write_message(message: &DynamicMessage) -> Json {
@@ -222,6 +227,11 @@ fn write_value(kind: &Kind, value: &Value) -> Json {
         // A test checks that no route has such a field.
         _ => Json::Null,
     }
+}
+
+/// The bytes that escapes such as `\u0000` add to a string.
+pub(super) fn escape_bytes(bytes: &[u8]) -> usize {
+    5 * bytes.iter().filter(|byte| matches!(byte, 0..=7 | 11 | 14..=31)).count()
 }
 
 /// The body of a call that has failed, and the last line of a stream that fails.

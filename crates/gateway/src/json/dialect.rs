@@ -51,21 +51,33 @@ impl Dialect {
         .await
     }
 
-    /// Returns a response of `method` as JSON.
+    /// Returns a response of `method` as JSON. `growth` is from [`Self::growth`].
     pub(super) async fn write(
         self,
         method: MethodDescriptor,
         encoded: Bytes,
+        growth: usize,
     ) -> Result<Bytes, Status> {
+        // A buffer that grows by doubling takes several times the memory that is counted for it.
+        let capacity = encoded.len() + encoded.len() / 8 + growth;
         convert(encoded.len(), move || {
             let message = DynamicMessage::decode(method.output(), encoded)
                 .map_err(|error| Status::internal(error.to_string()))?;
             match self {
-                Self::Atoll => Ok(atoll::write(&message)),
+                Self::Atoll => Ok(atoll::write(&message, capacity)),
                 Self::Etcd => etcd::write(&message, method.is_server_streaming()),
             }
         })
         .await
+    }
+
+    /// Estimates how many bytes a response grows by, if it has to wait for a worker thread.
+    pub(super) fn growth(self, encoded: &[u8]) -> usize {
+        match self {
+            _ if encoded.len() <= INLINE_BYTES_MAX => 0,
+            Self::Atoll => atoll::escape_bytes(encoded).max(encoded.len() / 3),
+            Self::Etcd => encoded.len() / 3,
+        }
     }
 
     /// The body of a call that has failed.

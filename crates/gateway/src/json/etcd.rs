@@ -45,6 +45,8 @@ pub(super) fn write(message: &DynamicMessage, is_stream: bool) -> Result<Bytes, 
         .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
         .map_err(|error| Status::internal(error.to_string()))?;
     text.extend_from_slice(after.as_bytes());
+    // Only its length counts against the memory for responses.
+    text.shrink_to_fit();
     Ok(text.into())
 }
 

@@ -12,7 +12,6 @@ mod requests;
 
 use std::sync::{Arc, OnceLock};
 
-use atoll_runtime::driver::RequestBudget;
 use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
 use axum::http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
@@ -27,11 +26,14 @@ use tonic::{Code, Status};
 pub(crate) use self::dialect::Dialect;
 use self::http_status::http_status;
 use self::requests::Requests;
+use crate::access::Remote;
+use crate::budgeted_body::CallerBudget;
 use crate::deadline::GRPC_TIMEOUT;
 use crate::etcd::methods::descriptor;
 use crate::etcd::translate::KEYSPACE_METADATA;
 use crate::frames::{ReadAhead, body_of};
 use crate::response::OutgoingBody;
+use crate::response_counter::ResponseCounter;
 
 /// Refuses what a web page sends, since any site could otherwise write to a cluster that its
 /// visitor reaches. Browsers name the origin of each POST, also after DNS rebinding.
@@ -63,9 +65,9 @@ pub(crate) fn refuse_other_content<B>(request: &Request<B>) -> Option<Response<O
 pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     dialect: Dialect,
     request: Request<Body>,
-    budget: Arc<RequestBudget>,
+    remote: &Remote,
     bytes_max: impl FnOnce(&str) -> usize,
-    call: impl FnOnce(Request<Body>) -> F,
+    call: impl FnOnce(Request<Body>) -> (F, ResponseCounter),
 ) -> Response<OutgoingBody> {
     if let Some(refusal) = refuse_browser(&request) {
         return refusal;
@@ -87,6 +89,9 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
         return response;
     }
+    let metadata = metadata(&head.headers);
+    let requester = Some(remote.requester(&metadata));
+    let budget = CallerBudget { node: remote.access.ctx.request_budget.clone(), requester };
     let requests = Requests::new((dialect, &method), &head.headers, body, budget, bytes_max(path));
     let request_error = Arc::<OnceLock<Status>>::default();
     let mut request = match requests.into_body(request_error.clone()).await {
@@ -95,11 +100,18 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     };
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(path);
-    *request.headers_mut() = metadata(&head.headers);
-    let (head, body) = call(request).await.into_parts();
+    *request.headers_mut() = metadata;
+    let (response, counter) = call(request);
+    let (head, body) = response.await.into_parts();
     let refusal = Status::from_header_map(&head.headers).filter(|it| it.code() != Code::Ok);
-    let responses =
-        Responses { dialect, method, refusal, messages: ReadAhead::new(body), request_error };
+    let responses = Responses {
+        dialect,
+        method,
+        refusal,
+        messages: ReadAhead::new(body),
+        counter,
+        request_error,
+    };
     responses.into_response().await
 }
 
@@ -142,6 +154,7 @@ struct Responses {
     /// The error in the call's headers.
     refusal: Option<Status>,
     messages: ReadAhead<OutgoingBody>,
+    counter: ResponseCounter,
     /// Why a request was unreadable. Streaming services then end without an error of their own.
     request_error: Arc<OnceLock<Status>>,
 }
@@ -180,7 +193,13 @@ impl Responses {
             return Err(status);
         }
         match self.messages.next_message(usize::MAX).await? {
-            Some((_, encoded)) => self.dialect.write(self.method.clone(), encoded).await.map(Some),
+            Some((_, encoded)) => {
+                let growth = self.dialect.growth(&encoded);
+                // Without this, the node would admit more reads while their conversions wait.
+                let _counted = self.counter.count(growth);
+                let text = self.dialect.write(self.method.clone(), encoded, growth).await?;
+                Ok(Some(self.counter.track(text)))
+            }
             None => self.request_error.get().cloned().map_or(Ok(None), Err),
         }
     }

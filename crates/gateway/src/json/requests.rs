@@ -17,7 +17,11 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::dialect::Dialect;
+use crate::budgeted_body::CallerBudget;
 use crate::frames::body_of;
+
+/// The length of an escape such as `\u0000`.
+const ESCAPE_BYTES: usize = 6;
 
 /// The JSON body of one call.
 pub(super) struct Requests {
@@ -28,7 +32,7 @@ pub(super) struct Requests {
     /// The size that a single message was announced with, or 0.
     announced_bytes: usize,
     bytes_max: usize,
-    budget: Arc<RequestBudget>,
+    budget: CallerBudget,
     body: Body,
     has_ended: bool,
     read: BytesMut,
@@ -41,7 +45,7 @@ impl Requests {
         (dialect, method): (Dialect, &MethodDescriptor),
         headers: &HeaderMap,
         body: Body,
-        budget: Arc<RequestBudget>,
+        budget: CallerBudget,
         bytes_max: usize,
     ) -> Self {
         let is_stream = method.is_client_streaming();
@@ -87,17 +91,21 @@ impl Requests {
 
     async fn read_message(&mut self) -> Result<(Bytes, Option<Reservation>), Status> {
         let (mut scanner, mut reservation, mut reserved) = (Scanner::default(), None, 0);
+        let mut escapes = Escapes::default();
         loop {
             let end = if self.is_stream { scanner.end_of_value(&self.read) } else { None };
             let end = end.or(self.has_ended.then_some(self.read.len()));
             let bytes = end.unwrap_or(self.read.len().max(self.announced_bytes));
-            if bytes > self.bytes_max {
+            if self.counted_bytes(bytes, &mut escapes) > self.bytes_max {
                 let text = format!("JSON request refused: it has over {} bytes", self.bytes_max);
                 return Err(self.dialect.too_large(text));
             }
+            // Bytes beyond the limit are reserved only when they have arrived.
+            let bytes = bytes.min(self.bytes_max.max(self.read.len()));
             if bytes > reserved {
                 drop(reservation.take());
-                let larger = self.budget.reserve(Pool::Streams, bytes);
+                let requester = self.budget.requester.as_deref();
+                let larger = self.budget.node.reserve_exact(Pool::Streams, bytes, requester);
                 (reservation, reserved) = (Some(larger.map_err(|f| to_status(&f))?), bytes);
             }
             if let Some(end) = end {
@@ -112,6 +120,18 @@ impl Requests {
         }
     }
 
+    /// The least that a message of `bytes` counts against the limit. An escaped control character
+    /// counts as one byte, so that a value of zeros can be put back as it was returned.
+    fn counted_bytes(&self, bytes: usize, escapes: &mut Escapes) -> usize {
+        let is_known_to_fit = (1..=self.bytes_max).contains(&self.announced_bytes);
+        if is_known_to_fit || self.is_stream || self.dialect == Dialect::Etcd {
+            return bytes;
+        }
+        escapes.scan(&self.read);
+        let still_possible = (bytes - escapes.scanned) / ESCAPE_BYTES;
+        bytes - (escapes.count + still_possible) * (ESCAPE_BYTES - 1)
+    }
+
     async fn read_chunk(&mut self) -> Result<(), Status> {
         let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await.transpose()?;
         self.has_ended = frame.is_none() || self.body.is_end_stream();
@@ -124,6 +144,29 @@ async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, 
     let limit = RequestBudget::ARRIVAL_TIMEOUT;
     let late = || Status::deadline_exceeded(format!("a message was incomplete after {limit:?}"));
     tokio::time::timeout(limit, read).await.map_err(|_| late())?
+}
+
+/// Counts the escapes from `\u0000` to `\u001f` in a text that arrives in parts.
+#[derive(Default)]
+struct Escapes {
+    scanned: usize,
+    count: usize,
+}
+
+impl Escapes {
+    /// `text` begins with that of the previous call.
+    fn scan(&mut self, text: &[u8]) {
+        while text.len() - self.scanned >= ESCAPE_BYTES {
+            match text[self.scanned..] {
+                [b'\\', b'u', b'0', b'0', b'0' | b'1', ..] => {
+                    self.count += 1;
+                    self.scanned += ESCAPE_BYTES;
+                }
+                [b'\\', ..] => self.scanned += 2,
+                _ => self.scanned += 1,
+            }
+        }
+    }
 }
 
 /// Finds the end of a JSON object that arrives in parts. Parsing it again after each part would
@@ -160,6 +203,16 @@ impl Scanner {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_control_characters_count_as_escapes_however_they_are_cut() {
+        let text = br"a\u0000\\u0000\u00e9\n\u001f";
+        let mut escapes = Escapes::default();
+        for length in 0..=text.len() {
+            escapes.scan(&text[..length]);
+        }
+        assert_eq!(escapes.count, 2);
+    }
 
     #[test]
     fn object_ends_at_its_last_brace_however_it_is_cut() {

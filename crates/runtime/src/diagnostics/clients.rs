@@ -60,7 +60,8 @@ pub enum Port {
 
 /// One connection.
 pub struct Connection {
-    pub(super) number: u64,
+    /// Unique on this node.
+    pub number: u64,
     /// The client's address.
     pub address: String,
     since: Instant,

@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use atoll_base::ShardId;
+use atoll_base::{Failure, ShardId};
 use atoll_client::observer::{Observer, OnResponse, Response, StageTimes, observed};
-use atoll_cluster::RequestBody;
+use atoll_cluster::{RequestBody, ResponseBody};
 
 use super::changes;
 use super::clients::Api;
 use super::record::{Record, Work, note_leases, on_request};
+use super::response_memory::{Recipient, ResponseMemory};
 use super::state::Diagnostics;
 use crate::mutex::lock;
 
@@ -32,6 +33,7 @@ struct Attempts {
     /// Another request has succeeded or runs.
     has_steps: bool,
     has_command: bool,
+    last_shard: Option<ShardId>,
 }
 
 impl Attempts {
@@ -45,6 +47,7 @@ impl Attempts {
         self.has_steps |= self.open > 0;
         self.has_command |= matches!(body, RequestBody::Command(_));
         self.open += 1;
+        self.last_shard = Some(shard);
         self.work.on_request(shard, body);
     }
 
@@ -76,17 +79,27 @@ struct Finish {
 }
 
 impl ObservedCall {
+    /// Describes a call that has yet to run.
+    #[must_use]
+    pub fn new(record: Record, scope: Scope) -> Arc<Self> {
+        Arc::new(Self { scope, state: Mutex::new((record, Attempts::default())) })
+    }
+
+    /// Counts a response of the call against the shares of its keyspace, connection and user.
+    pub fn count_response(&self, bytes: usize) -> ResponseMemory {
+        let (record, attempts) = &*lock(&self.state);
+        Recipient { requester: Some(&record.requester), shard: attempts.last_shard }.count(bytes)
+    }
+
     /// Runs and records a call. `failure` returns the code of a result that is one; it also gets
     /// the code of the last response of a shard.
     pub async fn run<T>(
-        record: Record,
-        scope: Scope,
+        self: Arc<Self>,
         call: impl Future<Output = T>,
         failure: impl FnOnce(&T, Option<&'static str>) -> Option<&'static str>,
     ) -> T {
-        let this = Arc::new(Self { scope, state: Mutex::new((record, Attempts::default())) });
-        let mut finish = Finish { call: this.clone(), failure: Some(CANCELLED) };
-        let result = observed(Some(this), call).await;
+        let mut finish = Finish { call: self.clone(), failure: Some(CANCELLED) };
+        let result = observed(Some(self), call).await;
         finish.failure = failure(&result, lock(&finish.call.state).1.work.failure);
         result
     }
@@ -121,6 +134,14 @@ impl Observer for ObservedCall {
         let (record, attempts) = &mut *lock(&self.state);
         attempts.begin(shard, body);
         on_request(&record.requester, shard, body)
+    }
+
+    fn refusal(&self, shard: ShardId, response: &ResponseBody) -> Option<Failure> {
+        if !ResponseMemory::is_scarce() {
+            return None;
+        }
+        let (record, _) = &*lock(&self.state);
+        Recipient { requester: Some(&record.requester), shard: Some(shard) }.refusal(response)
     }
 
     fn on_end(&self, response: Option<&Response>, stages: StageTimes) {

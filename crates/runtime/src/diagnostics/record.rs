@@ -98,6 +98,12 @@ impl Work {
 }
 
 impl Record {
+    /// The sender of the request.
+    #[must_use]
+    pub fn requester(&self) -> &Arc<Requester> {
+        &self.requester
+    }
+
     /// Starts the record of a request.
     pub fn new(requester: Arc<Requester>, call: RequestKind, began: Instant) -> Self {
         Self { requester, call, began, traceparent: None, work: Work::default(), on_response: None }

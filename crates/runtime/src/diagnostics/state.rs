@@ -58,7 +58,7 @@ pub struct Requester {
     /// The connection.
     pub connection: Arc<Connection>,
     /// Empty if there is none.
-    user: String,
+    pub(super) user: String,
     /// Which limits apply to the user.
     pub role: Role,
 }
@@ -95,6 +95,13 @@ impl Diagnostics {
 
     pub(super) fn catalog(&self) -> Arc<Catalog> {
         lock(&self.catalog).clone()
+    }
+
+    /// The name of the keyspace whose share a shard uses. A partition uses that of its stream.
+    pub fn keyspace_of(&self, shard: ShardId) -> Option<String> {
+        let catalog = self.catalog();
+        let owner = catalog.owner(catalog.shard(shard)?.record.descriptor.keyspace);
+        catalog.keyspace_name(owner).map(str::to_owned)
     }
 
     pub(super) fn describe(&self, keys: &Keys) -> pb::RequestKeys {

@@ -81,7 +81,6 @@ pub use health::clock::Clock;
 pub use health::monitor::Fault;
 pub use limits::quotas::follow_quotas;
 pub use limits::request_budget::{Pool, RequestBudget, Reservation};
-pub use limits::response_memory::ResponseMemory;
 pub use metrics::counts::{deprecated, described};
 pub use metrics::node_metrics::observe;
 pub use metrics::stream_stats::family;

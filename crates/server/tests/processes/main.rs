@@ -56,6 +56,7 @@ mod lease_copies;
 mod limits;
 mod locks;
 mod members;
+mod memory_shares;
 mod merge;
 mod metrics;
 mod near;

@@ -85,6 +85,8 @@ async fn serve_connection(
     stop: watch::Receiver<bool>,
 ) {
     let connection = http1::Builder::new()
+        // A copy of a response would not count against the memory for responses.
+        .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
@@ -156,7 +158,7 @@ pub(super) async fn limit_http(
     next: Next,
 ) -> Response {
     let bytes = request.body().size_hint().upper().map_or(usize::MAX, |bytes| bytes as usize);
-    match (bytes > 0).then(|| budget.reserve(Pool::Calls, bytes)).transpose() {
+    match (bytes > 0).then(|| budget.reserve(Pool::Calls, bytes, None)).transpose() {
         Ok(_reservation) => next.run(request).await,
         Err(failure) => ApiError::from(failure).into_response(),
     }

@@ -28,7 +28,7 @@ impl InProcessEndpoint {
 
 impl InProcessNode for InProcessEndpoint {
     fn attach(&self) -> (CallerId, Answers) {
-        let Attached { origin, answers, sender: _ } = self.ctx.attach();
+        let Attached { origin, answers, .. } = self.ctx.attach();
         let (ctx, watches) = (self.ctx.clone(), self.watches.clone());
         let answers = ReceiverStream::new(answers).map(move |mut batch| {
             observe(&ctx.metrics.reply, batch.left_at.elapsed());

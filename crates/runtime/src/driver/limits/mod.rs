@@ -3,5 +3,4 @@
 pub(super) mod quota_state;
 pub(super) mod quotas;
 pub(super) mod request_budget;
-pub(super) mod response_memory;
 pub(super) mod snapshot_pacer;

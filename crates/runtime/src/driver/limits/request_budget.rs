@@ -1,14 +1,14 @@
 //! Limits the bytes of clients' requests that a node holds, over all ports and connections.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, KeyspaceId};
+use atoll_base::{Code, Failure};
 use prometheus_client::metrics::counter::Counter;
 
-use crate::mutex::lock;
+use crate::diagnostics::Requester;
+use crate::diagnostics::shares::{Holder, Shares};
 
 /// Requests up to this size use [`Pool::Small`].
 const SMALL_BYTES_MAX: usize = 16 << 10;
@@ -33,21 +33,31 @@ pub enum Pool {
 #[derive(Debug)]
 pub struct RequestBudget {
     used: [Arc<AtomicUsize>; POOLS],
-    shares: [Shares; POOLS],
+    shares: [Arc<Shares>; POOLS],
     bytes_max: usize,
     message_bytes_max: usize,
     rejected: Counter,
 }
-
-/// The bytes that each keyspace has in a pool, beyond the pool's first quarter.
-type Shares = Arc<Mutex<BTreeMap<KeyspaceId, usize>>>;
 
 /// Bytes that return to the budget when this is dropped.
 #[derive(Debug)]
 pub struct Reservation {
     used: Arc<AtomicUsize>,
     bytes: usize,
-    share: Option<(Shares, KeyspaceId)>,
+    /// `None` within the first quarter of the pool.
+    share: Option<Share>,
+}
+
+/// Whose shares a reservation counts against.
+#[derive(Debug)]
+struct Share {
+    shares: Arc<Shares>,
+    holders: Vec<Holder>,
+    /// What was left of the pool, or of its overflow.
+    free_bytes: usize,
+    is_overflow: bool,
+    /// Its connection and its user held nothing before.
+    is_first_of_caller: bool,
 }
 
 impl RequestBudget {
@@ -60,9 +70,26 @@ impl RequestBudget {
         Self { used, shares, bytes_max, message_bytes_max, rejected }
     }
 
-    /// Reserves bytes, or refuses the request as `Overloaded`.
-    pub fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
-        self.try_reserve(pool, bytes, self.bytes_max / POOLS).ok_or_else(|| {
+    /// Reserves bytes, or refuses the request as `Overloaded`. Only a request with a `requester` can
+    /// use the overflow of its pool.
+    pub fn reserve(
+        &self,
+        pool: Pool,
+        bytes: usize,
+        requester: Option<&Requester>,
+    ) -> Result<Reservation, Failure> {
+        // A larger message is refused before it is read.
+        self.reserve_exact(pool, bytes.min(self.message_bytes_max), requester)
+    }
+
+    /// As [`Self::reserve`], for a text that is read even if it is larger than any message.
+    pub fn reserve_exact(
+        &self,
+        pool: Pool,
+        bytes: usize,
+        requester: Option<&Requester>,
+    ) -> Result<Reservation, Failure> {
+        self.try_reserve(pool, bytes, self.bytes_max / POOLS, requester).ok_or_else(|| {
             self.rejected.inc();
             let text = format!(
                 "request of {bytes} bytes refused: the node holds {} bytes of such requests, a \
@@ -73,23 +100,23 @@ impl RequestBudget {
         })
     }
 
-    /// As [`Self::reserve`]. Beyond the first quarter of the pool, a keyspace gets only as much as it
-    /// leaves to the others: its requests may wait for long, as for a shard without a majority.
-    pub fn reserve_for(
+    /// Counts a reservation in `pool` against the share of its keyspace, whose requests may wait for
+    /// long, as for a shard without a majority. Fails with `Overloaded` if that share is used up.
+    pub fn assign(
         &self,
         pool: Pool,
-        bytes: usize,
-        keyspace: impl FnOnce() -> Option<KeyspaceId>,
-    ) -> Result<Reservation, Failure> {
-        let (mut reservation, pool_bytes) = (self.reserve(pool, bytes)?, self.bytes_max / POOLS);
-        let before = reservation.used.load(Relaxed) - reservation.bytes;
-        let Some(keyspace) = (before > pool_bytes / 4).then(keyspace).flatten() else {
-            return Ok(reservation);
-        };
-        let shares = &self.shares[place(pool, reservation.bytes)];
-        let mut by_keyspace = lock(shares);
-        let held = by_keyspace.entry(keyspace).or_default();
-        if *held > pool_bytes.saturating_sub(before) {
+        reservation: &mut Reservation,
+        keyspace: impl FnOnce() -> Option<String>,
+    ) -> Result<(), Failure> {
+        let bytes = reservation.bytes;
+        let Some(share) = &mut reservation.share else { return Ok(()) };
+        let Some(holder) = keyspace().map(Holder::Keyspace) else { return Ok(()) };
+        // The client library retries, so it can be refused before its pool is full.
+        let is_limited = share.is_overflow || matches!(pool, Pool::Sessions);
+        // Otherwise one caller could lock all others out of its keyspace.
+        let half_overflow = self.bytes_max / POOLS / 4;
+        let is_exempt = share.is_first_of_caller && share.free_bytes > half_overflow + bytes;
+        if is_limited && !is_exempt && share.is_used_up(&holder) {
             self.rejected.inc();
             let text = format!(
                 "request of {bytes} bytes refused: its keyspace has its share of a quarter of \
@@ -97,30 +124,98 @@ impl RequestBudget {
             );
             return Err(Failure::new(Code::Overloaded, text));
         }
-        *held += reservation.bytes;
-        reservation.share = Some((shares.clone(), keyspace));
-        Ok(reservation)
+        share.add(holder, bytes);
+        Ok(())
     }
 
-    /// Waits until the bytes can be reserved in the first half of the pool. Callers that can wait
-    /// may also keep their bytes for long, and must leave room for the others. Cancel safe: yes.
-    pub async fn wait_for(&self, pool: Pool, bytes: usize) -> Reservation {
+    /// Waits until the bytes can be reserved in the first half of the pool or of its overflow. Callers
+    /// that can wait may also keep their bytes for long, and must leave room for the others.
+    /// Cancel safe: yes.
+    pub async fn wait_for(
+        &self,
+        pool: Pool,
+        bytes: usize,
+        requester: Option<&Requester>,
+    ) -> Reservation {
+        let bytes = bytes.min(self.message_bytes_max);
         loop {
-            match self.try_reserve(pool, bytes, self.bytes_max / POOLS / 2) {
+            match self.try_reserve(pool, bytes, self.bytes_max / POOLS / 2, requester) {
                 Some(reservation) => return reservation,
                 None => tokio::time::sleep(RETRY_AFTER).await,
             }
         }
     }
 
+    fn try_reserve(
+        &self,
+        pool: Pool,
+        bytes: usize,
+        used_max: usize,
+        requester: Option<&Requester>,
+    ) -> Option<Reservation> {
+        let at = place(pool, bytes);
+        let mut reservation = self
+            .take(at, bytes, used_max)
+            .or_else(|| requester.and_then(|_| self.take_overflow(at, bytes, used_max / 2)))?;
+        if let (Some(share), Some(requester)) = (&mut reservation.share, requester) {
+            share.is_first_of_caller = share.shares.holds_nothing(requester);
+            for holder in Holder::all_of(requester) {
+                if share.is_overflow && share.is_used_up(&holder) {
+                    return None;
+                }
+                share.add(holder, bytes);
+            }
+        }
+        Some(reservation)
+    }
+
     /// A pool that is not exhausted takes a request of any size, so the largest ones don't starve.
-    fn try_reserve(&self, pool: Pool, bytes: usize, used_max: usize) -> Option<Reservation> {
-        // A larger message is refused before it is read.
-        let bytes = bytes.min(self.message_bytes_max);
-        let used = &self.used[place(pool, bytes)];
+    fn take(&self, at: usize, bytes: usize, used_max: usize) -> Option<Reservation> {
+        let used = &self.used[at];
         let add = |before| (before < used_max).then_some(before + bytes);
-        used.fetch_update(Relaxed, Relaxed, add).ok()?;
-        Some(Reservation { used: used.clone(), bytes, share: None })
+        let before = used.fetch_update(Relaxed, Relaxed, add).ok()?;
+        let share = (before > used_max / 4).then(|| self.share(at, used_max - before));
+        Some(Reservation { used: used.clone(), bytes, share })
+    }
+
+    /// The overflow of a pool is a part of another pool, so that it adds nothing to the budget.
+    fn take_overflow(&self, at: usize, bytes: usize, used_max: usize) -> Option<Reservation> {
+        let other = if at == Pool::Small as usize { Pool::Streams } else { Pool::Small };
+        let used = &self.used[other as usize];
+        let add = |before| Some(before + bytes).filter(|after| *after <= used_max);
+        let before = used.fetch_update(Relaxed, Relaxed, add).ok()?;
+        let share = Share { is_overflow: true, ..self.share(at, used_max - before) };
+        Some(Reservation { used: used.clone(), bytes, share: Some(share) })
+    }
+
+    fn share(&self, at: usize, free_bytes: usize) -> Share {
+        let shares = self.shares[at].clone();
+        Share {
+            shares,
+            holders: Vec::new(),
+            free_bytes,
+            is_overflow: false,
+            is_first_of_caller: false,
+        }
+    }
+}
+
+impl Reservation {
+    /// Whether [`RequestBudget::assign`] asks for its keyspace.
+    #[must_use]
+    pub fn needs_keyspace(&self) -> bool {
+        self.share.is_some()
+    }
+}
+
+impl Share {
+    fn is_used_up(&self, holder: &Holder) -> bool {
+        self.shares.is_used_up(holder, self.free_bytes)
+    }
+
+    fn add(&mut self, holder: Holder, bytes: usize) {
+        self.shares.add(&holder, bytes);
+        self.holders.push(holder);
     }
 }
 
@@ -131,13 +226,9 @@ fn place(pool: Pool, bytes: usize) -> usize {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.used.fetch_sub(self.bytes, Relaxed);
-        if let Some((shares, keyspace)) = &self.share
-            && let Entry::Occupied(mut held) = lock(shares).entry(*keyspace)
-        {
-            *held.get_mut() -= self.bytes;
-            if *held.get() == 0 {
-                held.remove();
-            }
+        let Some(share) = self.share.take() else { return };
+        for holder in share.holders {
+            share.shares.remove(holder, self.bytes);
         }
     }
 }
@@ -149,23 +240,28 @@ mod tests {
     #[test]
     fn keyspaces_leave_room_for_others() {
         let budget = RequestBudget::new(64 << 20, 1 << 20, Counter::default());
-        let fill = |keyspace| {
-            let reserve = || budget.reserve_for(Pool::Sessions, 100_000, || Some(keyspace)).ok();
+        let fill = |keyspace: &str| {
+            let reserve = || {
+                let mut reservation = budget.reserve(Pool::Sessions, 100_000, None).ok()?;
+                budget.assign(Pool::Sessions, &mut reservation, || Some(keyspace.into())).ok()?;
+                Some(reservation)
+            };
             Vec::from_iter(std::iter::from_fn(reserve))
         };
-        let held = [1, 2, 3].map(KeyspaceId).map(fill);
+        let held = ["a", "b", "c"].map(fill);
         assert_eq!(held.each_ref().map(Vec::len), [105, 32, 16]);
         drop(held);
-        assert!(budget.shares.iter().all(|it| lock(it).is_empty()));
+        assert!(budget.shares.iter().all(|it| it.is_empty()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_wait_leave_room_for_others() {
         let budget = RequestBudget::new(16 << 20, 1 << 20, Counter::default());
-        let wait = || tokio::time::timeout(RETRY_AFTER * 9, budget.wait_for(Pool::Calls, 1 << 20));
+        let wait =
+            || tokio::time::timeout(RETRY_AFTER * 9, budget.wait_for(Pool::Calls, 1 << 20, None));
         let held = [wait().await.unwrap(), wait().await.unwrap()];
         assert!(wait().await.is_err());
-        assert!(budget.reserve(Pool::Calls, 1 << 20).is_ok());
+        assert!(budget.reserve(Pool::Calls, 1 << 20, None).is_ok());
         drop(held);
         assert!(wait().await.is_ok());
     }

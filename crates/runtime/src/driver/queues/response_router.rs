@@ -13,7 +13,7 @@ use atoll_cluster::{CallerId, ShardResponse};
 use atoll_wire::v1::StageTimes;
 use tokio::sync::mpsc;
 
-use crate::driver::limits::response_memory::{CallerBytes, ResponseMemory};
+use crate::diagnostics::response_memory::{CallerBytes, ResponseMemory};
 
 /// Responses for one caller.
 #[derive(Debug)]
@@ -62,6 +62,8 @@ pub struct Attached {
     pub sender: mpsc::Sender<Batch>,
     /// Takes responses from the queue.
     pub answers: mpsc::Receiver<Batch>,
+    /// Counts the large responses in the queue.
+    pub memory: CallerBytes,
 }
 
 impl ResponseRouter {
@@ -75,8 +77,9 @@ impl ResponseRouter {
         let origin = CallerId(self.next.fetch_add(1, Relaxed));
         let (sender, answers) = mpsc::channel(self.batches_max);
         let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
-        queues.insert(origin, (sender.clone(), CallerBytes::default()));
-        Attached { origin, sender, answers }
+        let memory = CallerBytes::default();
+        queues.insert(origin, (sender.clone(), memory.clone()));
+        Attached { origin, sender, answers, memory }
     }
 
     /// Unregisters a caller. Returns whether it was registered.

@@ -1,0 +1,177 @@
+//! Stalled calls use up the memory for requests or responses, and other callers are still served.
+
+use std::time::{Duration, Instant};
+
+use atoll_client::KeyspaceSpec;
+use atoll_wire::v1 as pb;
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use prost::Message as _;
+use serde_json::json;
+use tokio::net::TcpStream;
+use tonic::codegen::http::Request;
+
+use crate::auth::enable;
+use crate::auth::grpc::Caller;
+use crate::harness::{Cluster, http_json, post_json, within};
+use crate::languages::call;
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// A connection that takes only the headers of responses.
+struct Stalled(SendRequest<Bytes>);
+
+impl Stalled {
+    async fn connect(cluster: &Cluster) -> Self {
+        let socket = TcpStream::connect(cluster.client_address(1)).await.expect("a connection");
+        socket.set_nodelay(true).expect("an option");
+        let handshake = h2::client::Builder::new().initial_window_size(0).handshake(socket);
+        let (sender, connection) = handshake.await.expect("HTTP/2");
+        tokio::spawn(connection);
+        Self(sender)
+    }
+
+    /// Sends at most the first kilobyte of a message.
+    async fn begin(&self, path: &str, token: &str, message: &[u8]) -> ResponseFuture {
+        let request = Request::post(format!("http://localhost{path}"))
+            .header("content-type", "application/grpc")
+            .header("authorization", token);
+        let mut sender = self.0.clone().ready().await.expect("a stream");
+        let (response, mut body) =
+            sender.send_request(request.body(()).expect("a request"), false).expect("a call");
+        let start = message.get(..1024).unwrap_or(message);
+        let data = [&[0][..], &(message.len() as u32).to_be_bytes(), start].concat();
+        // Fails if the call is already refused.
+        let _ = body.send_data(data.into(), start == message);
+        response
+    }
+}
+
+/// Begins puts of 50 kB until the node refuses one. Returns the others.
+async fn stall_puts(
+    connections: &[Stalled],
+    token: &str,
+    keyspace: fn(usize) -> String,
+) -> Vec<ResponseFuture> {
+    let mut puts = Vec::new();
+    for (n, connection) in connections.iter().cycle().take(40).enumerate() {
+        let put = pb::PutRequest {
+            keyspace: keyspace(n),
+            value: vec![7; 50_000].into(),
+            ..Default::default()
+        };
+        puts.push(connection.begin("/atoll.v1.Kv/Put", token, &put.encode_to_vec()).await);
+    }
+    let (first, _, others) =
+        within("a refusal", LONG, futures_util::future::select_all(puts)).await;
+    assert_eq!(first.expect("a response").headers()["grpc-status"], "8");
+    others
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_keyspace_connection_or_user_takes_all_memory_for_requests() {
+    let check = async |connections: usize, user: Option<&str>, keyspace: fn(usize) -> String| {
+        let cluster = Cluster::start(1, &["--request-memory-bytes=4MiB"]).await;
+        let address = cluster.client_address(1);
+        let mut other = Caller::anonymous(&address);
+        let mut token = String::new();
+        if let Some(user) = user {
+            enable(&cluster).await;
+            other = Caller::log_in(&address, "app").await;
+            token = Caller::log_in(&address, user).await.token;
+        }
+        other.put("app/k").await.unwrap();
+        let connect = (0..connections).map(|_| Stalled::connect(&cluster));
+        let connections = futures_util::future::join_all(connect).await;
+        let _puts = stall_puts(&connections, &token, keyspace).await;
+        other.put("app/k").await.unwrap();
+    };
+    tokio::join!(
+        check(40, None, |_| "down".into()),
+        check(1, None, |n| n.to_string()),
+        check(40, Some("guest"), |n| n.to_string()),
+    );
+    // The other caller uses the same keyspace.
+    tokio::join!(
+        check(1, None, |_| "default".into()),
+        check(40, Some("guest"), |_| "default".into())
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_json_counts_against_its_keyspace() {
+    let cluster = Cluster::start(1, &[]).await;
+    let address = cluster.client_address(1);
+    let client = cluster.client(LONG).await;
+    client.create_keyspace(&KeyspaceSpec::new("other")).await.unwrap();
+    client.keyspace("other").put("k", vec![b'x'; 100_000]).await.unwrap();
+    let keys = client.keyspace("default");
+    keys.put("k", vec![b'x'; 100_000]).await.unwrap();
+    keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
+
+    // 80 MiB wait as gRPC, and 48 MiB as JSON, which is more than a socket buffers.
+    let get = pb::GetRequest { key: "bitmap".into(), ..Default::default() }.encode_to_vec();
+    let mut unread = Vec::new();
+    for _ in 0..10 {
+        let connection = Stalled::connect(&cluster).await;
+        let response = connection.begin("/atoll.v1.Kv/Get", "", &get).await.await.unwrap();
+        assert!(!response.headers().contains_key("grpc-status"));
+        unread.push(response);
+    }
+    let get_bitmap = || post_json(&address, "/v1/kv/get", "", r#"{"key": "bitmap"}"#);
+    let (status, first) = get_bitmap();
+    assert_eq!(status, 200);
+    // The keyspace has its share, but a new caller may use the first half of the overflow.
+    let (status, second) = get_bitmap();
+    assert_eq!(status, 200);
+
+    // On a slow machine, a call may time out before it is refused.
+    let get = json!({ "key": "k" });
+    let began = Instant::now();
+    for seconds in 1.. {
+        let timeout = format!("grpc-timeout: {seconds}S\r\n");
+        let (status, body) = http_json(&address, "POST /v1/kv/get", &timeout, &get).unwrap();
+        assert_ne!(status, 200);
+        if body.to_string().contains("its keyspace has its share") {
+            break;
+        }
+        assert!(began.elapsed() < LONG, "{body}");
+    }
+    call(&cluster, "kv/get", &json!({ "keyspace": "other", "key": "k" }));
+    drop((first, second));
+    call(&cluster, "kv/get", &get);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_escapes_count_as_one_byte_of_a_request() {
+    let cluster = Cluster::start(1, &[]).await;
+    // As JSON, this has 18 MiB.
+    let zeros = "\0".repeat(3 << 20);
+    call(&cluster, "kv/put", &json!({ "key": "k", "value": zeros }));
+    let found = call(&cluster, "kv/get", &json!({ "key": "k" }));
+    assert!(found["kv"]["value"] == zeros, "the value has changed");
+
+    // A login has at most 16 KiB.
+    let address = cluster.client_address(1);
+    for letter in ["x", "\0"] {
+        let login = json!({ "user": letter.repeat(16 << 10) });
+        let (_, body) = http_json(&address, "POST /v1/auth/login", "", &login).unwrap();
+        assert!(body.to_string().contains("JSON request refused"), "{body}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_connection_leaves_reflection_to_others() {
+    const PATH: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+    const LIST_SERVICES: &[u8] = b"\x3a\x01*";
+    let cluster = Cluster::start(1, &[]).await;
+    let mut unread = Vec::new();
+    for streams in [64, 1] {
+        let connection = Stalled::connect(&cluster).await;
+        for n in 0..=streams {
+            let response = connection.begin(PATH, "", LIST_SERVICES).await.await.unwrap();
+            assert_eq!(response.headers().contains_key("grpc-status"), n == streams, "{n}");
+            unread.push(response);
+        }
+    }
+}
