@@ -1,10 +1,12 @@
 //! gRPC reflection. It needs no login, so its requests and streams have small limits.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use atoll_gateway::access::Login;
+use atoll_runtime::mutex::lock;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -13,16 +15,24 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use hyper::body::{Body as HttpBody, Frame};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 /// The largest request.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// The open streams of a node.
 const STREAMS_MAX: usize = 64;
+/// Further streams, each for a connection that has none, so that a stalled tool blocks no other.
+const OVERFLOW_STREAMS_MAX: usize = STREAMS_MAX / 2;
 /// How long a stream accepts requests. It then ends with OK. grpcurl, which keeps its stream open
 /// during a call, opens another one if it needs more of the schema.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Counts a stream until it is dropped.
+struct Permit {
+    connection: Option<u64>,
+}
+
+type OpenStreams = Arc<Mutex<Vec<Weak<Permit>>>>;
 
 pub(super) fn routes() -> Router {
     let service = tonic_reflection::server::Builder::configure()
@@ -36,11 +46,12 @@ pub(super) fn routes() -> Router {
 }
 
 fn limited(routes: Router) -> Router {
-    routes.route_layer(from_fn_with_state(Arc::new(Semaphore::new(STREAMS_MAX)), limit))
+    routes.route_layer(from_fn_with_state(OpenStreams::default(), limit))
 }
 
-async fn limit(State(streams): State<Arc<Semaphore>>, request: Request, next: Next) -> Response {
-    let Ok(permit) = streams.try_acquire_owned() else {
+async fn limit(State(streams): State<OpenStreams>, request: Request, next: Next) -> Response {
+    let connection = request.extensions().get::<Login>().map(|it| it.remote().connection.number);
+    let Some(permit) = admit(&streams, connection) else {
         let text = format!("reflection refused: the node already serves {STREAMS_MAX} streams");
         return Status::resource_exhausted(text).into_http();
     };
@@ -48,13 +59,26 @@ async fn limit(State(streams): State<Arc<Semaphore>>, request: Request, next: Ne
     let request =
         request.map(|body| Body::from_stream(body.into_data_stream().take_until(deadline)));
     let response = next.run(request).await;
-    response.map(|inner| Body::new(WithPermit { inner, permit: Arc::new(permit) }))
+    response.map(|inner| Body::new(WithPermit { inner, permit }))
+}
+
+fn admit(streams: &OpenStreams, connection: Option<u64>) -> Option<Arc<Permit>> {
+    let mut open = lock(streams);
+    open.retain(|it| it.strong_count() > 0);
+    let has_stream = open.iter().filter_map(Weak::upgrade).any(|it| it.connection == connection);
+    let limit = if has_stream { STREAMS_MAX } else { STREAMS_MAX + OVERFLOW_STREAMS_MAX };
+    if open.len() >= limit {
+        return None;
+    }
+    let permit = Arc::new(Permit { connection });
+    open.push(Arc::downgrade(&permit));
+    Some(permit)
 }
 
 /// A response body, or a frame of it. A frame may wait for its client after the body has ended.
 struct WithPermit<T> {
     inner: T,
-    permit: Arc<OwnedSemaphorePermit>,
+    permit: Arc<Permit>,
 }
 
 impl AsRef<[u8]> for WithPermit<Bytes> {
