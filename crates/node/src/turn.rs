@@ -78,6 +78,8 @@ pub(crate) struct TurnContext {
     pub(crate) format: ClusterFormat,
     /// See `Input::CatalogSummary`.
     pub(crate) catalog_format: ClusterFormat,
+    /// A shard has shown that entries may carry disputes, whether or not this node knows the format.
+    pub(crate) shard_takes_disputes: bool,
     pub(crate) jobs_keyspace: Option<KeyspaceId>,
     /// Why new writes are refused, while the disk is (nearly) full.
     pub(crate) disk_full: Option<Failure>,
@@ -132,6 +134,7 @@ impl TurnContext {
             sizes_wanted: BTreeSet::new(),
             format: ClusterFormat::FIRST,
             catalog_format: ClusterFormat::FIRST,
+            shard_takes_disputes: false,
             jobs_keyspace: None,
             disk_full: None,
             over_quota: BTreeMap::new(),
@@ -154,9 +157,13 @@ impl TurnContext {
         if self.has_compared_clocks() { self.clock.earliest() } else { Timestamp(0) }
     }
 
+    pub(crate) fn writes_disputes(&self) -> bool {
+        self.format.has(Feature::UnreliableDates) || self.shard_takes_disputes
+    }
+
     /// What an entry of this turn says about its stamp.
     pub(crate) fn entry_dispute(&self) -> TimeDispute {
-        match self.format.has(Feature::UnreliableDates) {
+        match self.writes_disputes() {
             true => self.clock.dispute,
             false => TimeDispute::default(),
         }

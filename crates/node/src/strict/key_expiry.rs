@@ -1,6 +1,6 @@
 //! When to delete keys whose time to live is over. One batch is in the log at a time.
 
-use atoll_base::{Feature, Time};
+use atoll_base::Time;
 use atoll_state_machine::{BatchWriter, Command, Op, OwnWork};
 
 use super::replica::Replica;
@@ -16,7 +16,8 @@ impl Replica {
         self.note_delete(&Op::ExpireKeys, turn);
         let stamp = turn.expiry_time();
         // Before format 6, an entry has no other time than its stamp.
-        let has_dispute = turn.format.has(Feature::UnreliableDates);
+        self.note_dispute_support(turn);
+        let has_dispute = turn.writes_disputes();
         let mut batch = BatchWriter::new(if has_dispute { turn.wall } else { stamp });
         batch.push(&Command::anonymous(Op::ExpireKeys));
         let entry = self.propose(vec![batch.finish()], turn).ok();

@@ -360,6 +360,14 @@ impl Replica {
                 format!("shard {shard} rejects writes until its node has compared its clock");
             return Err(Failure::new(Code::Overloaded, text));
         }
+        self.note_dispute_support(turn);
+        // An entry that is yet to be applied may show that this one should carry both times.
+        if turn.clock.dispute.earlier_ms > 0
+            && !turn.writes_disputes()
+            && self.has_inherited_entries()
+        {
+            return Err(turn.time_disputed());
+        }
         let payloads: Vec<_> =
             payloads.into_iter().map(|it| turn.entry_dispute().add_to(it)).collect();
         self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();

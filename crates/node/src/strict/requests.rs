@@ -75,6 +75,7 @@ impl Replica {
             return;
         }
         self.load.on_request(&request.body);
+        self.note_dispute_support(turn);
         self.dispatch(caller, request.body, turn);
     }
 

@@ -31,6 +31,13 @@ impl Replica {
         if must_wait { Err(turn.time_disputed()) } else { Ok(()) }
     }
 
+    /// A node that has missed an upgrade must not end delays by the later of two possible times.
+    pub(super) fn note_dispute_support(&self, turn: &mut TurnContext) {
+        let before = Feature::UnreliableDates.format_before();
+        turn.shard_takes_disputes |= turn.format <= before
+            && self.state_machine().is_some_and(|it| it.has_rules_beyond(before));
+    }
+
     /// Proposes an empty entry if the shard needs one to judge its dates. Returns when to look again.
     pub(super) fn check_dates(&mut self, turn: &mut TurnContext) -> Option<Time> {
         let state_machine = self.state_machine().filter(|it| it.has_suspect_dates())?;
