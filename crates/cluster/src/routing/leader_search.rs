@@ -1,11 +1,12 @@
 //! Finds the successor of a leader that is paused or cut off, whose connection still looks open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{Failure, NodeId, Time};
 
 use crate::catalog::Catalog;
+use crate::catalog::operation::{Goal, MemberGoal, Stage};
 use crate::descriptor::{Descriptor, voters};
 use crate::request::ResponseBody;
 
@@ -58,11 +59,23 @@ impl LeaderSearch {
     }
 }
 
-/// The nodes that may serve a shard: its voters, and in a strict shard the source of a move. That node
-/// may still lead after the descriptor has dropped it.
+/// The nodes that may serve a shard: its voters, and in a strict shard the source of a move and the
+/// nodes that are being removed. Those may still lead after the descriptor has dropped them.
 pub(super) fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<NodeId> {
-    let source = catalog.balance().move_of(descriptor.shard).and_then(|it| it.from);
-    let source =
-        source.filter(|it| !descriptor.protocol.is_hashed() && descriptor.role_of(*it).is_none());
-    voters(descriptor).chain(source).collect()
+    let changes = catalog
+        .balance()
+        .running()
+        .filter(|it| it.shard == descriptor.shard && it.stage == Stage::Changed);
+    let removed = changes.filter_map(|it| match it.goal {
+        Goal::Members(node, _, MemberGoal::Remove) => Some(node),
+        _ => None,
+    });
+    let mut leaving: BTreeSet<NodeId> = removed.collect();
+    // A node is often removed because it is dead. A minority needs a voter that stays, which names the leader.
+    if leaving.len() < voters(descriptor).count() {
+        leaving.clear();
+    }
+    leaving.extend(catalog.balance().move_of(descriptor.shard).and_then(|it| it.from));
+    leaving.retain(|it| !descriptor.protocol.is_hashed() && descriptor.role_of(*it).is_none());
+    voters(descriptor).chain(leaving).collect()
 }

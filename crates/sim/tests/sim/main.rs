@@ -4,6 +4,7 @@ mod catch_up;
 mod exemptions;
 mod injected_bugs;
 mod leaderless;
+mod rare_seeds;
 mod scripts;
 mod seeds;
 mod shell_bugs;

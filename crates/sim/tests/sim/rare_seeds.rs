@@ -1,0 +1,13 @@
+//! Seeds that reach a case which the other tests don't.
+
+use atoll_sim::{Options, run};
+
+#[test]
+fn leader_that_has_missed_the_upgrade_ends_no_delay_early() {
+    assert_eq!(run(&Options::new(4_320_059)).violation, None);
+}
+
+#[test]
+fn client_finds_a_leader_among_the_nodes_that_are_being_removed() {
+    assert_eq!(run(&Options::new(4_320_704)).violation, None);
+}
