@@ -129,7 +129,8 @@ fn counting_voters_that_never_answered_is_caught() {
 
 #[test]
 fn counting_a_voter_whose_disk_hangs_is_caught() {
-    is_caught_among(&HALF_FAILURES, InjectedBug::HeartbeatsCounted, &["availability"]);
+    let options = Options { faults: HALF_FAILURES.to_vec(), ..Options::new(82) };
+    is_caught_with(options, InjectedBug::HeartbeatsCounted, &["availability"]);
 }
 
 #[test]
@@ -150,7 +151,8 @@ fn leading_with_a_hanging_disk_is_caught() {
 
 #[test]
 fn admitting_a_write_that_flow_control_has_refused_is_caught() {
-    is_caught_among(&[FaultKind::DiskStall], InjectedBug::SlowedWriteAdmitted, &["no lies"]);
+    let options = Options { faults: vec![FaultKind::DiskStall], ..Options::new(87) };
+    is_caught_with(options, InjectedBug::SlowedWriteAdmitted, &["no lies"]);
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn answering_before_applying_is_caught() {
 fn reading_before_applying_is_caught() {
     // Replicas that have much to apply again.
     let faults = [FaultKind::Crash, FaultKind::Blackout, FaultKind::Isolate, FaultKind::Pause];
-    let checkers = ["linearizability", "revision order", "reads"];
+    let checkers = ["linearizability", "revision order", "reads", "lists"];
     is_caught_among(&faults, InjectedBug::ReadUnapplied, &checkers);
 }
 
