@@ -389,3 +389,17 @@ fn dispute_that_ends_without_a_jump_leaves_no_doubt() {
     assert!(!shard.state_machine.has_suspect_dates());
     assert_eq!(revision_as_of(&shard, NOW + 4000, NOW + 2 * DAY), Ok(4));
 }
+
+#[test]
+#[cfg(feature = "injected-bugs")]
+fn bug_that_reads_overwritten_dates_is_caught() {
+    use atoll_base::injected_bug::{InjectedBug, inject};
+
+    let is_refused = |bug| {
+        inject(bug);
+        let (mut shard, now) = shard_set_back();
+        run(&mut shard, now + DAY, TimeDispute::default(), &[]);
+        revision_as_of(&shard, NOW + 1000, now + DAY) == REFUSED
+    };
+    assert_eq!([Some(InjectedBug::OverwrittenDatesRead), None].map(is_refused), [false, true]);
+}
