@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use atoll_base::{LogIndex, ShardId};
 
+use super::record::Origin;
+
 /// The entries of each shard in one segment.
 pub(crate) type Contents = BTreeMap<ShardId, ShardEntries>;
 
@@ -14,12 +16,17 @@ pub(crate) struct ShardEntries {
     pub(crate) highest: LogIndex,
     /// The size of all their records.
     pub(crate) bytes: u32,
+    /// The same without copies.
+    pub(crate) new_bytes: u32,
 }
 
 impl ShardEntries {
-    pub(crate) fn add(&mut self, index: LogIndex, bytes: u32) {
+    pub(crate) fn add(&mut self, index: LogIndex, bytes: u32, origin: Origin) {
         self.highest = self.highest.max(index);
         self.bytes += bytes;
+        if origin == Origin::New {
+            self.new_bytes += bytes;
+        }
     }
 }
 

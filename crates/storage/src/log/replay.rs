@@ -103,7 +103,7 @@ impl Replay {
                     contents::truncate(self.contents.values_mut(), shard, entry.index);
                 }
                 let entries = self.contents.entry(segment).or_default().entry(shard).or_default();
-                entries.add(entry.index, found.header.len);
+                entries.add(entry.index, found.header.len, found.header.origin());
             }
             LogRecord::ShardRemoved { .. }
             | LogRecord::LogStart { reason: StartReason::Snapshot, .. } => {

@@ -500,7 +500,7 @@ impl LogWriter {
                     Origin::Copy => self.files.copies.insert(shard, index, location),
                 }
                 if let Some(tail) = self.segments.back_mut() {
-                    tail.contents.entry(shard).or_default().add(index, location.len);
+                    tail.contents.entry(shard).or_default().add(index, location.len, origin);
                 }
             }
             LogRecord::HardState { state: hard_state, .. } => {

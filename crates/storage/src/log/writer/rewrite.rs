@@ -138,8 +138,11 @@ impl LogWriter {
             || self.segments.iter().take(self.excess_segments().max(self.segments.len() / 2));
         let entries = older().flat_map(|segment| &segment.contents);
         let needed = entries.filter(|(shard, it)| self.keeps(**shard, it.highest));
-        let needed: u64 = needed.map(|(_, it)| u64::from(it.bytes)).sum();
-        2 * needed <= older().map(|it| u64::from(it.end)).sum()
+        let (all, new) = needed.fold((0, 0), |(all, new), (_, it)| {
+            (all + u64::from(it.bytes), new + u64::from(it.new_bytes))
+        });
+        // The log that a busy shard keeps for a replica must grow alike on all nodes, to slow its writers in time.
+        (2 * all).max(8 * new) <= older().map(|it| u64::from(it.end)).sum()
     }
 
     /// The entries of the shards that pin the oldest segment, which has these bytes.
