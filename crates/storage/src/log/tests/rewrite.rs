@@ -46,6 +46,17 @@ fn shard_that_never_cuts_its_log_keeps_its_entries_and_few_segments() {
 }
 
 #[test]
+fn long_log_of_a_stopped_shard_takes_a_small_multiple_of_its_size() {
+    let mut log = open_rewriting(&MemDisk::new(1));
+    for index in 1..=80 {
+        log.write(&batch(&[put(STUCK.0, index, 1, &[0; 850])])).unwrap();
+    }
+    let own = log.segment_count();
+    let most = keep_busy(&mut log, 1..800);
+    assert!(most <= 3 * own + 8, "{most} segments for {own}");
+}
+
+#[test]
 fn log_that_is_mostly_needed_is_not_copied() {
     let mut log = open_rewriting(&MemDisk::new(1));
     for index in 1..100 {

@@ -20,6 +20,9 @@ const STEP_BYTES_MIN: usize = 256 << 10;
 /// The least that is read of the segment before a write.
 const READ_BYTES_MIN: usize = 2 << 20;
 
+/// So far beyond the threshold, no log is kept for a replica any more.
+const HELD_SEGMENTS_MAX: usize = 24;
+
 type StoredEntry = (ShardId, LogIndex, Location);
 
 /// The progress of the rewrite.
@@ -142,7 +145,10 @@ impl LogWriter {
             (all + u64::from(it.bytes), new + u64::from(it.new_bytes))
         });
         // The log that a busy shard keeps for a replica must grow alike on all nodes, to slow its writers in time.
-        (2 * all).max(8 * new) <= older().map(|it| u64::from(it.end)).sum()
+        let may_be_held =
+            self.rewrite.threshold.is_some_and(|it| self.segments.len() <= it + HELD_SEGMENTS_MAX);
+        (2 * all).max(if may_be_held { 8 * new } else { 0 })
+            <= older().map(|it| u64::from(it.end)).sum()
     }
 
     /// The entries of the shards that pin the oldest segment, which has these bytes.
