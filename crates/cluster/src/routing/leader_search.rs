@@ -73,7 +73,9 @@ pub(super) fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<Node
     let mut leaving: BTreeSet<NodeId> = removed.collect();
     // A node is often removed because it is dead. A minority needs a voter that stays, which names the leader.
     if leaving.len() < voters(descriptor).count() {
-        leaving.clear();
+        // Only a primary can serve alone.
+        let in_sync = catalog.in_sync(descriptor.shard);
+        leaving.retain(|node| in_sync.is_some_and(|it| it.primary == Some(*node)));
     }
     leaving.extend(catalog.balance().move_of(descriptor.shard).and_then(|it| it.from));
     leaving.retain(|it| !descriptor.protocol.is_hashed() && descriptor.role_of(*it).is_none());
