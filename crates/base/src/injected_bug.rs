@@ -244,7 +244,7 @@ bugs! {
 
     /// A TTL or a delay begins at a time that the node's wall clock disputes.
     DisputedTimeUsed,
-    /// After a correction of time, the past is read at dates that the correction has overwritten.
+    /// After clocks were behind, the past is read at dates that they have written or overwritten.
     OverwrittenDatesRead,
     /// A schedule publishes nothing after a clock was wrong.
     ScheduleStopsAfterWrongClock,

@@ -96,7 +96,8 @@ impl Doubts {
         let disputed_from = Behind::follow(&mut self.disputed, stamp, dispute);
         let setbacks = [&mut self.setback, &mut self.earlier_setback].into_iter();
         let setback_from = setbacks.filter_map(|it| Behind::follow(it, stamp, dispute)).min();
-        let setback_from = setback_from.filter(|_| !injected_bug!(OverwrittenDatesRead));
+        let [disputed_from, setback_from] = [disputed_from, setback_from]
+            .map(|from| from.filter(|_| !injected_bug!(OverwrittenDatesRead)));
         for from in disputed_from.into_iter().chain(setback_from) {
             self.add((from, stamp));
         }

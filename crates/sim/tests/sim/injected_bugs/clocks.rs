@@ -8,6 +8,12 @@ fn ttl_that_begins_at_a_disputed_time_is_caught() {
 }
 
 #[test]
+fn read_at_overwritten_dates_is_caught() {
+    let checkers = ["true time", "transfers: a read over all shards"];
+    is_caught_among(&[FaultKind::WrongMajority], InjectedBug::OverwrittenDatesRead, &checkers);
+}
+
+#[test]
 fn schedule_that_stops_after_a_wrong_clock_is_caught() {
     let checker = "liveness: the stream with controls";
     is_caught_among(
