@@ -29,9 +29,13 @@
 //!   receives frames from it. An idle sender sends empty frames, so a node that stalls with open
 //!   connections (stopped, hung, powered off) is reported down within `silence_max` if it is a
 //!   partner, and `keepalive_interval` later otherwise.
+//! - **LINK-5** A node accepts no link once a hello has named a later generation of its data folder
+//!   than it has.
 
 mod founding;
 mod foundings;
+mod generations;
+mod liveness;
 mod outbound;
 mod partners;
 mod queue;
@@ -49,6 +53,7 @@ pub use crate::node_token::{
 };
 pub use founding::{IsNew, ask_founding};
 pub use foundings::Foundings;
+pub use generations::{FolderGeneration, Generations};
 pub use outbound::{Links, Peer};
 pub use receiver::{Receiver, sender_of_link};
 pub use stats::{LinkStats, LinkTotals};

@@ -20,6 +20,7 @@ pub fn encode(vitals: Vitals) -> pb::Vitals {
         has_wrong_clock,
         is_out_of_connections,
         backlog_percent: vitals.backlog.into(),
+        generation: None,
     }
 }
 

@@ -30,10 +30,10 @@ use super::catalog::CatalogView;
 use super::dev_faults::pause::Pause;
 use super::disk::disk_full::{DiskFullState, Observer};
 use super::disk::disk_reserve::DiskReserve;
-use super::disk::format;
 use super::disk::guarded::{GuardedEngine, Peers};
 use super::disk::identity::{DataFolder, FolderError, Identity, Origin};
 use super::disk::records_file::RecordsFile;
+use super::disk::{format, generation};
 use super::health::clock::Clock;
 use super::health::monitor::HealthState;
 use super::limits::request_budget::RequestBudget;
@@ -127,6 +127,7 @@ impl Node {
     ) -> Result<(Self, Registry), StartError> {
         let folder = Arc::new(DataFolder::open(&config.data)?);
         let Identified { identity, is_verified } = identity(config, &folder).await?;
+        let generation = generation::load(folder.path())?;
         let reserve =
             DiskReserve::open(folder.path(), config.disk_reserve_bytes, config.wal_segment_bytes);
         let opened = open(folder.path(), config, identity)?;
@@ -151,6 +152,9 @@ impl Node {
         }
         ctx.set_founding(identity.founding);
         ctx.links.foundings().send_modify(|known| known.join_revision = identity.join_revision);
+        if let Some(generation) = generation {
+            ctx.links.generations().set_own(generation);
+        }
         ctx.set_format(identity.format);
         let initial_members = match identity.origin {
             Origin::Bootstrapped => initial_members(config),
@@ -223,7 +227,7 @@ impl Node {
         let _ = founding.await;
         format.abort();
         let _ = format.await;
-        // Its write of a new format can't be aborted, and keeps the folder locked.
+        // The write of a new format or generation can't be aborted, and keeps the folder locked.
         while Arc::strong_count(&folder) > 1 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
@@ -337,6 +341,7 @@ async fn begin(
         founding::add_after_upgrade(&ctx),
         founding::stop_if_replaced(&ctx, nodes),
         founding::stop_if_id_is_taken(&ctx),
+        generation::maintain(&ctx, &folder),
         leave(&ctx, &folder),
     );
 }

@@ -257,6 +257,49 @@ async fn old_folder_of_a_reused_id_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_copy_of_a_folder_is_refused() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    let file = cluster.data(3).join("GENERATION");
+    let write_for_generations = async |count| {
+        for _ in 0..count {
+            let before = std::fs::read(&file).ok();
+            eventually("the generation rises", LONG, async || {
+                keyspace.put("k", "v").await.map_err(|f| f.to_string())?;
+                (std::fs::read(&file).ok() != before).then_some(()).ok_or_else(String::new)
+            })
+            .await;
+        }
+    };
+    write_for_generations(2).await;
+    cluster.kill_node(3);
+    let [old, new] = ["old", "new"].map(|name| cluster.folder().join(name));
+    let copied = std::process::Command::new("cp").arg("-R").arg(cluster.data(3)).arg(&old).status();
+    assert!(copied.expect("cp runs").success());
+    cluster.start_node(3);
+    write_for_generations(3).await;
+    cluster.kill_node(3);
+
+    std::fs::rename(cluster.data(3), &new).expect("it is there");
+    std::fs::rename(&old, cluster.data(3)).expect("it is there");
+    // First without a leader, and then without any peer.
+    for peer in [1, 2] {
+        cluster.kill_node(peer);
+        cluster.start_node(3);
+        assert_eq!(cluster.node(3).exit_code(LONG).await, 1);
+        let said = cluster.node(3).said();
+        assert!(said.contains("is an older copy"), "{said}");
+        cluster.kill_node(3);
+    }
+
+    std::fs::rename(cluster.data(3), &old).expect("it is there");
+    std::fs::rename(&new, cluster.data(3)).expect("it is there");
+    cluster.start_node(2);
+    cluster.start_node(3);
+    keyspace.put("k", "w").await.expect("the original folder votes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_initial_member_joins() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(1);

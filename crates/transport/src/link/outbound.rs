@@ -18,6 +18,8 @@ use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
 use super::foundings::{FOREIGN, Foundings};
+use super::generations::Generations;
+use super::liveness::Liveness;
 use super::partners::{KeepaliveRate, Partners};
 use super::queue::{Queue, QueueBounds, framed};
 use super::stats::{LinkStats, add};
@@ -54,6 +56,7 @@ pub struct Links {
     pub(super) partners: watch::Sender<Partners>,
     format: watch::Sender<ClusterFormat>,
     foundings: watch::Sender<Foundings>,
+    generations: Arc<Generations>,
     pub(super) subjects: OnceLock<Arc<dyn SubjectSink>>,
     stop: watch::Sender<bool>,
     /// Set by `isolate`, cleared by `rejoin`.
@@ -142,11 +145,12 @@ impl Links {
             settings,
             runtime,
             stats: Arc::default(),
-            alive: Arc::new(Liveness { sink, peers: Mutex::default() }),
+            alive: Arc::new(Liveness::new(sink)),
             peers: RwLock::default(),
             partners: watch::Sender::default(),
             format: watch::Sender::new(ClusterFormat::FIRST),
             foundings: watch::Sender::default(),
+            generations: Arc::default(),
             subjects: OnceLock::new(),
             stop: watch::Sender::new(false),
             isolated: watch::Sender::new(false),
@@ -197,6 +201,12 @@ impl Links {
         &self.foundings
     }
 
+    /// The generations of the data folders.
+    #[must_use]
+    pub fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
     /// The counters.
     #[must_use]
     pub fn stats(&self) -> &Arc<LinkStats> {
@@ -231,6 +241,7 @@ impl Links {
             partners: self.partners.subscribe(),
             format: self.format.subscribe(),
             foundings: self.foundings.clone(),
+            generations: self.generations.clone(),
             stop: self.stop.subscribe(),
             isolated: self.isolated.subscribe(),
         };
@@ -274,7 +285,8 @@ impl Links {
             message_bytes_max: self.settings.wire.message_bytes_max,
         };
         let queue = || Queue::new(bounds, self.stats.clone());
-        let consensus = Arc::new(queue().with_vitals(self.alive.sink.clone()));
+        let consensus =
+            Arc::new(queue().with_vitals(self.alive.sink.clone(), self.generations.clone()));
         let addresses = watch::Sender::new([peer.address.clone(), peer.address]);
         let link = Link { addresses, consensus, bulk: Arc::new(queue()) };
         let mut traffics =
@@ -321,52 +333,6 @@ impl Links {
     }
 }
 
-/// Tracks which peers are alive: connected in both directions (LINK-4).
-pub(super) struct Liveness {
-    pub(super) sink: Arc<dyn PeerSink>,
-    peers: Mutex<BTreeMap<NodeId, Directions>>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Directions {
-    outbound: bool,
-    /// Inbound connections that are not silent; an old one may overlap with its replacement.
-    inbound: u32,
-    reported: bool,
-}
-
-impl Links {
-    /// Whether both directions of the link to `node` are up (LINK-4).
-    #[must_use]
-    pub fn is_alive(&self, node: NodeId) -> bool {
-        let peers = self.alive.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.get(&node).is_some_and(|directions| directions.reported)
-    }
-}
-
-impl Liveness {
-    fn outbound(&self, node: NodeId, stands: bool) {
-        self.change(node, |d| d.outbound = stands);
-    }
-
-    pub(super) fn inbound(&self, node: NodeId, is_heard: bool) {
-        let step = if is_heard { 1 } else { -1 };
-        self.change(node, |d| d.inbound = d.inbound.saturating_add_signed(step));
-    }
-
-    fn change(&self, node: NodeId, change: impl FnOnce(&mut Directions)) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let directions = peers.entry(node).or_default();
-        change(directions);
-        let alive = directions.outbound && directions.inbound > 0;
-        if alive != directions.reported {
-            directions.reported = alive;
-            // Report under the lock, so that the sink sees changes in order.
-            self.sink.liveness(node, alive);
-        }
-    }
-}
-
 /// The first address that a link was given, and the newest. They are tried in turn, since either can
 /// be outdated: the settings when one node has moved, the catalog when all have.
 type PeerAddresses = [String; 2];
@@ -386,6 +352,7 @@ struct Owner {
     partners: watch::Receiver<Partners>,
     format: watch::Receiver<ClusterFormat>,
     foundings: watch::Sender<Foundings>,
+    generations: Arc<Generations>,
     stop: watch::Receiver<bool>,
     isolated: watch::Receiver<bool>,
 }
@@ -511,6 +478,7 @@ impl Owner {
             founding: foundings.own.0,
             join_revision: foundings.join_revision.0,
             recipient_founding: foundings.recorded.get(&self.to).map(|it| it.0),
+            recipient_generation: self.generations.of_peer(self.to),
             cluster: self.identity.cluster,
             from: self.identity.node.0,
             to: self.to.0,

@@ -24,6 +24,7 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 
 use super::PeerSink;
+use super::generations::Generations;
 use super::stats::{LinkStats, add};
 use crate::shared_stream::SharedStream;
 
@@ -49,7 +50,7 @@ pub(super) struct Queue {
     bounds: QueueBounds,
     stats: Arc<LinkStats>,
     /// The source of the vitals, if the frames carry any.
-    node: Option<Arc<dyn PeerSink>>,
+    node: Option<(Arc<dyn PeerSink>, Arc<Generations>)>,
     state: Mutex<State>,
 }
 
@@ -97,12 +98,20 @@ impl Queue {
     }
 
     /// Adds the vitals of this node to the frames.
-    pub(super) fn with_vitals(self, node: Arc<dyn PeerSink>) -> Self {
-        Self { node: Some(node), ..self }
+    pub(super) fn with_vitals(
+        self,
+        node: Arc<dyn PeerSink>,
+        generations: Arc<Generations>,
+    ) -> Self {
+        Self { node: Some((node, generations)), ..self }
     }
 
     pub(super) fn vitals(&self) -> Option<Vitals> {
-        self.node.as_ref()?.own_vitals().map(atoll_wire::vitals::encode)
+        let (node, generations) = self.node.as_ref()?;
+        Some(Vitals {
+            generation: generations.own(),
+            ..atoll_wire::vitals::encode(node.own_vitals()?)
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

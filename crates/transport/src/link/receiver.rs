@@ -27,7 +27,8 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::founding::IsNew;
-use super::outbound::{Links, Liveness};
+use super::liveness::Liveness;
+use super::outbound::Links;
 use super::partners::{KeepaliveRate, Partners};
 use super::stats::add;
 use crate::accept::{AcceptLimits, Accepted, AcceptedProtocols, LINK, Protocol, accept};
@@ -276,6 +277,10 @@ impl Receiver {
         let no_hello = || Ended::Refused("the first frame of a peer has no hello".to_owned());
         let hello = first.hello.ok_or_else(no_hello)?;
         self.check(hello)?;
+        if self.links.generations().on_hello(hello.recipient_generation) {
+            let why = format!("node {} runs on an older copy of its data folder", hello.to);
+            return Err(Ended::Refused(why));
+        }
         self.take_vitals(&first, NodeId(hello.from));
         frames.codec.set_max_frame_length(self.links.settings.wire.message_bytes_max);
         Ok((frames, hello))
@@ -283,6 +288,9 @@ impl Receiver {
 
     fn take_vitals(&self, frame: &PeerFrame, from: NodeId) {
         if let Some(vitals) = frame.vitals {
+            if let Some(generation) = vitals.generation {
+                self.links.generations().on_report(from, generation);
+            }
             self.links.alive.sink.on_vitals(from, atoll_wire::vitals::decode(vitals));
         }
     }

@@ -57,6 +57,12 @@ pub enum FolderError {
     )]
     InUse { path: PathBuf },
     #[error(
+        "data folder {path} is an older copy: another node has seen a later state of it, so it \
+         lacks writes and votes that this node has acknowledged. Put the original folder back, or \
+         join with a new folder and an id that was never used, then drain and remove this id"
+    )]
+    OlderCopy { path: PathBuf },
+    #[error(
         "data folder {path} belongs to node {found}, this is node {wanted}: give the right \
         --node-id or --data; never copy a node's folder to make another node"
     )]
