@@ -70,7 +70,9 @@ impl LeaseExtent {
         let range = self.keys.start.len() + self.keys.end.as_ref().map_or(0, Bytes::len);
         let body = match response {
             ResponseBody::KeptAlive(kept) => kept.len() * 54,
-            ResponseBody::Lease(status) => status.keys.iter().map(|key| key.len() + 16).sum(),
+            ResponseBody::Lease(status) | ResponseBody::OwnedLease(status, _) => {
+                status.keys.iter().map(|key| key.len() + 16).sum()
+            }
             _ => 0,
         };
         128 + range + body

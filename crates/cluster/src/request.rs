@@ -374,6 +374,8 @@ pub enum ResponseBody {
     KeptAlive(Vec<KeepAliveResponse>),
     /// A lease.
     Lease(LeaseStatus),
+    /// The response to `LeaseOutside` for a lease that a user has asked for, with that user's name.
+    OwnedLease(LeaseStatus, String),
     /// `KeptAlive` or `Lease` from a shard that was split or merged: it covers that shard only.
     LeaseCopies(Box<(ResponseBody, LeaseExtent)>),
     /// A page of lease ids, ascending.

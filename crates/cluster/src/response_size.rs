@@ -21,7 +21,7 @@ impl ResponseBody {
             Self::AsOf(past) => 2 * of_items(past.parts.iter().map(|(range, _)| &range.start)),
             Self::KeyHistory(all) => all.iter().flat_map(|it| &it.kv).map(KeyValue::cost).sum(),
             Self::Watch(batch) => batch.events.iter().map(|event| event.cost()).sum(),
-            Self::Lease(status) => of_items(&status.keys),
+            Self::Lease(status) | Self::OwnedLease(status, _) => of_items(&status.keys),
             Self::LeaseCopies(inner) => inner.0.size(),
             Self::Locks(locks) => of_items(locks.iter().map(|lock| &lock.name)),
             Self::Stream(response) => response.size(),

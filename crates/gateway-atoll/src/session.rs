@@ -566,7 +566,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
         Ok(ResponseBody::KeptAlive(kept)) => kept.len() * 24,
         Ok(ResponseBody::LeaseCopies(copies)) => copies.1.response_bytes(&copies.0),
         Ok(ResponseBody::Leases(leases)) => leases.len() * 10,
-        Ok(ResponseBody::Lease(status)) => {
+        Ok(ResponseBody::Lease(status) | ResponseBody::OwnedLease(status, _)) => {
             status.keys.iter().map(|key| key.len() + 16).sum::<usize>() + 64
         }
         Ok(ResponseBody::Lock(Some(info))) => {

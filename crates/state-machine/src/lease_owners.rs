@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, LeaseOwner, LeaseReply, OwnedGrant, RangeQuery, Reply};
-use atoll_base::{Failure, Feature, Timestamp};
+use atoll_base::{Failure, Feature, LeaseId, Timestamp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -26,6 +26,12 @@ impl ApplyBatch<'_> {
 }
 
 impl StateMachine {
+    /// Returns the user who has asked for a lease, if one is recorded.
+    #[must_use]
+    pub fn lease_user(&self, id: LeaseId) -> Option<&str> {
+        Some(self.leases.owner(id)?.0.user.as_str()).filter(|user| !user.is_empty())
+    }
+
     /// Returns the owners of the sessions that hold the lock `name`, and of the lease to which the
     /// key `name` is attached. Leases without a recorded owner are left out.
     ///

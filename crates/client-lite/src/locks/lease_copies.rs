@@ -34,7 +34,7 @@ impl Walk {
 
 impl Keyspace {
     /// For the access control of nodes: sends [`RequestBody::LeaseOutside`] to the copies of a
-    /// lease, from the shard of `key` on, until `decide` has a result.
+    /// lease, from the shard of `key` on, until `decide` has a result. It gets each copy and its user.
     ///
     /// # Errors
     /// As [`Keyspace::lease_status`].
@@ -43,17 +43,19 @@ impl Keyspace {
         &self,
         (key, id): (Bytes, LeaseId),
         ranges: &[KeyRange],
-        decide: impl Fn(&LeaseStatus) -> Option<T>,
+        decide: impl Fn(&LeaseStatus, Option<&str>) -> Option<T>,
     ) -> Result<Option<T>, Failure> {
         let (home, deadline) = (self.part_key(&key).await?, self.deadline());
         let mut walk = Walk::new(key, vec![id]);
         let request = |_| RequestBody::LeaseOutside { id, ranges: ranges.to_vec() };
         while let Some(response) = self.inner().visit(&home, &mut walk, request, deadline).await? {
-            let ResponseBody::Lease(copy) = response else {
-                return Err(unexpected("a lease's status", &response));
+            let result = match &response {
+                ResponseBody::Lease(copy) => decide(copy, None),
+                ResponseBody::OwnedLease(copy, user) => decide(copy, Some(user)),
+                other => return Err(unexpected("a lease's status", other)),
             };
-            if let Some(result) = decide(&copy) {
-                return Ok(Some(result));
+            if result.is_some() {
+                return Ok(result);
             }
         }
         Ok(None)

@@ -1,9 +1,12 @@
 //! Who may use a lease.
 //!
-//! Its owner has no special rights. Using it needs a permission on all that depends on it: its
-//! keys, its locks, and the streams that its workers consume. Only the shard knows these, so for a
-//! caller without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the
-//! gateway completes. That result must come last: a check that it cuts short is never made.
+//! Using it needs a permission on all that depends on it: its keys, its locks, and the streams that
+//! its workers consume. Another user than its owner may attach only what the owner may write, and
+//! revoke it while it is empty only with all of the owner's permissions to write.
+//!
+//! Only the shard knows the names and the owner, so for a caller without a permission on the whole
+//! keyspace a check ends in a [`LeaseCheck`], which the gateway completes. That result must come
+//! last: a check that it cuts short is never made.
 
 use atoll_api::refusal::Refusal;
 use atoll_api::{DeleteOp, Op, PutOp, Target, TxnOp, TxnStep, stream_home};

@@ -1,14 +1,17 @@
 //! Completes the checks that depend on what a lease holds, by asking the leaders of its shards.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, LeaseId};
 use atoll_client::Keyspace;
-use atoll_cluster::auth::{Check, Denied, LeaseAt, LeaseCheck, LeaseUse, Rights};
+use atoll_cluster::auth::{
+    Action, Auth, Check, Denied, LeaseAt, LeaseCheck, LeaseUse, Level, Rights,
+};
 use atoll_cluster::{Catalog, KeepAliveResponse, LeaseStatus};
-use atoll_state_machine::{KeyEnd, Op};
+use atoll_runtime::mutex::lock;
+use atoll_state_machine::{KeyEnd, KeyRange, Op};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
@@ -53,8 +56,8 @@ impl Login {
         }
     }
 
-    /// Lifts a denial about leases if the caller has the permission on all that they hold.
-    /// Otherwise it names only the leases that hold something else.
+    /// Lifts a denial about leases if the caller may use all of them. Otherwise it names only those
+    /// that the caller may not use.
     pub(super) async fn complete(
         &self,
         caller: &CallerRights,
@@ -62,9 +65,22 @@ impl Login {
     ) -> Result<Result<(), Denied>, Failure> {
         let Err(Denied::Lease(mut check)) = checked else { return Ok(checked) };
         check.leases.sort_unstable_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
-        self.access().ctx.catalog.with(|catalog| by_shard(&mut check, catalog));
-        let keyspace = self.access().client.keyspace(&check.keyspace);
-        let search = Box::pin(find_foreign(keyspace, &caller.rights, &check));
+        let access = self.access();
+        let search = Arc::new(Search {
+            login: self.clone(),
+            auth: access.auth()?,
+            keyspace: access.client.keyspace(&check.keyspace),
+            user: caller.user.clone(),
+            rights: caller.rights.clone(),
+            usage: check.usage,
+            attached: if check.usage == LeaseUse::Attach {
+                check.leases.clone()
+            } else {
+                Vec::new()
+            },
+        });
+        access.ctx.catalog.with(|catalog| by_shard(&mut check, catalog));
+        let search = Box::pin(search.find_foreign(&check.leases));
         let foreign = tokio::time::timeout(TIMEOUT, search).await.map_err(|_| {
             let text = format!("the leases of the request could not be read within {TIMEOUT:?}");
             Failure::new(Code::DeadlineExceeded, text).with_happened(atoll_base::Happened::No)
@@ -108,41 +124,78 @@ fn by_shard(check: &mut LeaseCheck, catalog: &Catalog) {
     check.leases.dedup_by(|a, b| a.1 == b.1 && shard(&a.0) == shard(&b.0));
 }
 
-/// Returns the leases that hold something without a permission in `rights`.
-async fn find_foreign(
+/// The search for the leases of a request that its caller may not use.
+struct Search {
+    login: Login,
+    auth: Arc<Auth>,
     keyspace: Keyspace,
-    rights: &Arc<Rights>,
-    check: &LeaseCheck,
-) -> Result<Vec<LeaseAt>, Failure> {
-    let mut foreign = Vec::new();
-    for leases in check.leases.chunks(READS_MAX) {
-        let read = |lease: &LeaseAt| {
-            let (keyspace, rights, usage, lease) =
-                (keyspace.clone(), rights.clone(), check.usage, lease.clone());
-            async move {
-                let is_foreign = is_foreign(&keyspace, &rights, usage, lease.clone()).await?;
-                Ok::<_, Failure>(is_foreign.then_some(lease))
-            }
-        };
-        for found in leases.iter().map(read).collect::<JoinSet<_>>().join_all().await {
-            foreign.extend(found?);
-        }
-    }
-    Ok(foreign)
+    user: Option<String>,
+    rights: Arc<Rights>,
+    usage: LeaseUse,
+    /// All names that the request attaches, in the order of their leases.
+    attached: Vec<LeaseAt>,
 }
 
-async fn is_foreign(
-    keyspace: &Keyspace,
-    rights: &Rights,
-    usage: LeaseUse,
-    lease: LeaseAt,
-) -> Result<bool, Failure> {
-    let (action, name) = (usage.action(), keyspace.name());
-    let decide = |copy: &LeaseStatus| {
-        if !copy.keys.iter().all(|key| rights.allows(action, name, key, &KeyEnd::Single)) {
+impl Search {
+    async fn find_foreign(self: Arc<Self>, leases: &[LeaseAt]) -> Result<Vec<LeaseAt>, Failure> {
+        let mut foreign = Vec::new();
+        for leases in leases.chunks(READS_MAX) {
+            let read = |lease: &LeaseAt| {
+                let (search, lease) = (self.clone(), lease.clone());
+                async move {
+                    match search.is_foreign(&lease).await {
+                        // The request reports that, unless it is a retry or meant for a remaining copy.
+                        Err(failure) if failure.code == Code::NotFound => Ok(None),
+                        found => found.map(|is_foreign| is_foreign.then_some(lease)),
+                    }
+                }
+            };
+            for found in leases.iter().map(read).collect::<JoinSet<_>>().join_all().await {
+                foreign.extend(found?);
+            }
+        }
+        Ok(foreign)
+    }
+
+    async fn is_foreign(&self, lease: &LeaseAt) -> Result<bool, Failure> {
+        // Any user can add a copy to a lease, so its copies may differ in their owners.
+        let owners = Mutex::new(BTreeSet::new());
+        let decide = |copy: &LeaseStatus, owner: Option<&str>| {
+            lock(&owners).extend(owner.map(str::to_owned));
+            self.holds_foreign_name(copy)
+        };
+        let ranges = self.rights.ranges(self.usage.action(), self.keyspace.name());
+        match self.keyspace.search_lease(lease.clone(), ranges, decide).await {
+            Ok(Some(true)) => return Ok(true),
+            // The lease may still be getting its other copies.
+            Err(it) if it.code == Code::NotFound && self.usage == LeaseUse::Attach => {}
+            Err(failure) => return Err(failure),
+            Ok(_) => {}
+        }
+        let owners = std::mem::take(&mut *lock(&owners));
+        for user in owners {
+            if let Some(owner) = self.rights_of_other(&user)
+                && self.takes_from_owner(lease, &owner).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The rights of a user other than the caller. The leases of a deleted user have no owner.
+    fn rights_of_other(&self, user: &str) -> Option<Arc<Rights>> {
+        let record = self.auth.users.get(user).filter(|_| self.user.as_deref() != Some(user))?;
+        Some(self.login.access().rights_of(&self.auth, user, record))
+    }
+
+    /// `None` if further copies decide.
+    fn holds_foreign_name(&self, copy: &LeaseStatus) -> Option<bool> {
+        let (action, name) = (self.usage.action(), self.keyspace.name());
+        if !copy.keys.iter().all(|key| self.rights.allows(action, name, key, &KeyEnd::Single)) {
             return Some(true);
         }
-        match usage {
+        match self.usage {
             // An older build has listed only the first keys.
             LeaseUse::Show | LeaseUse::Revoke => {
                 (1..copy.attached).contains(&(copy.keys.len() as u64)).then_some(true)
@@ -152,10 +205,31 @@ async fn is_foreign(
             // All copies were read when the first of these keys was attached.
             LeaseUse::Attach => (copy.attached > 0).then_some(false),
         }
-    };
-    match keyspace.search_lease(lease, rights.ranges(action, name), decide).await {
-        // The request reports that, unless it is a retry or meant for a remaining copy.
-        Err(failure) if failure.code == Code::NotFound => Ok(false),
-        found => Ok(found? == Some(true)),
+    }
+
+    /// Whether the request would lock the owner out of its lease, or end a lease that is not shared.
+    async fn takes_from_owner(&self, lease: &LeaseAt, owner: &Rights) -> Result<bool, Failure> {
+        let (write, name) = (Action::Write, self.keyspace.name());
+        match self.usage {
+            LeaseUse::Attach => {
+                let first = self.attached.partition_point(|(_, id)| *id < lease.1);
+                let mut names = self.attached[first..].iter().take_while(|(_, id)| *id == lease.1);
+                Ok(names.any(|(key, _)| !owner.allows(write, name, key, &KeyEnd::Single)))
+            }
+            LeaseUse::Revoke => {
+                let may_write =
+                    |it: &KeyRange| self.rights.allows(write, name, &it.start, &it.key_end());
+                let ranges = owner.ranges(write, name);
+                if owner.level() == Level::User
+                    && !ranges.is_empty()
+                    && ranges.iter().all(may_write)
+                {
+                    return Ok(false);
+                }
+                let first_name = |copy: &LeaseStatus, _: Option<&str>| copy.keys.first().cloned();
+                Ok(self.keyspace.search_lease(lease.clone(), &[], first_name).await?.is_none())
+            }
+            LeaseUse::Show | LeaseUse::Renew | LeaseUse::RenewCopy => Ok(false),
+        }
     }
 }

@@ -434,7 +434,7 @@ impl CheckInput<'_> {
 
     fn etcd_enqueue(&self, name: &Bytes, lease: i64) -> Result<(), Denied> {
         self.etcd_queue(Write, name)?;
-        self.etcd.lease(Attach, name, LeaseId(lease as u64))
+        self.etcd.lease(Attach, &[name, &b"/"[..]].concat().into(), LeaseId(lease as u64))
     }
 
     /// Checks the keys, and collects the leases of puts. The decoder limits the depth.

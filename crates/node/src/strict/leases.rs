@@ -397,7 +397,11 @@ impl Leases {
                 let mut status = self.lease_status(id, Include::No, state_machine, turn)?;
                 let engine = turn.engine.as_ref();
                 status.keys.extend(state_machine.lease_name_outside(engine, id, &ranges)?);
-                with_extent(ResponseBody::Lease(status), &[id], state_machine)
+                let body = match state_machine.lease_user(id) {
+                    Some(user) => ResponseBody::OwnedLease(status, user.to_owned()),
+                    None => ResponseBody::Lease(status),
+                };
+                with_extent(body, &[id], state_machine)
             }
             RequestBody::Leases { after, limit } => {
                 let limit = limit.min(LEASES_PER_PAGE);

@@ -70,6 +70,10 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         }
         ResponseBody::WatchCancelled => Body::Cancel(pb::CancelResponse {}),
         ResponseBody::KeptAlive(kept) => Body::KeepAlive(encode_kept_alive(kept)),
+        ResponseBody::OwnedLease(status, owner) => Body::LeaseShow(pb::LeaseShowResponse {
+            owner: Some(owner),
+            ..encode_lease_status(status)
+        }),
         ResponseBody::Lease(status) => Body::LeaseShow(encode_lease_status(status)),
         ResponseBody::LeaseCopies(copies) => encode_lease_copies(*copies)?,
         ResponseBody::Leases(leases) => Body::LeaseList(pb::LeaseListResponse {

@@ -183,20 +183,25 @@ pub fn encode_lease_status(status: LeaseStatus) -> pb::LeaseShowResponse {
         remaining_ms: millis(status.left),
         attached: status.attached,
         keys: status.keys,
+        owner: None,
         extent: None,
     }
 }
 
 pub(super) fn decode_lease_status(wire: pb::LeaseShowResponse) -> ResponseBody {
-    let status = ResponseBody::Lease(LeaseStatus {
+    let status = LeaseStatus {
         id: LeaseId(wire.lease),
         ttl: Duration::from_millis(wire.ttl_ms),
         // A node of the first release fills the old field only.
         left: Duration::from_millis(wire.remaining_ms.max(wire.left_ms)),
         attached: wire.attached,
         keys: wire.keys,
-    });
-    with_extent(status, wire.extent)
+    };
+    let body = match wire.owner {
+        Some(owner) => ResponseBody::OwnedLease(status, owner),
+        None => ResponseBody::Lease(status),
+    };
+    with_extent(body, wire.extent)
 }
 
 pub(super) fn encode_lease_copies(
@@ -220,6 +225,13 @@ pub(super) fn encode_lease_copies(
             }
             let extent = Some(extent);
             Ok(WireResponse::KeepAlive(pb::KeepAliveResponse { leases, extent, copy_ttl_ms }))
+        }
+        ResponseBody::OwnedLease(status, owner) => {
+            Ok(WireResponse::LeaseShow(pb::LeaseShowResponse {
+                extent: Some(extent),
+                owner: Some(owner),
+                ..encode_lease_status(status)
+            }))
         }
         ResponseBody::Lease(status) => {
             let extent = Some(extent);

@@ -55,7 +55,7 @@ async fn leases_with_keys_locks_or_workers_of_another_team_are_refused() {
     }
     assert_eq!(own.leases().revoke(lease.id()).await, Ok(1));
 
-    // An idle session holds nothing, so anybody can attach a key. The library takes a new one.
+    // A user who may write all keys can attach one to an idle session. The library takes a new one.
     let before = own.leases().list().await.unwrap();
     own.lock("app/idle").ttl(LONG).acquire().await.unwrap().release().await.unwrap();
     let idle =
@@ -157,4 +157,30 @@ async fn lease_that_its_user_may_no_longer_renew_ends_alone() {
     })
     .await;
     assert!(leases.renew(kept.id()).await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_lease_stays_with_its_owner_unless_it_is_shared() {
+    let cluster = Cluster::start(3, &[]).await;
+    let root = two_teams(&cluster).await;
+    let (start, end) = ("app/both/".into(), KeyEnd::of_prefix(b"app/both/"));
+    let action = Action::ReadWrite;
+    grant_guest(&root, Permission { keyspace: "default".into(), start, end, action }).await;
+    let [app, guest] = [log_in(&cluster, "app").await, log_in(&cluster, "guest").await];
+    let (own, other) = (app.keyspace("default"), guest.keyspace("default"));
+    let before_split = own.leases().grant(LONG).await.unwrap();
+    root.split("default", "m").await.unwrap();
+    let after_split = own.leases().grant(LONG).await.unwrap();
+    for id in [before_split.id(), after_split.id()] {
+        assert_denied(other.leases().revoke(id).await);
+        assert_denied(other.put_with(put("z/key", id)).await);
+        other.put_with(put("app/both/key", id)).await.unwrap();
+        assert_denied(other.put_with(put("z/key", id)).await);
+        assert!(own.leases().renew(id).await.unwrap().is_some());
+        assert_eq!(other.leases().revoke(id).await, Ok(1));
+    }
+    let of_root = root.keyspace("default").leases().grant(LONG).await.unwrap();
+    assert_denied(other.leases().revoke(of_root.id()).await);
+    other.put_with(put("z/key", of_root.id())).await.unwrap();
+    assert_eq!(other.leases().revoke(of_root.id()).await, Ok(1));
 }
