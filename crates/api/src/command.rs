@@ -117,6 +117,8 @@ pub enum Op {
     Marks(MarkOp),
     /// Grants a lease and records who has asked for it. Since format 4.
     OwnedGrant(Box<OwnedGrant>),
+    /// A transaction that can't read history which etcd's clients have compacted. Since format 6.
+    EtcdTxn(TxnOp),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

@@ -55,6 +55,7 @@ const OP_SPLIT: u8 = 56;
 const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
 const OP_INCREMENT: u8 = 74;
+const OP_ETCD_TXN: u8 = 75;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
@@ -148,6 +149,7 @@ fn number(op: &Op) -> u8 {
         Op::UseFormat4Rules => OP_USE_FORMAT_4_RULES,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
+        Op::EtcdTxn(_) => OP_ETCD_TXN,
         Op::Compact { .. } => OP_COMPACT,
         Op::ExpireSessions { .. } => OP_EXPIRE_SESSIONS,
         Op::Lease(op) => op.number(),
@@ -177,7 +179,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::ExpireKeys | Op::DropHistory | Op::UpgradeRules | Op::UseFormat4Rules => {}
         Op::Increment(op) => op.increment.encode(w),
         Op::Delete(delete) => encode_delete(delete, w),
-        Op::Txn(txn) => encode_txn(txn, w),
+        Op::Txn(txn) | Op::EtcdTxn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
         Op::ExpireSessions { unused_since } => drop(w.varint(unused_since.0)),
         Op::Lease(op) => op.encode(w),
@@ -209,6 +211,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_USE_FORMAT_4_RULES => Op::UseFormat4Rules,
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
+        OP_ETCD_TXN => Op::EtcdTxn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },
         OP_EXPIRE_SESSIONS => {
             Op::ExpireSessions { unused_since: Timestamp(r.varint("unused since")?) }

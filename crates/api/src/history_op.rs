@@ -76,6 +76,8 @@ pub struct ShardHistory {
     pub earliest_ms: Option<u64>,
     /// Whether writes have pushed out history within the undo window, or the age of the limits.
     pub is_shortened: bool,
+    /// The oldest revision that etcd's clients can read; zero from a build before cluster format 6.
+    pub oldest_for_etcd: Revision,
 }
 
 impl ShardHistory {
@@ -95,6 +97,7 @@ impl ShardHistory {
             is_collecting: _,
             earliest_ms: _,
             is_shortened: _,
+            oldest_for_etcd: _,
         } = *self;
         let limits = (!is_default).then_some(HistoryOp::Limit(Some(limits)));
         let window =

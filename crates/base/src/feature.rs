@@ -302,6 +302,8 @@ features! {
         LogRewrites = "copies of log entries",
         /// Client sessions that don't fit into memory are kept in the engine.
         SessionArchive = "archived sessions",
+        /// The shard decides whether a past revision is compacted for etcd's clients.
+        EtcdCompactionChecks = "checks of etcd's compactions",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

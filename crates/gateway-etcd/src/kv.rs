@@ -78,7 +78,7 @@ impl kv_server::Kv for Etcd {
     ) -> RpcResult<Self::RangeStreamStream> {
         check::range(request.get_ref())?;
         let call = self.open(&request).await?;
-        range_stream::start(call, &Plan::new(request.into_inner())).map(Response::new)
+        range_stream::start(call, &Plan::new(request.into_inner())).await.map(Response::new)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
@@ -125,9 +125,10 @@ impl kv_server::Kv for Etcd {
             return Ok(Response::new(answer));
         }
         let (op, outline) = txn::decode(wire);
-        match call.apply(Op::Txn(op)).await? {
+        let is_checked = outline.reads_past() && call.shard_checks_compactions();
+        match call.apply(if is_checked { Op::EtcdTxn(op) } else { Op::Txn(op) }).await? {
             Reply::Txn { revision, succeeded, results } => {
-                let oldest = outline.oldest_read(succeeded, &results);
+                let oldest = outline.oldest_read(succeeded, &results).filter(|_| !is_checked);
                 call.store.check_revision(oldest).map_err(|f| refused(&f))?;
                 let answer = txn::encode(&outline, succeeded, results, revision)?;
                 Ok(Response::new(pb::TxnResponse { header: call.header(revision), ..answer }))

@@ -43,7 +43,7 @@ impl CallContext {
     pub(super) async fn compacted(&self) -> Revision {
         // The local replica may not have applied the compaction yet.
         if let Ok(ResponseBody::History(history)) = self.keyspace.ask(RequestBody::History).await {
-            return history.oldest.max(self.store.compacted());
+            return history.oldest.max(history.oldest_for_etcd).max(self.store.compacted());
         }
         // An older leader knows no such request. A read mostly brings the local replica up to date.
         let _ = self.revision_now().await;
@@ -54,6 +54,10 @@ impl CallContext {
             };
         }
         self.status().await.map_or(Revision::ZERO, |status| status.compacted)
+    }
+
+    pub(super) fn shard_checks_compactions(&self) -> bool {
+        self.store.ctx.catalog.with(Catalog::format).has(Feature::EtcdCompactionChecks)
     }
 
     /// Waits until the compacted versions are deleted, also in the local replica.

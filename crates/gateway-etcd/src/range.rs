@@ -120,12 +120,28 @@ impl Plan {
         self.sort.is_none() && !self.query.is_descending() && self.filters == Filters::default()
     }
 
+    /// Whether it must notice a compaction that another node has just acknowledged.
+    pub(super) fn needs_newest_compaction(&self) -> bool {
+        self.revision().is_some() && self.consistency == Consistency::Linearizable
+    }
+
+    /// Refuses a compacted revision, which the shard may still keep for undo.
+    pub(super) async fn check_revision(&self, call: &CallContext) -> Result<(), Failure> {
+        if self.needs_newest_compaction() && call.shard_checks_compactions() {
+            match call.keyspace.ask(RequestBody::History).await? {
+                ResponseBody::History(it) => call.store.observe_compaction(it.oldest_for_etcd),
+                other => return Err(unexpected("a request for history", &other)),
+            }
+        }
+        call.store.check_revision(self.revision())
+    }
+
     /// Reads all pages. Also returns the store's newest revision.
     pub(super) async fn read(
         &self,
         call: &CallContext,
     ) -> Result<(Revision, pb::RangeResponse), Failure> {
-        call.store.check_revision(self.revision())?;
+        self.check_revision(call).await?;
         let mut attempt = 0;
         loop {
             attempt += 1;

@@ -30,14 +30,14 @@ struct Chunks {
     count: u64,
 }
 
-pub(super) fn start(
+pub(super) async fn start(
     call: CallContext,
     plan: &Plan,
 ) -> Result<Answers<pb::RangeStreamResponse>, Status> {
     if !plan.is_in_key_order() {
         return Err(Status::unimplemented("RangeStream supports neither sorting nor filters"));
     }
-    call.store.check_revision(plan.revision()).map_err(|it| refused(&it))?;
+    plan.check_revision(&call).await.map_err(|it| refused(&it))?;
     let query =
         RangeQuery { bytes_max: Some(CHUNK_BYTES), count_total: false, ..plan.query.clone() };
     let chunks =

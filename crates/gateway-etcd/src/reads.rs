@@ -158,7 +158,7 @@ impl Reads {
             self.store = self.etcd.default_store();
         }
         let store = self.store.clone().filter(|store| store.reads_locally())?;
-        let plan = Plan::new(wire);
+        let plan = Some(Plan::new(wire)).filter(|it| !it.needs_newest_compaction())?;
         store.check_revision(plan.revision()).ok()?;
         let body = as_follower_read(&plan.single_request()?)?;
         Some((store, plan, body, requester))

@@ -25,6 +25,15 @@ enum Step {
 }
 
 impl Outline {
+    /// Whether a step of either branch reads a past revision.
+    pub(super) fn reads_past(&self) -> bool {
+        self.then.iter().chain(&self.otherwise).any(|step| match step {
+            Step::Range(plan) => plan.revision().is_some(),
+            Step::Txn(inner) => inner.reads_past(),
+            Step::Put | Step::Delete => false,
+        })
+    }
+
     /// The oldest past revision that the transaction has read, if it has changed nothing and can thus
     /// still be refused.
     pub(super) fn oldest_read(&self, succeeded: bool, results: &[TxnResult]) -> Option<Revision> {

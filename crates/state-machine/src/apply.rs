@@ -311,6 +311,7 @@ impl ApplyBatch<'_> {
             Op::ExpireKeys => return self.expire_keys(),
             Op::Delete(delete) => self.kv.delete(&delete),
             Op::Txn(txn) => self.txn(txn),
+            Op::EtcdTxn(txn) => self.kv.check_etcd_reads(&txn).and_then(|()| self.txn(txn)),
             Op::DropHistory => self.kv.drop_history(),
             Op::Compact { revision } => self.kv.compact(revision),
             Op::ExpireSessions { unused_since } => {

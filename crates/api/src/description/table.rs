@@ -47,6 +47,7 @@ impl Op {
                 ..Description::internal_too("deletes", Target::Delete(delete))
             },
             Self::Txn(txn) => Description::txn(txn),
+            Self::EtcdTxn(txn) => Description::etcd_txn(txn),
             Self::Guarded(guarded) => Description::guarded(guarded),
             Self::Intent(op) => Description::intent(op),
             Self::CommitOnce(commit) => Description::commit_once(commit),
@@ -97,7 +98,7 @@ impl Op {
             Self::Put(_) | Self::ExpiringPut(..) => "Put",
             Self::Increment(_) => "Increment",
             Self::Delete(_) => "Delete",
-            Self::Txn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
+            Self::Txn(_) | Self::EtcdTxn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
             Self::Guarded(guarded) => guarded.op.name(),
             Self::Load(_) | Self::LoadLease(_) => "Load",
             Self::Lease(_) | Self::OwnedGrant(_) => "Lease",
@@ -267,6 +268,15 @@ impl<'a> Description<'a> {
             space,
             waits,
             ..Self::internal_too("transactions", Target::Txn(txn))
+        }
+    }
+
+    fn etcd_txn(txn: &'a TxnOp) -> Self {
+        Self {
+            extension: Some(Feature::EtcdCompactionChecks),
+            is_allowed_in_catalog: false,
+            is_allowed_in_jobs: false,
+            ..Self::txn(txn)
         }
     }
 

@@ -135,6 +135,7 @@ impl<'a> HistoryPolicy<'a> {
         history.bytes = state_machine.history_bytes();
         history.is_collecting = state_machine.must_collect();
         history.earliest_ms = Some(state_machine.earliest_time().0).filter(|time| *time > 0);
+        history.oldest_for_etcd = state_machine.etcd_compact_revision();
         history.is_shortened = self.is_shortened(now, size);
         history
     }

@@ -136,6 +136,24 @@ impl KvBatch<'_> {
         Ok(all)
     }
 
+    /// Refuses a transaction whose chosen steps read history that is hidden from etcd's clients.
+    pub(crate) fn check_etcd_reads(&self, txn: &TxnOp) -> Result<(), Stop> {
+        let oldest = self.retention.etcd_compacted;
+        if oldest <= self.state.compacted {
+            return Ok(());
+        }
+        self.check_form(txn)?;
+        self.choose(txn, &mut LookedUp::default())?.for_each(&mut |step| {
+            if let TxnStep::Range(query) = step
+                && let Some(at) = query.at.filter(|at| *at < oldest)
+            {
+                let text = format!("revision {at} is compacted, the oldest kept is {oldest}");
+                return refuse(Code::Compacted, text);
+            }
+            Ok(())
+        })
+    }
+
     /// Evaluates the compares of `txn` and of the transactions nested in the chosen branch.
     fn choose<'t>(&self, txn: &'t TxnOp, looked_up: &mut LookedUp<'t>) -> Result<Chosen<'t>, Stop> {
         let mut succeeded = true;

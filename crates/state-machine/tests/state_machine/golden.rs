@@ -166,7 +166,8 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
         ("compact for etcd", HistoryOp::CompactForEtcd(Revision(7))),
     ];
     let format_6 = [("use format 6 rules", HistoryOp::UseFormat6Rules)];
-    earlier.chain(format_5.into_iter().chain(format_6).map(|(name, op)| (name, Op::History(op))))
+    let history = format_5.into_iter().chain(format_6).map(|(name, op)| (name, Op::History(op)));
+    earlier.chain(history).chain([("txn for etcd", Op::EtcdTxn(TxnOp::default()))])
 }
 
 /// The commands of format 4 on history and fencing marks.

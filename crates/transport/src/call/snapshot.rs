@@ -54,6 +54,7 @@ pub(super) fn encode_history(history: &ShardHistory) -> pb::HistoryResponse {
         has_own_undo_window: !history.is_undo_window_default,
         earliest_ms: history.earliest_ms,
         is_shortened: history.is_shortened,
+        oldest_for_etcd: history.oldest_for_etcd.0,
     }
 }
 
@@ -67,6 +68,7 @@ pub(super) fn decode_history(wire: pb::HistoryResponse) -> ShardHistory {
     history.undo_window = Duration::from_millis(wire.undo_window_ms);
     history.is_undo_window_default = !wire.has_own_undo_window;
     history.earliest_ms = wire.earliest_ms;
+    history.oldest_for_etcd = Revision(wire.oldest_for_etcd);
     history
 }
 

@@ -100,3 +100,30 @@ async fn stream_has_the_result_of_the_range_and_compacted_history_is_refused() {
     assert_eq!(kv.txn(txn).await.unwrap_err().code(), Code::OutOfRange);
     kv.txn(pb::TxnRequest { failure: read(), ..Default::default() }).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kept_history_is_compacted_for_other_nodes_and_for_transactions_that_write() {
+    let cluster = Cluster::start(3, &[]).await;
+    let [mut one, mut other] =
+        [1, 2].map(|it| Store::connect_lazily(&cluster.client_address(it)).kv());
+    other.put(put("k", "v")).await.unwrap();
+    done(&cluster, &["keyspace", "history", "etcd", "--keep=1h"]).await;
+    for round in 0..6 {
+        let revision = one.put(put("k", "v")).await.unwrap().into_inner().header.unwrap().revision;
+        one.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+        let at = |revision| pb::RangeRequest { revision, ..prefix("k") };
+        let txn = |revision| {
+            let steps = [Request::RequestRange(at(revision)), Request::RequestPut(put("w", "v"))];
+            let success = steps.map(|it| pb::RequestOp { request: Some(it) }).into();
+            pb::TxnRequest { success, ..Default::default() }
+        };
+        let refusal = match round % 3 {
+            0 => other.range(at(revision - 1)).await.unwrap_err(),
+            1 => streamed(&mut other, at(revision - 1)).await.unwrap_err(),
+            _ => other.txn(txn(revision - 1)).await.unwrap_err(),
+        };
+        assert!(refusal.message().contains("has been compacted"), "{refusal}");
+        let written = other.txn(txn(revision)).await.unwrap().into_inner();
+        assert_eq!(written.header.unwrap().revision, revision + 1, "a refusal writes nothing");
+    }
+}

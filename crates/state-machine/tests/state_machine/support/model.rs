@@ -64,6 +64,7 @@ impl Model {
             | Op::LoadLease(_)
             | Op::ExpiringPut(..)
             | Op::Increment(_)
+            | Op::EtcdTxn(_)
             | Op::ExpireKeys
             | Op::DropHistory => fail(Code::Unsupported),
             Op::Compact { revision } => {
