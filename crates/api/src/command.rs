@@ -9,10 +9,10 @@ use crate::expiry::Expiry;
 use crate::history_op::HistoryOp;
 use crate::increment::Increment;
 use crate::lease_op::LeaseOp;
-use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::MarkOp;
+use crate::owner::{OwnedGrant, OwnedOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
@@ -119,6 +119,8 @@ pub enum Op {
     OwnedGrant(Box<OwnedGrant>),
     /// A transaction that can't read history which etcd's clients have compacted. Since format 6.
     EtcdTxn(TxnOp),
+    /// Makes a stream or a semaphore that belongs to a user. Since format 6.
+    Owned(Box<OwnedOp>),
 }
 
 /// A put, delete or transaction that is refused unless every guard's lock is held with its token.

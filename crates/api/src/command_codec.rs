@@ -19,11 +19,11 @@ use crate::expiry::Expiry;
 use crate::history_op::{CORRECT_TIME, HistoryOp, LIMIT, MOVE_CHANGES, USE_FORMAT_6_RULES};
 use crate::increment::Increment;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
-use crate::lease_owner::OwnedGrant;
 use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::mark_op::{MarkOp, RAISE, SWEEP};
+use crate::owner::{OwnedGrant, OwnedOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
 use crate::stream_codec::{CREATE, DELETE_CONSUMER, LATER_FIRST, LATER_LAST, PULL, UPDATE};
@@ -56,6 +56,7 @@ const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
 const OP_INCREMENT: u8 = 74;
 const OP_ETCD_TXN: u8 = 75;
+const OP_OWNED: u8 = 76;
 const OP_DROP_HISTORY: u8 = 80;
 const OP_LOAD_LEASE: u8 = 81;
 const OP_USE_FORMAT_4_RULES: u8 = 82;
@@ -149,6 +150,7 @@ fn number(op: &Op) -> u8 {
         Op::UseFormat4Rules => OP_USE_FORMAT_4_RULES,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
+        Op::Owned(_) => OP_OWNED,
         Op::EtcdTxn(_) => OP_ETCD_TXN,
         Op::Compact { .. } => OP_COMPACT,
         Op::ExpireSessions { .. } => OP_EXPIRE_SESSIONS,
@@ -184,6 +186,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::ExpireSessions { unused_since } => drop(w.varint(unused_since.0)),
         Op::Lease(op) => op.encode(w),
         Op::OwnedGrant(op) => op.encode(w),
+        Op::Owned(it) => encode_op(&it.op, w.bytes(it.user.as_bytes()).u8(number(&it.op))),
         Op::Load(op) => op.encode(w),
         Op::LoadLease(op) => op.encode(w),
         Op::Lock(op) => op.encode(w),
@@ -230,6 +233,12 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         }
         OP_COMMIT_ONCE => Op::CommitOnce(Box::new(CommitOnceOp::decode(r)?)),
         OP_OWNED_GRANT => Op::OwnedGrant(Box::new(OwnedGrant::decode(r)?)),
+        OP_OWNED => {
+            let (user, number) = (r.string("user")?.into(), r.u8("owned command")?);
+            let op = (number != OP_OWNED).then(|| decode_op(number, r)).transpose()?;
+            let op = op.filter(Op::may_be_owned).ok_or_else(|| unknown("owned command", number))?;
+            Op::Owned(Box::new(OwnedOp { user, op }))
+        }
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
         GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),

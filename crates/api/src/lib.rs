@@ -35,13 +35,13 @@ pub mod history_op;
 pub mod increment;
 mod increment_result;
 pub mod lease_op;
-mod lease_owner;
 pub mod load_op;
 mod lock_codec;
 pub mod lock_op;
 pub mod mark_op;
 mod message;
 pub mod message_ttl;
+mod owner;
 mod past;
 mod pull_codec;
 pub mod pull_load;
@@ -75,13 +75,13 @@ pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
 pub use history_op::{HistoryLimits, HistoryOp, ShardHistory};
 pub use lease_op::{LeaseOp, LeaseReply};
-pub use lease_owner::{LeaseOwner, OwnedGrant, Owner};
 pub use load_op::{ConsumerPosition, LoadData, LoadLeaseOp, LoadOp};
 pub use lock_op::{
     AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,
     LockRequestId, LockRequestState, Mode, Token, Wait,
 };
 pub use mark_op::{MarkOp, Swept, ValidTokens};
+pub use owner::{LeaseOwner, OwnedGrant, OwnedOp, Owner};
 pub use past::{CLOCK_SKEW_MAX_MS, DatedVersion, PastRevisions};
 pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
 pub use record::{KeyValue, Record};

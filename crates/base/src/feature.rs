@@ -304,6 +304,8 @@ features! {
         SessionArchive = "archived sessions",
         /// The shard decides whether a past revision is compacted for etcd's clients.
         EtcdCompactionChecks = "checks of etcd's compactions",
+        /// Streams, semaphores and claims on locks count against the share of their user.
+        ResourceOwners = "owners of streams and locks",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

@@ -219,9 +219,10 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::SetSemaphoreRequest>,
     ) -> RpcResult<pb::SetSemaphoreResponse> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
         let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let id = self.id_for(wire.id.take(), &wire);
-        lock(&keyspace, id, decode_set_semaphore(wire)).await?;
+        lock(&keyspace.owned_by(owner), id, decode_set_semaphore(wire)).await?;
         Ok(Response::new(pb::SetSemaphoreResponse {}))
     }
 

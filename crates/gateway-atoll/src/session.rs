@@ -315,7 +315,7 @@ impl Session {
                 self.admit(&request, requester)?;
                 requester.inspect(|it| self.records.begin(it, &request, began));
                 self.old_client.iter().for_each(|old| old.on_request(&request));
-                access.set_lease_owner(&mut request);
+                access.set_owner(&mut request);
                 Ok((request, verdict))
             });
             match admitted {

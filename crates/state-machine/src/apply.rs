@@ -322,6 +322,7 @@ impl ApplyBatch<'_> {
             }
             Op::Lease(op) => self.lease(op),
             Op::OwnedGrant(op) => self.owned_grant(*op),
+            Op::Owned(op) => self.owned(*op),
             Op::Load(op) => self.load(op),
             Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),

@@ -56,6 +56,9 @@ impl Op {
                 extension: Some(Feature::LeaseOwners),
                 ..Description::lease(&owned.grant)
             },
+            Self::Owned(it) => {
+                Description { extension: Some(Feature::ResourceOwners), ..it.op.describe() }
+            }
             Self::Lock(op) => Description::lock(op),
             Self::Stream(op) => op.describe(),
             Self::Load(load) => Description::load(load),
@@ -100,6 +103,7 @@ impl Op {
             Self::Delete(_) => "Delete",
             Self::Txn(_) | Self::EtcdTxn(_) | Self::Intent(_) | Self::CommitOnce(_) => "Txn",
             Self::Guarded(guarded) => guarded.op.name(),
+            Self::Owned(owned) => owned.op.name(),
             Self::Load(_) | Self::LoadLease(_) => "Load",
             Self::Lease(_) | Self::OwnedGrant(_) => "Lease",
             Self::Lock(LockOp::Acquire(_)) => "Acquire",

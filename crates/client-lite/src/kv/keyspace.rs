@@ -465,6 +465,7 @@ impl Keyspace {
                 let home = self.part_key(key).await?;
                 return self.send_lease_op(&home, (id, op)).await;
             }
+            op @ Op::Lock(_) => self.with_owner(op),
             op => op,
         };
         Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)

@@ -134,7 +134,8 @@ impl Keyspace {
             return Err(Failure::new(Code::InvalidArgument, text));
         };
         let dest = Where::Key { keyspace: self.target(), key: &lock };
-        let applied = self.inner().command(dest, Op::Lock(op), self.deadline()).await?;
+        let applied =
+            self.inner().command(dest, self.with_owner(Op::Lock(op)), self.deadline()).await?;
         match applied.reply {
             Reply::Lock(reply) => Ok(reply),
             other => Err(unexpected("a command on a lock", &other)),

@@ -90,8 +90,8 @@ impl Keyspace {
         Ok(EtcdLocks { locks: locks.collect(), is_complete: count < SEARCHED_KEYS_MAX })
     }
 
-    /// For gateways: the leases and partitions that this handle creates belong to `owner`. Nodes
-    /// believe that only of other nodes.
+    /// For gateways: the leases, streams and semaphores that this handle creates belong to `owner`.
+    /// Nodes believe that only of other nodes.
     #[doc(hidden)]
     #[must_use]
     pub fn owned_by(mut self, owner: Option<Owner>) -> Self {
@@ -123,9 +123,14 @@ impl Keyspace {
         Ok(self.inner().execute(Where::Owner(at), Command { id, op }, deadline).await?.reply)
     }
 
-    /// Adds the handle's owner to a grant.
+    /// Adds the handle's owner to a command that makes a lease, a stream or a semaphore.
     pub(crate) fn with_owner(&self, mut op: Op) -> Op {
         op.replace_owner(|| self.owner.as_deref().filter(|_| self.has_owners()).cloned());
+        if let Some(owner) = self.owner.as_deref()
+            && self.inner().map.load().catalog.format().has(Feature::ResourceOwners)
+        {
+            op.replace_creator(|| Some(owner.clone()));
+        }
         op
     }
 

@@ -382,7 +382,8 @@ impl Stream {
         let home = self.home();
         let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let deadline = self.keyspace.deadline();
-        match self.keyspace.inner().command(dest, Op::Stream(op), deadline).await?.reply {
+        let op = self.keyspace.with_owner(Op::Stream(op));
+        match self.keyspace.inner().command(dest, op, deadline).await?.reply {
             Reply::Stream(reply) => Ok(reply),
             other => Err(unexpected("a command on a stream", &other)),
         }

@@ -53,6 +53,7 @@ impl Stream {
         let home = self.home();
         let dest = Where::Key { keyspace: self.keyspace.target(), key: &home };
         let op = Op::Stream(StreamOp::Pull { stream: self.name.clone(), op });
+        let op = self.keyspace.with_owner(op);
         match self.keyspace.inner().command(dest, op, self.keyspace.deadline()).await?.reply {
             Reply::Pull(reply) => Ok(reply),
             other => Err(unexpected("a command on a stream", &other)),

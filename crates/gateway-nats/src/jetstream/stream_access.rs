@@ -41,7 +41,8 @@ impl StreamAccess {
         name: &str,
         action: Action,
     ) -> ApiResult<Stream> {
-        let stream = self.keyspace(keyspace)?.stream(Bytes::copy_from_slice(name.as_bytes()));
+        let owned = self.keyspace(keyspace)?.owned_by(login.owner().ok().flatten());
+        let stream = owned.stream(Bytes::copy_from_slice(name.as_bytes()));
         login.check_stream(action, keyspace, stream.name())?;
         Ok(stream)
     }

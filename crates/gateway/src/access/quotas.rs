@@ -11,7 +11,7 @@ use super::Login;
 use super::login::CallerRights;
 
 impl Login {
-    /// The owner of the leases and partitions that this caller creates; `None` for a node.
+    /// The owner of the leases, streams and semaphores that this caller creates; `None` for a node.
     pub fn owner(&self) -> Result<Option<Owner>, Failure> {
         Ok(self.owner_of(&*self.caller()?))
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use atoll_base::{Code, Failure, LeaseId, ShardId};
+use atoll_base::{Code, Failure, Feature, LeaseId, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
@@ -118,12 +118,15 @@ impl SessionAccess {
         Ok(Verdict::Allowed)
     }
 
-    /// Makes the caller the owner of a lease that it asks for. Only a node may name another.
-    pub fn set_lease_owner(&self, request: &mut ShardRequest) {
+    /// Makes the caller the owner of a new lease, stream or semaphore. Only a node may name another.
+    pub fn set_owner(&self, request: &mut ShardRequest) {
         if let (RequestBody::Command(command), Ok(caller)) = (&mut request.body, &self.caller)
             && caller.rights.level() != Level::Node
         {
             command.op.replace_owner(|| self.login.owner_of(caller));
+            // The command may be forwarded to an older build.
+            let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
+            command.op.replace_creator(|| self.login.owner_of(caller).filter(|_| is_known()));
         }
     }
 

@@ -50,11 +50,14 @@ impl Replica {
     /// Admits and dispatches a request, or rejects it.
     pub(crate) fn on_request(&mut self, mut request: ShardRequest, turn: &mut TurnContext) {
         let caller = PendingRequest::of(&request);
-        if !turn.format.has(Feature::LeaseOwners)
-            && let RequestBody::Command(command) = &mut request.body
-        {
-            // Older replicas could not read the owner. The lease is granted without one.
-            command.op.replace_owner(|| None);
+        if let RequestBody::Command(command) = &mut request.body {
+            // Older replicas could not read the owner. The command is applied without one.
+            if !turn.format.has(Feature::LeaseOwners) {
+                command.op.replace_owner(|| None);
+            }
+            if !turn.format.has(Feature::ResourceOwners) {
+                command.op.replace_creator(|| None);
+            }
         }
         if let RequestBody::Status = request.body {
             return turn.answer_status(caller, self.status(turn.config.node));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Action, AuthChange, Client, Code, Failure, KeyEnd, Keys, Keyspace, KeyspaceSpec, LeaseId,
-    NewMessage, Options, Permission, Previous, Secret, StreamOptions,
+    NewMessage, Options, Permission, Previous, Schedule, Secret, StreamOptions,
 };
 use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -52,7 +52,14 @@ const ADD_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).se
 const END_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).set_limit(0).await);
 const FULL: &str = "is over its byte quota: it has";
 
-const LIMITS: [Limit; 12] = [
+/// The limits of which the team gets a share, each with a part of the error when the shard is full.
+const SHARED: [(&str, &str); 3] = [
+    ("bytes-of-locks", "the names and values of the locks"),
+    ("streams", "1000 streams, which is the limit"),
+    ("schedules", "all streams in the shard"),
+];
+
+const LIMITS: [Limit; 13] = [
     Limit {
         name: "keys",
         quota: (Some(1 << 20), None),
@@ -94,8 +101,8 @@ const LIMITS: [Limit; 12] = [
         quota: (None, None),
         take: ADD_SEMAPHORE,
         at_once: 32,
-        told: "the names and values of the locks",
-        free: step!(|team, n| if n < 128 { END_SEMAPHORE(team, n).await } else { Ok(()) }),
+        told: "bytes of locks in shard",
+        free: step!(|team, n| if n < 640 { END_SEMAPHORE(team, n).await } else { Ok(()) }),
     },
     Limit {
         name: "leases-under-quota",
@@ -118,8 +125,16 @@ const LIMITS: [Limit; 12] = [
         quota: (None, None),
         take: step!(|team, n| team.keys.stream(n.to_string()).create(Default::default()).await),
         at_once: 64,
-        told: "1000 streams, which is the limit",
+        told: "user app would have 901 streams",
         free: step!(|team, n| team.keys.stream(n.to_string()).delete().await),
+    },
+    Limit {
+        name: "schedules",
+        quota: (None, None),
+        take: step!(|team, n| team.add_schedule(n).await),
+        at_once: 32,
+        told: "bytes of schedules in shard",
+        free: step!(|team, n| team.keys.stream((n / 100).to_string()).delete().await),
     },
     Limit {
         name: "watches",
@@ -196,6 +211,13 @@ impl Team<'_> {
         stream.publish(NewMessage { id: Some(id.into()), ..Default::default() }).await.map(drop)
     }
 
+    async fn add_schedule(&self, n: u64) -> Result<(), Failure> {
+        let stream = self.keys.stream((n / 100).to_string());
+        stream.create(StreamOptions::default()).await?;
+        let message = NewMessage { body: long_name(n).into(), ..Default::default() };
+        stream.set_schedule(n.to_string(), Schedule::every(LONG * 60, message)).await.map(drop)
+    }
+
     async fn publish_large_message(&self) -> Result<(), Failure> {
         let mut nats = Nats::connect(&self.nodes.addresses[0], "app").await;
         let body = "x".repeat(900_000);
@@ -255,6 +277,9 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
         "role grant app readwrite --subjects A.>",
         "user jetstream app request-memory",
         "role grant guest readwrite --all -k other",
+        "role grant guest readwrite --all -k bytes-of-locks",
+        "role grant guest readwrite --all -k streams",
+        "role grant guest readwrite --all -k schedules",
         "role grant guest readwrite --subjects B.>",
         "user grant guest guest",
         "user jetstream guest other",
@@ -268,9 +293,9 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
     }
 }
 
-/// Takes items until the team is told of the limit. Returns how many it has asked for.
-async fn reach(limit: &Limit, team: &Team<'_>) -> u64 {
-    let (mut asked, mut last_failure) = (0, None);
+/// Takes items from `first` on until the team is told of the limit. Returns the next number.
+async fn reach(limit: &Limit, team: &Team<'_>, first: u64) -> u64 {
+    let (mut asked, mut last_failure) = (first, None);
     let deadline = tokio::time::Instant::now() + LONG;
     while tokio::time::Instant::now() < deadline {
         let results = join_all((asked..asked + limit.at_once).map(|n| (limit.take)(team, n))).await;
@@ -299,7 +324,14 @@ async fn team_at_a_limit_is_told_can_go_on_and_hurts_no_other_team() {
         let began = std::time::Instant::now();
         let team = Team { nodes: &nodes, root: &root, keys, held: RefCell::default() };
         team.set_quota(limit.quota).await.unwrap();
-        let asked = reach(limit, &team).await;
+        let asked = reach(limit, &team, 0).await;
+        if let Some((_, told)) = SHARED.into_iter().find(|it| it.0 == name) {
+            let beside =
+                |it: &Client| Team { keys: it.keyspace(name), held: RefCell::default(), ..team };
+            let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
+            (limit.take)(&beside(&guest), 100_000).await.expect("a second user has a share");
+            reach(&Limit { told, ..*limit }, &beside(&root), 200_000).await;
+        }
         use_other_keyspace(&nodes).await.unwrap_or_else(|failure| panic!("{name}: {failure}"));
         team.held.take();
         for some in Vec::from_iter(0..asked).chunks(limit.at_once.max(32) as usize) {

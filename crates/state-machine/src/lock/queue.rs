@@ -10,6 +10,8 @@ use atoll_base::LeaseId;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
+use crate::shares::{User, read_head, write_head};
+
 const VERSION: u8 = 1;
 /// Maximum holders listed in a `Busy` reply.
 const LISTED_HOLDERS_MAX: usize = 16;
@@ -27,13 +29,15 @@ pub(super) struct QueueEntry {
     pub(super) wait: Wait,
     pub(super) value: Bytes,
     pub(super) token: Option<Token>,
+    pub(super) owner: Option<User>,
 }
 
 impl QueueEntry {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(self.value.len() + 32);
         // Tokens are never 0.
-        w.u8(VERSION).varint(self.token.map_or(0, |token| token.0));
+        write_head(&mut w, VERSION, self.owner.as_ref())
+            .varint(self.token.map_or(0, |token| token.0));
         w.varint(self.session.0).varint(self.request);
         self.mode.encode(&mut w);
         self.wait.encode(&mut w);
@@ -43,12 +47,12 @@ impl QueueEntry {
 
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        r.version(VERSION, "claim version")?;
+        let (_, owner) = read_head(&mut r, VERSION, "claim version")?;
         let token = Some(r.varint("claim token")?).filter(|token| *token != 0).map(Token);
         let (session, request) = (LeaseId(r.varint("session")?), r.varint("lock request")?);
         let (mode, wait) = (Mode::decode(&mut r)?, Wait::decode(&mut r)?);
         let left = r.remaining();
-        Ok(Self { session, request, mode, wait, value: r.raw(left, "claim value")?, token })
+        Ok(Self { session, request, mode, wait, value: r.raw(left, "claim value")?, token, owner })
     }
 
     pub(super) fn claim(&self, lock: &Bytes) -> LockRequestId {
@@ -72,6 +76,8 @@ pub(super) struct Delay {
 pub(super) struct Lock {
     /// The permits of a semaphore.
     pub(super) limit: Option<u64>,
+    /// Who has made the semaphore, or whose session has left the lock in a delay.
+    pub(super) owner: Option<User>,
     pub(super) delay: Option<Delay>,
     /// All requests, by place.
     claims: BTreeMap<u64, QueueEntry>,
@@ -252,11 +258,11 @@ impl Lock {
 
     /// Encodes the `LOCK` record; `None` if there is neither a limit nor a delay.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        if self.limit.is_none() && self.delay.is_none() {
+        if self.limit.is_none() && self.delay.is_none() && self.owner.is_none() {
             return None;
         }
         let mut w = Writer::default();
-        w.u8(VERSION).optional(self.limit, Writer::varint);
+        write_head(&mut w, VERSION, self.owner.as_ref()).optional(self.limit, Writer::varint);
         let delay = self.delay.unwrap_or(Delay { number: 0, delay_ms: 0 });
         w.varint(delay.number).varint(delay.delay_ms);
         Some(w.finish())
@@ -265,7 +271,7 @@ impl Lock {
     /// Loads the `LOCK` record.
     pub(super) fn load(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
         let mut r = Reader::new(bytes);
-        r.version(VERSION, "lock version")?;
+        (_, self.owner) = read_head(&mut r, VERSION, "lock version")?;
         self.limit = r.optional("semaphore limit", Reader::varint)?;
         let (number, delay_ms) = (r.varint("lock delay")?, r.varint("lock delay")?);
         self.delay = (number != 0).then_some(Delay { number, delay_ms });

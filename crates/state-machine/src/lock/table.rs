@@ -1,13 +1,15 @@
 //! The lock table of a shard. Each request is a record of its own, so joining a long queue costs
 //! one write.
 
+mod stored;
+mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::{
     AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
     Token, Wait,
 };
-use atoll_base::codec::DecodeError;
 use atoll_base::{Code, Failure, LeaseId, Retry, ShardId, Term, Timestamp, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
@@ -15,12 +17,14 @@ use bytes::Bytes;
 use super::queue::{Delay, Lock, QueueEntry};
 use crate::counters::Counters;
 use crate::effect::{Effect, LeaveReason};
-use crate::keys::{self, Scope};
+use crate::keys::Scope;
 use crate::kv::at_limit;
 use crate::kv::check_size;
 use crate::lease::LeaseTable;
 use crate::limits::{ITEM_BYTES, MachineLimits};
 use crate::overlay::Overlay;
+use crate::shares::User;
+use usage::{Added, Usage, claim_cost};
 
 /// The context of a command: the parts of the batch other than its own table.
 pub(crate) struct Step<'s, 'e> {
@@ -38,6 +42,8 @@ pub(crate) struct Step<'s, 'e> {
     pub(crate) expiry_time: Timestamp,
     /// The latest stamp of any entry.
     pub(crate) log_clock: Timestamp,
+    /// Who owns the stream or semaphore that the command makes.
+    pub(crate) creator: Option<User>,
 }
 
 impl Step<'_, '_> {
@@ -69,9 +75,11 @@ pub(crate) struct LockTable {
     claims: u64,
     /// The bytes of the names of all locks, and of the name and the value in each claim.
     bytes: u64,
+    usage: Usage,
 }
 
-/// The limit of [`LockTable::bytes`]. Only the leader checks it, before it proposes a command.
+/// The limit of [`LockTable::bytes`]. The leader checks it before it proposes a command. Users'
+/// shares of it are checked when a command is applied, so another value needs a new format.
 const BYTES_MAX: u64 = 64 << 20;
 
 fn claim_bytes(name: &[u8], entry: &QueueEntry) -> u64 {
@@ -241,6 +249,9 @@ impl LockTable {
             LockRequestState::Nowhere => {}
         }
         self.check_acquire(&claim.lock, mode, &value, step)?;
+        let (owner, cost) = (step.user_of(claim.session), claim_cost(&claim.lock, &value));
+        let locks = u64::from(!self.locks.contains_key(&claim.lock));
+        self.check_share(owner.as_ref(), Added { locks, claims: 1, bytes: cost }, step)?;
         // Copies, or the lock would keep its whole log entry in memory.
         claim.lock = Bytes::copy_from_slice(&claim.lock);
         let value = Bytes::copy_from_slice(&value);
@@ -252,9 +263,11 @@ impl LockTable {
         }
         let place = step.counters.next_serial();
         let LockRequestId { session, request, .. } = claim;
-        let entry = QueueEntry { session, request, mode, wait, value, token: None };
+        let entry =
+            QueueEntry { session, request, mode, wait, value, token: None, owner: owner.clone() };
         let bytes = claim_bytes(&claim.lock, &entry);
         lock.insert(place, entry);
+        self.usage.add(owner.as_ref(), cost);
         self.bytes += bytes;
         self.claims += 1;
         self.by_session.entry(session).or_default().insert(claim.lock.clone());
@@ -381,12 +394,20 @@ impl LockTable {
             let text = format!("lock {} is no semaphore and is in use", text(name));
             return Err(Failure::new(Code::AlreadyExists, text));
         }
+        let (locks, is_new) = (
+            u64::from(found.is_none()),
+            found.is_none_or(|it| it.owner.is_none() && it.limit.unwrap_or(0) == 0),
+        );
         if found.is_none() {
             self.check_space(name, step)?;
         }
+        let creator = step.creator.clone().filter(|_| is_new && limit > 0);
+        self.check_share(creator.as_ref(), Added { locks, claims: 0, bytes: name.len() }, step)?;
+        self.usage.add(creator.as_ref(), name.len());
         // A copy, or the name would keep its whole log entry in memory.
         let lock = self.get_or_insert(&Bytes::copy_from_slice(name));
         lock.limit = Some(limit);
+        lock.owner = lock.owner.take().or(creator);
         step.put_lock(name, lock);
         // Requests above the new limit can never be granted and must not block the queue.
         let is_over = |entry: &QueueEntry| matches!(entry.mode, Mode::Permits(n) if n > limit);
@@ -409,6 +430,12 @@ impl LockTable {
     ) -> Result<(), Failure> {
         let place = self.held_place(name, session, token)?;
         check_size("lock value", value.len() as u64, step.limits.lock_value_bytes_max)?;
+        if let Some(old) = self.locks.get(name).and_then(|lock| lock.entry(place)) {
+            let bytes = value.len().saturating_sub(old.value.len());
+            self.check_share(old.owner.as_ref(), Added { bytes, ..Added::default() }, step)?;
+            self.usage.remove(old.owner.as_ref(), claim_cost(name, &old.value));
+            self.usage.add(old.owner.as_ref(), claim_cost(name, &value));
+        }
         let Some(lock) = self.locks.get_mut(name) else { return Ok(()) };
         self.bytes -= lock.entry(place).map_or(0, |entry| claim_bytes(name, entry));
         if let Some(entry) = lock.set_value(place, Bytes::copy_from_slice(&value)) {
@@ -433,6 +460,7 @@ impl LockTable {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let Some(entry) = lock.remove(place) else { return };
         self.claims -= 1;
+        self.usage.remove(entry.owner.as_ref(), claim_cost(name, &entry.value));
         self.bytes -= claim_bytes(name, &entry);
         step.overlay.delete(Tree::Meta, step.scope.claim_key(name, place));
         if !lock.has_claims_of(entry.session)
@@ -465,7 +493,8 @@ impl LockTable {
             }
         }
         if self.locks.get(name).is_some_and(Lock::is_idle) {
-            self.locks.remove(name);
+            let owner = self.locks.remove(name).and_then(|lock| lock.owner);
+            self.usage.remove(owner.as_ref(), name.len());
             self.bytes -= name.len() as u64;
             step.overlay.delete(Tree::Meta, step.scope.lock_key(name));
         }
@@ -483,86 +512,39 @@ impl LockTable {
         for name in &names {
             let Some(lock) = self.locks.get(name) else { continue };
             let places = lock.places_of(session);
-            let held = places.iter().filter_map(|place| lock.entry(*place));
-            let held = held.filter(|entry| entry.token.is_some()).count();
+            let mut entries = places.iter().filter_map(|place| lock.entry(*place));
+            let holder = entries.find(|entry| entry.token.is_some()).map(|it| it.owner.clone());
             for place in places {
                 self.take_out(name, place, Some(LeaveReason::SessionEnded), step);
             }
-            if held > 0 && delay_ms > 0 && !injected_bug!(DelayIgnored) {
-                self.delay(name, delay_ms, step);
+            if let Some(owner) = holder
+                && delay_ms > 0
+                && !injected_bug!(DelayIgnored)
+            {
+                self.delay(name, delay_ms, owner, step);
             }
             self.settle(name, step);
         }
     }
 
     /// Starts a lock delay. One that is in progress is never shortened.
-    fn delay(&mut self, name: &Bytes, delay_ms: u64, step: &mut Step<'_, '_>) {
+    fn delay(
+        &mut self,
+        name: &Bytes,
+        delay_ms: u64,
+        holder: Option<User>,
+        step: &mut Step<'_, '_>,
+    ) {
         let Some(lock) = self.locks.get_mut(name) else { return };
+        if lock.owner.is_none() && lock.limit.unwrap_or(0) == 0 {
+            self.usage.add(holder.as_ref(), name.len());
+            lock.owner = holder;
+        }
         let delay_ms = lock.delay.map_or(0, |delay| delay.delay_ms).max(delay_ms);
         let number = step.counters.next_serial();
         lock.delay = Some(Delay { number, delay_ms });
         step.put_lock(name, lock);
         step.effects.push(Effect::Delayed { lock: name.clone(), number, delay_ms });
-    }
-
-    /// Loads a `LOCK` or `CLAIM` record from the engine.
-    pub(crate) fn load(&mut self, key: &Bytes, value: Bytes) -> Result<(), DecodeError> {
-        let malformed = DecodeError::Truncated { what: "lock key", offset: 0, needed: 1 };
-        match key.get(8) {
-            Some(&keys::LOCK) => self.get_or_insert(&key.slice(9..)).load(value),
-            Some(&keys::CLAIM) => {
-                let (name, place) = keys::parse_claim_key(key).ok_or(malformed)?;
-                let lock = self.get_or_insert(&name);
-                let session = lock.load_claim(place, value)?;
-                let bytes = lock.entry(place).map_or(0, |entry| claim_bytes(&name, entry));
-                self.bytes += bytes;
-                self.by_session.entry(session).or_default().insert(name);
-                self.claims += 1;
-                Ok(())
-            }
-            _ => Err(malformed),
-        }
-    }
-
-    /// Checks the lock invariants and returns the records that the engine should hold.
-    pub(crate) fn inspect(
-        &self,
-        scope: &Scope,
-        leases: &LeaseTable,
-        fence: u64,
-    ) -> Result<BTreeMap<Bytes, Bytes>, String> {
-        let mut records = BTreeMap::new();
-        let mut by_session: BTreeMap<LeaseId, BTreeSet<Bytes>> = BTreeMap::new();
-        let (mut claims, mut bytes) = (0, 0);
-        for (name, lock) in &self.locks {
-            bytes += name.len() as u64;
-            if let Some(fault) = lock.fault().or(lock.is_idle().then_some("is idle but kept")) {
-                return Err(format!("lock {} {fault}", text(name)));
-            }
-            if let Some(bytes) = lock.encode() {
-                records.insert(scope.lock_key(name).into(), bytes.into());
-            }
-            for (place, entry) in lock.claims() {
-                claims += 1;
-                bytes += claim_bytes(name, entry);
-                by_session.entry(entry.session).or_default().insert(name.clone());
-                records.insert(scope.claim_key(name, place).into(), entry.encode().into());
-                if leases.get(entry.session).is_none() {
-                    let (session, name) = (entry.session, text(name));
-                    return Err(format!("lock {name} has a claim of session {session} (LOCK-4)"));
-                }
-                if entry.token.is_some_and(|token| token.0 > fence) {
-                    return Err(format!("lock {} has a token above {fence} (LOCK-1)", text(name)));
-                }
-            }
-        }
-        if by_session != self.by_session || claims != self.claims {
-            return Err(format!("{claims} claims differ from the {} indexed", self.claims));
-        }
-        if bytes != self.bytes {
-            return Err(format!("locks have {bytes} bytes, {} are counted", self.bytes));
-        }
-        Ok(records)
     }
 }
 

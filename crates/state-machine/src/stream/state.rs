@@ -11,11 +11,14 @@ use super::consumers::consumer::Consumer;
 use super::controls::Controls;
 use super::messages::ids::MessageIds;
 use crate::lock::Step;
+use crate::shares::User;
 
 /// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
 #[derive(Default, Debug)]
 pub(crate) struct StreamState {
     pub(super) options: StreamOptions,
+    /// Against whose share the stream and its schedules count.
+    pub(super) owner: Option<User>,
     pub(super) birth: u64,
     pub(super) first: u64,
     pub(super) next: u64,

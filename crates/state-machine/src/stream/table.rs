@@ -21,6 +21,7 @@ use crate::error::MachineError;
 use crate::keys::Scope;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::shares::{Share, User};
 
 /// Stream, consumer and worker.
 type Membership = (Bytes, Bytes, Worker);
@@ -100,6 +101,10 @@ impl StreamTable {
     /// The streams that the workers of a lease consume.
     pub(crate) fn of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.by_lease.get(&lease).into_iter().flatten().map(|(stream, ..)| stream)
+    }
+
+    pub(super) fn owned_by(&self, user: &User) -> impl Iterator<Item = &StreamState> {
+        self.streams.values().filter(move |it| it.owner.as_ref() == Some(user))
     }
 
     /// The stream, unless it is being deleted.
@@ -257,10 +262,18 @@ impl StreamTable {
                 "shard {shard} has {STREAMS_MAX} streams, which is the limit"
             )));
         }
+        // Dead letters belong to the owner of their stream.
+        let home = self.streams.get(&stream_home(&name));
+        let owner = home.map_or(&step.creator, |it| &it.owner).clone();
+        if let Some(user) = &owner {
+            let (of_user, of_all) = (self.owned_by(user).count() as u64, self.streams.len() as u64);
+            let share = Share { what: "streams", of_user, of_all, limit: STREAMS_MAX as u64 };
+            share.check(1, user, step.scope.shard)?;
+        }
         let birth = step.counters.next_serial();
         self.is_touched = true;
         self.changed.insert(name.clone());
-        let mut stream = StreamState::new(options, birth);
+        let mut stream = StreamState { owner, ..StreamState::new(options, birth) };
         if step.counters.rules.has(Feature::StreamGaps) {
             stream.added.sweep_from = None;
         }

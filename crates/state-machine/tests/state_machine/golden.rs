@@ -16,9 +16,9 @@ use atoll_state_machine::{
     AbsorbOp, AcquireOp, BatchReader, BatchWriter, Busy, Chunk, Command, CommandId, CommitRecord,
     Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryLimits, HistoryOp,
     IntentOp, IntentReply, KeyEnd, KeyRange, KeyValue, LeaseOp, LeaseReply, LockHolder, LockOp,
-    LockReply, LockRequestId, MachineLimits, MarkOp, MergeOp, Mode, Op, PartKey, Proposer, PutOp,
-    RangePage, RangeQuery, Relation, Reply, Right, Space, SplitOp, Swept, Token, TxnId, TxnOp,
-    TxnResult, TxnStep, ValidTokens, Wait,
+    LockReply, LockRequestId, MachineLimits, MarkOp, MergeOp, Mode, Op, OwnedOp, PartKey, Proposer,
+    PutOp, RangePage, RangeQuery, Relation, Reply, Right, Space, SplitOp, Swept, Token, TxnId,
+    TxnOp, TxnResult, TxnStep, ValidTokens, Wait,
 };
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
@@ -167,7 +167,11 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
     ];
     let format_6 = [("use format 6 rules", HistoryOp::UseFormat6Rules)];
     let history = format_5.into_iter().chain(format_6).map(|(name, op)| (name, Op::History(op)));
-    earlier.chain(history).chain([("txn for etcd", Op::EtcdTxn(TxnOp::default()))])
+    let op = Op::Lock(LockOp::SetSemaphore { lock: "l".into(), limit: 2 });
+    let owned = Op::Owned(Box::new(OwnedOp { user: "a".into(), op }));
+    earlier
+        .chain(history)
+        .chain([("txn for etcd", Op::EtcdTxn(TxnOp::default())), ("owned", owned)])
 }
 
 /// The commands of format 4 on history and fencing marks.

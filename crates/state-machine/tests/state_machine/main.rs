@@ -24,6 +24,7 @@ mod retention;
 mod segments;
 mod session_archive;
 mod sessions;
+mod shares;
 mod split;
 mod stream_delays;
 mod stream_format_2;

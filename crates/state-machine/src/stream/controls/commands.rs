@@ -15,6 +15,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::shares::Share;
 use crate::stream::consumers::delay::Now;
 use crate::stream::jetstream::pull_state::is_selected;
 use crate::stream::records::lookup::Lookup;
@@ -141,7 +142,7 @@ impl StreamTable {
             return Ok(());
         }
         self.check_schedule(&id, &schedule)?;
-        self.check_schedule_bytes(&id, &schedule)?;
+        self.check_schedule_bytes(&id, &schedule, step)?;
         let version = step.counters.next_serial();
         let state = match before.cloned() {
             Some(mut state) => {
@@ -171,8 +172,13 @@ impl StreamTable {
         Ok(())
     }
 
-    fn check_schedule_bytes(&self, id: &ControlId, schedule: &Schedule) -> Result<(), Stop> {
-        let controls = &self.live(&id.stream)?.controls;
+    fn check_schedule_bytes(
+        &self,
+        id: &ControlId,
+        schedule: &Schedule,
+        step: &Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let StreamState { controls, owner, .. } = self.live(&id.stream)?;
         let before = controls.schedules.get(&id.name).map_or(0, |it| it.schedule.cost());
         let added = schedule.cost().saturating_sub(before);
         let in_shard = self.streams.values().map(|it| it.controls.schedule_bytes()).sum();
@@ -189,7 +195,10 @@ impl StreamTable {
                 )));
             }
         }
-        Ok(())
+        let Some(user) = owner else { return Ok(()) };
+        let of_user = self.owned_by(user).map(|it| it.controls.schedule_bytes()).sum();
+        let (what, limit) = ("bytes of schedules", SHARD_SCHEDULE_BYTES_MAX);
+        Ok(Share { what, of_user, of_all: in_shard, limit }.check(added, user, step.scope.shard)?)
     }
 
     fn store_schedule(

@@ -18,6 +18,7 @@ use atoll_storage::engine::known_part;
 use bytes::Bytes;
 
 use crate::keys::{self, Scope, Span};
+use crate::shares::{read_head, write_head};
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::consumer::{Consumer, Member, Open, State};
 use crate::stream::consumers::progress::Progress;
@@ -177,7 +178,7 @@ pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
         None if stream.added != Format3Fields::default() => VERSION_EXTENDED,
         None => VERSION,
     };
-    stream.options.encode(w.u8(version));
+    stream.options.encode(write_head(&mut w, version, stream.owner.as_ref()));
     w.varint(stream.birth).varint(stream.first).varint(stream.next).varint(stream.bytes);
     w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
     if version >= VERSION_EXTENDED {
@@ -198,12 +199,10 @@ pub(crate) fn encode_stream(stream: &StreamState) -> Vec<u8> {
 
 pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     let mut r = Reader::new(bytes);
-    let version = r.u8("stream version")?;
-    if !(VERSION..=VERSION_WITH_EXTRAS).contains(&version) {
-        return Err(unknown("stream version", version));
-    }
+    let (version, owner) = read_head(&mut r, VERSION_WITH_EXTRAS, "stream version")?;
     let options = StreamOptions::decode(&mut r)?;
     let mut stream = StreamState::new(options, r.varint("stream birth")?);
+    stream.owner = owner;
     stream.first = r.varint("first offset")?;
     stream.next = r.varint("next offset")?;
     stream.bytes = r.varint("stream bytes")?;

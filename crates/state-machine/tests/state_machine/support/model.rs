@@ -65,6 +65,7 @@ impl Model {
             | Op::ExpiringPut(..)
             | Op::Increment(_)
             | Op::EtcdTxn(_)
+            | Op::Owned(_)
             | Op::ExpireKeys
             | Op::DropHistory => fail(Code::Unsupported),
             Op::Compact { revision } => {

@@ -1,5 +1,6 @@
-//! Who has asked for a lease. Since format 4.
+//! Who has asked for a lease, since format 4, or for a stream or semaphore, since format 6.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::LeaseId;
@@ -7,6 +8,9 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
 use crate::command::Op;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
+use crate::lock_op::LockOp;
+use crate::pull_op::PullOp;
+use crate::stream_op::StreamOp;
 
 /// The longest name of a user or a host that a lease stores.
 const NAME_BYTES_MAX: usize = 255;
@@ -29,6 +33,15 @@ pub struct OwnedGrant {
     pub grant: LeaseOp,
     /// Who asks for it.
     pub owner: Owner,
+}
+
+/// A command whose stream or semaphore counts against a user's share of the shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OwnedOp {
+    /// The name of the user.
+    pub user: Arc<str>,
+    /// The creation of a stream, or the setting of a semaphore.
+    pub op: Op,
 }
 
 /// The owner of a lease or session.
@@ -96,6 +109,29 @@ impl Op {
                 Some(owner) => Self::OwnedGrant(Box::new(OwnedGrant { grant, owner })),
                 None => Self::Lease(grant),
             };
+        }
+    }
+
+    pub(crate) fn may_be_owned(&self) -> bool {
+        matches!(
+            self,
+            Self::Lock(LockOp::SetSemaphore { .. })
+                | Self::Stream(
+                    StreamOp::Create { .. }
+                        | StreamOp::Pull { op: PullOp::Configure { creates: true, .. }, .. }
+                )
+        )
+    }
+
+    /// Replaces the user for whom a stream or semaphore is made. Other commands stay as they are.
+    pub fn replace_creator(&mut self, owner: impl FnOnce() -> Option<Owner>) {
+        if let Self::Owned(owned) = self {
+            *self = owned.op.clone();
+        }
+        if self.may_be_owned()
+            && let Some(owner) = owner().filter(|it| it.has_share)
+        {
+            *self = Self::Owned(Box::new(OwnedOp { user: owner.user.into(), op: self.clone() }));
         }
     }
 }

@@ -1,0 +1,94 @@
+//! Users' shares of a shard's streams and locks.
+
+use atoll_base::LeaseId;
+use atoll_state_machine::{
+    AcquireOp, Command, HistoryOp, LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, Op, Owner,
+    Reply, StreamOp, StreamOptions, Wait,
+};
+
+use crate::support::Replica;
+
+/// A shard in which user `1` has session 1, and user `2` session 2.
+fn shard() -> Replica {
+    let limits = MachineLimits { locks_max: 100, claims_max: 200, ..MachineLimits::default() };
+    let mut shard = Replica::new(limits);
+    shard.run(0, Command::anonymous(Op::History(HistoryOp::UseFormat6Rules)));
+    assert!([1, 2].into_iter().all(|user| run(&mut shard, user, grant(user))));
+    shard
+}
+
+fn grant(user: u64) -> Op {
+    Op::Lease(LeaseOp::Grant { id: Some(LeaseId(user)), ttl_ms: 9000, lock_delay_ms: 9000 })
+}
+
+/// Returns whether the command is within the user's share.
+fn run(shard: &mut Replica, user: u64, mut op: Op) -> bool {
+    let owner = || Some(Owner { user: user.to_string(), has_share: true, ..Owner::default() });
+    op.replace_owner(owner);
+    op.replace_creator(owner);
+    let Reply::Failed(failure) = shard.run(0, Command::anonymous(op)) else { return true };
+    assert!(failure.message.starts_with(&format!("user {user} would have")), "{failure}");
+    false
+}
+
+/// Makes item `n` of a user.
+type Take = fn(u64, u64) -> Op;
+
+fn fill(shard: &mut Replica, user: u64, take: Take) -> u64 {
+    (0..2000).take_while(|n| run(shard, user, take(user, *n))).count() as u64
+}
+
+fn acquire(user: u64, lock: String, request: u64) -> Op {
+    let claim = LockRequestId { lock: lock.into(), session: LeaseId(user), request };
+    Op::Lock(LockOp::Acquire(AcquireOp {
+        claim,
+        mode: Mode::Shared,
+        wait: Wait::No,
+        value: "v".into(),
+    }))
+}
+
+const LOCK: Take = |user, n| acquire(user, format!("{user}/{n}"), 1);
+const CLAIM: Take = |user, n| acquire(user, user.to_string(), n + 1);
+const SEMAPHORE: Take =
+    |user, n| Op::Lock(LockOp::SetSemaphore { lock: format!("{user}/{n}").into(), limit: 1 });
+const STREAM: Take = |user, n| {
+    Op::Stream(StreamOp::Create {
+        stream: format!("{user}/{n}").into(),
+        options: StreamOptions::default(),
+    })
+};
+
+#[test]
+fn each_user_gets_nine_tenths_of_what_the_others_leave_also_after_a_restart() {
+    for (take, share) in [(LOCK, 90), (CLAIM, 180), (SEMAPHORE, 90), (STREAM, 900)] {
+        let mut shard = shard();
+        assert_eq!(fill(&mut shard, 1, take), share);
+        let hash = shard.hash();
+        shard.reopen();
+        assert_eq!(shard.hash(), hash);
+        assert_eq!(fill(&mut shard, 1, take), share, "a repeat takes nothing");
+        assert_eq!(fill(&mut shard, 2, take), share / 10);
+    }
+}
+
+#[test]
+fn share_returns_when_a_session_ends() {
+    let mut shard = shard();
+    assert_eq!(fill(&mut shard, 1, LOCK), 90);
+    assert!(run(&mut shard, 1, Op::Lease(LeaseOp::Revoke { id: LeaseId(1) })));
+    assert_eq!(fill(&mut shard, 1, SEMAPHORE), 90);
+    shard.state_machine.check(&shard.engine).unwrap();
+}
+
+#[test]
+fn lock_in_a_delay_counts_for_its_last_holder() {
+    let mut shard = shard();
+    assert_eq!(fill(&mut shard, 1, LOCK), 90);
+    let birth = shard.state_machine.lease(LeaseId(1)).unwrap().birth;
+    let term = shard.entry(0, &[]).term;
+    assert!(run(&mut shard, 1, Op::Lease(LeaseOp::Expire { id: LeaseId(1), birth, term })));
+    shard.state_machine.check(&shard.engine).unwrap();
+    shard.reopen();
+    assert!(!run(&mut shard, 1, SEMAPHORE(1, 100)));
+}
