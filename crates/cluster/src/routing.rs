@@ -13,10 +13,8 @@ mod tests;
 
 use atoll_base::{Epoch, NodeId, Role};
 
-pub use leader_search::LeaderSearch;
+pub use leader_search::{LeaderSearch, candidates};
 pub use proximity::{Avoided, Location, Proximity, as_follower_read, avoid_for};
-
-use leader_search::candidates;
 
 use crate::catalog::Catalog;
 use crate::descriptor::Descriptor;

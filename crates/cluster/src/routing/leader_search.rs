@@ -61,7 +61,8 @@ impl LeaderSearch {
 
 /// The nodes that may serve a shard: its voters, and in a strict shard the source of a move and the
 /// nodes that are being removed. Those may still lead after the descriptor has dropped them.
-pub(super) fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<NodeId> {
+#[must_use]
+pub fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<NodeId> {
     let changes = catalog
         .balance()
         .running()

@@ -10,7 +10,9 @@ use std::time::Duration;
 use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId, Time};
 use atoll_cluster::call::{CommandIds, IdPool, Next, Retries};
 use atoll_cluster::retry::{RetryPolicy, Target};
-use atoll_cluster::{CallerId, Protocol, RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_cluster::{
+    CallerId, Protocol, RequestBody, ResponseBody, ShardRequest, ShardResponse, routing,
+};
 use atoll_state_machine::CommandId;
 
 use super::retrying_call::{End, RetryingCall};
@@ -323,16 +325,29 @@ impl<J> RequestSlots<J> {
         Some(body.clone())
     }
 
+    fn nodes_to_try(&mut self, shard: ShardId, ctx: &ClientContext<'_>) -> Vec<NodeId> {
+        let (mut nodes, catalog) = (ctx.shell.members(shard), &ctx.record.catalog);
+        if shard != ShardId::SYSTEM {
+            return nodes;
+        }
+        // Like the library, look for the catalog also at the seeds, which are all nodes.
+        if self.rng.chance(1, 4) {
+            return (1..=ctx.shell.shape.all_nodes() as u64).map(NodeId).collect();
+        }
+        // And at the nodes that are leaving. A cancel of their removal must reach them.
+        if let Some(descriptor) = catalog.live_shard(shard) {
+            let all = routing::candidates(catalog, descriptor).into_iter();
+            nodes.extend(all.filter(|it| descriptor.role_of(*it).is_none()));
+        }
+        nodes
+    }
+
     fn attempt(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let (Some(mut body), Some(running)) = (self.route(slot, ctx), &self.slots[slot].job) else {
             return self.set_timer(slot, Duration::ZERO, ctx);
         };
         let RetryingCall { shard, epoch, node, .. } = running.retrying;
-        let mut members = ctx.shell.members(shard);
-        // Like the library, look for the catalog also at the seeds, which are all nodes.
-        if shard == ShardId::SYSTEM && self.rng.chance(1, 4) {
-            members = (1..=ctx.shell.shape.all_nodes() as u64).map(NodeId).collect();
-        }
+        let members = self.nodes_to_try(shard, ctx);
         // Any member answers a read, by asking the leader.
         let is_read = matches!(body, RequestBody::Get { .. } | RequestBody::Range { .. });
         let anywhere = is_read && self.rng.chance(1, 4);

@@ -11,3 +11,8 @@ fn leader_that_has_missed_the_upgrade_ends_no_delay_early() {
 fn client_finds_a_leader_among_the_nodes_that_are_being_removed() {
     assert_eq!(run(&Options::new(4_320_704)).violation, None);
 }
+
+#[test]
+fn removals_that_leave_the_catalog_only_a_dead_member_can_be_cancelled() {
+    assert_eq!(run(&Options::new(4_330_475)).violation, None);
+}
