@@ -84,6 +84,9 @@ impl Mix {
                 (mix.balances, mix.retires_late) = (script.drains.is_some(), script.is_late);
                 (mix.is_skewed, mix.regions) = (script.is_skewed, script.regions.clone());
                 mix.leaderless = script.has_leaderless.then_some(shape.replicas);
+                let sets_clocks =
+                    script.faults.iter().any(|it| it.kind == FaultKind::WrongMajority);
+                mix.time_user_seed = sets_clocks.then_some(options.seed ^ TIME_USER_SEED);
             }
             (None, Focus::Any | Focus::Scale) => mix.draw(options, shape, &mut rng),
             (None, Focus::Leaderless) => mix.concentrate(options, shape, settings, &mut rng),

@@ -257,11 +257,18 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
             }
             (FaultKind::Partition, Fault::Partition { side })
         }
+        "set-back-clocks" => {
+            words.expect("by")?;
+            let by_ms =
+                -i64::from(u32::try_from(words.duration()?.as_millis()).unwrap_or(u32::MAX));
+            (FaultKind::WrongMajority, Fault::WrongMajority { by_ms, restarts: false })
+        }
         "storm" => (FaultKind::Storm, Fault::Storm),
         other => {
             return Err(format!(
                 "`{other}` is not a fault; known: crash, rot, blackout, pause, isolate, mute, \
-                 deafen, stall, hang, slow, fill, fail-sync, transfer, part, storm, cut, lose"
+                 deafen, stall, hang, slow, fill, fail-sync, transfer, part, storm, cut, lose, \
+                 set-back-clocks"
             ));
         }
     })

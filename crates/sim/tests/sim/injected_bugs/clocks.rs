@@ -9,8 +9,8 @@ fn ttl_that_begins_at_a_disputed_time_is_caught() {
 
 #[test]
 fn read_at_overwritten_dates_is_caught() {
-    let checkers = ["true time", "transfers: a read over all shards"];
-    is_caught_among(&[FaultKind::WrongMajority], InjectedBug::OverwrittenDatesRead, &checkers);
+    let script = "clocks_behind_until_a_correction.txt";
+    is_caught_by_script(script, InjectedBug::OverwrittenDatesRead, &["true time"]);
 }
 
 #[test]
