@@ -61,12 +61,13 @@ impl World {
         let now = self.fabric.now();
         // A client reads the catalog from a node that it reaches.
         let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
-        let catalog = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
-        // If they have all restarted and no replica of the catalog is up, it has the last catalog.
-        // Without a keyspace in its map, the prober would send that keyspace nothing.
+        let view = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
+        // Nodes that restart while the catalog has no leader may have an older one. A client keeps its
+        // map then. Without a keyspace in its map, the prober would send that keyspace nothing.
         let (read, newest) = (&*self.record.catalog, &self.observer.catalog);
-        let has_all = newest.keyspaces().all(|it| read.keyspace_name(it.id).is_some());
-        let catalog = catalog.unwrap_or(if has_all { read } else { newest }).clone();
+        let has_all =
+            |map: &&Catalog| newest.keyspaces().all(|it| map.keyspace_name(it.id).is_some());
+        let catalog = view.into_iter().chain([read]).find(has_all).unwrap_or(newest).clone();
         let (due, blocked) = self.shards_that_must_serve(&catalog);
         let (agents, mut ctx) = self.ctx();
         let prober = agents.prober.as_mut().expect("a world with phases has a prober");

@@ -16,3 +16,8 @@ fn client_finds_a_leader_among_the_nodes_that_are_being_removed() {
 fn removals_that_leave_the_catalog_only_a_dead_member_can_be_cancelled() {
     assert_eq!(run(&Options::new(4_330_475)).violation, None);
 }
+
+#[test]
+fn shard_serves_although_its_restarted_node_has_an_older_catalog() {
+    assert_eq!(run(&Options::new(4_340_783)).violation, None);
+}
