@@ -49,3 +49,24 @@ pub fn next_member(catalog: &Catalog, descriptor: &Descriptor, node: NodeId) -> 
     let place = nodes.iter().position(|it| *it == node).map_or(0, |p| p + 1);
     nodes.get(place % nodes.len().max(1)).copied()
 }
+
+/// Tries the members of one shard in turn. A member that is cut off may name a former leader for ever,
+/// so the turn goes on from the member that was chosen last, wherever that one has sent the client.
+#[derive(Default, Debug)]
+pub struct MemberRotation {
+    last: Option<NodeId>,
+}
+
+impl MemberRotation {
+    /// The node to try after an attempt at `failed`.
+    pub fn next(
+        &mut self,
+        catalog: &Catalog,
+        shard: &Descriptor,
+        failed: NodeId,
+    ) -> Option<NodeId> {
+        let next = next_member(catalog, shard, self.last.unwrap_or(failed));
+        self.last = if next == Some(failed) { next_member(catalog, shard, failed) } else { next };
+        self.last
+    }
+}

@@ -18,7 +18,7 @@ use atoll_client_connection::options::Options;
 use atoll_cluster::call::{Call, Next, Retries};
 use atoll_cluster::leaderless::{only_leaderless, unsupported};
 use atoll_cluster::retry::Target;
-use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
+use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -433,7 +433,7 @@ impl Inner {
                 let next = order.iter().skip_while(|node| **node != route.node).nth(1);
                 next.or(order.first()).copied()
             }
-            None => routing::next_member(&map.catalog, descriptor, route.node),
+            None => route.state.rotation().next(&map.catalog, descriptor, route.node),
         }
     }
 }

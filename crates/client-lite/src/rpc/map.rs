@@ -14,7 +14,7 @@ use atoll_client_connection::link::Connector;
 use atoll_client_connection::node_connection::NodeConnection;
 use atoll_client_connection::options::Options;
 use atoll_cluster::leaderless::unsupported;
-use atoll_cluster::routing::{Avoided, Location, Proximity};
+use atoll_cluster::routing::{Avoided, Location, MemberRotation, Proximity};
 use atoll_cluster::shared_map::SharedMap;
 use atoll_cluster::{Catalog, Descriptor, Protocol, routing};
 use bytes::Bytes;
@@ -35,6 +35,7 @@ pub(crate) struct ShardState {
     /// The time and result of the last search for a leader, which all slow calls share.
     pub(crate) last_search: tokio::sync::Mutex<Option<(Instant, NodeId)>>,
     avoided: Mutex<Avoided>,
+    rotation: Mutex<MemberRotation>,
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
     pub(crate) ids: SharedIds,
@@ -50,6 +51,10 @@ impl ShardState {
     /// The replicas that get no reads for now.
     pub(crate) fn avoided(&self) -> MutexGuard<'_, Avoided> {
         self.avoided.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn rotation(&self) -> MutexGuard<'_, MemberRotation> {
+        self.rotation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {

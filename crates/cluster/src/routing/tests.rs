@@ -123,3 +123,13 @@ fn silent_voter_does_not_delay_the_search() {
     assert_eq!(search.take_due(after(2)), [NodeId(4)]);
     assert_eq!(search.on_response(NodeId(4), &status("leader"), after(2)), Some(NodeId(4)));
 }
+
+#[test]
+fn rotation_reaches_all_members_although_each_names_a_former_leader() {
+    let (catalog, shard) = (catalog(), shard(&[1, 2, 3].map(|it| (it, Role::Voter))));
+    for (former, expected) in [(4, [1, 2, 3, 1]), (1, [2, 3, 2, 3])] {
+        let mut rotation = MemberRotation::default();
+        let tried = [(); 4].map(|()| rotation.next(&catalog, &shard, NodeId(former)).unwrap().0);
+        assert_eq!(tried, expected);
+    }
+}

@@ -46,6 +46,7 @@ struct Client {
     retries: Retries,
     catalog: Catalog,
     leaders: BTreeMap<ShardId, NodeId>,
+    rotations: BTreeMap<ShardId, routing::MemberRotation>,
     /// Children of a split whose keys the parent has refused.
     split_off: BTreeSet<ShardId>,
     streams: BTreeMap<NodeId, CallerId>,
@@ -86,6 +87,7 @@ impl Prober {
             rng,
             catalog: Catalog::new(),
             leaders: BTreeMap::new(),
+            rotations: BTreeMap::new(),
             split_off: BTreeSet::new(),
             streams: BTreeMap::new(),
             last_request: 0,
@@ -255,15 +257,17 @@ impl Probe {
         if let Some(expired) = next.expired_id {
             self.ids.retire(expired);
         }
+        let rotation = client.rotations.entry(id).or_default();
         let leader = match next.target {
             Target::Same => Some(node),
             Target::Node(leader) => Some(leader),
-            Target::Another => routing::next_member(&client.catalog, &shard, node),
+            Target::Another => rotation.next(&client.catalog, &shard, node),
             Target::Refreshed => {
                 client.split_off.extend(child);
                 // The library looks for the leader if it can't read a newer catalog.
                 let known = client.catalog.live_shard(id).filter(|it| it.epoch == shard.epoch);
-                known.and_then(|it| next.leader.or(routing::next_member(&client.catalog, it, node)))
+                known
+                    .and_then(|it| next.leader.or_else(|| rotation.next(&client.catalog, it, node)))
             }
         };
         match leader {

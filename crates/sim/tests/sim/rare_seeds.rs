@@ -21,3 +21,8 @@ fn removals_that_leave_the_catalog_only_a_dead_member_can_be_cancelled() {
 fn shard_serves_although_its_restarted_node_has_an_older_catalog() {
     assert_eq!(run(&Options::new(4_340_783)).violation, None);
 }
+
+#[test]
+fn client_passes_a_learner_that_names_a_former_leader() {
+    assert_eq!(run(&Options::new(4_343_988)).violation, None);
+}
