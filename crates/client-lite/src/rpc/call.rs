@@ -398,16 +398,20 @@ impl Inner {
     async fn follow(&self, next: Next, route: &Route, deadline: Instant) -> Result<(), Failure> {
         let Next { target, leader, wait, end, .. } = next;
         tracing::trace!(shard = %route.shard, node = %route.node, ?wait, ?target, ?end, "retry");
+        // A hint without an address would send the next attempt to the first voter again.
+        let has_address = |node: &NodeId| self.map.load().node(*node).is_ok();
         match target {
             Target::Same => {}
-            Target::Node(node) => route.state.learn_leader(Some(node)),
-            Target::Another => route.state.learn_leader(self.another(route)),
+            Target::Node(node) if has_address(&node) => route.state.learn_leader(Some(node)),
+            Target::Node(_) | Target::Another => route.state.learn_leader(self.another(route)),
             Target::Refreshed => {
                 route.child.iter().for_each(|child| child.leave_parent());
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
                 if self.refresh_map(soon).await.is_err() {
                     // Without a newer map, only the leader may serve the request.
-                    route.state.learn_leader(leader.or_else(|| self.another(route)));
+                    route
+                        .state
+                        .learn_leader(leader.filter(has_address).or_else(|| self.another(route)));
                 } else if route.state.leader() == Some(route.node) {
                     route.state.learn_leader(None);
                 }
@@ -421,11 +425,11 @@ impl Inner {
 
     /// The next replica to try, or the one that a concurrent call has already switched to.
     fn another(&self, route: &Route) -> Option<NodeId> {
-        let current = route.state.leader();
+        let map = self.map.load();
+        let current = route.state.leader().filter(|node| map.node(*node).is_ok());
         if current.is_some_and(|leader| leader != route.node) {
             return current;
         }
-        let map = self.map.load();
         let descriptor: &Descriptor = map.shard(route.shard).ok()?;
         match map.proximity().filter(|_| route.protocol.is_hashed()) {
             Some(proximity) => {

@@ -26,7 +26,7 @@ use atoll_client_connection::link::BoxFuture;
 use atoll_client_connection::node_connection::{CallSpec, WatchItem, WatchStream};
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::{
-    Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec,
+    Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec, routing,
 };
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -111,7 +111,10 @@ impl CatalogWatcher {
         if let Ok(descriptor) = map.shard(ShardId::SYSTEM) {
             let leader = map.route(descriptor).ok().map(|p| p.node);
             let members = descriptor.members.iter().map(|m| m.node);
-            let nodes = leader.into_iter().chain(members);
+            let nodes = leader
+                .into_iter()
+                .chain(members)
+                .chain(routing::candidates(&map.catalog, descriptor));
             candidates.extend(nodes.filter_map(|n| map.node(n).ok()).cloned());
         }
         candidates.extend(map.seeds.iter().cloned());

@@ -571,3 +571,14 @@ async fn slow_call_to_a_responsive_leader_polls_no_other_node() {
     keys.with_timeout(Duration::from_secs(1)).put("a", "2").await.unwrap_err();
     assert_eq!(fake.requests(3), before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn leader_without_an_address_does_not_keep_the_client_at_a_dead_voter() {
+    let fake = Fake::new(3);
+    let keys = fake.client().await.keyspace("default").with_timeout(Duration::from_secs(2));
+    fake.move_leader(2, 9);
+    keys.put("a", "1").await.unwrap_err();
+    fake.down(1);
+    fake.move_leader(2, 3);
+    keys.put("a", "2").await.unwrap();
+}
