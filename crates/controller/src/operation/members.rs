@@ -10,6 +10,7 @@ use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
 use atoll_cluster::descriptor::{Descriptor, Protocol};
+use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::{balance, members, operation};
 use atoll_cluster::report::Reports;
 use atoll_cluster::request::ResponseBody;
@@ -289,6 +290,19 @@ impl Pass<'_> {
             }
         }
         let to = replacement(catalog, &reports, shard, node);
+        let needs_vote = |it: Rules<'_>| {
+            let votes = shard.members.iter().filter(|member| member.role.votes()).count();
+            it.policy.survives_region
+                && (votes <= it.replicas || it.weakens(shard, it.after(shard, Some(node), None)))
+        };
+        if to.is_none() && Rules::explicit(catalog, shard.keyspace).is_some_and(needs_vote) {
+            let text = format!(
+                "shard {} needs the vote of node {node} to survive the loss of a region: add \
+                 another node in its region first",
+                shard.shard
+            );
+            return Err(Failure::new(Code::PreconditionFailed, text).into());
+        }
         let is_needed = shard.protocol != Protocol::Raft
             || shard.members.len() < 3
             || members::remove(catalog, shard.shard, node).is_err();

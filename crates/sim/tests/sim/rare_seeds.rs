@@ -26,3 +26,8 @@ fn shard_serves_although_its_restarted_node_has_an_older_catalog() {
 fn client_passes_a_learner_that_names_a_former_leader() {
     assert_eq!(run(&Options::new(4_343_988)).violation, None);
 }
+
+#[test]
+fn voter_that_a_survival_goal_needs_does_not_become_a_learner() {
+    assert_eq!(run(&Options::new(4_354_794)).violation, None);
+}
