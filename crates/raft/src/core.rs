@@ -269,8 +269,14 @@ impl RaftCore {
         if to != self.config.id || from == self.config.id {
             return;
         }
+        let is_new_term = term > self.term;
         if !self.check_term(t, from, term, &body) {
             return;
+        }
+        if let Body::Heartbeat { commit, .. } = body
+            && (commit > self.log.last() || is_new_term && commit > LogIndex::ZERO)
+        {
+            self.on_acknowledgement_forgotten();
         }
         if self.log_is_lost && !matches!(body, Body::PreVote { .. }) {
             return self.on_message_without_log(t, from, body);

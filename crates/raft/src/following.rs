@@ -153,7 +153,9 @@ impl RaftCore {
         if !self.accept_leader(t, from) {
             return;
         }
-        self.commit_to(commit);
+        // The leader may still rely on acknowledgements of entries that are lost.
+        let matched = if self.awaits_recovery_target() { self.verified } else { commit };
+        self.commit_to(commit.min(matched));
         if round > 0 && !self.report_loss(t, from) {
             self.send(t, from, Body::HeartbeatReply { round });
         }

@@ -38,7 +38,7 @@
 use atoll_base::{LogIndex, NodeId, Role};
 
 use crate::config::injected_bug;
-use crate::core::{RaftCore, StepContext};
+use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::message::Body;
 use crate::progress::SendState;
 use crate::quorum::{LogLoss, VoteDecision};
@@ -106,12 +106,34 @@ impl RaftCore {
             return;
         }
         self.log_is_lost = true;
+        self.begin_log_generation();
+        self.become_follower(t, self.term, None);
+    }
+
+    /// Starts a recovery because a heartbeat shows that the disk has lost its latest writes.
+    ///
+    /// A heartbeat's commit index is at most what this replica has acknowledged in the heartbeat's
+    /// term. So that term and that index were durable here. Without a new generation, the leader
+    /// would never send the missing entries again. The rest of the log is intact, and stays.
+    pub(crate) fn on_acknowledgement_forgotten(&mut self) {
+        if self.role == CoreRole::Follower && !self.is_recovering() {
+            atoll_base::cov_mark!("a follower had forgotten an acknowledgement");
+            self.log_loss = LogLoss::Votes;
+            self.begin_log_generation();
+        }
+    }
+
+    fn begin_log_generation(&mut self) {
         self.counters.log_corruptions += 1;
         self.recovery = RecoveryProgress::default();
         self.log_generation += 1;
         self.verified = LogIndex::ZERO;
         self.acknowledged = LogIndex::ZERO;
-        self.become_follower(t, self.term, None);
+    }
+
+    /// Whether this replica is recovering, and the leader has not responded to its report yet.
+    pub(crate) fn awaits_recovery_target(&self) -> bool {
+        self.is_recovering() && self.recovery.recovery_target.is_none()
     }
 
     pub(crate) fn on_recover_to(
@@ -181,7 +203,7 @@ impl RaftCore {
     /// Reports a lost log or state to the leader; repeated with every heartbeat. Returns `true` if
     /// the replica must not respond to the heartbeat itself.
     pub(crate) fn report_loss(&mut self, t: &mut StepContext<'_>, leader: NodeId) -> bool {
-        if self.log_is_lost || self.is_recovering() && self.recovery.recovery_target.is_none() {
+        if self.log_is_lost || self.awaits_recovery_target() {
             let (log_generation, log_is_lost) = (self.log_generation, self.log_is_lost);
             let vote_is_lost = self.log_loss == LogLoss::Votes;
             self.send_after(

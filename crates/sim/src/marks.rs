@@ -24,6 +24,7 @@ pub const ALL: &[&str] = &[
     "a failed assertion quarantined a replica",
     "a failed backup left the in-sync set",
     "a follower did not quiesce under an unmonitored leader",
+    "a follower had forgotten an acknowledgement",
     "a follower left the snapshot state by an acknowledgement",
     "a follower lost the snapshot it was pulling",
     "a follower needs entries that the log has cut",

@@ -82,6 +82,53 @@ fn learner_is_rebuilt_while_a_voter_is_down() {
     assert_eq!(w.core(n(4)).log_loss(), LogLoss::None);
 }
 
+/// Runs `later`, and then restarts `node` from the disk that it had before.
+fn restart_from_older_copy(w: &mut World, node: NodeId, later: impl FnOnce(&mut World)) {
+    let replica = w.replica(node);
+    let copy = (replica.disk.clone(), replica.disk_hard, replica.persisted);
+    later(w);
+    w.crash(node, 0);
+    let replica = w.replicas.get_mut(&node).expect("a replica");
+    (replica.disk, replica.disk_hard, replica.persisted) = copy;
+    replica.is_older_copy = true;
+    w.start(node);
+}
+
+fn assert_recovers_from_the_log(w: &mut World, node: NodeId, leader: u64) {
+    run(w, &[leader], 10);
+    assert_eq!(w.core(node).log_generation(), 1);
+    assert_eq!(w.core(node).log_loss(), LogLoss::None);
+    assert_eq!(w.core(node).counters().snapshots_installed, 0);
+    assert_eq!(w.leader(), Some(n(leader)));
+    assert!(w.has_converged());
+}
+
+#[test]
+fn follower_gets_the_acknowledged_entries_that_its_disk_has_lost() {
+    let mut w = led(&[1, 2, 3]);
+    restart_from_older_copy(&mut w, n(3), |w| {
+        w.propose(n(1), &["a", "b"]);
+        w.settle();
+    });
+    assert_recovers_from_the_log(&mut w, n(3), 1);
+}
+
+#[test]
+fn follower_that_has_lost_a_term_does_not_commit_its_replaced_entries() {
+    let mut w = led(&[1, 2, 3]);
+    cut(&mut w, 1, &[2, 3]);
+    w.propose(n(1), &["a", "b", "c"]);
+    w.settle();
+    restart_from_older_copy(&mut w, n(1), |w| {
+        elect(w, n(2));
+        w.cuts.clear();
+        run(w, &[2], 10);
+        assert!(w.has_converged());
+    });
+    assert!(w.core(n(1)).last_index() > w.core(n(2)).last_index());
+    assert_recovers_from_the_log(&mut w, n(1), 2);
+}
+
 /// As after a snapshot install that was interrupted.
 fn lose_state(w: &mut World, node: NodeId) {
     w.replicas.get_mut(&node).expect("a replica").health = crate::world::Health::NoState;

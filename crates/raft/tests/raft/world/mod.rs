@@ -61,6 +61,8 @@ pub struct Replica {
     /// The snapshot that is being installed.
     pub install: Option<Snapshot>,
     pub starts: u64,
+    /// Whether its disk was replaced by an earlier state, which the core is not told.
+    pub is_older_copy: bool,
 }
 
 /// The condition of a replica's disk.
@@ -173,6 +175,7 @@ impl World {
             health: Health::Intact,
             install: None,
             starts: 0,
+            is_older_copy: false,
         };
         self.replicas.insert(node, replica);
         self.start(node);
@@ -245,8 +248,13 @@ impl World {
         let name = self.checking.then(|| show::name(&input)).flatten();
         let before = (core.role(), core.is_quiesced(), core.membership().is_joint());
         let followed = core.membership_index();
+        let is_heartbeat =
+            matches!(input, Input::Message(Message { body: Body::Heartbeat { .. }, .. }));
+        let log_generation = core.log_generation();
         core.step(self.now, input, &replica.log, &mut out);
         if self.checking {
+            let reports_loss = is_heartbeat && core.log_generation() > log_generation;
+            assert!(!reports_loss || replica.is_older_copy, "{node} reports a loss without one");
             core.validate_output(&out);
         }
         let mut log_changed = core.membership_index() != followed;
