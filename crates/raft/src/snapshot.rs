@@ -61,6 +61,11 @@ impl RaftCore {
         self.commit_to(index);
         self.verified = self.verified.max(index);
         self.acknowledge(t, from);
+        if self.state == StateHealth::Lost {
+            // The log begins after the snapshot, so this replica needs a later one.
+            let (installed, log_generation) = (false, self.log_generation);
+            self.send(t, from, Body::SnapshotReply { index, installed, log_generation });
+        }
     }
 
     /// Whether an offered snapshot is still needed. Check this before replacing any state.

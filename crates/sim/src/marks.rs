@@ -29,6 +29,7 @@ pub const ALL: &[&str] = &[
     "a follower lost the snapshot it was pulling",
     "a follower needs entries that the log has cut",
     "a follower needs what came before the log",
+    "a follower refused a snapshot that ends before its log",
     "a follower replaced its log's end",
     "a follower reported lost entries",
     "a follower without contact woke its quiesced leader",

@@ -44,6 +44,7 @@ impl Replica {
         }
         self.discard_if_superseded(&message, turn);
         self.prepare_as_witness(&message, turn);
+        self.end_refused_outgoing(&message, turn);
         self.step(Input::Message(message), turn);
     }
 

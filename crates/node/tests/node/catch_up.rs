@@ -11,6 +11,7 @@ use atoll_replica::PeerBody;
 use atoll_state_machine::{Command, DeleteOp, KeyEnd, Op};
 
 use crate::lanes::{Cluster, DATA, SECOND};
+use crate::lost_engine::lose_engine;
 
 const AWAY: NodeId = NodeId(3);
 /// Each key is a chunk of a snapshot.
@@ -154,6 +155,27 @@ fn former_leader_finishes_its_snapshot_and_the_new_one_has_the_log_after_it() {
     assert_same_state(&mut cluster, DATA);
     assert_eq!(snapshots(&cluster, DATA), 1);
     assert!(cluster.nodes.values().all(|it| it.lane.catch_ups().is_empty()));
+}
+
+#[test]
+fn leader_replaces_its_snapshot_that_a_later_one_has_overtaken() {
+    let mut cluster = with_dead_node(0);
+    limit_chunks(&mut cluster, 0);
+    bring_back(&mut cluster);
+    write(&mut cluster, 5);
+    cluster.loses = Box::new(|from, _, message| {
+        from == NodeId(1) && matches!(message.body, PeerBody::SnapshotChunk { .. })
+    });
+    lead_by(&mut cluster, 2);
+    assert_same_state(&mut cluster, DATA);
+    cluster.cut.insert(AWAY);
+    lead_by(&mut cluster, 1);
+    lose_engine(&mut cluster, AWAY);
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.cut.clear();
+    cluster.run(3 * SECOND);
+    assert_eq!(snapshots(&cluster, DATA), 1);
+    assert_same_state(&mut cluster, DATA);
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn cluster(log_keep_entries: u64) -> Cluster {
 }
 
 /// Restarts a node with an engine that has only the copy of its replica records.
-fn lose_engine(cluster: &mut Cluster, id: NodeId) {
+pub(crate) fn lose_engine(cluster: &mut Cluster, id: NodeId) {
     cluster.crash(id);
     let engine = &mut cluster.nodes.get_mut(&id).unwrap().engine;
     let copy = RecordsCopy::of(engine.view().as_ref()).unwrap();

@@ -31,3 +31,8 @@ fn client_passes_a_learner_that_names_a_former_leader() {
 fn voter_that_a_survival_goal_needs_does_not_become_a_learner() {
     assert_eq!(run(&Options::new(4_354_794)).violation, None);
 }
+
+#[test]
+fn replica_without_state_is_not_offered_an_old_snapshot_again_and_again() {
+    assert_eq!(run(&Options::new(4_360_455)).violation, None);
+}

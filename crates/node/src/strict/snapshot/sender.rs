@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use atoll_base::{Feature, LogIndex, NodeId, Term, Time, checksum, injected_bug};
-use atoll_raft::{Input, Progress, SendState};
+use atoll_raft::{Body, Input, Message, Progress, SendState};
 use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
 use atoll_state_machine::SnapshotReader;
 use atoll_storage::Tree;
@@ -215,6 +215,16 @@ impl Replica {
         self.outgoing
             .iter()
             .any(|(to, out)| out.is_repeated || out.has_begun() && is_over_budget(to))
+    }
+
+    /// Ends a snapshot that the follower has refused as too old. Its next request gets a new one.
+    pub(crate) fn end_refused_outgoing(&mut self, message: &Message, turn: &mut TurnContext) {
+        if let Body::SnapshotReply { index, installed: false, .. } = message.body
+            && self.outgoing.get(&message.from).is_some_and(|it| it.index == index)
+        {
+            atoll_base::cov_mark!("a follower refused a snapshot that ends before its log");
+            self.abort_outgoing(message.from, index, turn);
+        }
     }
 
     fn abort_outgoing(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
