@@ -116,7 +116,8 @@ impl Replica {
         if self.group.core().in_sync_shortage().is_some() {
             self.group.limit_uncommitted_bytes(usize::MAX);
         }
-        let proposed = self.propose(vec![BatchWriter::new(turn.wall).finish()], turn);
+        let probe = BatchWriter::new(self.latest_stamp(turn)).finish();
+        let proposed = self.propose(vec![probe], turn);
         self.group.limit_uncommitted_bytes(turn.config.raft.uncommitted_bytes_max);
         // A rejected proposal is repeated with the next heartbeat.
         if let Ok((term, index)) = proposed {

@@ -360,12 +360,11 @@ impl Replica {
                 format!("shard {shard} rejects writes until its node has compared its clock");
             return Err(Failure::new(Code::Overloaded, text));
         }
-        self.note_dispute_support(turn);
-        // An entry that is yet to be applied may show that this one should carry both times.
-        if turn.clock.dispute.earlier_ms > 0
-            && !turn.writes_disputes()
-            && self.has_inherited_entries()
-        {
+        let latest = self.latest_stamp(turn);
+        let is_too_late = |payload: &Bytes| {
+            BatchReader::new(payload.clone()).is_ok_and(|batch| batch.stamp() > latest)
+        };
+        if latest < turn.wall && payloads.iter().any(is_too_late) {
             return Err(turn.time_disputed());
         }
         let payloads: Vec<_> =

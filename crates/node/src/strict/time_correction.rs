@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Failure, Feature, Time};
+use atoll_base::{Failure, Feature, Time, Timestamp};
 use atoll_state_machine::{BatchWriter, HistoryOp, Op, TIME_AHEAD_MAX_MS};
 
 use super::replica::Replica;
@@ -36,6 +36,14 @@ impl Replica {
         let before = Feature::UnreliableDates.format_before();
         turn.shard_takes_disputes |= turn.format <= before
             && self.state_machine().is_some_and(|it| it.has_rules_beyond(before));
+    }
+
+    /// The latest stamp that a new entry may have. That is the earlier of two possible times while an
+    /// entry that is yet to be applied may show that new ones should carry both.
+    pub(super) fn latest_stamp(&self, turn: &mut TurnContext) -> Timestamp {
+        self.note_dispute_support(turn);
+        let is_unsure = !turn.writes_disputes() && self.has_inherited_entries();
+        if is_unsure { turn.clock.earliest() } else { turn.wall }
     }
 
     /// Proposes an empty entry if the shard needs one to judge its dates. Returns when to look again.

@@ -1,12 +1,13 @@
 //! Primary-backup shards: the in-sync set under failures, member changes, splits and recovery.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody, WatchSpec};
 use atoll_node::health::Health;
 use atoll_node::{Input, Maintenance, RaftSettings};
-use atoll_raft::Role;
+use atoll_raft::{Body, Role};
+use atoll_replica::PeerBody;
 use atoll_state_machine::{Command, KeyEnd, Op, PutOp};
 
 use crate::lanes::{Cluster, SECOND};
@@ -22,7 +23,10 @@ fn spec(replicas: u32) -> KeyspaceSpec {
 
 /// Five nodes and a shard that holds `a`. The nodes are its primary, its backups, then the others.
 fn start(replicas: u32, min: u32) -> (Cluster, [NodeId; 5]) {
-    let mut cluster = Cluster::new(5, Maintenance::default());
+    add_shard(Cluster::new(5, Maintenance::default()), replicas, min)
+}
+
+fn add_shard(mut cluster: Cluster, replicas: u32, min: u32) -> (Cluster, [NodeId; 5]) {
     cluster.change(|c| Ok(Some(in_sync::create_keyspace(c, &spec(replicas), min)?.txn)));
     cluster.put(SHARD, "a", "1");
     cluster.settle(SHARD);
@@ -283,6 +287,31 @@ fn dead_primary_is_replaced_below_min_in_sync() {
     replace(&mut cluster, primary, new);
     assert_in_sync(&mut cluster, &[backup, new]);
     assert_eq!(cluster.get(SHARD, "a").unwrap(), "1");
+}
+
+#[test]
+fn dead_primary_is_replaced_in_format_5_while_the_time_is_disputed() {
+    let mut cluster = Cluster::new(5, Maintenance::default());
+    cluster.format_max = ClusterFormat::V5;
+    for node in (1..=5).map(NodeId) {
+        cluster.crash(node);
+        cluster.start(node);
+    }
+    cluster.run(3 * SECOND);
+    let (mut cluster, [primary, backup, new, ..]) = add_shard(cluster, 2, 2);
+    // The backup inherits an entry that it can't commit alone.
+    cluster.loses = Box::new(move |from, _, message| {
+        let PeerBody::Raft(raft) = &message.body else { return false };
+        message.shard == SHARD && from == primary && matches!(raft.body, Body::Heartbeat { .. })
+    });
+    cluster.put(SHARD, "a", "2");
+    cluster.crash(primary);
+    cluster.time_dispute.earlier_ms = 1_000;
+    assert_in_sync(&mut cluster, &[backup, primary]);
+    let status = cluster.status(backup, SHARD);
+    assert!(status.applied_index.next() < status.last_index);
+    replace(&mut cluster, primary, new);
+    assert_eq!(cluster.get(SHARD, "a").unwrap(), "2");
 }
 
 #[test]

@@ -19,12 +19,13 @@ use atoll_cluster::{
     CallerId, Catalog, ConfirmedMembers, Consistency, Descriptor, ReplicaStatus, RequestBody,
     ResponseBody, ShardRequest, ShardResponse,
 };
+use atoll_node::health::ClockReading;
 use atoll_node::{
     CatchUpQueue, DamagedShards, Input, Lane, LaneConfig, LaneStart, Limits, Maintenance, Output,
     RaftSettings,
 };
 use atoll_raft::Role;
-use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp};
+use atoll_state_machine::{Command, Op, PutOp, Reply, TimeDispute, TxnOp};
 use atoll_storage::log::{LogOptions, LogWriter};
 use atoll_storage::{Disk, Engine, MemDisk, MemEngine};
 use bytes::Bytes;
@@ -75,6 +76,10 @@ pub struct Cluster {
     pub newest: Catalog,
     /// How far all wall clocks are ahead, in milliseconds.
     pub clock_ahead_ms: u64,
+    /// How far the true time may be from the clocks.
+    pub time_dispute: TimeDispute,
+    /// Nodes are told no later format than this.
+    pub format_max: ClusterFormat,
 }
 
 impl Cluster {
@@ -101,6 +106,8 @@ impl Cluster {
             bootstrap_replicas: bootstrap_replicas.clone(),
             newest: Catalog::new(),
             clock_ahead_ms: 0,
+            time_dispute: TimeDispute::default(),
+            format_max: ClusterFormat::NEWEST,
         };
         for id in &bootstrap_replicas {
             cluster.start(*id);
@@ -211,6 +218,11 @@ impl Cluster {
             if self.misses_format.contains(&id) {
                 node.inputs.retain(|input| !matches!(input, Input::Format(_)));
             }
+            for input in &mut node.inputs {
+                if let Input::Format(format) = input {
+                    *format = self.format_max.min(*format);
+                }
+            }
             let due = node.lane.next_deadline().is_some_and(|at| at <= self.now);
             if !node.is_up || (node.inputs.is_empty() && !due) {
                 continue;
@@ -218,7 +230,9 @@ impl Cluster {
             busy = true;
             let mut output = Output::default();
             let wall = Timestamp(self.now.0 / 1_000_000 + self.clock_ahead_ms);
-            node.lane.turn(self.now, wall, &mut node.inputs, &mut output);
+            let mut clock = ClockReading::from(wall);
+            clock.dispute = self.time_dispute;
+            node.lane.turn(self.now, clock, &mut node.inputs, &mut output);
             if node.damaged_shards.after_turn(&mut node.lane, &mut output).is_some() {
                 node.rebuild_at.get_or_insert(self.now);
             }
