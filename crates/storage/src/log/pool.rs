@@ -17,6 +17,8 @@ pub(crate) struct SegmentPool {
     dir: PathBuf,
     segment_bytes: u32,
     spares_max: usize,
+    /// Whether recycled segments become spares beyond `spares_max` instead of being removed.
+    pub(crate) defers_removals: bool,
     spares: VecDeque<u64>,
     next_spare: u64,
     /// A moving average of the size of writes.
@@ -36,6 +38,7 @@ impl SegmentPool {
             dir: dir.to_path_buf(),
             segment_bytes,
             spares_max,
+            defers_removals: false,
             spares: VecDeque::new(),
             next_spare: 1,
             write_bytes: 0,
@@ -103,7 +106,8 @@ impl SegmentPool {
     /// Makes a spare of segment `number`, or removes it when there are enough.
     pub(crate) fn recycle(&mut self, number: u64) -> Result<(), LogError> {
         let path = segment_path(&self.dir, number);
-        if self.spares.len() < self.spares_max && self.has_full_length(&path)? {
+        let is_kept = self.defers_removals || self.spares.len() < self.spares_max;
+        if is_kept && self.has_full_length(&path)? {
             atoll_base::cov_mark!("a segment was recycled");
             let to = spare_path(&self.dir, self.next_spare);
             self.disk.rename(&path, &to).map_err(io_error("rename", &path))?;
@@ -113,6 +117,23 @@ impl SegmentPool {
             self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
         self.disk.sync_dir(&self.dir).map_err(sync_error(&self.dir))
+    }
+
+    /// The bytes of the spares beyond the wanted number.
+    pub(crate) fn surplus_bytes(&self) -> u64 {
+        self.spares.len().saturating_sub(self.spares_max) as u64 * u64::from(self.segment_bytes)
+    }
+
+    /// Removes one spare beyond the wanted number. It needs no sync: after a crash the file is a
+    /// spare again.
+    pub(crate) fn remove_surplus(&mut self) -> Result<(), LogError> {
+        if self.spares.len() > self.spares_max
+            && let Some(number) = self.spares.pop_back()
+        {
+            let path = spare_path(&self.dir, number);
+            self.disk.remove(&path).map_err(io_error("remove", &path))?;
+        }
+        Ok(())
     }
 
     fn prepare_one(&mut self) -> Result<(), LogError> {

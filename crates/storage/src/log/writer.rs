@@ -24,7 +24,7 @@ const SEGMENTS_KEPT: usize = 8;
 /// The least that a node passes to [`LogWriter::rewrite_beyond`]. Replicas that can cut their logs have
 /// done so by then.
 pub const SEGMENTS_BEFORE_REWRITE: usize = 2 * SEGMENTS_KEPT;
-/// The bytes of segments that one write recycles. Deleting a long log at once would delay it.
+/// The bytes of segments that one write recycles. Recycling a long log at once would delay it.
 const RECYCLED_BYTES_MAX: u32 = 128 << 20;
 
 struct Segment {
@@ -150,6 +150,26 @@ impl LogWriter {
     pub fn maintain(&mut self) -> Result<(), LogError> {
         self.write(&[])?;
         self.pool.refill()
+    }
+
+    /// From now on keeps every recycled segment as a spare, so that the caller can pace their
+    /// removal with [`Self::remove_surplus_spare`].
+    pub fn defer_removals(&mut self) {
+        self.pool.defers_removals = true;
+    }
+
+    /// The bytes of the spares beyond [`LogOptions::spare_segments`].
+    #[must_use]
+    pub fn surplus_bytes(&self) -> u64 {
+        self.pool.surplus_bytes()
+    }
+
+    /// Removes one of those spares, if there is any.
+    ///
+    /// # Errors
+    /// [`LogError::Io`] from the disk.
+    pub fn remove_surplus_spare(&mut self) -> Result<(), LogError> {
+        self.pool.remove_surplus()
     }
 
     /// A reader of what this writer wrote and will write.

@@ -112,6 +112,34 @@ fn spares_are_prepared_ahead_and_survive_a_restart() {
 }
 
 #[test]
+fn deferred_removals_leave_spares_that_are_used_or_removed_one_by_one() {
+    let disk = MemDisk::new(1);
+    let (mut log, _) = open(&disk);
+    log.defer_removals();
+    for index in 1..=40 {
+        log.write(&batch(&[put(1, index, 1, &[0; 900])])).unwrap();
+    }
+    log.release(ShardId(1), LogIndex(40), Term(1));
+    log.maintain().unwrap();
+    let segment_bytes = u64::from(small().segment_bytes);
+    assert_eq!((log.segment_count(), log.surplus_bytes()), (1, 8 * segment_bytes));
+    for index in 41..=48 {
+        log.write(&batch(&[put(1, index, 1, &[1; 900])])).unwrap();
+    }
+    log.remove_surplus_spare().unwrap();
+    assert_eq!((log.segment_count(), log.surplus_bytes()), (3, 5 * segment_bytes));
+    assert_eq!(names(&disk).len(), 9);
+    drop(log);
+    let (mut log, recovered) = open(&disk);
+    assert_eq!(recovered.warnings, Vec::<String>::new());
+    assert_eq!(entries(&recovered.shards[&ShardId(1)].log).len(), 9);
+    for _ in 0..10 {
+        log.remove_surplus_spare().unwrap();
+    }
+    assert_eq!(names(&disk).len(), 4, "three segments and the wanted spare");
+}
+
+#[test]
 fn the_lane_reads_back_what_it_evicted() {
     let disk = MemDisk::new(1);
     let (mut log, _) = open(&disk);

@@ -43,10 +43,17 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 const CHECK_AFTER: Duration = Duration::from_millis(5);
 const CHECK_AFTER_BYTES: u64 = 64 << 10;
 
+/// The pace at which segments that are no longer needed are deleted. Freeing the gigabytes of a long
+/// log at once stalls the syncs of the whole file system.
+const REMOVED_BYTES_PER_SECOND: f64 = (128 << 20) as f64;
+
 /// Starts the thread, which runs until the queue is closed and empty.
-pub(crate) fn start(writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
+pub(crate) fn start(mut writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("log-{}", ctx.node);
-    let mut worker = Worker { ctx, writer, is_full: false, wrote: false, unchecked: None };
+    writer.defer_removals();
+    let next_removal = Instant::now();
+    let mut worker =
+        Worker { ctx, writer, is_full: false, wrote: false, unchecked: None, next_removal };
     Running::start(name, move || worker.run())
 }
 
@@ -59,6 +66,8 @@ struct Worker {
     wrote: bool,
     /// When the free space was last checked, and the bytes written since then.
     unchecked: Option<(Instant, u64)>,
+    /// When the next surplus segment may be deleted.
+    next_removal: Instant,
 }
 
 /// Writes that become durable together.
@@ -93,7 +102,9 @@ impl Worker {
         let ctx = self.ctx.clone();
         let mut jobs = Vec::new();
         loop {
-            match ctx.log.take(&mut jobs, self.wrote.then_some(MAINTAIN_AFTER)) {
+            self.remove_surplus();
+            let has_work = self.wrote || self.writer.surplus_bytes() > 0;
+            match ctx.log.take(&mut jobs, has_work.then_some(MAINTAIN_AFTER)) {
                 Taken::Items(waited) => {
                     observe(&ctx.metrics.log_wait, waited);
                     self.commit(Group::of(&mut jobs));
@@ -131,6 +142,7 @@ impl Worker {
                      node stops; start it again to recover from what was synced"
                 )),
             }
+            self.remove_surplus();
             self.ctx.check_disk_space();
             std::thread::sleep(FULL_RETRY);
         }
@@ -209,6 +221,23 @@ impl Worker {
             let count = batch.records.iter().filter(|r| is_entry(r)).count();
             let entries = entries.by_ref().take(count).collect();
             self.ctx.lanes.scheduler(lane).on_written(Input::Written { ticket, entries });
+        }
+    }
+
+    /// Deletes a surplus segment if one is due, and more of them while the disk needs the space.
+    fn remove_surplus(&mut self) {
+        while let surplus @ 1.. = self.writer.surplus_bytes() {
+            let is_urgent =
+                self.ctx.disk_full.is_full() || self.ctx.metrics.disk_free.get() < surplus;
+            if !is_urgent && Instant::now() < self.next_removal {
+                return;
+            }
+            if let Err(error) = self.writer.remove_surplus_spare() {
+                abort(&format!("the log can't be maintained: {error}"));
+            }
+            let removed = surplus - self.writer.surplus_bytes();
+            let pause = Duration::from_secs_f64(removed as f64 / REMOVED_BYTES_PER_SECOND);
+            self.next_removal = Instant::now() + pause;
         }
     }
 
