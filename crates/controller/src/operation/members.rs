@@ -9,7 +9,7 @@ use atoll_cluster::ConfirmedMembers;
 use atoll_cluster::call::is_unreachable;
 use atoll_cluster::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Stage};
-use atoll_cluster::descriptor::{Descriptor, Protocol};
+use atoll_cluster::descriptor::{Descriptor, Protocol, votes};
 use atoll_cluster::placement::Rules;
 use atoll_cluster::plan::{balance, members, operation};
 use atoll_cluster::report::Reports;
@@ -291,9 +291,9 @@ impl Pass<'_> {
         }
         let to = replacement(catalog, &reports, shard, node);
         let needs_vote = |it: Rules<'_>| {
-            let votes = shard.members.iter().filter(|member| member.role.votes()).count();
             it.policy.survives_region
-                && (votes <= it.replicas || it.weakens(shard, it.after(shard, Some(node), None)))
+                && (votes(shard) <= it.replicas
+                    || it.weakens(shard, it.after(shard, Some(node), None)))
         };
         if to.is_none() && Rules::explicit(catalog, shard.keyspace).is_some_and(needs_vote) {
             let text = format!(
