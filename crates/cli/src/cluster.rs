@@ -213,6 +213,12 @@ impl ChangeArgs {
         if matches!(change, Change::Remove) && self.shard.is_none() {
             note!("node {} has left the cluster; you can delete its data folder", self.node);
         }
+        if matches!(change, Change::Add(Role::Learner)) {
+            let node = NodeId(self.node);
+            for shard in shards.iter().filter(|it| it.role_of(node) == Some(Role::Voter)) {
+                note!("shard {}: node {node} was a voter already, and stays one", shard.shard);
+            }
+        }
         match self.connect.output {
             Format::Json => print_line(Value::from_iter(shards.iter().map(members_json))),
             Format::Table => {

@@ -90,6 +90,8 @@ async fn membership_commands_are_idempotent() {
     for _ in 0..2 {
         done(&cluster, &["cluster", "promote", "4", "--shard=2"]).await;
     }
+    let said = done(&cluster, &["cluster", "add", "4", "--shard=2", "--learner"]).await;
+    assert!(said.contains("shard 2: node 4 was a voter already, and stays one"), "{said}");
     assert_eq!(voters(&client, DEFAULT).await, [1, 2, 3, 4]);
     for _ in 0..2 {
         done(&cluster, &["cluster", "transfer-leader", "--shard=2", "--to=4"]).await;
