@@ -73,6 +73,8 @@ pub struct RaftCore {
     /// The log is unusable until a snapshot replaces it.
     pub(crate) log_is_lost: bool,
     pub(crate) recovery: RecoveryProgress,
+    /// The term at the start. In later ones, `verified` covers all acknowledgements.
+    pub(crate) stored_term: Term,
     pub(crate) state: StateHealth,
     /// It may lead although its state is lost (`interim`).
     pub(crate) interim: bool,
@@ -181,6 +183,7 @@ impl RaftCore {
             log_loss: hard_state.log_loss,
             log_is_lost: false,
             recovery: RecoveryProgress::default(),
+            stored_term: term,
             state: StateHealth::Intact,
             interim: false,
             last_contact: None,
@@ -269,14 +272,8 @@ impl RaftCore {
         if to != self.config.id || from == self.config.id {
             return;
         }
-        let is_new_term = term > self.term;
         if !self.check_term(t, from, term, &body) {
             return;
-        }
-        if let Body::Heartbeat { commit, .. } = body
-            && (commit > self.log.last() || is_new_term && commit > LogIndex::ZERO)
-        {
-            self.on_acknowledgement_forgotten();
         }
         if self.log_is_lost && !matches!(body, Body::PreVote { .. }) {
             return self.on_message_without_log(t, from, body);

@@ -83,6 +83,9 @@ impl RaftCore {
         if self.log.term(prev_index) != Some(prev_term) && !injected_bug!(self.config, NoPrevCheck)
         {
             atoll_base::cov_mark!("an append did not follow the log");
+            if prev_index <= self.recovery.counted {
+                self.on_acknowledgement_forgotten();
+            }
             return self.reject(t, from, prev_index, prev_term);
         }
         if prev_index > self.log.last() {
@@ -153,8 +156,9 @@ impl RaftCore {
         if !self.accept_leader(t, from) {
             return;
         }
-        // The leader may still rely on acknowledgements of entries that are lost.
-        let matched = if self.awaits_recovery_target() { self.verified } else { commit };
+        self.check_acknowledged(commit);
+        // Entries of earlier terms may be ones that a lost write had replaced.
+        let matched = if self.log.last_term() == self.term { commit } else { self.verified };
         self.commit_to(commit.min(matched));
         if round > 0 && !self.report_loss(t, from) {
             self.send(t, from, Body::HeartbeatReply { round });

@@ -38,7 +38,7 @@
 use atoll_base::{LogIndex, NodeId, Role};
 
 use crate::config::injected_bug;
-use crate::core::{CoreRole, RaftCore, StepContext};
+use crate::core::{RaftCore, StepContext};
 use crate::message::Body;
 use crate::progress::SendState;
 use crate::quorum::{LogLoss, VoteDecision};
@@ -110,13 +110,20 @@ impl RaftCore {
         self.become_follower(t, self.term, None);
     }
 
-    /// Starts a recovery because a heartbeat shows that the disk has lost its latest writes.
-    ///
-    /// A heartbeat's commit index is at most what this replica has acknowledged in the heartbeat's
-    /// term. So that term and that index were durable here. Without a new generation, the leader
-    /// would never send the missing entries again. The rest of the log is intact, and stays.
+    /// Takes the commit index of a heartbeat, which is at most what this replica has acknowledged in
+    /// this term. If it can't have acknowledged that much, its disk has lost its latest writes.
+    pub(crate) fn check_acknowledged(&mut self, commit: LogIndex) {
+        self.recovery.counted = self.recovery.counted.max(commit);
+        let possible = if self.term > self.stored_term { self.verified } else { self.log.last() };
+        if commit > possible {
+            self.on_acknowledgement_forgotten();
+        }
+    }
+
+    /// Starts a recovery that keeps the state and the rest of the log. Without a new generation, the
+    /// leader would never send the missing entries again.
     pub(crate) fn on_acknowledgement_forgotten(&mut self) {
-        if self.role == CoreRole::Follower && !self.is_recovering() {
+        if !self.is_recovering() {
             atoll_base::cov_mark!("a follower had forgotten an acknowledgement");
             self.log_loss = LogLoss::Votes;
             self.begin_log_generation();
@@ -131,8 +138,9 @@ impl RaftCore {
         self.acknowledged = LogIndex::ZERO;
     }
 
-    /// Whether this replica is recovering, and the leader has not responded to its report yet.
-    pub(crate) fn awaits_recovery_target(&self) -> bool {
+    /// Whether this replica is recovering, and the leader has not accepted its report yet.
+    #[must_use]
+    pub fn awaits_recovery_target(&self) -> bool {
         self.is_recovering() && self.recovery.recovery_target.is_none()
     }
 

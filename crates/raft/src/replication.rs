@@ -276,10 +276,11 @@ impl RaftCore {
         progress.last_contact = t.now;
         let stale = match progress.state {
             SendState::Snapshot => true,
-            SendState::Replicate => prev_index <= progress.matched,
+            SendState::Replicate => false,
             SendState::Probe { .. } => prev_index != progress.next.prev(),
         };
-        if stale || prev_index == LogIndex::ZERO {
+        // No probe begins before `matched`. A follower that has lost that entry reports its loss.
+        if stale || prev_index <= progress.matched {
             return;
         }
         let (index, term) = conflict;

@@ -15,6 +15,8 @@ pub(crate) struct RecoveryProgress {
     pub(crate) recovery_target: Option<LogIndex>,
     /// The index of an installed snapshot that is not yet reported to the leader.
     pub(crate) installed: Option<LogIndex>,
+    /// The leader's heartbeats show that this replica has acknowledged this index.
+    pub(crate) counted: LogIndex,
 }
 
 /// The condition of the driver's state machine.

@@ -733,6 +733,7 @@ impl Replica {
             _ if self.is_uninitialized => "joining",
             (ReplicaState::Witness, _, _) => "witness",
             (ReplicaState::Rebuilding { .. }, _, _) => "rebuilding",
+            _ if core.awaits_recovery_target() => "rebuilding",
             _ if core.membership().role(node) == Some(Role::Learner) => "learner",
             (_, _, CoreRole::Follower) => "follower",
             (_, _, CoreRole::PreCandidate | CoreRole::Candidate) => "candidate",

@@ -45,7 +45,15 @@ impl Replica {
         self.discard_if_superseded(&message, turn);
         self.prepare_as_witness(&message, turn);
         self.end_refused_outgoing(&message, turn);
+        let was_intact = !self.group.core().is_recovering();
         self.step(Input::Message(message), turn);
+        if was_intact && self.group.core().is_recovering() && !self.group.core().is_damaged() {
+            tracing::error!(
+                shard = self.shard().0,
+                "replica lacks entries that it has acknowledged, and fetches them again: the disk \
+                 has lost its latest writes, or the data folder is an older copy"
+            );
+        }
     }
 
     /// Admits and dispatches a request, or rejects it.

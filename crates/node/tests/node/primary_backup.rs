@@ -200,6 +200,27 @@ fn outdated_backup_waits_for_the_last_in_sync_replica() {
 }
 
 #[test]
+fn backup_whose_disk_lost_its_latest_writes_gets_them_again() {
+    let (mut cluster, [primary, first, second, ..]) = start(3, 2);
+    cluster.keeps_nothing = true;
+    let older = cluster.nodes[&second].disk.fork(1);
+    cluster.put(SHARD, "a", "2");
+    cluster.crash(second);
+    cluster.nodes.get_mut(&second).unwrap().disk = older;
+    cluster.loses = Box::new(
+        |_, _, message| matches!(&message.body, PeerBody::Raft(it) if matches!(it.body, Body::RecoverTo { .. })),
+    );
+    cluster.start(second);
+    cluster.run(SECOND);
+    assert_eq!(cluster.status(second, SHARD).state, "rebuilding");
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.run(5 * SECOND);
+    assert_in_sync(&mut cluster, &[primary, first, second]);
+    cluster.assert_equal(SHARD);
+    assert_eq!(cluster.status(second, SHARD).state, "follower");
+}
+
+#[test]
 fn shard_serves_without_the_catalog() {
     let (mut cluster, [_, _, others @ ..]) = start(2, 1);
     others.into_iter().for_each(|node| cluster.crash(node));

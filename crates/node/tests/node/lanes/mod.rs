@@ -50,6 +50,18 @@ pub struct Node {
     view: Catalog,
 }
 
+impl Node {
+    /// Lowers the formats in its inputs to `max`, or removes them.
+    fn limit_format(&mut self, max: Option<ClusterFormat>) {
+        self.inputs.retain_mut(|input| {
+            if let (Input::Format(format), Some(max)) = (&mut *input, max) {
+                *format = max.min(*format);
+            }
+            max.is_some() || !matches!(input, Input::Format(_))
+        });
+    }
+}
+
 /// Whether a message from one node to another gets lost.
 pub type Loses = Box<dyn Fn(NodeId, NodeId, &atoll_replica::PeerMessage) -> bool>;
 
@@ -215,14 +227,7 @@ impl Cluster {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             let node = self.nodes.get_mut(&id).unwrap();
-            if self.misses_format.contains(&id) {
-                node.inputs.retain(|input| !matches!(input, Input::Format(_)));
-            }
-            for input in &mut node.inputs {
-                if let Input::Format(format) = input {
-                    *format = self.format_max.min(*format);
-                }
-            }
+            node.limit_format((!self.misses_format.contains(&id)).then_some(self.format_max));
             let due = node.lane.next_deadline().is_some_and(|at| at <= self.now);
             if !node.is_up || (node.inputs.is_empty() && !due) {
                 continue;

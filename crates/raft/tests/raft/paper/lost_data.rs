@@ -114,19 +114,29 @@ fn follower_gets_the_acknowledged_entries_that_its_disk_has_lost() {
 }
 
 #[test]
-fn follower_that_has_lost_a_term_does_not_commit_its_replaced_entries() {
-    let mut w = led(&[1, 2, 3]);
-    cut(&mut w, 1, &[2, 3]);
-    w.propose(n(1), &["a", "b", "c"]);
-    w.settle();
-    restart_from_older_copy(&mut w, n(1), |w| {
-        elect(w, n(2));
-        w.cuts.clear();
-        run(w, &[2], 10);
-        assert!(w.has_converged());
-    });
-    assert!(w.core(n(1)).last_index() > w.core(n(2)).last_index());
-    assert_recovers_from_the_log(&mut w, n(1), 2);
+fn follower_does_not_commit_entries_that_a_lost_write_had_replaced() {
+    for (keeps_term, has_writes) in [(false, false), (false, true), (true, true)] {
+        let mut w = led(&[1, 2, 3]);
+        cut(&mut w, 1, &[2, 3]);
+        w.propose(n(1), &["a", "b", "c"]);
+        w.settle();
+        elect(&mut w, n(2));
+        if keeps_term {
+            let term = w.core(n(2)).term().0;
+            receive(&mut w, 2, term, Body::Heartbeat { commit: LogIndex::ZERO, round: 0 });
+        }
+        restart_from_older_copy(&mut w, n(1), |w| {
+            w.cuts.clear();
+            run(w, &[2], 10);
+            assert!(w.has_converged());
+        });
+        assert!(w.core(n(1)).last_index() > w.core(n(2)).last_index());
+        if has_writes {
+            w.propose(n(2), &["d"]);
+            w.settle();
+        }
+        assert_recovers_from_the_log(&mut w, n(1), 2);
+    }
 }
 
 /// As after a snapshot install that was interrupted.

@@ -248,12 +248,10 @@ impl World {
         let name = self.checking.then(|| show::name(&input)).flatten();
         let before = (core.role(), core.is_quiesced(), core.membership().is_joint());
         let followed = core.membership_index();
-        let is_heartbeat =
-            matches!(input, Input::Message(Message { body: Body::Heartbeat { .. }, .. }));
-        let log_generation = core.log_generation();
+        let was_intact = !core.is_recovering();
         core.step(self.now, input, &replica.log, &mut out);
         if self.checking {
-            let reports_loss = is_heartbeat && core.log_generation() > log_generation;
+            let reports_loss = was_intact && core.is_recovering() && !core.is_damaged();
             assert!(!reports_loss || replica.is_older_copy, "{node} reports a loss without one");
             core.validate_output(&out);
         }
