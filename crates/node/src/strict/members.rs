@@ -117,7 +117,7 @@ impl Replica {
             self.group.limit_uncommitted_bytes(usize::MAX);
         }
         let probe = BatchWriter::new(self.latest_stamp(turn)).finish();
-        let proposed = self.propose(vec![probe], turn);
+        let proposed = self.propose_stamped(vec![probe], turn);
         self.group.limit_uncommitted_bytes(turn.config.raft.uncommitted_bytes_max);
         // A rejected proposal is repeated with the next heartbeat.
         if let Ok((term, index)) = proposed {

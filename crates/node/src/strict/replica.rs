@@ -340,10 +340,22 @@ impl Replica {
     }
 
     /// Proposes one entry per payload. Returns the term and index of the first.
+    pub(crate) fn propose(
+        &mut self,
+        payloads: Vec<Bytes>,
+        turn: &mut TurnContext,
+    ) -> Result<(Term, LogIndex), Failure> {
+        if self.latest_stamp(turn) < turn.wall {
+            return Err(turn.time_disputed());
+        }
+        self.propose_stamped(payloads, turn)
+    }
+
+    /// The same for payloads whose stamps are at most [`Self::latest_stamp`].
     ///
     /// All commands enter the log here. An entry that can't be decoded would stop every replica for
     /// good, so it is rejected.
-    pub(crate) fn propose(
+    pub(super) fn propose_stamped(
         &mut self,
         payloads: Vec<Bytes>,
         turn: &mut TurnContext,
@@ -359,13 +371,6 @@ impl Replica {
             let text =
                 format!("shard {shard} rejects writes until its node has compared its clock");
             return Err(Failure::new(Code::Overloaded, text));
-        }
-        let latest = self.latest_stamp(turn);
-        let is_too_late = |payload: &Bytes| {
-            BatchReader::new(payload.clone()).is_ok_and(|batch| batch.stamp() > latest)
-        };
-        if latest < turn.wall && payloads.iter().any(is_too_late) {
-            return Err(turn.time_disputed());
         }
         let payloads: Vec<_> =
             payloads.into_iter().map(|it| turn.entry_dispute().add_to(it)).collect();

@@ -38,8 +38,8 @@ impl Replica {
             && self.state_machine().is_some_and(|it| it.has_rules_beyond(before));
     }
 
-    /// The latest stamp that a new entry may have. That is the earlier of two possible times while an
-    /// entry that is yet to be applied may show that new ones should carry both.
+    /// The latest stamp that a new entry may have. That is the earlier of two possible times while
+    /// an entry that is yet to be applied may show that new ones should carry both.
     pub(super) fn latest_stamp(&self, turn: &mut TurnContext) -> Timestamp {
         self.note_dispute_support(turn);
         let is_unsure = !turn.writes_disputes() && self.has_inherited_entries();
