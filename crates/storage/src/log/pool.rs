@@ -119,15 +119,15 @@ impl SegmentPool {
         self.disk.sync_dir(&self.dir).map_err(sync_error(&self.dir))
     }
 
-    /// The bytes of the spares beyond the wanted number.
-    pub(crate) fn surplus_bytes(&self) -> u64 {
-        self.spares.len().saturating_sub(self.spares_max) as u64 * u64::from(self.segment_bytes)
+    /// The number of spares beyond the wanted ones.
+    pub(crate) fn surplus(&self) -> usize {
+        self.spares.len().saturating_sub(self.spares_max)
     }
 
     /// Removes one spare beyond the wanted number. It needs no sync: after a crash the file is a
     /// spare again.
     pub(crate) fn remove_surplus(&mut self) -> Result<(), LogError> {
-        if self.spares.len() > self.spares_max
+        if self.surplus() > 0
             && let Some(number) = self.spares.pop_back()
         {
             let path = spare_path(&self.dir, number);

@@ -158,10 +158,10 @@ impl LogWriter {
         self.pool.defers_removals = true;
     }
 
-    /// The bytes of the spares beyond [`LogOptions::spare_segments`].
+    /// The number of spares beyond [`LogOptions::spare_segments`].
     #[must_use]
-    pub fn surplus_bytes(&self) -> u64 {
-        self.pool.surplus_bytes()
+    pub fn surplus_spares(&self) -> usize {
+        self.pool.surplus()
     }
 
     /// Removes one of those spares, if there is any.

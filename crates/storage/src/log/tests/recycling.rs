@@ -121,13 +121,12 @@ fn deferred_removals_leave_spares_that_are_used_or_removed_one_by_one() {
     }
     log.release(ShardId(1), LogIndex(40), Term(1));
     log.maintain().unwrap();
-    let segment_bytes = u64::from(small().segment_bytes);
-    assert_eq!((log.segment_count(), log.surplus_bytes()), (1, 8 * segment_bytes));
+    assert_eq!((log.segment_count(), log.surplus_spares()), (1, 8));
     for index in 41..=48 {
         log.write(&batch(&[put(1, index, 1, &[1; 900])])).unwrap();
     }
     log.remove_surplus_spare().unwrap();
-    assert_eq!((log.segment_count(), log.surplus_bytes()), (3, 5 * segment_bytes));
+    assert_eq!((log.segment_count(), log.surplus_spares()), (3, 5));
     assert_eq!(names(&disk).len(), 9);
     drop(log);
     let (mut log, recovered) = open(&disk);

@@ -43,17 +43,14 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 const CHECK_AFTER: Duration = Duration::from_millis(5);
 const CHECK_AFTER_BYTES: u64 = 64 << 10;
 
-/// The pace at which segments that are no longer needed are deleted. Freeing the gigabytes of a long
-/// log at once stalls the syncs of the whole file system.
+/// The pace at which segments that are no longer needed are deleted. Freeing the gigabytes of a
+/// long log at once stalls the syncs of the whole file system.
 const REMOVED_BYTES_PER_SECOND: f64 = (128 << 20) as f64;
 
 /// Starts the thread, which runs until the queue is closed and empty.
-pub(crate) fn start(mut writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
+pub(crate) fn start(writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("log-{}", ctx.node);
-    writer.defer_removals();
-    let next_removal = Instant::now();
-    let mut worker =
-        Worker { ctx, writer, is_full: false, wrote: false, unchecked: None, next_removal };
+    let mut worker = Worker::new(writer, ctx);
     Running::start(name, move || worker.run())
 }
 
@@ -96,6 +93,12 @@ impl Group {
 }
 
 impl Worker {
+    fn new(mut writer: LogWriter, ctx: Arc<NodeContext>) -> Self {
+        writer.defer_removals();
+        let next_removal = Instant::now();
+        Self { ctx, writer, is_full: false, wrote: false, unchecked: None, next_removal }
+    }
+
     /// Works until the queue is closed and empty.
     fn run(&mut self) {
         let _guard = AbortOnPanic("the log thread");
@@ -103,7 +106,7 @@ impl Worker {
         let mut jobs = Vec::new();
         loop {
             self.remove_surplus();
-            let has_work = self.wrote || self.writer.surplus_bytes() > 0;
+            let has_work = self.wrote || self.writer.surplus_spares() > 0;
             match ctx.log.take(&mut jobs, has_work.then_some(MAINTAIN_AFTER)) {
                 Taken::Items(waited) => {
                     observe(&ctx.metrics.log_wait, waited);
@@ -176,7 +179,7 @@ impl Worker {
         observe(&metrics.log_write, took.saturating_sub(written.sync_time));
         observe(&metrics.fsync, written.sync_time);
         metrics.log_bytes.inc_by(written.bytes);
-        metrics.log_segments.set(self.writer.segment_count() as i64);
+        self.report_segments();
         metrics.log_group.observe(group.lanes.len() as f64);
         if let Some(warning) = &written.warning {
             tracing::warn!("{warning}");
@@ -226,26 +229,32 @@ impl Worker {
 
     /// Deletes a surplus segment if one is due, and more of them while the disk needs the space.
     fn remove_surplus(&mut self) {
-        while let surplus @ 1.. = self.writer.surplus_bytes() {
-            let is_urgent =
-                self.ctx.disk_full.is_full() || self.ctx.metrics.disk_free.get() < surplus;
+        let segment_bytes = self.ctx.log_segment_bytes;
+        while let surplus @ 1.. = self.writer.surplus_spares() as u64 {
+            let is_urgent = self.ctx.disk_full.is_full()
+                || self.ctx.metrics.disk_free.get() < surplus * segment_bytes;
             if !is_urgent && Instant::now() < self.next_removal {
                 return;
             }
             if let Err(error) = self.writer.remove_surplus_spare() {
                 abort(&format!("the log can't be maintained: {error}"));
             }
-            let removed = surplus - self.writer.surplus_bytes();
-            let pause = Duration::from_secs_f64(removed as f64 / REMOVED_BYTES_PER_SECOND);
+            self.report_segments();
+            let pause = Duration::from_secs_f64(segment_bytes as f64 / REMOVED_BYTES_PER_SECOND);
             self.next_removal = Instant::now() + pause;
         }
+    }
+
+    fn report_segments(&self) {
+        let segments = self.writer.segment_count() + self.writer.surplus_spares();
+        self.ctx.metrics.log_segments.set(segments as i64);
     }
 
     /// Runs idle-time work, such as preallocating segments.
     fn maintain(&mut self) {
         let segments = self.writer.segment_count();
         let result = self.writer.maintain();
-        self.ctx.metrics.log_segments.set(self.writer.segment_count() as i64);
+        self.report_segments();
         // A long log is recycled in several steps.
         self.wrote = self.writer.segment_count() < segments;
         match result {

@@ -193,3 +193,30 @@ async fn write_retries_until_disk_has_space() {
     log.running.ended().await;
     assert_eq!(open(FaultyDisk(log.disk, Arc::default())).1, log.last, "it holds every write");
 }
+
+#[tokio::test]
+async fn surplus_segments_are_deleted_one_at_a_time_unless_the_disk_needs_the_space() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut writer, _) = open(FaultyDisk(MemDisk::new(1), Arc::default()));
+    writer.defer_removals();
+    for index in (1..=100).map(LogIndex) {
+        let payload = vec![7; 8 << 10].into();
+        let entry = Entry { term: Term(1), index, kind: EntryKind::Commands, payload };
+        let records = vec![LogRecord::Entry { shard: SHARD, entry }];
+        writer.write(&[LogBatch { records }]).unwrap();
+    }
+    writer.release(SHARD, LogIndex(100), Term(1));
+    writer.maintain().unwrap();
+    let surplus = writer.surplus_spares();
+    let mut worker = Worker::new(writer, ctx_in(folder.path()));
+    worker.ctx.metrics.disk_free.set(1 << 40);
+    worker.next_removal = Instant::now() + LONG;
+    worker.remove_surplus();
+    assert_eq!(worker.writer.surplus_spares(), surplus);
+
+    worker.ctx.metrics.disk_free.set(3 * worker.ctx.log_segment_bytes);
+    let began = Instant::now();
+    worker.remove_surplus();
+    assert!(worker.writer.surplus_spares() <= 3, "of {surplus}");
+    assert!(worker.next_removal >= began + Duration::from_millis(500), "64 MiB at 128 MiB/s");
+}
