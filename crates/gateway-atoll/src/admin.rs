@@ -196,7 +196,7 @@ impl admin_server::Admin for Services {
             login.check_users(CALL).map_err(refused)?;
         }
         let catalog = self.client.newest_catalog().await.map_err(refused)?;
-        let (txn, more) = change.plan(&catalog).map_err(refused)?;
+        let (txn, more) = self.client.plan_change(&change, &catalog).await.map_err(refused)?;
         if is_for_users {
             login.audit_change(CALL, &catalog.auth().describe_steps(&txn.then));
         }

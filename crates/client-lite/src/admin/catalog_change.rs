@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use atoll_api::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{
-    ClientId, Code, Failure, Feature, Happened, KeyspaceId, Retry, Revision, Sequence, ShardId,
+    ClientId, Code, Failure, Feature, Happened, KeyspaceId, NodeId, Retry, Revision, Sequence,
+    ShardId,
 };
 use atoll_client_connection::ids::random;
 use atoll_cluster::auth::AuthChange;
@@ -17,6 +18,7 @@ use atoll_cluster::{Catalog, Consistency, RequestBody};
 use atoll_transport::call::encode_change;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
@@ -27,6 +29,8 @@ use crate::rpc::catalog_watcher::wait_for_revision;
 /// Maximum attempts at a change that conflicts with concurrent ones.
 const PLANS_MAX: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A node that does not respond within this time gets no shard of a new keyspace.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const SYSTEM: Where<'static> = Where::Shard(ShardId::SYSTEM);
 
 /// A transaction of a change that was applied.
@@ -138,9 +142,31 @@ impl Client {
             self.check_reads_users().await?;
         }
         inner.newest_map(deadline).await?;
-        let (txn, has_more) = change.plan(&inner.map.load().catalog)?;
+        let (txn, has_more) = self.plan_change(change, &inner.map.load_full().catalog).await?;
         let reply = inner.command(SYSTEM, Op::Txn(txn), deadline).await?.reply;
         Ok(committed(reply)?.map(|done| Committed { has_more, ..done }))
+    }
+
+    /// Plans the next transaction of a change. New shards avoid the nodes that don't respond.
+    #[doc(hidden)]
+    pub async fn plan_change(
+        &self,
+        change: &Change,
+        catalog: &Catalog,
+    ) -> Result<(TxnOp, bool), Failure> {
+        if !change.chooses_nodes(catalog) {
+            return change.plan(catalog);
+        }
+        let time_left = self.default_deadline().saturating_duration_since(Instant::now());
+        let timeout = PROBE_TIMEOUT.min(time_left / 4);
+        let nodes: Vec<NodeId> = catalog.nodes().map(|it| it.id).collect();
+        let probe = |node| self.ask_node(node, ShardId::SYSTEM, RequestBody::Status, timeout);
+        let responses = join_all(nodes.iter().copied().map(probe)).await;
+        let is_silent =
+            |it: &Failure| matches!(it.code, Code::Unreachable | Code::DeadlineExceeded);
+        let down =
+            nodes.into_iter().zip(responses).filter(|it| it.1.as_ref().is_err_and(is_silent));
+        change.plan_avoiding(catalog, &Vec::from_iter(down.map(|(node, _)| node)))
     }
 
     /// A channel to the leader of the catalog; `None` if this client must plan.

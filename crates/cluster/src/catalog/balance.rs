@@ -297,6 +297,13 @@ impl BalanceRecords {
         self.nodes.get(id.0).cloned().unwrap_or_default()
     }
 
+    /// Lets a node count as lost in this copy of the records.
+    pub(super) fn assume_lost(&mut self, id: NodeId) {
+        let record = (NodePolicy { is_lost: true, ..self.node(id) }, Bytes::new());
+        let revision = self.nodes.revision(id.0).unwrap_or(Revision::ZERO);
+        self.nodes.0.insert(id.0, At { record, revision });
+    }
+
     /// The region of a node, if it names one.
     #[must_use]
     pub fn region(&self, id: NodeId) -> Option<&Region> {

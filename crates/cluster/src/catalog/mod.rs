@@ -299,6 +299,13 @@ impl Catalog {
         &self.balance
     }
 
+    /// A copy in which these nodes count as lost, so that plans avoid them.
+    pub(crate) fn with_lost(&self, nodes: &[NodeId]) -> Self {
+        let mut copy = self.clone();
+        nodes.iter().for_each(|node| copy.balance.assume_lost(*node));
+        copy
+    }
+
     /// The region policy of a keyspace, unless it asks for nothing. Partitions have that of their
     /// stream's keyspace.
     #[must_use]

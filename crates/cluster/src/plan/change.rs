@@ -1,7 +1,7 @@
 //! A change of keyspaces or users as a client asks for it. The node that receives it plans it.
 
 use atoll_api::TxnOp;
-use atoll_base::{Code, Failure, Feature};
+use atoll_base::{Code, Failure, Feature, NodeId};
 
 use super::region::create_keyspace;
 use super::{KeyspaceSpec, drop_keyspace, rename_keyspaces};
@@ -23,6 +23,34 @@ pub enum Change {
 }
 
 impl Change {
+    /// Whether the change places new shards, and has more nodes to choose from than each needs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chooses_nodes(&self, catalog: &Catalog) -> bool {
+        let Self::Create(spec, min, policy) = self else { return false };
+        let nodes = catalog.nodes().count();
+        create_keyspace(catalog, spec, *min, policy)
+            .is_ok_and(|plan| plan.shards.iter().any(|it| it.members.len() < nodes))
+    }
+
+    /// As [`Self::plan`], but new shards go to the nodes `down` only if the others don't suffice.
+    ///
+    /// # Errors
+    /// Those of the change's planner.
+    #[doc(hidden)]
+    pub fn plan_avoiding(
+        &self,
+        catalog: &Catalog,
+        down: &[NodeId],
+    ) -> Result<(TxnOp, bool), Failure> {
+        if !down.is_empty()
+            && let Ok(planned) = self.plan(&catalog.with_lost(down))
+        {
+            return Ok(planned);
+        }
+        self.plan(catalog)
+    }
+
     /// Returns the next transaction, and whether the change needs further ones.
     ///
     /// # Errors

@@ -302,6 +302,21 @@ async fn older_copy_of_a_folder_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_keyspace_avoids_a_node_that_is_down() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    cluster.kill_node(3);
+    let single = ["keyspace", "create", "single", "--replicas=1", "--shards=6", "--split-evenly"];
+    done(&cluster, &single).await;
+    done(&cluster, &["keyspace", "create", "triple"]).await;
+    for (name, shards_on_node) in [("single", 0), ("triple", 1)] {
+        let shards = client.describe_keyspace(name).await.expect("it exists").shards;
+        let on_node = shards.iter().filter(|it| it.role_of(NodeId(3)).is_some());
+        assert_eq!(on_node.count(), shards_on_node, "{shards:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_initial_member_joins() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.start_node(1);
