@@ -63,11 +63,17 @@ impl World {
         let views = self.working_nodes().filter_map(|node| Some(&node.running.as_ref()?.view));
         let view = views.max_by_key(|it| it.revision()).filter(|it| it.revision().0 > 0);
         // Nodes that restart while the catalog has no leader may have an older one. A client keeps its
-        // map then. Without a keyspace in its map, the prober would send that keyspace nothing.
+        // map then.
         let (read, newest) = (&*self.record.catalog, &self.observer.catalog);
         let has_all =
             |map: &&Catalog| newest.keyspaces().all(|it| map.keyspace_name(it.id).is_some());
-        let catalog = view.into_iter().chain([read]).find(has_all).unwrap_or(newest).clone();
+        let readable = view.into_iter().chain([read]).find(has_all);
+        if readable.is_none() {
+            // Allowed by docs/design/sharding.md: "A client must then have learned of their keyspace
+            // before, or reach a node that knows it."
+            atoll_base::cov_mark!("exempt: no reachable node knew a keyspace");
+        }
+        let catalog = readable.unwrap_or(newest).clone();
         let (due, blocked) = self.shards_that_must_serve(&catalog);
         let (agents, mut ctx) = self.ctx();
         let prober = agents.prober.as_mut().expect("a world with phases has a prober");
