@@ -110,8 +110,8 @@ impl RaftCore {
         self.become_follower(t, self.term, None);
     }
 
-    /// Takes the commit index of a heartbeat, which is at most what this replica has acknowledged in
-    /// this term. If it can't have acknowledged that much, its disk has lost its latest writes.
+    /// Takes the commit index of a heartbeat, which is at most what this replica has acknowledged
+    /// in this term. If it can't have acknowledged that much, its disk has lost its latest writes.
     pub(crate) fn check_acknowledged(&mut self, commit: LogIndex) {
         self.recovery.counted = self.recovery.counted.max(commit);
         let possible = if self.term > self.stored_term { self.verified } else { self.log.last() };
@@ -120,8 +120,8 @@ impl RaftCore {
         }
     }
 
-    /// Starts a recovery that keeps the state and the rest of the log. Without a new generation, the
-    /// leader would never send the missing entries again.
+    /// Starts a recovery that keeps the state and the rest of the log. Without a new generation,
+    /// the leader would never send the missing entries again.
     pub(crate) fn on_acknowledgement_forgotten(&mut self) {
         if !self.is_recovering() {
             atoll_base::cov_mark!("a follower had forgotten an acknowledgement");
@@ -138,9 +138,13 @@ impl RaftCore {
         self.acknowledged = LogIndex::ZERO;
     }
 
-    /// Whether this replica is recovering, and the leader has not accepted its report yet.
+    /// Whether this replica reports a loss to a leader that is up and has not accepted it yet.
     #[must_use]
-    pub fn awaits_recovery_target(&self) -> bool {
+    pub fn is_reporting_loss(&self) -> bool {
+        self.awaits_recovery_target() && self.leader.is_some_and(|it| !self.down.contains(&it))
+    }
+
+    fn awaits_recovery_target(&self) -> bool {
         self.is_recovering() && self.recovery.recovery_target.is_none()
     }
 

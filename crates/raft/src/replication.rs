@@ -279,7 +279,7 @@ impl RaftCore {
             SendState::Replicate => false,
             SendState::Probe { .. } => prev_index != progress.next.prev(),
         };
-        // No probe begins before `matched`. A follower that has lost that entry reports its loss.
+        // No probe begins before `matched`, so the next one would only be rejected again.
         if stale || prev_index <= progress.matched {
             return;
         }

@@ -738,7 +738,8 @@ impl Replica {
             _ if self.is_uninitialized => "joining",
             (ReplicaState::Witness, _, _) => "witness",
             (ReplicaState::Rebuilding { .. }, _, _) => "rebuilding",
-            _ if core.awaits_recovery_target() => "rebuilding",
+            // Without a leader nothing rebuilds it, and a forced recovery may need its state.
+            _ if core.is_reporting_loss() => "rebuilding",
             _ if core.membership().role(node) == Some(Role::Learner) => "learner",
             (_, _, CoreRole::Follower) => "follower",
             (_, _, CoreRole::PreCandidate | CoreRole::Candidate) => "candidate",

@@ -207,12 +207,19 @@ fn backup_whose_disk_lost_its_latest_writes_gets_them_again() {
     cluster.put(SHARD, "a", "2");
     cluster.crash(second);
     cluster.nodes.get_mut(&second).unwrap().disk = older;
-    cluster.loses = Box::new(
-        |_, _, message| matches!(&message.body, PeerBody::Raft(it) if matches!(it.body, Body::RecoverTo { .. })),
-    );
+    cluster.loses = Box::new(|_, _, message| {
+        let PeerBody::Raft(raft) = &message.body else { return false };
+        matches!(raft.body, Body::RecoverTo { .. })
+    });
     cluster.start(second);
     cluster.run(SECOND);
     assert_eq!(cluster.status(second, SHARD).state, "rebuilding");
+    for (alive, state) in [(false, "follower"), (true, "rebuilding")] {
+        let link = Input::PeerLiveness { node: primary, alive };
+        cluster.nodes.get_mut(&second).unwrap().inputs.push(link);
+        cluster.run(SECOND / 2);
+        assert_eq!(cluster.status(second, SHARD).state, state, "a recovery needs a follower");
+    }
     cluster.loses = Box::new(|_, _, _| false);
     cluster.run(5 * SECOND);
     assert_in_sync(&mut cluster, &[primary, first, second]);
