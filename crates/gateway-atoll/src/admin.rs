@@ -195,8 +195,9 @@ impl admin_server::Admin for Services {
         if is_for_users {
             login.check_users(CALL).map_err(refused)?;
         }
+        let down = self.client.nodes_to_avoid(&change).await;
         let catalog = self.client.newest_catalog().await.map_err(refused)?;
-        let (txn, more) = self.client.plan_change(&change, &catalog).await.map_err(refused)?;
+        let (txn, more) = change.plan_avoiding(&catalog, &down).map_err(refused)?;
         if is_for_users {
             login.audit_change(CALL, &catalog.auth().describe_steps(&txn.then));
         }

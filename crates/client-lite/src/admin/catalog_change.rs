@@ -14,7 +14,7 @@ use atoll_client_connection::ids::random;
 use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
 use atoll_cluster::plan::Change;
-use atoll_cluster::{Catalog, Consistency, RequestBody};
+use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
 use atoll_transport::call::encode_change;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
@@ -29,8 +29,8 @@ use crate::rpc::catalog_watcher::wait_for_revision;
 /// Maximum attempts at a change that conflicts with concurrent ones.
 const PLANS_MAX: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A node that does not respond within this time gets no shard of a new keyspace.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the creation of a keyspace waits for a node whose link is down.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const SYSTEM: Where<'static> = Where::Shard(ShardId::SYSTEM);
 
 /// A transaction of a change that was applied.
@@ -141,32 +141,28 @@ impl Client {
         if let Change::Users(_) = change {
             self.check_reads_users().await?;
         }
+        let down = self.nodes_to_avoid(change).await;
         inner.newest_map(deadline).await?;
-        let (txn, has_more) = self.plan_change(change, &inner.map.load_full().catalog).await?;
+        let (txn, has_more) = change.plan_avoiding(&inner.map.load().catalog, &down)?;
         let reply = inner.command(SYSTEM, Op::Txn(txn), deadline).await?.reply;
         Ok(committed(reply)?.map(|done| Committed { has_more, ..done }))
     }
 
-    /// Plans the next transaction of a change. New shards avoid the nodes that don't respond.
+    /// The nodes that the new shards of a change should avoid: this client's own node has no link to
+    /// them, and they don't respond. The link to a node that has just started may not be up yet.
     #[doc(hidden)]
-    pub async fn plan_change(
-        &self,
-        change: &Change,
-        catalog: &Catalog,
-    ) -> Result<(TxnOp, bool), Failure> {
-        if !change.chooses_nodes(catalog) {
-            return change.plan(catalog);
-        }
-        let time_left = self.default_deadline().saturating_duration_since(Instant::now());
-        let timeout = PROBE_TIMEOUT.min(time_left / 4);
-        let nodes: Vec<NodeId> = catalog.nodes().map(|it| it.id).collect();
-        let probe = |node| self.ask_node(node, ShardId::SYSTEM, RequestBody::Status, timeout);
-        let responses = join_all(nodes.iter().copied().map(probe)).await;
-        let is_silent =
-            |it: &Failure| matches!(it.code, Code::Unreachable | Code::DeadlineExceeded);
-        let down =
-            nodes.into_iter().zip(responses).filter(|it| it.1.as_ref().is_err_and(is_silent));
-        change.plan_avoiding(catalog, &Vec::from_iter(down.map(|(node, _)| node)))
+    pub async fn nodes_to_avoid(&self, change: &Change) -> Vec<NodeId> {
+        let (Change::Create(..), Some(own)) = (change, self.inner().own_node) else {
+            return Vec::new();
+        };
+        let ask =
+            |node| self.ask_node(node, ShardId::SYSTEM, RequestBody::NodeHealth, PROBE_TIMEOUT);
+        let Ok(ResponseBody::NodeHealth(health)) = ask(own).await else { return Vec::new() };
+        let mut nodes: Vec<NodeId> = self.known_nodes().iter().map(|it| it.id).collect();
+        nodes.retain(|node| *node != own && !health.reached.contains(node));
+        let responses = join_all(nodes.iter().copied().map(ask)).await;
+        let silent = nodes.into_iter().zip(responses).filter(|(_, response)| response.is_err());
+        silent.map(|(node, _)| node).collect()
     }
 
     /// A channel to the leader of the catalog; `None` if this client must plan.

@@ -22,7 +22,7 @@ use atoll_base::NodeId;
 
 pub use self::report::{Placement, PlacementProblem};
 pub use self::rules::{Defects, Rules};
-pub(crate) use self::rules::{SURVIVAL_MIN, usable_nodes};
+pub(crate) use self::rules::{SURVIVAL_MIN, is_usable, usable_nodes};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode};
 use crate::copysets::{self, CORE, Zone};

@@ -195,6 +195,6 @@ pub(crate) fn usable_nodes(catalog: &Catalog) -> BTreeMap<&Region, usize> {
     counts
 }
 
-pub(super) fn is_usable(records: &BalanceRecords, node: NodeId) -> bool {
+pub(crate) fn is_usable(records: &BalanceRecords, node: NodeId) -> bool {
     records.nodes.get(node.0).is_none_or(|it| it.mode == NodeMode::Automatic && !it.is_lost)
 }

@@ -8,6 +8,8 @@ use super::{KeyspaceSpec, drop_keyspace, rename_keyspaces};
 use crate::auth::AuthChange;
 use crate::catalog::Catalog;
 use crate::catalog::region::RegionPolicy;
+use crate::descriptor::ReplicaMember;
+use crate::placement::is_usable;
 
 /// The changes of `Admin.ChangeCatalog`.
 #[derive(Clone, Debug)]
@@ -23,16 +25,6 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether the change places new shards, and has more nodes to choose from than each needs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn chooses_nodes(&self, catalog: &Catalog) -> bool {
-        let Self::Create(spec, min, policy) = self else { return false };
-        let nodes = catalog.nodes().count();
-        create_keyspace(catalog, spec, *min, policy)
-            .is_ok_and(|plan| plan.shards.iter().any(|it| it.members.len() < nodes))
-    }
-
     /// As [`Self::plan`], but new shards go to the nodes `down` only if the others don't suffice.
     ///
     /// # Errors
@@ -43,10 +35,15 @@ impl Change {
         catalog: &Catalog,
         down: &[NodeId],
     ) -> Result<(TxnOp, bool), Failure> {
-        if !down.is_empty()
-            && let Ok(planned) = self.plan(&catalog.with_lost(down))
-        {
-            return Ok(planned);
+        if let (Self::Create(spec, min, policy), [_, ..]) = (self, down) {
+            let assumed = catalog.with_lost(down);
+            // A node that is down for a moment is better than one that takes no replicas.
+            let is_usable = |it: &ReplicaMember| is_usable(assumed.balance(), it.node);
+            if let Ok(plan) = create_keyspace(&assumed, spec, *min, policy)
+                && plan.shards.iter().all(|shard| shard.members.iter().all(is_usable))
+            {
+                return Ok((plan.txn, false));
+            }
         }
         self.plan(catalog)
     }

@@ -306,6 +306,7 @@ async fn new_keyspace_avoids_a_node_that_is_down() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     cluster.kill_node(3);
+    leader(&client, ShardId::SYSTEM).await;
     let single = ["keyspace", "create", "single", "--replicas=1", "--shards=6", "--split-evenly"];
     done(&cluster, &single).await;
     done(&cluster, &["keyspace", "create", "triple"]).await;
