@@ -35,6 +35,9 @@ pub(crate) struct Shell {
     shell_bug: Option<ShellBug>,
     /// An injected bug: nodes keep the partners that they have.
     pub(crate) ignores_partners: bool,
+    /// Nodes get the changes of the catalog at once, as servers do through their watch. Otherwise
+    /// they only poll, which delays a change as a broken watch would.
+    pub(crate) has_catalog_watches: bool,
     rng: Rng,
     healed: bool,
     /// The lane that takes no more turns.
@@ -61,6 +64,7 @@ impl Shell {
             founding,
             shell_bug,
             ignores_partners: false,
+            has_catalog_watches: false,
             rng,
             healed: false,
             stuck: None,

@@ -37,7 +37,22 @@ impl SimNode {
                 Err(error) => fabric.trace_line(format_args!("n{} catalog: {error}", self.id)),
             }
         }
+        if shell.has_catalog_watches {
+            self.serve_catalog_watches(fabric, shell);
+        }
         self.notify_lanes(known, changed.into_values().collect(), fabric, shell);
+    }
+
+    /// The leader of shard 1 sends its view to the nodes that are no voters of that shard.
+    fn serve_catalog_watches(&self, fabric: &mut Fabric, shell: &Shell) {
+        let leads = self.lanes().any(|lane| lane.leads(ShardId::SYSTEM));
+        let Some(running) = self.running.as_ref().filter(|_| leads) else { return };
+        let Some(system) = running.view.live_shard(ShardId::SYSTEM) else { return };
+        for node in (1..=shell.shape.all_nodes() as u64).map(NodeId) {
+            if node != self.id && system.role_of(node) != Some(Role::Voter) {
+                fabric.send(self.id, node, Packet::Catalog(Box::new(running.view.clone())));
+            }
+        }
     }
 
     /// Shards that were split off here, and replicas that hold fewer keys now.

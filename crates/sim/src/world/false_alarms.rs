@@ -47,6 +47,8 @@ impl World {
         for it in self.nodes.iter_mut().filter(|it| node.is_none_or(|node| node == it.id)) {
             it.disk_stall = sync_time;
         }
+        // A new primary that hears late of its appointment is silent, which is a real fault.
+        self.shell.has_catalog_watches = true;
         self.observer.availability = Availability::default();
         self.expect_service(sync_time * SERVE_SYNCS);
         alarm

@@ -36,3 +36,8 @@ fn voter_that_a_survival_goal_needs_does_not_become_a_learner() {
 fn replica_without_state_is_not_offered_an_old_snapshot_again_and_again() {
     assert_eq!(run(&Options::new(4_360_455)).violation, None);
 }
+
+#[test]
+fn new_primary_outside_the_catalog_keeps_its_shard_beside_a_slow_disk() {
+    assert_eq!(run(&Options::new(4_380_151)).violation, None);
+}
