@@ -83,7 +83,9 @@ impl Lane {
     ) -> Result<bool, RecordsError> {
         let engine = self.turn.engine.as_ref();
         let start = if descriptor.parent.is_some() { CHILD_START } else { LogIndex::ZERO };
-        Ok(is_initial_member(descriptor, self.turn.config.node)
+        let is_initial = is_initial_member(descriptor, self.turn.config.node)
+            || self.bootstrap_replicas.removed.contains(&descriptor.shard);
+        Ok(is_initial
             && recovered.log.first_index().prev() <= start
             && records::replica_tombstone(engine, descriptor.shard)?.is_none()
             && recovered.damaged.is_none()
@@ -176,6 +178,11 @@ impl Lane {
                 let held = Held::described(known);
                 records::put_held(&mut self.turn.applied, known.shard, &held);
             }
+            // Its group needs its vote until it has committed the removal.
+            let node = self.turn.config.node;
+            if is_initial_member(known, node) && !is_initial_member(&descriptor, node) {
+                self.bootstrap_replicas.removed.insert(known.shard);
+            }
             records::put_descriptor(&mut self.turn.applied, &descriptor);
             *known = descriptor;
         }
@@ -190,6 +197,7 @@ impl Lane {
             if let Err(e) = self.create(descriptor) {
                 tracing::error!(shard = shard.0, error = %e, "replica can't be created");
             }
+            self.bootstrap_replicas.removed.remove(&shard);
         }
     }
 }

@@ -17,6 +17,8 @@ pub(crate) struct BootstrapReplicas {
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
     /// Shards whose initial range is recorded, because a later descriptor has a different one.
     pub(crate) reshaped: BTreeSet<ShardId>,
+    /// Shards whose initial member this node is, although a later descriptor no longer says so.
+    pub(crate) removed: BTreeSet<ShardId>,
 }
 
 impl BootstrapReplicas {
@@ -26,6 +28,7 @@ impl BootstrapReplicas {
 
     /// Cancels a bootstrap. Returns whether one was pending.
     pub(crate) fn cancel(&mut self, shard: ShardId) -> bool {
+        self.removed.remove(&shard);
         self.waiting.remove(&shard).is_some()
     }
 }

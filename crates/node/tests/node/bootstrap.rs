@@ -195,6 +195,30 @@ fn initial_member_that_missed_the_first_descriptor_forms_a_majority() {
 }
 
 #[test]
+fn initial_member_that_is_removed_while_its_replica_is_created_still_votes() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let late = NodeId(3);
+    cluster.crash(late);
+    let shard = create(&mut cluster, "orders");
+    cluster.put(shard, "k", "v");
+    for node in [1, 2].map(NodeId) {
+        cluster.change(|c| members::prefer(c, shard, node));
+    }
+    cluster.settle(shard);
+    let as_member = cluster.descriptor(shard);
+    // The group can't carry the removal out before it loses its leader.
+    cluster.loses = Box::new(move |_, _, message| message.shard == shard);
+    cluster.change(|c| members::remove(c, shard, late));
+    cluster.crash(NodeId(2));
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.start(late);
+    cluster.describe(late, vec![as_member, cluster.descriptor(shard)]);
+    cluster.run(15 * SECOND);
+    cluster.put(shard, "l", "w");
+    assert_eq!(cluster.get(shard, "k").unwrap(), "v");
+}
+
+#[test]
 fn replaced_engine_does_not_restore_the_initial_configuration() {
     let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
     let mut cluster = Cluster::new(3, maintenance);

@@ -41,3 +41,8 @@ fn replica_without_state_is_not_offered_an_old_snapshot_again_and_again() {
 fn new_primary_outside_the_catalog_keeps_its_shard_beside_a_slow_disk() {
     assert_eq!(run(&Options::new(4_380_151)).violation, None);
 }
+
+#[test]
+fn initial_member_whose_disk_hung_until_its_removal_forms_a_majority() {
+    assert_eq!(run(&Options::new(4_393_757)).violation, None);
+}
