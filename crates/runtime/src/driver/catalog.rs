@@ -204,7 +204,9 @@ impl CatalogView {
             .balance()
             .region(self.node)
             .is_some_and(|it| Some(it) != self.region.as_ref());
-        if !is_unmarked && !has_moved && !is_id_taken {
+        // Descriptors from before the join name an earlier node with this id, whose votes are lost.
+        let is_before_join = state.catalog.revision() < join_revision;
+        if !is_unmarked && !has_moved && !is_id_taken && !is_before_join {
             changed = std::mem::take(&mut state.withheld);
         }
         let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);
