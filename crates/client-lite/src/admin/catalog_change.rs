@@ -148,18 +148,20 @@ impl Client {
         Ok(committed(reply)?.map(|done| Committed { has_more, ..done }))
     }
 
-    /// The nodes that the new shards of a change should avoid: this client's own node has no link to
-    /// them, and they don't respond. The link to a node that has just started may not be up yet.
+    /// The nodes that the new shards of a change should avoid: they don't respond, and this
+    /// client's own node, or else the catalog's leader, has no link to them. The link alone says
+    /// too little about a node that has just started.
     #[doc(hidden)]
     pub async fn nodes_to_avoid(&self, change: &Change) -> Vec<NodeId> {
-        let (Change::Create(..), Some(own)) = (change, self.inner().own_node) else {
-            return Vec::new();
-        };
+        let Change::Create(..) = change else { return Vec::new() };
+        let route = self.inner().locate(SYSTEM, self.default_deadline()).await;
+        let Ok(leader) = route.map(|it| it.node) else { return Vec::new() };
+        let asked = self.inner().own_node.unwrap_or(leader);
         let ask =
             |node| self.ask_node(node, ShardId::SYSTEM, RequestBody::NodeHealth, PROBE_TIMEOUT);
-        let Ok(ResponseBody::NodeHealth(health)) = ask(own).await else { return Vec::new() };
+        let Ok(ResponseBody::NodeHealth(health)) = ask(asked).await else { return Vec::new() };
         let mut nodes: Vec<NodeId> = self.known_nodes().iter().map(|it| it.id).collect();
-        nodes.retain(|node| *node != own && !health.reached.contains(node));
+        nodes.retain(|node| *node != asked && !health.reached.contains(node));
         let responses = join_all(nodes.iter().copied().map(ask)).await;
         let silent = nodes.into_iter().zip(responses).filter(|(_, response)| response.is_err());
         silent.map(|(node, _)| node).collect()

@@ -528,6 +528,7 @@ impl State {
             })),
             // The balancer goes by counts then.
             RequestBody::Scrub(_) => Err(Failure::new(Code::Unsupported, "no usage is measured")),
+            RequestBody::NodeHealth => Err(Failure::new(Code::Unsupported, "it has no links")),
             RequestBody::Reserve(_) => Ok(ResponseBody::Reserved),
             other => panic!("not offered by the fake: {other:?}"),
         }
