@@ -78,7 +78,11 @@ impl Collector for NodeCollector {
                 "Records of shards in the catalog, also of dropped ones",
                 ctx.catalog.with(|catalog| catalog.descriptors().count() as u64),
             ),
-            ("engine_memory_bytes", "Bytes of the engine's caches", ctx.engine.memory_bytes()),
+            (
+                "engine_memory_bytes",
+                "Bytes of the engine's caches, buffers and indexes",
+                ctx.engine.memory_bytes(),
+            ),
             (
                 "engine_backlog_percent",
                 "How far flushes and compactions lag; heavy writers are slowed down accordingly",

@@ -95,7 +95,7 @@ fn newer_table(dir: &Path, compression: Compression) -> PathBuf {
     largest.path().strip_prefix(dir).unwrap().to_owned()
 }
 
-/// Where the blocks start. The last three are the index, the filter and the metadata.
+/// Where the blocks start. The last five places are in the index, the filter and the metadata.
 fn block_offsets(table: &[u8]) -> Vec<usize> {
     (0..table.len()).filter(|at| table[*at..].starts_with(&lsm_tree::file::MAGIC_BYTES)).collect()
 }
@@ -107,7 +107,7 @@ fn table_that_is_damaged_behind_its_data_is_repaired_without_loss() {
         let dir = folder.path();
         let table = newer_table(dir, compression);
         let intact = std::fs::read(dir.join(&table)).unwrap();
-        let blocks = block_offsets(&intact).into_iter().rev().take(3);
+        let blocks = block_offsets(&intact).into_iter().rev().take(5);
         let in_trailer = intact.len() - 20;
         for at in blocks.flat_map(|start| [start + 6, start + 40]).chain([in_trailer]) {
             let mut bytes = intact.clone();

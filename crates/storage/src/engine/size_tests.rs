@@ -167,3 +167,74 @@ fn reads_do_not_wait_for_the_sync_of_a_manifest() {
         assert_eq!(found, Ok((1, [Some("v".into()), Some("v".into())], true)));
     });
 }
+
+/// The bytes that this thread has read from files.
+#[cfg(target_os = "linux")]
+fn bytes_read() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|it| it.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn lookup_reads_little_of_a_table_whose_index_and_filter_exceed_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LsmOptions { cache_bytes: 64 << 10, ..LsmOptions::default() };
+    let engine = LsmEngine::open(dir.path(), options).unwrap();
+    let mut batch = WriteBatch::new();
+    for number in 0..100_u32 {
+        batch.put(Tree::Meta, [&number.to_be_bytes()[..], &[0; 16_000]].concat(), "");
+    }
+    for number in 0..200_000_u32 {
+        batch.put(tree(1), number.to_be_bytes().to_vec(), "");
+    }
+    batch.put(tree(1), "garbage", "");
+    engine.write(batch).and_then(|()| engine.persist()).unwrap();
+    let check_lookups = || {
+        for (tree, key) in [(Tree::Meta, [0, 0, 0, 50, 1]), (tree(1), [0, 1, 0, 0, 1])] {
+            let before = bytes_read();
+            assert_eq!(engine.get(tree, &key).unwrap(), None);
+            let range = (Bound::Included(&key[..]), Bound::Unbounded);
+            engine.view().scan(tree, range, Direction::Forward).next().unwrap().unwrap();
+            let read = bytes_read() - before;
+            assert!(read < 200_000, "{read} bytes in {tree:?}");
+        }
+    };
+    check_lookups();
+    assert!(engine.memory_bytes() > 100 * 16_000, "the top-level index counts");
+    let mut batch = WriteBatch::new();
+    batch.delete(Tree::Meta, vec![0]).delete(tree(1), "garbage");
+    engine.write(batch).and_then(|()| engine.defragment()).unwrap();
+    check_lookups();
+}
+
+#[test]
+fn scans_cross_the_partitions_of_an_index_in_both_directions() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut rng) = (open(dir.path()), Rng::new(1));
+    let mut random_key = || {
+        let length = [2, 1500, 5000][rng.below(3) as usize];
+        let mut key = (rng.below(400) as u16).to_be_bytes().to_vec();
+        key.resize(length, 0);
+        key
+    };
+    let (mut stored, mut batch) = (std::collections::BTreeSet::new(), WriteBatch::new());
+    for key in (0..200).map(|_| random_key()) {
+        batch.put(Tree::Meta, key.clone(), "");
+        stored.insert(key);
+    }
+    engine.write(batch).and_then(|()| engine.persist()).unwrap();
+    for _ in 0..300 {
+        let mut ends = [random_key(), random_key()];
+        ends.sort();
+        let range = (Bound::Included(&ends[0][..]), Bound::Included(&ends[1][..]));
+        let mut expected: Vec<_> = stored.range::<[u8], _>(range).cloned().collect();
+        for direction in [Direction::Forward, Direction::Backward] {
+            let view = engine.view();
+            let found = view.scan(Tree::Meta, range, direction).map(|it| it.unwrap().0.to_vec());
+            assert!(found.eq(expected.iter().cloned()), "{direction:?}");
+            expected.reverse();
+        }
+        assert_eq!(engine.get(Tree::Meta, &ends[0]).unwrap().is_some(), stored.contains(&ends[0]));
+    }
+}

@@ -5,7 +5,7 @@
 //! without one, an older table would supply an outdated value.
 
 use std::fs::{self, File};
-use std::io::BufReader;
+use std::io::{BufReader, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,13 +17,6 @@ use lsm_tree::{Cache, Checksum, CompressionType, Error, Result, Table};
 use super::error::EngineError;
 use super::lsm_errors::{error, io_error};
 use crate::disk::own_entries;
-
-/// Whether opening a table also reads its index and its filter.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Loading {
-    Eager,
-    Lazy,
-}
 
 /// Rewrites the tables of the closed engine in `dir` that are damaged only behind their data, and
 /// returns their paths within `dir`. The engine's lists keep the checksums of the original files, so
@@ -65,22 +58,34 @@ fn unopenable_tables(dir: &Path) -> Vec<PathBuf> {
     };
     let trees = paths_in("fjall/keyspaces".into());
     let tables = trees.flat_map(|tree| paths_in(tree.join("tables")));
-    tables.filter(|table| open(&dir.join(table), Loading::Eager).is_err()).collect()
+    tables.filter(|table| read_all_but_data(&dir.join(table)).is_err()).collect()
 }
 
-fn open(path: &Path, loading: Loading) -> Result<Table> {
-    let pins = loading == Loading::Eager;
+/// Opens a table, and reads each block of its index and its filter.
+fn read_all_but_data(path: &Path) -> Result<()> {
+    let regions = open(path)?.regions;
+    let mut file = BufReader::new(File::open(path)?);
+    for region in [Some(regions.tli), regions.index, regions.filter].into_iter().flatten() {
+        let end = file.seek(SeekFrom::Start(region.offset().0))? + u64::from(region.size());
+        while file.stream_position()? < end {
+            Block::from_reader(&mut file, CompressionType::None)?;
+        }
+    }
+    Ok(())
+}
+
+fn open(path: &Path) -> Result<Table> {
     // Some kinds of corruption make the library panic.
     let opened = std::panic::catch_unwind(|| {
         let no_cache = Arc::new(Cache::with_capacity_bytes(0));
-        Table::recover(path.to_owned(), Checksum::from_raw(0), 0, 0, no_cache, None, pins, pins)
+        Table::recover(path.to_owned(), Checksum::from_raw(0), 0, 0, no_cache, None, false, false)
     });
     opened.unwrap_or(Err(Error::Unrecoverable))
 }
 
 fn rewrite(path: &Path, scratch: &Path) -> Result<()> {
     let id = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-    let blocks = match open(path, Loading::Lazy) {
+    let blocks = match open(path) {
         Ok(table) => table.metadata.data_block_count as usize,
         Err(_) => count_data_blocks(path)?,
     };

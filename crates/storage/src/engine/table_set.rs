@@ -27,6 +27,8 @@ pub(super) struct TableSet {
     /// The library's number of this set.
     pub(super) id: u64,
     pub(super) bytes: u64,
+    /// The part of the tables' indexes that stays in memory.
+    pub(super) index_bytes: u64,
     pub(super) count: usize,
 }
 
@@ -37,6 +39,7 @@ impl TableSet {
         let version = tree.get_version_history_lock().latest_version();
         let first_seqno = visible_seqno.get();
         let bytes = tables.iter_tables().map(|table| table.metadata.file_size).sum();
+        let index_bytes = tables.iter_tables().map(|it| it.pinned_block_index_size() as u64).sum();
         let (id, count) = (tables.id(), tables.table_count());
         // The library's memtables are always empty.
         let get: Get = Box::new(move |key, seqno| {
@@ -54,7 +57,7 @@ impl TableSet {
             let found = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
             Box::new(found.map(|item| item.map(|it| (it.key.user_key, it.value))))
         });
-        Self { get, range, first_seqno, id, bytes, count }
+        Self { get, range, first_seqno, id, bytes, index_bytes, count }
     }
 
     /// The stored value of `key` for a view at `seqno`.

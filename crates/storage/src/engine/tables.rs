@@ -510,7 +510,8 @@ impl Tables {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.blocks.size() + self.rows.bytes() + self.range_cache.bytes()
+        let indexes: u64 = self.trees().values().map(|tree| tree.published().index_bytes).sum();
+        self.blocks.size() + self.rows.bytes() + self.range_cache.bytes() + indexes
     }
 
     /// The size of the range cache in bytes.
@@ -564,15 +565,18 @@ fn configure(
         Compression::Lz4Everywhere => CompressionType::Lz4,
         _ => CompressionType::None,
     });
-    let partitions: [_; LEVELS] = std::array::from_fn(|level| (3..=5).contains(&level));
     Box::new(move |config, tree| {
+        // The cache rejects a large block, so each lookup would read a whole index or filter again.
+        // All keyspaces share `Meta`: the long names of one must not slow the others down.
+        let is_partitioned = |level| tree == Tree::Meta || (3..=5).contains(&level);
+        let index_partitions: [_; LEVELS] = std::array::from_fn(is_partitioned);
         let config = config
             .use_cache(Arc::clone(&blocks))
             .use_descriptor_table(Some(Arc::clone(&files)))
             .with_compaction_filter_factory(Some(Arc::new(space.clone())))
             .data_block_compression_policy(CompressionPolicy::new(compression))
-            .index_block_partitioning_policy(PinningPolicy::new(partitions))
-            .filter_block_partitioning_policy(PinningPolicy::new(partitions));
+            .index_block_partitioning_policy(PinningPolicy::new(index_partitions))
+            .filter_block_partitioning_policy(PinningPolicy::all(true));
         match tree {
             Tree::Current(_) | Tree::Messages(_) => config,
             // Filters serve lookups of single keys that may not be there, which are rare in these.
