@@ -257,6 +257,11 @@ impl Lane {
             atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
+        if missed_start && self.bootstrap_replicas.removed.contains(&shard) {
+            // After a restart only this record shows that the replica has lost no vote.
+            let state = *recovered.hard_state.get_or_insert_default();
+            self.turn.sink.batch.records.push(LogRecord::HardState { shard, state });
+        }
         let start_of_log = recovered.log.first_index().prev();
         let start = match start_of_log {
             CHILD_START if missed_start => LogStart::Split,

@@ -211,8 +211,16 @@ fn initial_member_that_is_removed_while_its_replica_is_created_still_votes() {
     cluster.change(|c| members::remove(c, shard, late));
     cluster.crash(NodeId(2));
     cluster.loses = Box::new(|_, _, _| false);
+    // It restarts before it has heard of a term.
+    cluster.cut.insert(late);
     cluster.start(late);
     cluster.describe(late, vec![as_member, cluster.descriptor(shard)]);
+    cluster.run(5 * SECOND);
+    assert!(cluster.has_replica(late, shard));
+    cluster.persist(late);
+    cluster.crash(late);
+    cluster.cut.clear();
+    cluster.start(late);
     cluster.run(15 * SECOND);
     cluster.put(shard, "l", "w");
     assert_eq!(cluster.get(shard, "k").unwrap(), "v");
