@@ -9,6 +9,7 @@
 //! - [`secret`]: recognizes a secret in a wrong argument.
 //! - [`version_vector`]: the updates that a leaderless replica has.
 //! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
+//! - [`work`]: counts the work of a lane's turn.
 //!
 //! Reading order: `id`, `entry`, `failure`, then the rest when needed.
 
@@ -28,6 +29,7 @@ pub mod rng;
 pub mod secret;
 pub mod time;
 pub mod version_vector;
+pub mod work;
 
 pub use entry::{Entry, EntryKind};
 pub use failure::{Code, Failure, Happened, Retry};

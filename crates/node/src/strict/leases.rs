@@ -386,6 +386,7 @@ impl Leases {
         }
         Ok(match question {
             RequestBody::KeepAlive { leases } => {
+                atoll_base::work::add(leases.len());
                 let kept = leases.iter().map(|id| self.keep_alive(*id, state_machine, turn.now));
                 with_extent(ResponseBody::KeptAlive(kept.collect()), &leases, state_machine)
             }

@@ -102,6 +102,7 @@ impl IntentTable {
             }
         };
         let range = || {
+            atoll_base::work::add(self.ranges.len());
             let mut ranges = self.ranges.iter();
             let met = ranges.find(|(_, held, first, last)| {
                 (access == Access::Write || *held == Access::Write)

@@ -490,6 +490,7 @@ impl<'w> Delivery<'w> {
             self.stopped = Some(place);
             return false;
         }
+        atoll_base::work::add(1);
         self.revision = place.0;
         self.visits_left = self.visits_left.saturating_sub(1);
         true

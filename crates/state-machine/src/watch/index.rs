@@ -52,20 +52,28 @@ impl WatchIndex {
         }
     }
 
-    /// Calls `each` for every watcher of `key`.
-    pub fn matching(&self, key: &[u8], mut each: impl FnMut(WatchId)) {
-        self.keys.get(key).into_iter().flatten().for_each(|id| each(*id));
+    /// Calls `each` for every watcher of `key`. Returns how many watchers, lengths of prefixes and
+    /// ranges it has looked at.
+    pub fn matching(&self, key: &[u8], mut each: impl FnMut(WatchId)) -> usize {
+        let mut visit = |watchers: &BTreeSet<WatchId>| {
+            watchers.iter().for_each(|id| each(*id));
+            watchers.len()
+        };
+        let mut steps = self.keys.get(key).map_or(0, &mut visit);
         for length in self.prefix_lengths.keys().take_while(|length| **length <= key.len()) {
-            self.prefixes.get(&key[..*length]).into_iter().flatten().for_each(|id| each(*id));
+            steps += 1 + self.prefixes.get(&key[..*length]).map_or(0, &mut visit);
         }
         for ((start, end), watchers) in &self.ranges {
             if start.as_ref() > key {
                 break;
             }
+            steps += 1;
             if end.contains(start, key) {
-                watchers.iter().for_each(|id| each(*id));
+                steps += visit(watchers);
             }
         }
+        atoll_base::work::add(steps);
+        steps
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use atoll_base::Direction;
+use atoll_base::{Direction, work};
 use bytes::Bytes;
 
 use super::error::{EngineError, Scan};
@@ -47,6 +47,8 @@ pub fn merge_scans<'a>(
             if let (key, Some(value)) = changes.next()? {
                 return Some(Ok((key, value)));
             }
+            // The reader never sees a deleted key, so it can't count that one.
+            work::add(1);
         }
         None
     }))

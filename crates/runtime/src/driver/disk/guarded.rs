@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use atoll_base::{ClusterFormat, Feature, KeyspaceId};
+use atoll_base::{ClusterFormat, Feature, KeyspaceId, work};
 use atoll_node::records::{RecordsCopy, is_essential};
 use atoll_storage::engine::{DamagedValue, FileVerifier, HeadScan, KeyRange, Scan};
 use atoll_storage::{
@@ -228,13 +228,23 @@ fn end(folder: &Path, kind: &str, error: &str, what_then: &str) -> ! {
     ))
 }
 
+/// Counts a read of one row, whose value has this length.
+fn count_row(value_bytes: usize) {
+    work::add(1 + (value_bytes >> 10));
+}
+
+fn count_get(found: Result<Option<Bytes>, EngineError>) -> Result<Option<Bytes>, EngineError> {
+    count_row(if let Ok(Some(value)) = &found { value.len() } else { 0 });
+    found
+}
+
 impl Engine for GuardedEngine {
     fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         self.inner.prefetch(tree, keys);
     }
 
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.guard.watch(self.inner.get(tree, key), Restart::after_get(tree, key))
+        self.guard.watch(count_get(self.inner.get(tree, key)), Restart::after_get(tree, key))
     }
 
     fn view(&self) -> Box<dyn ReadView> {
@@ -246,6 +256,7 @@ impl Engine for GuardedEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        work::add(batch.len());
         let changes_records = RecordsCopy::is_changed_by(&batch);
         self.guard.watch(self.inner.write(batch), Restart::AtOnce)?;
         if changes_records {
@@ -342,13 +353,17 @@ struct GuardedView {
 
 impl ReadView for GuardedView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.guard.watch(self.inner.get(tree, key), Restart::after_get(tree, key))
+        self.guard.watch(count_get(self.inner.get(tree, key)), Restart::after_get(tree, key))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        work::add(1);
         let pairs = self.inner.scan(tree, range, direction);
         let restart = Restart::after_scan(tree, range);
-        Box::new(pairs.map(move |pair| self.guard.watch(pair, restart)))
+        Box::new(pairs.map(move |pair| {
+            count_row(pair.as_ref().map_or(0, |(_, value)| value.len()));
+            self.guard.watch(pair, restart)
+        }))
     }
 
     fn scan_heads<'a>(
@@ -357,9 +372,13 @@ impl ReadView for GuardedView {
         range: KeyRange<'_>,
         direction: Direction,
     ) -> HeadScan<'a> {
+        work::add(1);
         let heads = self.inner.scan_heads(tree, range, direction);
         let restart = Restart::after_scan(tree, range);
-        Box::new(heads.map(move |head| self.guard.watch(head, restart)))
+        Box::new(heads.map(move |head| {
+            work::add(1);
+            self.guard.watch(head, restart)
+        }))
     }
 }
 

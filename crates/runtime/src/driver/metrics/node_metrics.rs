@@ -1,5 +1,6 @@
 //! The metrics of a node. Times are recorded per batch, never per request.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub struct Metrics {
     pub reply: Histogram,
     /// One turn: step, apply, serve.
     pub(crate) lane_turn: Histogram,
+    /// The most [work](atoll_base::work) that one turn has done.
+    lane_turn_work_max: Gauge<u64, AtomicU64>,
     /// Processing a turn's outputs.
     pub(crate) lane_output: Histogram,
     /// From a lane's write to the log thread taking it.
@@ -112,6 +115,7 @@ impl Metrics {
             apply: times(r, "stage_apply", "Applying a turn's committed entries"),
             reply: times(r, "stage_reply", "Queueing time of a frame's oldest response"),
             lane_turn: times(r, "lane_turn", "One turn of a lane: step, apply, serve"),
+            lane_turn_work_max: add(r, "lane_turn_work_max", "Most rows and steps of one turn"),
             lane_output: times(r, "lane_output", "Processing a turn's outputs"),
             log_wait: times(r, "log_wait", "Queueing time of a write before the log thread"),
             engine_persist: times(r, "engine_persist", "Making the engine durable"),
@@ -143,6 +147,15 @@ impl Metrics {
         r.register("origins", "Open sessions and in-process callers", this.callers.clone());
         r.register("leading", "Shards led by this node", this.leader_replicas.clone());
         (this, registry)
+    }
+
+    /// Observes the work of a turn that began when its thread had counted `before`.
+    pub(crate) fn observe_turn_work(&self, before: u64) {
+        let work = atoll_base::work::total().wrapping_sub(before);
+        // All lanes share the gauge, so most turns must only read it.
+        if work > self.lane_turn_work_max.get() {
+            self.lane_turn_work_max.inner().fetch_max(work, Relaxed);
+        }
     }
 }
 

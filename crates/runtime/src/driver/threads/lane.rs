@@ -55,6 +55,7 @@ impl Turns for LaneDriver {
         let Self { lane, ctx, output, traffic, timer, .. } = self;
         let id = self.id;
         ctx.pause.wait();
+        let work_before = atoll_base::work::total();
         if ctx.raft_counts.is_requested(id) {
             // The Raft counters go last, because they wake the waiting scrape.
             ctx.stream_stats.report(id, lane.streams());
@@ -64,7 +65,7 @@ impl Turns for LaneDriver {
         match taken {
             Taken::Items(waited) => observe(&ctx.metrics.queue, waited),
             Taken::TimedOut => {}
-            Taken::Nudged | Taken::Closed => return,
+            Taken::Nudged | Taken::Closed => return ctx.metrics.observe_turn_work(work_before),
         }
         let began = Instant::now();
         let waited = if let Taken::Items(waited) = taken { waited } else { Duration::ZERO };
@@ -88,6 +89,7 @@ impl Turns for LaneDriver {
         }
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
+        ctx.metrics.observe_turn_work(work_before);
         ctx.metrics.turns.inc();
         traffic.on_responses(&output.answers, turned, wall.time);
         self.turned = Some((turned, turned - began));

@@ -1,11 +1,13 @@
 //! No request damages a shard. Requests for every method that can change data are generated from
 //! the schema, and sent to each node. So they pass each gateway, the leader's own too, then the
-//! encoding of the log, and then decoding and apply on every replica.
+//! encoding of the log, and then decoding and apply on every replica. No request with a long list
+//! occupies a lane.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::Rng;
+use atoll_client::{Client, Keys};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -17,6 +19,7 @@ use serde_json::json;
 use tonic::transport::{Channel, Endpoint};
 
 use super::LONG;
+use super::turn_work::{self, KEYS, check_turns, fill};
 use crate::harness::{done, sized};
 use crate::jetstream::Nodes;
 
@@ -24,6 +27,8 @@ use crate::jetstream::Nodes;
 const SERVICES: &str = "KV Lease Lock Election Kv Coordination Streams Snapshots Session";
 /// Calls of a session that manage a shard.
 const MANAGING: &str = "transfer members retire scrub load";
+/// Calls of a session for which later writes wait.
+const BLOCKING: &str = "prepare reserve delay_writes";
 /// Some calls wait for a lock or an event, by design.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Protobuf decoders take 100 levels, and each level of a transaction has two.
@@ -33,9 +38,22 @@ struct Generator {
     rng: Rng,
     /// Shards other than the catalog, whose records only `root` may write.
     shards: Vec<u64>,
+    /// The calls of a session that it does not generate.
+    left_out: Vec<&'static str>,
 }
 
 impl Generator {
+    async fn new(client: &Client, seed: u64) -> Self {
+        let keyspaces = client.keyspaces().await.unwrap();
+        let shards =
+            keyspaces.iter().flat_map(|it| &it.shards).map(|it| it.shard.0).filter(|it| *it > 1);
+        Self {
+            rng: Rng::new(seed),
+            shards: shards.collect(),
+            left_out: MANAGING.split(' ').collect(),
+        }
+    }
+
     fn pick<T: Clone>(&mut self, values: &[T]) -> T {
         self.rng.pick(values).unwrap().clone()
     }
@@ -43,10 +61,8 @@ impl Generator {
     /// Half of the transactions are wrapped in further ones, around the limit or far beyond it.
     fn message(&mut self, kind: &MessageDescriptor, depth: u32) -> DynamicMessage {
         let mut message = DynamicMessage::new(kind.clone());
-        let is_usable = |it: &FieldDescriptor| {
-            !it.is_map()
-                && (kind.name() != "Call" || !MANAGING.split(' ').any(|name| name == it.name()))
-        };
+        let left_out = if kind.name() == "Call" { self.left_out.clone() } else { Vec::new() };
+        let is_usable = |it: &FieldDescriptor| !it.is_map() && !left_out.contains(&it.name());
         let is_choice =
             |it: &FieldDescriptor| it.containing_oneof().is_some_and(|it| it.fields().len() > 1);
         let mut fields: Vec<_> = kind.fields().filter(|it| !is_choice(it)).collect();
@@ -174,6 +190,45 @@ fn with_one_long_value(request: &DynamicMessage) -> Vec<(String, DynamicMessage)
     all
 }
 
+/// Copies of a request, in each of which one list repeats its first item, and the name of that list.
+/// The calls of a frame are separate requests, so they are not repeated.
+fn with_one_long_list(request: &DynamicMessage, length: usize) -> Vec<(String, DynamicMessage)> {
+    let mut all = Vec::new();
+    for (field, value) in request.fields() {
+        let first = if let Value::List(list) = value { list.first() } else { Some(value) };
+        let Some(first) = first else { continue };
+        let mut variants = Vec::new();
+        if field.is_list() && field.name() != "calls" {
+            variants.push((field.full_name().to_owned(), Value::List(vec![first.clone(); length])));
+        }
+        if let Value::Message(inner) = first {
+            for (name, inner) in with_one_long_list(inner, length) {
+                let inner = Value::Message(inner);
+                let value = if field.is_list() { Value::List(vec![inner]) } else { inner };
+                variants.push((name, value));
+            }
+        }
+        for (name, value) in variants {
+            let mut copy = request.clone();
+            copy.set_field(&field, value);
+            all.push((name, copy));
+        }
+    }
+    all
+}
+
+/// The methods to send, each as often as its share of the requests.
+fn methods() -> Vec<MethodDescriptor> {
+    let schema = DescriptorPool::decode(atoll_wire::DESCRIPTORS).unwrap();
+    let services = schema.services().filter(|it| SERVICES.split(' ').any(|name| name == it.name()));
+    let mut methods: Vec<_> = services.flat_map(|it| it.methods().collect::<Vec<_>>()).collect();
+    // A session has as many kinds of calls as the other services have methods.
+    let session =
+        methods.iter().find(|it| it.parent_service().name() == "Session").unwrap().clone();
+    methods.extend(vec![session; 20]);
+    methods
+}
+
 type Request<'a> = (&'a Channel, &'a MethodDescriptor, DynamicMessage);
 
 /// Sends requests concurrently, and returns those that were served.
@@ -206,17 +261,8 @@ async fn no_generated_request_damages_a_shard() {
             .await;
     }
     done(&nodes.cluster, &["keyspace", "split", "default", "--at=b"]).await;
-    let keyspaces = nodes.cluster.client(LONG).await.keyspaces().await.unwrap();
-    let shards =
-        keyspaces.iter().flat_map(|it| &it.shards).map(|it| it.shard.0).filter(|it| *it > 1);
-    let mut generator = Generator { rng: Rng::new(46), shards: shards.collect() };
-    let schema = DescriptorPool::decode(atoll_wire::DESCRIPTORS).unwrap();
-    let services = schema.services().filter(|it| SERVICES.split(' ').any(|name| name == it.name()));
-    let mut methods: Vec<_> = services.flat_map(|it| it.methods().collect::<Vec<_>>()).collect();
-    // A session has as many kinds of calls as the other services have methods.
-    let session =
-        methods.iter().find(|it| it.parent_service().name() == "Session").unwrap().clone();
-    methods.extend(vec![session; 20]);
+    let mut generator = Generator::new(&nodes.cluster.client(LONG).await, 46).await;
+    let methods = methods();
     let (mut channels, mut connections) = (Vec::new(), Vec::new());
     for node in nodes.cluster.all() {
         let endpoint = Endpoint::new(format!("http://{}", nodes.cluster.client_address(node)));
@@ -280,4 +326,56 @@ async fn no_generated_request_damages_a_shard() {
         );
     }
     nodes.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_generated_request_with_a_long_list_occupies_a_lane() {
+    let mut cluster = turn_work::start().await;
+    done(&cluster, &["keyspace", "create", "etcd", "--shards=1"]).await;
+    done(&cluster, &["stream", "create", "a"]).await;
+    let client = cluster.client(LONG).await;
+    let mut generator = Generator::new(&client, 47).await;
+    generator.left_out.extend(BLOCKING.split(' '));
+    let endpoint = Endpoint::new(format!("http://{}", cluster.client_address(1)));
+    let channel = endpoint.unwrap().connect_lazy();
+    let methods = methods();
+    let mut requests = Vec::new();
+    for _ in 0..sized(60, 2_000) {
+        for method in &methods {
+            let request = generator.message(&method.input(), 0);
+            if request.encoded_len() < 200 && !with_one_long_list(&request, 1).is_empty() {
+                requests.push((&channel, method, request));
+            }
+        }
+    }
+    let mut counts = BTreeMap::new();
+    for (_, method, request) in send_all(requests).await {
+        for (place, (list, _)) in with_one_long_list(&request, 1).into_iter().enumerate() {
+            let name = format!("{} with a long {list}", method.full_name());
+            let count = counts.entry(name.clone()).or_insert(0);
+            *count += 1;
+            if *count > sized(2, 30) {
+                continue;
+            }
+            // etcd's API allows 128 operations.
+            for length in [120, 1000] {
+                refill(&client).await;
+                let (_, long) = with_one_long_list(&request, length).swap_remove(place);
+                call(channel.clone(), method, long).await;
+                check_turns(&cluster, &format!("{name}, {length} items made from {request:?}"));
+            }
+        }
+    }
+    assert!(counts.len() >= 5, "only these lists were sent: {counts:?}");
+    cluster.check_sound();
+}
+
+/// Writes the keys that a request has deleted. A generated range has all of them or none.
+async fn refill(client: &Client) {
+    for name in ["default", "etcd"] {
+        let keyspace = client.keyspace(name);
+        if keyspace.scan(Keys::prefix("a0")).count().await.unwrap() < KEYS {
+            fill(&keyspace).await;
+        }
+    }
 }

@@ -13,6 +13,7 @@ mod health;
 mod reachability;
 mod replica_goals;
 mod request_samples;
+mod turn_work;
 
 use std::time::Duration;
 

@@ -508,6 +508,7 @@ impl Consumer {
     /// `kept` is the number of messages in the stream. The offsets of deferred messages are not
     /// listed.
     pub(crate) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
+        atoll_base::work::add(self.open.len());
         // A consumer that was created later has gaps ahead of it.
         let (deferred, not_due) = (self.backlog.count(), self.backlog.delayed());
         let ahead =

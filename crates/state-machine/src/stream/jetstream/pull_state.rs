@@ -144,5 +144,6 @@ impl PullState {
 
 /// Whether one of the filters matches, or there is none.
 pub(crate) fn is_selected(filters: &[Bytes], subject: &[u8]) -> bool {
+    atoll_base::work::add(filters.len().max(1));
     filters.is_empty() || filters.iter().any(|filter| matches(filter, subject))
 }

@@ -49,6 +49,7 @@ impl StreamState {
             self.added.gaps += 1;
             self.added.gaps_end = self.added.gaps_end.max(offset + 1);
         }
+        atoll_base::work::add(self.consumers.len());
         for consumer in self.consumers.values_mut() {
             let lost = consumer.lost;
             consumer.settle_open(name, offset, step)?;

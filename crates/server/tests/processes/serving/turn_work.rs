@@ -1,0 +1,44 @@
+//! No request occupies a lane. These tests count the work of its turns, not their time.
+//!
+//! Which requests share a turn depends on timing, so each case is costly with one request.
+
+use atoll_client::{Code, Keyspace};
+use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Op, Relation, TxnOp};
+
+use super::LONG;
+use crate::harness::Cluster;
+
+/// A transaction that is refused for its visits has cost half of this.
+const TURN_WORK_MAX: u64 = 1_000_000;
+/// So many that a transaction which reads all of them 120 times is refused.
+pub(super) const KEYS: u64 = 5000;
+
+pub(super) async fn start() -> Cluster {
+    Cluster::start(1, &["--lanes=1"]).await
+}
+
+/// Writes the keys from `a00000` on.
+pub(super) async fn fill(keyspace: &Keyspace) {
+    let batch = (0..KEYS).fold(keyspace.batch(), |batch, n| batch.put(format!("a{n:05}"), ""));
+    batch.commit().await.unwrap();
+}
+
+/// Fails if any turn so far has done too much. Returns the work of the largest one.
+pub(super) fn check_turns(cluster: &Cluster, after: &str) -> u64 {
+    let work = crate::quiet::sum(cluster, &[1], "atoll_lane_turn_work_max").unwrap();
+    assert!(work <= TURN_WORK_MAX, "after {after}, a turn has {work} units, limit {TURN_WORK_MAX}");
+    work
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_of_many_range_compares_occupies_no_lane() {
+    let cluster = start().await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    fill(&keyspace).await;
+    let (target, relation) = (CompareTarget::Version(0), Relation::Greater);
+    let compare = Compare { key: "a".into(), end: KeyEnd::of_prefix(b"a"), target, relation };
+    let txn = TxnOp { compares: vec![compare; 1000], ..TxnOp::default() };
+    assert_eq!(keyspace.apply(Op::Txn(txn)).await.unwrap_err().code, Code::TooLarge);
+    let work = check_turns(&cluster, "1,000 compares");
+    assert!(work > TURN_WORK_MAX / 4, "the metric has missed the visits: {work} units");
+}
