@@ -306,6 +306,8 @@ features! {
         EtcdCompactionChecks = "checks of etcd's compactions",
         /// Streams, semaphores and claims on locks count against the share of their user.
         ResourceOwners = "owners of streams and locks",
+        /// Requests whose work the budgets of earlier formats miss are charged, divided or refused.
+        WorkBudgets = "budgets of work",
 
         /// The command that switches a shard to the rules of this format.
         Format6Rules = "upgrades by a leader",

@@ -5,8 +5,8 @@
 //!            └─ read ──> Confirming ─> rows are read ─> Read ── on a majority ──> response
 //! ```
 //!
-//! A delete of many counters or sets returns from `appended` through `Deleting` to `queued`, until
-//! its whole range is deleted.
+//! A delete of a large range returns from `appended` through `Deleting` to `queued`, until its whole
+//! range is deleted. Once the deletes of a turn have visited enough, further ones are `Deferred`.
 //!
 //! * **LEADERLESS-9** Sessions are monotonic: a request waits until the replica has every update
 //!   that its session has seen.
@@ -16,6 +16,7 @@
 //!   A quorum write that replaces versions passes through `Confirming` too, so that it replaces
 //!   all that such a read would return.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{
@@ -26,7 +27,7 @@ use atoll_cluster::{
     LeaderlessResult, ResponseBody,
 };
 use atoll_replica::SyncState;
-use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite};
+use atoll_state_machine::versions::{DeletedCollections, LoggedWrite, PreparedWrite, Visits};
 use atoll_state_machine::{KeyEnd, MachineError, Replaces, Write, WritesWriter};
 
 use super::admission::REQUEST_BYTES_MAX;
@@ -112,6 +113,7 @@ impl Running {
     /// Advances every waiting request as far as possible.
     pub(super) fn serve_requests(&mut self, turn: &mut TurnContext) {
         let mut queued = Vec::new();
+        self.requests.visits = Visits::default();
         for (mut caller, stage) in std::mem::take(&mut self.requests.waiting) {
             match self.advance(&caller, stage, turn) {
                 Ok(Next::Wait(stage)) => match self.check_wait(&caller, &stage, turn) {
@@ -120,6 +122,7 @@ impl Running {
                 },
                 Ok(Next::Write(writes, rest)) => {
                     caller.progress.rest = rest;
+                    self.requests.accepted(&mut caller, &writes);
                     queued.push((caller, writes));
                 }
                 Ok(Next::Respond(body)) => turn.answer(caller.request, body),
@@ -150,10 +153,15 @@ impl Running {
         let has_copies =
             |(origin, number), count| self.group.copies_among(counted, origin, number) >= count;
         let is_local = caller.copies == Copies::One;
+        let has_room = !self.requests.visits.fill_a_turn();
         let is_synced = self.is_voter() && self.group.sync_state() == SyncState::Synced;
         let respond = |it: LeaderlessResponse| Ok(Next::Respond(it.in_form(caller.form.clone())));
         match stage {
-            Stage::Session(..) | Stage::Confirming(..) if !self.is_serving() => Err(self.refusal()),
+            Stage::Session(..) | Stage::Confirming(..) | Stage::Deferred(_)
+                if !self.is_serving() =>
+            {
+                Err(self.refusal())
+            }
             Stage::Session(op, after, _)
                 if self.group.log.is_replayed() && self.group.log.has().covers(&after)
                     || injected_bug!(SessionIgnored) =>
@@ -179,7 +187,8 @@ impl Running {
                 let response = self.read(&op, turn)?;
                 self.advance(caller, Stage::Read(response), turn)
             }
-            Stage::Deleting(rest) => self.continue_delete(caller, rest, turn),
+            Stage::Deferred(writes) => self.accept(writes, turn),
+            Stage::Deleting(rest) if has_room => self.continue_delete(caller, rest, turn),
             Stage::Read(response)
                 if is_synced && response.seen.iter().all(|update| has_copies(update, majority))
                     || injected_bug!(ReadNotHeld) =>
@@ -241,6 +250,7 @@ impl Running {
                 let text = format!("the write has too few copies so far: {}", failure.message);
                 Failure::new(Code::Indeterminate, text)
             }
+            Stage::Deleting(_) => partly_deleted(failure),
             _ => failure,
         })
     }
@@ -268,9 +278,12 @@ impl Running {
         Err(Failure::new(Code::Unreachable, text))
     }
 
-    fn accept(&self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
-        writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
+    fn accept(&mut self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
         let deletes = writes.iter().any(|write| matches!(write, Write::Delete { .. }));
+        if deletes && self.requests.visits.fill_a_turn() {
+            return Ok(Next::Wait(Stage::Deferred(writes)));
+        }
+        self.check_versions(&writes, turn)?;
         if deletes {
             turn.check_format_is_current()?;
         }
@@ -278,21 +291,35 @@ impl Running {
         if !deletes || !turn.format.has(Feature::CounterAndSetDeletes) {
             return Ok(Next::Write(writes.into_iter().map(LoggedWrite::from).collect(), None));
         }
+        let mut visits = Visits::default();
+        let next = self.prepare_deletes(writes, &mut visits, turn);
+        self.requests.visits.add(visits);
+        next
+    }
+
+    fn prepare_deletes(
+        &self,
+        writes: Vec<Write>,
+        visits: &mut Visits,
+        turn: &TurnContext,
+    ) -> Result<Next, Failure> {
         let (view, count) = (turn.engine.view(), writes.len());
         let (mut logged, mut bytes) = (Vec::with_capacity(count), 0);
         for write in writes {
-            let PreparedWrite { first, rest } =
-                self.store.prepare(view.as_ref(), write, &logged).map_err(|e| damaged(&e))?;
+            let prepared = self.store.prepare(view.as_ref(), write, &logged, visits, turn.format);
+            let PreparedWrite { first, rest } = prepared.map_err(|e| damaged(&e))?;
             bytes += first.write.cost();
             bytes += first.collections.as_ref().map_or(0, DeletedCollections::cost);
             limit("request", "bytes", bytes as u64, REQUEST_BYTES_MAX, "fixed")?;
             logged.push(first);
-            if rest.is_some() && count == 1 {
+            if count == 1 {
                 return Ok(Next::Write(logged, rest));
             }
-            if rest.is_some() {
-                let text = "delete refused: its range has too many counters or elements for one \
-                            update; send it without other writes";
+            let is_over_budget = turn.format.has(Feature::WorkBudgets)
+                && visits.exceed(&turn.config.limits.state_machine);
+            if rest.is_some() || is_over_budget {
+                let text = "delete refused: its range has too many keys, counters or elements for \
+                            one update; send it without other writes";
                 return Err(Failure::new(Code::TooLarge, text));
             }
         }
@@ -300,7 +327,7 @@ impl Running {
     }
 
     fn continue_delete(
-        &self,
+        &mut self,
         caller: &Caller,
         rest: Write,
         turn: &TurnContext,
@@ -312,29 +339,36 @@ impl Running {
         } else {
             self.accept(vec![rest], turn)
         };
-        next.map_err(|failure| {
-            let text = format!("the delete has done a part of its range: {}", failure.message);
-            Failure::new(Code::Indeterminate, text)
-        })
+        next.map_err(partly_deleted)
     }
 
-    fn check_versions(&self, write: &Write, turn: &TurnContext) -> Result<(), Failure> {
-        if let Write::Delete { key, end: KeyEnd::Single, replaces: Replaces::These(_) } = write {
-            // It can't be applied to a row that is damaged.
-            self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
+    fn check_versions(&self, writes: &[Write], turn: &TurnContext) -> Result<(), Failure> {
+        let mut earlier_puts = BTreeMap::new();
+        for write in writes {
+            if let Write::Delete { key, end: KeyEnd::Single, replaces: Replaces::These(_) } = write
+            {
+                // It can't be applied to a row that is damaged.
+                self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
+            }
+            let Write::Put { key, replaces: Replaces::These(read), .. } = write else { continue };
+            let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
+            let read: BTreeSet<_> = read.iter().collect();
+            let mut count = row.versions().iter().filter(|it| !read.contains(&it.id)).count();
+            if turn.format.has(Feature::WorkBudgets) {
+                let earlier = earlier_puts.entry(key).or_insert(0_usize);
+                count += *earlier + self.requests.pending_versions(key);
+                *earlier += 1;
+            }
+            if count >= VERSIONS_MAX {
+                let text = format!(
+                    "key \"{}\" has {count} other versions, limit {VERSIONS_MAX}: read it again or \
+                     write it without a context",
+                    key.escape_ascii()
+                );
+                return Err(Failure::new(Code::TooLarge, text));
+            }
         }
-        let Write::Put { key, replaces: Replaces::These(read), .. } = write else { return Ok(()) };
-        let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
-        let count = row.versions().iter().filter(|version| !read.contains(&version.id)).count();
-        if count < VERSIONS_MAX {
-            return Ok(());
-        }
-        let text = format!(
-            "key \"{}\" has {count} other versions, limit {VERSIONS_MAX}: read it again or write it \
-             without a context",
-            key.escape_ascii()
-        );
-        Err(Failure::new(Code::TooLarge, text))
+        Ok(())
     }
 
     fn refusal(&self) -> Failure {
@@ -428,6 +462,11 @@ impl Running {
 /// Whether the write removes all versions that its replica has.
 fn replaces_all(write: &Write) -> bool {
     !matches!(write, Write::Add { .. } | Write::Insert { .. }) && write.context().is_none()
+}
+
+fn partly_deleted(failure: Failure) -> Failure {
+    let text = format!("the delete has done a part of its range: {}", failure.message);
+    Failure::new(Code::Indeterminate, text)
 }
 
 fn damaged(error: &MachineError) -> Failure {

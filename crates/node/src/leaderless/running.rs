@@ -93,7 +93,7 @@ impl Running {
     pub(super) fn apply(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         self.advance_snapshot(turn)?;
         let budget = turn.config.limits.apply_bytes_per_turn;
-        let entries = self.group.log.to_apply(budget).map_err(|error| error.to_string())?;
+        let mut entries = self.group.log.to_apply(budget).map_err(|error| error.to_string())?;
         if entries.is_empty() || turn.now < self.read_retry_at {
             return Ok(());
         }
@@ -101,6 +101,7 @@ impl Running {
         let on_damage = self.on_damage();
         let mut batch = self.store.begin(turn.engine.as_ref());
         batch.on_damage = on_damage;
+        let mut applied = 0;
         for entry in &entries {
             let update = Update::decode(entry.payload.clone()).map_err(|e| e.to_string())?;
             let Update { origin, number, before, body } = update;
@@ -116,7 +117,12 @@ impl Running {
                     return Ok(());
                 }
             }
+            applied += 1;
+            if batch.has_visited_enough() {
+                break;
+            }
         }
+        entries.truncate(applied);
         for (number, replaced, bytes) in own {
             self.meter.writes += replaced.len() as u64;
             self.meter.written_bytes += bytes as u64;

@@ -7,7 +7,8 @@ use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessResp
 use atoll_raft::Role;
 use atoll_replica::leaderless::Members;
 use atoll_replica::{LeaderlessGroup, SnapshotChunk};
-use atoll_state_machine::{Expiry, VersionStore, Write};
+use atoll_state_machine::versions::{LoggedWrite, Visits};
+use atoll_state_machine::{Expiry, Replaces, VersionStore, Write};
 use atoll_storage::ReadView;
 use bytes::Bytes;
 
@@ -58,13 +59,15 @@ pub(crate) struct Caller {
     pub(crate) progress: WriteProgress,
 }
 
-/// The progress of a write. Only a delete of many counters or sets takes more than one update.
+/// The progress of a write. Only a delete of a large range takes more than one update.
 #[derive(Default)]
 pub(crate) struct WriteProgress {
     /// The keys that its applied updates have replaced.
     pub(crate) replaced: u64,
     /// The range that is left after the update that is not applied yet.
     pub(crate) rest: Option<Write>,
+    /// The key of each of its puts with a context, until that update is applied.
+    added_versions: Vec<Bytes>,
 }
 
 /// What a request waits for.
@@ -75,7 +78,9 @@ pub(crate) enum Stage {
     Confirming(LeaderlessOp, u64),
     /// Copies of what was read.
     Read(LeaderlessResponse),
-    /// The next turn, to delete the rest of a range.
+    /// A turn in which deletes have not visited enough yet.
+    Deferred(Vec<Write>),
+    /// The same, to delete the rest of a range.
     Deleting(Write),
     /// Copies of this replica's update.
     Written { number: u64, replaced: u64 },
@@ -90,14 +95,38 @@ pub(super) struct Requests {
     /// Those in updates that are not applied yet: the update's number, and how many writes.
     pub(crate) appended: VecDeque<(Caller, u64, usize)>,
     pub(crate) poll_at: Time,
+    /// What the deletes of this turn have visited.
+    pub(super) visits: Visits,
+    /// For each key, the puts with a context that are accepted and not applied yet.
+    pending_versions: BTreeMap<Bytes, usize>,
 }
 
 impl Requests {
+    /// The number of versions that the key may gain from accepted writes.
+    pub(super) fn pending_versions(&self, key: &Bytes) -> usize {
+        self.pending_versions.get(key).copied().unwrap_or(0)
+    }
+
+    /// The caller's writes are about to be appended.
+    pub(super) fn accepted(&mut self, caller: &mut Caller, writes: &[LoggedWrite]) {
+        for logged in writes {
+            if let Write::Put { key, replaces: Replaces::These(_), .. } = &logged.write {
+                *self.pending_versions.entry(key.clone()).or_default() += 1;
+                caller.progress.added_versions.push(key.clone());
+            }
+        }
+    }
+
     /// This replica's update is applied; `replaced` has a count for each of its writes.
     pub(super) fn applied(&mut self, number: u64, replaced: Vec<u64>) {
         let mut counts = replaced.into_iter();
         while let Some((mut caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
-            let WriteProgress { replaced, rest } = &mut caller.progress;
+            let WriteProgress { replaced, rest, added_versions } = &mut caller.progress;
+            for key in added_versions.drain(..) {
+                if let Some(count @ 2..) = self.pending_versions.remove(&key) {
+                    self.pending_versions.insert(key, count - 1);
+                }
+            }
             *replaced += counts.by_ref().take(writes).sum::<u64>();
             let written = Stage::Written { number, replaced: *replaced };
             let stage = rest.take().map_or(written, Stage::Deleting);

@@ -1,14 +1,15 @@
-//! Reads and status of leaderless shards.
+//! Reads, limits and status of leaderless shards.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_base::{Code, ShardId, VersionVector};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
-    Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResult, Protocol, RequestBody, ResponseBody,
+    Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult, Protocol,
+    RequestBody, ResponseBody,
 };
 use atoll_node::health::{Health, TimeTrust};
-use atoll_node::{Input, Maintenance};
-use atoll_state_machine::{Expiry, Replaces, Write};
+use atoll_node::{Input, Limits, Maintenance};
+use atoll_state_machine::{Expiry, KeyEnd, MachineLimits, Replaces, Write};
 
 use crate::lanes::{Cluster, SECOND};
 
@@ -17,7 +18,11 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// A leaderless shard with a replica on each node.
 fn start(nodes: u32, maintenance: Maintenance) -> Cluster {
-    let mut cluster = Cluster::new(nodes.into(), maintenance);
+    start_with_limits(nodes, maintenance, Limits::default())
+}
+
+fn start_with_limits(nodes: u32, maintenance: Maintenance, limits: Limits) -> Cluster {
+    let mut cluster = Cluster::with_limits(nodes.into(), maintenance, limits);
     let protocol = Protocol::Leaderless;
     let spec = KeyspaceSpec {
         protocol,
@@ -38,6 +43,28 @@ fn ask(cluster: &mut Cluster, op: LeaderlessOp) -> Result<LeaderlessResult, Code
         Ok(other) => panic!("{other:?}"),
         Err(failure) => Err(failure.code),
     }
+}
+
+/// Sends the same writes in several requests of one turn. Returns how many keys each has changed.
+fn write_at_once(
+    cluster: &mut Cluster,
+    writes: &[Write],
+    requests: usize,
+) -> Vec<Result<u64, Code>> {
+    let node = cluster.descriptor(SHARD).members[0].node;
+    let op = LeaderlessOp::Write(writes.to_vec());
+    let request = LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY };
+    let body = RequestBody::Leaderless(request);
+    let calls: Vec<u64> = (0..requests).map(|_| cluster.call(node, SHARD, body.clone())).collect();
+    let replaced = |call| match cluster.answer(call) {
+        Ok(ResponseBody::Leaderless(LeaderlessResponse {
+            result: LeaderlessResult::Written { replaced, .. },
+            ..
+        })) => Ok(replaced),
+        Ok(other) => panic!("{other:?}"),
+        Err(failure) => Err(failure.code),
+    };
+    calls.into_iter().map(replaced).collect()
 }
 
 fn count_versions(cluster: &mut Cluster, key: &'static str) -> Result<usize, Code> {
@@ -88,4 +115,39 @@ fn replica_that_waits_for_a_snapshot_says_so() {
     cluster.loses = Box::new(|_, _, _| false);
     cluster.run(20 * SECOND);
     assert_eq!(cluster.status(away, SHARD).state, "leaderless");
+}
+
+#[test]
+fn delete_of_many_values_takes_several_updates() {
+    let state_machine = MachineLimits { scan_keys_max: 100, ..MachineLimits::default() };
+    let limits = Limits { state_machine, ..Limits::default() };
+    let mut cluster = start_with_limits(1, Maintenance::default(), limits);
+    let node = cluster.descriptor(SHARD).members[0].node;
+    let puts: Vec<_> = (0..350).map(|n| Write::put(format!("k{n:03}"), "v")).collect();
+    let delete = Write::Delete { key: "k".into(), end: KeyEnd::ToEnd, replaces: Replaces::All };
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
+    let with_another_write = [delete.clone(), Write::put("a", "v")];
+    assert_eq!(write_at_once(&mut cluster, &with_another_write, 1), [Err(Code::TooLarge)]);
+    let (alone, before) = ([delete], cluster.status(node, SHARD).last_index);
+    assert_eq!(write_at_once(&mut cluster, &alone, 1), [Ok(350)]);
+    assert_eq!(cluster.status(node, SHARD).last_index, before.plus(4));
+
+    // These visit more than one turn may, so some of them wait.
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
+    let deleted: Result<u64, Code> = write_at_once(&mut cluster, &alone, 400).into_iter().sum();
+    assert_eq!(deleted, Ok(350));
+}
+
+#[test]
+fn puts_that_are_not_applied_yet_count_against_the_limit_of_versions() {
+    let mut cluster = start(1, Maintenance::default());
+    let replaces = Replaces::These(Vec::new());
+    let puts = vec![Write::Put { key: "k".into(), value: "v".into(), replaces }; 101];
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Err(Code::TooLarge)]);
+    for _ in 0..2 {
+        let outcomes = write_at_once(&mut cluster, &puts[..1], 150);
+        assert_eq!(outcomes.iter().filter(|it| it.is_ok()).count(), 100);
+        assert_eq!(count_versions(&mut cluster, "k"), Ok(100));
+        assert_eq!(write_at_once(&mut cluster, &[Write::delete("k")], 1), [Ok(1)]);
+    }
 }

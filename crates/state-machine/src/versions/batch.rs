@@ -12,6 +12,7 @@ use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
 use super::row::Row;
+use super::visits::Visits;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds, counter, split_element};
 use crate::damage::OnDamage;
 use crate::error::MachineError;
@@ -40,6 +41,8 @@ pub struct VersionBatch<'a> {
     rows: BTreeMap<Vec<u8>, Row>,
     /// The bytes that these rows had before, with their keys.
     old_bytes: u64,
+    /// The rows in the ranges of its deletes.
+    visits: Visits,
     /// The store's applied index and vector before the batch.
     before: (LogIndex, VersionVector),
 }
@@ -58,6 +61,7 @@ impl VersionStore {
             view,
             rows: BTreeMap::new(),
             old_bytes: 0,
+            visits: Visits::default(),
             before,
             store: self,
         }
@@ -78,7 +82,13 @@ impl VersionBatch<'_> {
         let (stamp, writes) =
             read_writes(body).map_err(|source| MachineError::Entry { shard, index, source })?;
         let mut changed = Vec::with_capacity(writes.len());
-        for (part, write) in (0..).zip(writes) {
+        for (part, mut write) in (0..).zip(writes) {
+            // A context may be long, and each version of each row is looked up in it.
+            if let Write::Put { replaces: Replaces::These(versions), .. }
+            | Write::Delete { replaces: Replaces::These(versions), .. } = &mut write.write
+            {
+                versions.sort_unstable();
+            }
             let id = VersionId { origin: at.origin, number: at.number, part };
             let version = Version { id, stamp, value: Bytes::new() };
             changed.push(self.write(write, version, at.before)?);
@@ -88,6 +98,12 @@ impl VersionBatch<'_> {
         state.has.advance(at.origin, at.number);
         state.stamp = state.stamp.max(stamp);
         Ok(changed)
+    }
+
+    /// Whether the batch holds so much that further updates should go into another one.
+    #[must_use]
+    pub fn has_visited_enough(&self) -> bool {
+        self.visits.fill_a_turn()
     }
 
     /// Takes all updates of the batch back, so that they can be applied again.
@@ -126,7 +142,7 @@ impl VersionBatch<'_> {
         let is_older = |old: &VersionId| old.origin == origin || old.is_in(before);
         let is_replaced = |old: &VersionId, replaces: &Replaces| match replaces {
             Replaces::All => is_older(old),
-            Replaces::These(versions) => is_older(old) && versions.contains(old),
+            Replaces::These(versions) => is_older(old) && versions.binary_search(old).is_ok(),
         };
         // If so, the write has the same result for a row that can't be read as on the other replicas.
         let replaces_row = |store: &VersionStore, replaces: &Replaces| {
@@ -327,6 +343,7 @@ impl VersionBatch<'_> {
         let pairs = self.view.scan(self.store.tree(), bounds(&from, &to), Direction::Forward);
         for pair in with_placeholders(pairs) {
             let (key, row) = pair.map_err(|e| self.store.engine(e))?;
+            self.visits.add_row(key.len() + row.len());
             if is_placeholder(&row) {
                 keys.insert(key.to_vec());
             } else if let Entry::Vacant(entry) = self.rows.entry(key.to_vec()) {

@@ -1,17 +1,19 @@
 //! Prepares a delete at its origin: finds the counters and sets in its range.
 //!
-//! The update of a delete lists its counters, so a range with many of them is deleted in several
-//! updates, in key order.
+//! The update of a delete lists its counters, and one turn applies it. So a range with many
+//! counters, elements or values is deleted in several updates, in key order.
 
 use std::collections::BTreeMap;
 
 use atoll_api::write::{DeletedCollections, LoggedWrite, Sums};
 use atoll_api::{KeyEnd, Replaces, Write};
 use atoll_base::ordkey::successor;
+use atoll_base::{ClusterFormat, Feature};
 use atoll_storage::{Direction, ReadView};
 use bytes::Bytes;
 
 use super::counter::Counter;
+use super::visits::Visits;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds, split_element};
 use crate::error::MachineError;
 
@@ -29,8 +31,8 @@ pub struct PreparedWrite {
 }
 
 impl VersionStore {
-    /// Prepares a write that follows the writes `earlier` in its request. Only a delete without a
-    /// context is changed. `view` must have all that was applied.
+    /// Prepares a write that follows the writes `earlier` in its request. Only a delete is
+    /// changed. `view` must have all that was applied, and `visits` counts for the whole request.
     ///
     /// # Errors
     /// [`MachineError`] when the engine can't be read.
@@ -39,14 +41,65 @@ impl VersionStore {
         view: &dyn ReadView,
         write: Write,
         earlier: &[LoggedWrite],
+        visits: &mut Visits,
+        format: ClusterFormat,
     ) -> Result<PreparedWrite, MachineError> {
-        let Write::Delete { key, end: whole_end, replaces: Replaces::All } = write else {
+        let Write::Delete { key, end: whole_end, replaces } = write else {
             return Ok(PreparedWrite { first: write.into(), rest: None });
         };
         let mut end = whole_end.clone();
-        let mut has_sets = self.find_sets(view, &key, &mut end)?;
-        let mut counters = self.find_counters(view, &key, &mut end)?;
-        for write in earlier.iter().map(|it| &it.write).filter(|it| end.contains(&key, it.key())) {
+        if end != KeyEnd::Single && format.has(Feature::WorkBudgets) {
+            self.count_values(view, &key, &mut end, visits)?;
+        }
+        let collections = match replaces {
+            Replaces::All => self.find_collections(view, &key, &mut end, earlier, visits)?,
+            Replaces::These(_) => None,
+        };
+        let rest = match &end {
+            KeyEnd::Until(next) if end != whole_end => Some(Write::Delete {
+                key: next.clone(),
+                end: whole_end,
+                replaces: replaces.clone(),
+            }),
+            _ => None,
+        };
+        let write = Write::Delete { key, end, replaces };
+        Ok(PreparedWrite { first: LoggedWrite { collections, ..write.into() }, rest })
+    }
+
+    /// Moves `end` down if the range has too many values, but never to `start`.
+    fn count_values(
+        &self,
+        view: &dyn ReadView,
+        start: &Bytes,
+        end: &mut KeyEnd,
+        visits: &mut Visits,
+    ) -> Result<(), MachineError> {
+        let (from, to) = self.span(Kind::Value, start, end);
+        for found in view.scan_lengths(self.tree(), bounds(&from, &to)) {
+            let (name, row_bytes) = found.map_err(|e| self.engine(e))?;
+            let key = &name[SHARD_BYTES + 1..];
+            visits.add_row(key.len() + row_bytes);
+            if visits.exceed(&self.limits) && key != &start[..] {
+                *end = KeyEnd::Until(Bytes::copy_from_slice(key));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the update needs to delete the counters and sets of the range, if that has any.
+    fn find_collections(
+        &self,
+        view: &dyn ReadView,
+        start: &Bytes,
+        end: &mut KeyEnd,
+        earlier: &[LoggedWrite],
+        visits: &mut Visits,
+    ) -> Result<Option<DeletedCollections>, MachineError> {
+        let mut has_sets = self.find_sets(view, start, end, visits)?;
+        let mut counters = self.find_counters(view, start, end, visits)?;
+        for write in earlier.iter().map(|it| &it.write).filter(|it| end.contains(start, it.key())) {
             has_sets |= matches!(write, Write::Insert { .. });
             if let Write::Add { key, .. } = write {
                 let row = view.get(self.tree(), &self.row_key(Kind::Counter, key));
@@ -54,18 +107,10 @@ impl VersionStore {
                 counters.insert(key.clone(), counter.sums());
             }
         }
-        let collections = (has_sets || !counters.is_empty()).then(|| DeletedCollections {
+        Ok((has_sets || !counters.is_empty()).then(|| DeletedCollections {
             observed: self.state.has.clone(),
             counters: counters.into_iter().collect(),
-        });
-        let rest = match &end {
-            KeyEnd::Until(next) if end != whole_end => {
-                Some(Write::Delete { key: next.clone(), end: whole_end, replaces: Replaces::All })
-            }
-            _ => None,
-        };
-        let write = Write::Delete { key, end, replaces: Replaces::All };
-        Ok(PreparedWrite { first: LoggedWrite { collections, ..write.into() }, rest })
+        }))
     }
 
     /// Whether the range has a set. Moves `end` down if it has too many elements, but never into
@@ -75,6 +120,7 @@ impl VersionStore {
         view: &dyn ReadView,
         start: &Bytes,
         end: &mut KeyEnd,
+        visits: &mut Visits,
     ) -> Result<bool, MachineError> {
         let (from, to) = self.span(Kind::Set, start, end);
         let mut bytes = 0;
@@ -83,6 +129,7 @@ impl VersionStore {
             if *end == KeyEnd::Single {
                 return Ok(true);
             }
+            visits.add_row(name.len() + row.len());
             bytes += name.len() + row.len();
             if bytes > UPDATE_BYTES_MAX {
                 let (key, _) =
@@ -101,6 +148,7 @@ impl VersionStore {
         view: &dyn ReadView,
         start: &Bytes,
         end: &mut KeyEnd,
+        visits: &mut Visits,
     ) -> Result<BTreeMap<Bytes, Sums>, MachineError> {
         let (from, to) = self.span(Kind::Counter, start, end);
         let (mut counters, mut bytes, mut skipped) = (BTreeMap::new(), 0, 0);
@@ -112,6 +160,7 @@ impl VersionStore {
                 break;
             }
             let size = name.len() + row.len();
+            visits.add_row(size);
             let counter = self.decode_counter(Some(row))?;
             if counter.is_empty() {
                 skipped += size;

@@ -23,6 +23,7 @@ mod expiry;
 mod row;
 mod snapshot;
 mod state;
+mod visits;
 
 use std::ops::Bound;
 
@@ -41,6 +42,7 @@ pub use delete::PreparedWrite;
 pub use row::Row;
 pub use snapshot::{Area, RowChunk};
 pub use state::{Lifecycle, VersionState};
+pub use visits::Visits;
 
 use crate::error::MachineError;
 use crate::kv::read::PageBuilder;

@@ -12,6 +12,9 @@ pub const HEAD_BYTES: usize = 49;
 /// An iterator over keys with the heads of their values. It ends after an error.
 pub type HeadScan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Head), EngineError>> + 'a>;
 
+/// An iterator over keys with the lengths of their values. It ends after an error.
+pub type LengthScan<'a> = Box<dyn Iterator<Item = Result<(Bytes, usize), EngineError>> + 'a>;
+
 /// The beginning of a value, and its length.
 #[derive(Clone, Debug)]
 pub struct Head {

@@ -19,7 +19,7 @@ use super::chunked::scan_in_chunks;
 use super::damage::DamagedValue;
 use super::digest::{self, Digest};
 use super::error::{EngineError, Scan};
-use super::head::{HEAD_BYTES, Head};
+use super::head::{HEAD_BYTES, Head, LengthScan};
 use super::tree::{KeyRange, Pair, Tree, is_empty_range};
 use super::value_files::is_separable;
 use super::{Backlog, Engine, EngineOp, ReadView, WriteBatch, check_batch};
@@ -473,6 +473,16 @@ impl ReadView for MemView {
             }
             Ok((key, value))
         }))
+    }
+
+    /// Notes no failed read, since an engine on disk would read no value.
+    fn scan_lengths<'a>(&'a self, tree: Tree, range: KeyRange<'_>) -> LengthScan<'a> {
+        let direction = Direction::Forward;
+        let read = move |range: KeyRange<'_>, count| {
+            self.engine.lock().chunk(tree, range, direction, self.at, count)
+        };
+        let pairs = scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read);
+        Box::new(pairs.map(|(key, value)| Ok((key, value.len()))))
     }
 
     /// Clones no pair: the simulator compares replicas often.

@@ -81,7 +81,7 @@ pub use damage::{DAMAGED_VALUES_MAX, DamagedValue, is_placeholder, known_part};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
 pub use gaps::{Gap, Gaps};
-pub use head::{HEAD_BYTES, Head, HeadScan};
+pub use head::{HEAD_BYTES, Head, HeadScan, LengthScan};
 pub use lsm::LsmEngine;
 pub use mem::MemEngine;
 pub use merged::merge_scans;
@@ -115,6 +115,13 @@ pub trait ReadView: Send {
         direction: Direction,
     ) -> HeadScan<'a> {
         Box::new(self.scan(tree, range, direction).map(Head::of_pair))
+    }
+
+    /// The keys of `range` in ascending order, with the lengths of their values. It reports no
+    /// damaged value.
+    fn scan_lengths<'a>(&'a self, tree: Tree, range: KeyRange<'_>) -> LengthScan<'a> {
+        let heads = self.scan_heads(tree, range, Direction::Forward);
+        Box::new(heads.map(|found| found.map(|(key, head)| (key, head.value_len))))
     }
 
     /// A hash of the pairs in `range`, equal on all engines with the same pairs. Reads all of them.

@@ -2,11 +2,13 @@
 //!
 //! Which requests share a turn depends on timing, so each case is costly with one request.
 
-use atoll_client::{Code, Keyspace};
-use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Op, Relation, TxnOp};
+use atoll_base::VersionVector;
+use atoll_client::{Code, Keys, Keyspace, Previous};
+use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
+use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Op, Relation, Replaces, TxnOp, Write};
 
 use super::LONG;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, done};
 
 /// A transaction that is refused for its visits has cost half of this.
 const TURN_WORK_MAX: u64 = 1_000_000;
@@ -41,4 +43,22 @@ async fn transaction_of_many_range_compares_occupies_no_lane() {
     assert_eq!(keyspace.apply(Op::Txn(txn)).await.unwrap_err().code, Code::TooLarge);
     let work = check_turns(&cluster, "1,000 compares");
     assert!(work > TURN_WORK_MAX / 4, "the metric has missed the visits: {work} units");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaderless_write_of_many_range_deletes_occupies_no_lane() {
+    let cluster = start().await;
+    done(&cluster, &["keyspace", "create", "weak", "--protocol=leaderless", "--shards=1"]).await;
+    let client = cluster.client(LONG).await;
+    let keyspace = client.keyspace("weak");
+    fill(&keyspace).await;
+    let all = client.keyspaces().await.unwrap();
+    let shard = all.iter().find(|it| it.keyspace.name == "weak").unwrap().shards[0].shard;
+    let delete = Write::Delete { key: "a".into(), end: KeyEnd::ToEnd, replaces: Replaces::All };
+    let op = LeaderlessOp::Write(vec![delete; 1000]);
+    let request = LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY };
+    let outcome = client.ask_leader(shard, RequestBody::Leaderless(request)).await;
+    check_turns(&cluster, "1,000 deletes");
+    assert_eq!(outcome.unwrap_err().code, Code::TooLarge);
+    assert_eq!(keyspace.delete_range(Keys::all(), Previous::Drop).await.unwrap().count, KEYS);
 }
