@@ -23,6 +23,8 @@ use crate::turn::TurnContext;
 
 /// Batches per turn, for all watches of a shard together.
 const POLLS_PER_TURN: usize = 2_000;
+/// What a change counts against the reads of a turn if a poll passes it without an event.
+const PASSED_CHANGE_BYTES: u64 = 64;
 /// The interval of progress notifications to idle watches that requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for watches without values: a cache waits for that.
@@ -246,8 +248,8 @@ impl Watches {
         for id in ready {
             self.parked.remove(&id);
             self.poll(id, state_machine, turn)?;
-            budget = budget.saturating_sub(1);
-            if turn.has_read_enough() {
+            budget -= 1;
+            if budget == 0 || turn.has_read_enough() {
                 return Ok(true);
             }
         }
@@ -289,6 +291,8 @@ impl Watches {
                     batch.events.iter_mut().for_each(drop_value);
                 }
                 turn.bytes_read += batch.events.iter().map(Event::cost).sum::<u64>();
+                let passed = batch.visits.saturating_sub(batch.events.len() as u64);
+                turn.bytes_read += passed * PASSED_CHANGE_BYTES;
                 if !self.hub.is_caught_up(id) {
                     turn.count_scan();
                 }

@@ -19,6 +19,9 @@ use crate::kv::{Change, ChangeKind, check_covers, read_version};
 use crate::overlay::{IntactReads, Reads};
 use crate::state_machine::StateMachine;
 
+/// The steps in the index after which one feed looks up the watchers in its keys instead.
+const INDEX_STEPS_MAX: usize = 100_000;
+
 /// Identifies a watcher within a hub; chosen by its owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WatchId(pub u64);
@@ -96,6 +99,8 @@ pub struct WatchBatch {
     pub is_fragment: bool,
     /// More events are available; the watcher is queued again.
     pub more: bool,
+    /// The changes that the poll has scanned, matching or not.
+    pub visits: u64,
 }
 
 /// Why a watch ended.
@@ -245,24 +250,54 @@ impl WatchHub {
             0 => Previous::Unwanted,
             _ => Previous::Wanted,
         };
+        self.queue_watchers(&events);
         for event in events {
             let (revision, before) = (event.revision, self.through);
             assert!(revision > before, "event at revision {revision} fed after {before}");
-            let (watchers, queue) = (&mut self.watchers, &mut self.queue);
-            self.index.matching(&event.key, |id| {
-                let watcher = watchers.get_mut(&id).expect("the index names live watchers only");
-                if watcher.next.is_none() && watcher.wants(revision, &event.kind) {
-                    watcher.next = Some((revision, 0));
-                    watcher.is_queued = true;
-                    queue.push_back(id);
-                }
-            });
             self.ring.push(event, previous);
         }
         self.through = self.through.max(through);
         let bytes_max = self.limits.ring_bytes_max;
         // A watcher that reconnects reads older events from the engine.
         self.ring.shrink(if self.watchers.is_empty() { bytes_max / 8 } else { bytes_max });
+    }
+
+    /// Queues the watchers that are caught up and want one of the events.
+    fn queue_watchers(&mut self, events: &[Event]) {
+        let mut steps = 0;
+        for (place, event) in events.iter().enumerate() {
+            if steps > INDEX_STEPS_MAX {
+                return self.queue_by_keys(&events[place..]);
+            }
+            let (watchers, queue) = (&mut self.watchers, &mut self.queue);
+            steps += self.index.matching(&event.key, |id| {
+                let watcher = watchers.get_mut(&id).expect("the index names live watchers only");
+                if watcher.next.is_none() && watcher.wants(event.revision, &event.kind) {
+                    watcher.next = Some((event.revision, 0));
+                    watcher.is_queued = true;
+                    queue.push_back(id);
+                }
+            });
+        }
+    }
+
+    /// The same with one search for each watcher. It ignores the filters and points the cursors at
+    /// the first event, so a poll may pass changes that its watcher does not want.
+    fn queue_by_keys(&mut self, events: &[Event]) {
+        let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
+        let mut keys: Vec<&[u8]> = events.iter().map(|event| &event.key[..]).collect();
+        keys.sort_unstable();
+        atoll_base::work::add(keys.len() + self.watchers.len());
+        for (id, watcher) in &mut self.watchers {
+            let (start, end) = (&watcher.request.start[..], &watcher.request.end);
+            let nearest = keys.get(keys.partition_point(|key| *key < start));
+            let has_key = nearest.is_some_and(|key| end.contains(start, key));
+            if has_key && watcher.next.is_none() && watcher.from <= last.revision {
+                watcher.next = Some((watcher.from.max(first.revision), 0));
+                watcher.is_queued = true;
+                self.queue.push_back(*id);
+            }
+        }
     }
 
     /// Resumes after a snapshot install: watchers read missed events from the engine, unless they
@@ -458,7 +493,8 @@ fn is_wanted(request: &WatchRequest, kind: &EventKind) -> bool {
 struct Delivery<'w> {
     request: &'w WatchRequest,
     limits: PollLimits,
-    visits_left: usize,
+    visits_max: usize,
+    visits: usize,
     events: Vec<Event>,
     bytes: u64,
     /// The revision being scanned.
@@ -472,7 +508,8 @@ impl<'w> Delivery<'w> {
         Self {
             request,
             limits,
-            visits_left: visits_max.max(1),
+            visits_max: visits_max.max(1),
+            visits: 0,
             events: Vec::new(),
             bytes: 0,
             revision: next.0,
@@ -485,14 +522,13 @@ impl<'w> Delivery<'w> {
     fn has_space(&mut self, place: Cursor) -> bool {
         let is_full = self.events.len() >= self.limits.events_max.max(1)
             || self.bytes >= self.limits.bytes_max.max(1)
-            || self.visits_left == 0;
+            || self.visits >= self.visits_max;
         if is_full && (place.0 != self.revision || self.request.fragment) {
             self.stopped = Some(place);
             return false;
         }
-        atoll_base::work::add(1);
         self.revision = place.0;
-        self.visits_left = self.visits_left.saturating_sub(1);
+        self.visits += 1;
         true
     }
 
@@ -506,6 +542,7 @@ impl<'w> Delivery<'w> {
     }
 
     fn finish(self, through: Revision) -> (WatchBatch, Option<Cursor>) {
+        atoll_base::work::add(self.visits);
         let is_fragment = self.stopped.is_some_and(|(revision, _)| {
             self.events.last().is_some_and(|e| e.revision == revision)
         });
@@ -514,6 +551,7 @@ impl<'w> Delivery<'w> {
             through: self.stopped.map_or(through, |(revision, _)| revision.prev()),
             is_fragment,
             more: self.stopped.is_some(),
+            visits: self.visits as u64,
         };
         (batch, self.stopped)
     }

@@ -14,7 +14,8 @@
 //!
 //! A synced watcher costs nothing until an event of its range arrives: [`WatchHub::feed`] finds the
 //! watchers of a key by exact key, by prefix, and only for other ranges by a linear scan, then
-//! points their cursors at it and queues them. [`WatchHub::poll`] delivers a bounded batch and
+//! points their cursors at it and queues them. When many events meet many watchers, it sorts the
+//! keys and looks up each watcher's range in them. [`WatchHub::poll`] delivers a bounded batch and
 //! queues the watcher again, at the end, if more is left.
 //!
 //! - **WATCH-1** A watcher gets every event that matches its range and filters from its start

@@ -244,6 +244,31 @@ fn a_watch_from_the_future_gets_nothing_older() {
     assert_eq!(revisions, [5]);
 }
 
+/// WATCH-1 and WATCH-4 also hold for the events that a feed no longer looks up in the index.
+#[test]
+fn many_events_for_many_watchers_wake_only_the_watchers_of_their_keys() {
+    let mut world = World::new(WatchLimits::default());
+    (0..100).for_each(|id| world.watch(id, "a", None));
+    world.watch(100, "b", None);
+    world.watch(101, "b", Some(5003));
+    world.watch(102, "b", Some(5004));
+    world.watch(103, "ab", None);
+    let keys = std::iter::repeat_n("a", 5000).chain(["b", "b"]);
+    let puts: Vec<_> = keys.map(|key| Command::anonymous(Op::Put(put(key, "v")))).collect();
+    let entry = world.replica.entry(0, &puts);
+    let (_, events) = world.replica.apply(&[entry]);
+    let before = atoll_base::work::total();
+    world.hub.feed(events, world.replica.state_machine.revision());
+    let work = atoll_base::work::total() - before;
+    assert!(work < 200_000, "{work} units");
+    let ready: Vec<u64> = std::iter::from_fn(|| world.hub.next_ready()).map(|id| id.0).collect();
+    assert_eq!(ready, (0..=101).collect::<Vec<u64>>());
+    for (id, wanted) in [(100, vec![5002, 5003]), (101, vec![5003])] {
+        let revisions: Vec<u64> = world.poll(id).events.iter().map(|it| it.revision.0).collect();
+        assert_eq!(revisions, wanted);
+    }
+}
+
 /// Known failure T41, WATCH-3: while events wait, progress stays below them.
 #[test]
 fn progress_never_overtakes_events() {

@@ -62,3 +62,21 @@ async fn leaderless_write_of_many_range_deletes_occupies_no_lane() {
     assert_eq!(outcome.unwrap_err().code, Code::TooLarge);
     assert_eq!(keyspace.delete_range(Keys::all(), Previous::Drop).await.unwrap().count, KEYS);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_of_many_keys_under_many_watches_occupies_no_lane() {
+    let cluster = start().await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    fill(&keyspace).await;
+    let mut watches = Vec::new();
+    for _ in 0..400 {
+        watches.push(keyspace.watch(Keys::prefix("a")).no_deletes().start().await.unwrap());
+    }
+    keyspace.delete_range(Keys::prefix("a"), Previous::Drop).await.unwrap();
+    keyspace.put("after", "v").await.unwrap();
+    for watch in &mut watches {
+        let events = watch.next().await.unwrap().unwrap().events;
+        assert_eq!(events.iter().map(|event| &event.key[..]).collect::<Vec<_>>(), [b"after"]);
+    }
+    check_turns(&cluster, "a delete under 400 watches");
+}
