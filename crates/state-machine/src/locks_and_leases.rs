@@ -18,6 +18,7 @@ use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
 use crate::lock::{LockTable, Step, Touched};
+use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
 
@@ -161,10 +162,12 @@ impl<'a> ApplyBatch<'a> {
             let text = format!("command has {count} guards, limit is {max}");
             return Ok(Some(Failure::new(Code::TooLarge, text)));
         }
+        let has_budget = self.kv.counters.rules.has(Feature::WorkBudgets);
+        let meter = Meter::new(if has_budget { VISITED_BYTES_MAX } else { u64::MAX });
         for guard in guards {
             let refusal = match self.is_home(guard) {
                 true => self.refusal_at_home(guard),
-                false => self.kv.marks().refusal(guard, touched)?,
+                false => self.kv.marks().refusal(guard, touched, &meter)?,
             };
             if let Some(failure) = refusal
                 && !injected_bug!(FencingIgnored)

@@ -4,10 +4,15 @@ use std::cell::Cell;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use atoll_base::{Failure, KeyspaceId};
+use atoll_base::{Failure, Feature, KeyspaceId};
 use atoll_storage::engine::{DamagedValue, KeyRange, Scan, is_empty_range, merge_scans};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
+
+use crate::counters::FormatRules;
+
+/// What a step of a loop in memory costs. It takes about a thirtieth of the time of a row.
+pub(crate) const STEP_BYTES: u64 = 16;
 
 type Change = (Bytes, Option<Bytes>);
 
@@ -198,6 +203,13 @@ impl<'e> Overlay<'e> {
     /// makes, whatever it has in memory.
     pub(crate) fn charge(&self, bytes: u64) {
         self.cost.set(self.cost.get() + bytes);
+    }
+
+    /// As [`Overlay::charge`], if the rules have [`Feature::WorkBudgets`].
+    pub(crate) fn charge_work(&self, bytes: u64, rules: FormatRules) {
+        if rules.has(Feature::WorkBudgets) {
+            self.charge(bytes);
+        }
     }
 
     pub(crate) fn cost(&self) -> u64 {

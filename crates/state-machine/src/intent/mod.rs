@@ -45,7 +45,7 @@ use atoll_api::{
     CLOCK_SKEW_MAX_MS, CommandId, CommitOnceOp, CommitRecord, Compare, Decision, Guard, IntentOp,
     IntentReply, KeyEnd, LeaseOp, Op, PartKey, Reply, TxnId, TxnOp, TxnStep, Unsettled,
 };
-use atoll_base::{Code, Failure, Happened, LeaseId, Sequence, Timestamp, injected_bug};
+use atoll_base::{Code, Failure, Feature, Happened, LeaseId, Sequence, Timestamp, injected_bug};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -53,16 +53,20 @@ pub(crate) use self::table::IntentTable;
 use self::table::{Committed, Intent};
 use crate::apply::ApplyBatch;
 use crate::error::{MachineError, damaged};
-use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
+use crate::kv::{Stop, check_covers, check_holds, count_ranges, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::metered::{Meter, VISITED_BYTES_MAX};
+use crate::overlay::STEP_BYTES;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX};
 use crate::state_machine::StateMachine;
 
 /// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
 /// which starts a new attempt: a retry with the same id would only get the stored refusal.
 const INTENTS_MAX: usize = 10_000;
+/// The ranges that the intents of one shard may lock, with [`Feature::WorkBudgets`]. Each access to a
+/// key passes all of them.
+const RANGE_LOCKS_MAX: u64 = 2048;
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;
 
@@ -87,10 +91,17 @@ impl ApplyBatch<'_> {
         let mut found = self.intents.find_held(Resource::changed_by(op)).map(locked);
         accesses_of(op, &mut |access, start, end| {
             if found.is_none() {
-                found = self.intents.find_lock(access, start, end).map(conflict);
+                found = self.find_conflict(access, start, end);
             }
         });
         Ok(found)
+    }
+
+    /// Returns the refusal of an access that meets a lock. The search counts against BUDGET-2.
+    fn find_conflict(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<Failure> {
+        let bytes = STEP_BYTES * self.intents.range_count();
+        self.kv.overlay.charge_work(bytes, self.kv.counters.rules);
+        self.intents.find_lock(access, start, end).map(conflict)
     }
 
     /// Ending a lease deletes its keys, so it conflicts with locks on them.
@@ -193,6 +204,7 @@ impl ApplyBatch<'_> {
 
     fn prepare(&mut self, txn: TxnId, mut intent: Intent) -> Result<IntentReply, Stop> {
         let shard = self.kv.scope.shard;
+        self.check_range_locks(&intent.part)?;
         self.check_part(&intent.part, &intent.guards)?;
         let intents = self.intents.intents();
         if intents.contains_key(&txn) {
@@ -220,6 +232,20 @@ impl ApplyBatch<'_> {
         self.intents.prepare(txn, intent, &self.kv.scope, &mut self.kv.overlay);
         self.kv.txn_times.oldest_prepare = self.intents.oldest_prepare();
         Ok(IntentReply::Prepared { revision, succeeded: true, results, time })
+    }
+
+    fn check_range_locks(&self, part: &TxnOp) -> Result<(), Stop> {
+        let (held, added) = (self.intents.range_count(), count_ranges(part));
+        let has_limit = self.kv.counters.rules.has(Feature::WorkBudgets);
+        if !has_limit || added == 0 || held + added <= RANGE_LOCKS_MAX {
+            return Ok(());
+        }
+        let text = format!(
+            "the open transactions of shard {} would lock {} ranges, limit {RANGE_LOCKS_MAX}",
+            self.kv.scope.shard,
+            held + added
+        );
+        refuse(Code::Conflict, text)
     }
 
     /// The commit time of a transaction whose last prepare was at `after` (TXN-8).
@@ -282,7 +308,7 @@ impl ApplyBatch<'_> {
         let mut met = self.intents.find_held(Resource::changed_by_txn(part)).map(locked);
         accesses(part, &mut |access, start, end| {
             if met.is_none() {
-                met = self.intents.find_lock(access, start, end).map(conflict);
+                met = self.find_conflict(access, start, end);
             }
         });
         match met {

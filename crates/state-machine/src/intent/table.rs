@@ -86,6 +86,11 @@ impl IntentTable {
         &self.decisions
     }
 
+    /// The number of range locks, all of which [`IntentTable::find_lock`] may pass.
+    pub(crate) fn range_count(&self) -> u64 {
+        self.ranges.len() as u64
+    }
+
     /// Finds a locked key or range that conflicts with `access` to `start..end`.
     pub(crate) fn find_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
         let is_met = |lock: &KeyLock| lock.writers > 0 || access == Access::Write;

@@ -28,7 +28,7 @@ use crate::error::MachineError;
 use crate::keys::{FLOOR, MARK, Scope, parse_mark_key};
 use crate::kv::{Stop, at_limit, check_size, refuse};
 use crate::limits::MachineLimits;
-use crate::metered::PAIR_BYTES;
+use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::{Overlay, Reads};
 
 /// The records that one sweep looks at.
@@ -57,11 +57,13 @@ impl SeenTokens<'_, '_> {
         decode(bytes).map(Some).map_err(|e| self.scope.record("token mark", e))
     }
 
-    /// Returns the refusal, if `guard` does not allow the writes to `touched`.
+    /// Returns the refusal, if `guard` does not allow the writes to `touched`, or if the marks in
+    /// their ranges exceed the `meter`.
     pub(crate) fn refusal(
         &self,
         guard: &Guard,
         touched: &[Touched<'_>],
+        meter: &Meter,
     ) -> Result<Option<Failure>, MachineError> {
         let (marks, max) = (self.counters.marks, self.limits.marks_max);
         if marks + touched.len() as u64 > max {
@@ -92,8 +94,11 @@ impl SeenTokens<'_, '_> {
                     Some(mark) => Some(mark),
                     None => floor,
                 },
-                Touched::Delete(start, end) => floor.max(self.largest(guard, start, end)?),
+                Touched::Delete(start, end) => floor.max(self.largest(guard, start, end, meter)?),
             };
+            if let Err(failure) = meter.check() {
+                return Ok(Some(failure));
+            }
             if let Some(seen) = seen.filter(|seen| *seen > guard.token) {
                 return Ok(Some(lock_lost(
                     guard,
@@ -104,12 +109,14 @@ impl SeenTokens<'_, '_> {
         Ok(None)
     }
 
-    /// Returns the largest token seen for the guard's lock in a range.
+    /// Returns the largest token seen for the guard's lock in a range. Stops early if the `meter` is
+    /// exceeded.
     fn largest(
         &self,
         guard: &Guard,
         start: &Bytes,
         end: &KeyEnd,
+        meter: &Meter,
     ) -> Result<Option<Token>, MachineError> {
         let mut largest = None;
         if self.counters.marks == 0 {
@@ -119,6 +126,10 @@ impl SeenTokens<'_, '_> {
         for pair in self.scope.scan(self.overlay, Tree::Meta, &span) {
             let (key, value) = pair?;
             self.overlay.charge(PAIR_BYTES);
+            meter.add(&key, &value);
+            if meter.check().is_err() {
+                break;
+            }
             if self.parse(&key)? == (guard.keyspace.0, &guard.lock[..]) {
                 let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
                 largest = largest.max(Some(token));

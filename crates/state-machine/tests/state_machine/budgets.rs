@@ -1,9 +1,10 @@
 //! What a command may cost (BUDGET-1, BUDGET-2), and commands that only an older build has logged.
 
-use atoll_base::{Code, Epoch, KeyspaceId};
+use atoll_base::{ClientId, Code, Epoch, KeyspaceId, Sequence};
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, DeleteOp, Guard, GuardedOp, KeyEnd, MachineLimits, Op, PutOp,
-    RangeQuery, Relation, Reply, Token, TxnOp, TxnStep,
+    Command, Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp,
+    KeyEnd, MachineLimits, Op, PartKey, PutOp, RangeQuery, Relation, Reply, Token, TxnId, TxnOp,
+    TxnStep,
 };
 use bytes::Bytes;
 
@@ -107,4 +108,64 @@ fn logged_guard_whose_name_no_engine_can_store_is_refused() {
     let op = Box::new(Op::Put(PutOp { key: "k".into(), ..PutOp::default() }));
     let command = Command::anonymous(Op::Guarded(GuardedOp { guards: vec![guard], op }));
     assert_eq!(code(&Replica::new(MachineLimits::default()).run(1, command)), Some(Code::TooLarge));
+}
+
+/// An empty shard with the rules that this command brings.
+fn empty_replica(rules: HistoryOp) -> Replica {
+    let mut replica = Replica::new(MachineLimits::default());
+    replica.run(0, Command::anonymous(Op::History(rules)));
+    replica
+}
+
+/// Applies the commands as one entry. Returns how many come before the first refusal.
+fn count_admitted(replica: &mut Replica, commands: &[Command]) -> usize {
+    let entry = replica.entry(1, commands);
+    let codes: Vec<_> = replica.apply(&[entry]).0.iter().map(code).collect();
+    let admitted = codes.iter().take_while(|code| code.is_none()).count();
+    assert!(codes[admitted..].iter().all(|code| *code == Some(Code::Overloaded)), "{codes:?}");
+    admitted
+}
+
+fn txn_id(number: u64) -> TxnId {
+    TxnId { client: ClientId(5), sequence: Sequence(number) }
+}
+
+/// Prepares a part that reads this many ranges.
+fn prepare(number: u64, ranges: usize) -> Command {
+    let part = TxnOp { then: vec![read_all(); ranges], ..TxnOp::default() };
+    let anchor = PartKey { keyspace: KeyspaceId(9), key: "z".into() };
+    let (txn, key, guards) = (txn_id(number), Bytes::from("k"), Vec::new());
+    Command::anonymous(Op::Intent(IntentOp::Prepare { txn, key, anchor, part, guards }))
+}
+
+#[test]
+fn range_locks_have_a_limit_from_format_6_on() {
+    for (rules, expected) in
+        [(HistoryOp::UseFormat5Rules, None), (HistoryOp::UseFormat6Rules, Some(Code::Conflict))]
+    {
+        let mut replica = empty_replica(rules);
+        assert_eq!(code(&replica.run(1, prepare(1, 1024))), None);
+        assert_eq!(code(&replica.run(1, prepare(2, 1024))), None);
+        replica.reopen();
+        assert_eq!(code(&replica.run(1, prepare(3, 1))), expected);
+        assert_eq!(code(&replica.run(1, prepare(4, 0))), None);
+        let (key, decision) = (Bytes::from("k"), Decision::Abort);
+        let abort = IntentOp::Resolve { txn: txn_id(1), key, decision, time: None };
+        replica.run(1, Command::anonymous(Op::Intent(abort)));
+        assert_eq!(code(&replica.run(1, prepare(5, 1))), None);
+    }
+}
+
+#[test]
+fn range_locks_count_against_the_budget_of_an_entry_from_format_6_on() {
+    // Each put passes 1,000 locks, which count 16 bytes each.
+    for (rules, expected) in
+        [(HistoryOp::UseFormat5Rules, 5000), (HistoryOp::UseFormat6Rules, 4195)]
+    {
+        let mut replica = empty_replica(rules);
+        assert_eq!(code(&replica.run(1, prepare(1, 1000))), None);
+        let put = |n| Op::Put(PutOp { key: format!("a{n}").into(), ..PutOp::default() });
+        let puts: Vec<_> = (0..5000).map(put).map(Command::anonymous).collect();
+        assert_eq!(count_admitted(&mut replica, &puts), expected);
+    }
 }
