@@ -89,6 +89,9 @@ pub(crate) struct TurnContext {
 
 /// Further reads wait for the next turn, so that heartbeats and writes are not delayed for long.
 const BYTES_READ_PER_TURN: u64 = 16 << 20;
+/// What a row of the engine counts against that besides its bytes, and what an item of a list does.
+pub(crate) const ROW_BYTES: u64 = 512;
+pub(crate) const ITEM_BYTES: u64 = 64;
 
 impl TurnContext {
     /// Whether the turn should serve no more reads.

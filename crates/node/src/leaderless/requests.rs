@@ -36,7 +36,7 @@ use super::state::{Caller, Stage, WriteProgress};
 use crate::error_text::text_of;
 use crate::health::TimeTrust;
 use crate::pending_request::{PendingRequest, limit};
-use crate::turn::TurnContext;
+use crate::turn::{ITEM_BYTES, TurnContext};
 
 /// How long a request waits for what its session has seen; then the client tries another replica.
 const SESSION_WAIT: Duration = Duration::from_millis(50);
@@ -420,7 +420,11 @@ impl Running {
                 .range(engine.view().as_ref(), query, now, &mut visited)
                 .map(|(page, expiries)| LeaderlessResult::ExpiringRange(page, expiries)),
             LeaderlessOp::Counters(query) => {
-                store.counters(engine.view().as_ref(), query).map(LeaderlessResult::Counters)
+                // The page leaves out the counters that are zero.
+                let mut rows = 0;
+                let page = store.metered_counters(engine.view().as_ref(), query, &mut rows);
+                visited = ITEM_BYTES * rows;
+                page.map(LeaderlessResult::Counters)
             }
             LeaderlessOp::Elements(query) => {
                 store.elements(engine.view().as_ref(), query).map(LeaderlessResult::Elements)

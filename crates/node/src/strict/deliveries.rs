@@ -11,15 +11,18 @@ use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryRe
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
 use atoll_state_machine::stream::{NewSubjects, Now, UNACKNOWLEDGED_MAX};
 use atoll_state_machine::{
-    ConsumerInfo, KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home,
+    ConsumerInfo, KeyEnd, StateMachine, StreamEffect, StreamInfo, Token, Worker, stream_home,
 };
 use bytes::Bytes;
 
+use super::schedules::read_controls;
 use crate::pending_request::PendingRequest;
-use crate::turn::TurnContext;
+use crate::turn::{ITEM_BYTES, ROW_BYTES, TurnContext};
 
 /// Soft limit on the message bytes in one response.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+/// What the search for the next times of a schedule counts against the reads of a turn.
+const SCHEDULE_BYTES: u64 = 16 << 10;
 
 /// Stream, consumer and worker.
 type WorkerName = (Bytes, Bytes, Worker);
@@ -65,7 +68,10 @@ impl Deliveries {
         state_machine: &StateMachine,
         turn: &mut TurnContext,
     ) {
-        let response = match read(&mut query, new_subjects, state_machine, turn) {
+        let mut visited = 0;
+        let response = read(&mut query, new_subjects, state_machine, turn, &mut visited);
+        turn.bytes_read += visited;
+        let response = match response {
             Ok(response) => response,
             Err(failure) => return turn.refuse(caller, failure),
         };
@@ -243,11 +249,32 @@ fn nothing() -> ResponseBody {
     ResponseBody::Stream(StreamQueryResponse::Deliveries(Vec::new()))
 }
 
+/// Counts the consumers of `info` and the offsets that they list.
+fn count_items(info: &StreamInfo) -> u64 {
+    info.consumers.iter().map(|it| 1 + it.unacknowledged.len() as u64).sum()
+}
+
+/// Adds the offsets of deferred messages to `info`, and their rows to `visited`.
+fn list_deferred(
+    stream: &Bytes,
+    info: &mut StreamInfo,
+    state_machine: &StateMachine,
+    turn: &TurnContext,
+    visited: &mut u64,
+) -> Result<(), Failure> {
+    let in_memory = count_items(info);
+    state_machine.list_deferred(&*turn.engine.view(), stream, info, DEFERRED_LISTED_MAX)?;
+    *visited += ROW_BYTES * (count_items(info) - in_memory);
+    info.consumers.iter().try_for_each(|it| check_restorable(stream, it))
+}
+
+/// Adds to `visited` what it costs beyond the size of its response, also if it fails.
 fn read(
     query: &mut StreamQuery,
     new_subjects: &mut NewSubjects,
     state_machine: &StateMachine,
     turn: &TurnContext,
+    visited: &mut u64,
 ) -> Result<StreamQueryResponse, Failure> {
     if let Some(stream) = query.stream() {
         state_machine.check_serves(&stream_home(stream), &KeyEnd::Single)?;
@@ -272,7 +299,7 @@ fn read(
                 ReadFrom::Time(ms) => {
                     state_machine.offset_since(engine, stream, atoll_base::Timestamp(ms))?
                 }
-                ReadFrom::End => state_machine.stream_info(stream)?.next,
+                ReadFrom::End => state_machine.next_offset(stream)?,
             };
             let limits = (query.limit, RESPONSE_BYTES_MAX);
             let page = state_machine.messages(engine, (stream, query.birth), from, limits)?;
@@ -288,28 +315,25 @@ fn read(
         }
         StreamQuery::Info { stream, counts_only, without_deferred } => {
             let mut status = state_machine.stream_status(stream)?;
+            *visited += ITEM_BYTES * count_items(&status.info);
             if *counts_only {
                 status.info.consumers.iter_mut().for_each(|it| it.unacknowledged = Vec::new());
             } else if !*without_deferred {
-                state_machine.list_deferred(
-                    &*engine.view(),
-                    stream,
-                    &mut status.info,
-                    DEFERRED_LISTED_MAX,
-                )?;
-                status.info.consumers.iter().try_for_each(|it| check_restorable(stream, it))?;
+                list_deferred(stream, &mut status.info, state_machine, turn, visited)?;
             }
             StreamQueryResponse::Info(status)
         }
-        StreamQuery::Controls { stream, only } => StreamQueryResponse::Controls(
-            super::schedules::read_controls((stream, only.as_ref()), state_machine, turn)?,
-        ),
+        StreamQuery::Controls { stream, only } => {
+            let controls = read_controls((stream, only.as_ref()), state_machine, turn)?;
+            *visited += SCHEDULE_BYTES * controls.schedules.len() as u64;
+            StreamQueryResponse::Controls(controls)
+        }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
         }
-        StreamQuery::Pull { stream, query } => {
-            StreamQueryResponse::Pull(state_machine.pull_query(engine, stream, query, now)?)
-        }
+        StreamQuery::Pull { stream, query } => StreamQueryResponse::Pull(
+            state_machine.metered_pull_query(engine, stream, query, now, visited)?,
+        ),
         StreamQuery::Targets(subjects) => {
             StreamQueryResponse::Pull(PullResponse::Targets(state_machine.push_targets(subjects)?))
         }

@@ -24,7 +24,7 @@ use super::leases::Leases;
 use super::paged_reads::PagedReads;
 use crate::health::{CLOCK_TOLERANCE, TimeTrust};
 use crate::pending_request::PendingRequest;
-use crate::turn::TurnContext;
+use crate::turn::{ITEM_BYTES, ROW_BYTES, TurnContext};
 
 /// A read operation.
 pub(crate) enum ReadOp {
@@ -411,8 +411,8 @@ impl Reads {
             }
             ReadOp::Coordination(question) => {
                 let body = leases.answer(caller, *question, state_machine, turn);
-                let size = body.as_ref().map_or(0, ResponseBody::size);
-                (body, size)
+                let visited = body.as_ref().map_or(0, |it| it.size() + listed_bytes(it));
+                (body, visited)
             }
             ReadOp::History(options, size) => (
                 Ok(ResponseBody::History(Box::new(
@@ -422,7 +422,8 @@ impl Reads {
             ),
             ReadOp::Check(compares) => {
                 let (holds, visited) = state_machine.metered_compares(engine, &compares);
-                (holds.map(ResponseBody::Checked), visited)
+                // A range without keys takes a seek too.
+                (holds.map(ResponseBody::Checked), visited.max(ROW_BYTES * compares.len() as u64))
             }
             ReadOp::Revision { as_of: Some(_), .. } if turn.health.time == TimeTrust::InDoubt => {
                 let text = format!(
@@ -459,5 +460,19 @@ impl Reads {
         };
         turn.bytes_read += visited;
         turn.answers.push(caller.answer(body));
+    }
+}
+
+/// What the lists of a response about leases or locks have cost beyond their size.
+fn listed_bytes(body: &ResponseBody) -> u64 {
+    match body {
+        ResponseBody::Lease(status) => ROW_BYTES * status.keys.len() as u64,
+        ResponseBody::LeaseCopies(inner) => listed_bytes(&inner.0),
+        ResponseBody::Leases(ids) => ITEM_BYTES * ids.len() as u64,
+        ResponseBody::Locks(locks) => {
+            let claims = locks.iter().map(|it| it.waiters.len() + it.info.busy.holders.len());
+            ITEM_BYTES * claims.sum::<usize>() as u64
+        }
+        _ => 0,
     }
 }

@@ -32,6 +32,10 @@ use crate::turn::TurnContext;
 
 /// A shard whose intents have this many bytes prepares no further transaction.
 const INTENT_BYTES_MAX: u64 = 64 << 20;
+/// The leases of one keepalive: as many as a shard grants.
+const KEPT_LEASES_MAX: u64 = 100_000;
+/// The compares of one check. More would exceed its budget even if each visited only one key.
+const CHECKED_COMPARES_MAX: u64 = 1 << 19;
 
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
@@ -333,6 +337,7 @@ impl Replica {
     }
 
     fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
+        check_list(&request.body, turn.format)?;
         match &request.body {
             RequestBody::Command(command) => self.check_command(command, turn),
             RequestBody::Get { key, .. }
@@ -593,6 +598,19 @@ impl Replica {
             progress: progress.collect(),
         }
     }
+}
+
+/// Refuses a list that is too long for one turn.
+fn check_list(body: &RequestBody, format: ClusterFormat) -> Result<(), Failure> {
+    let (unit, count, max) = match body {
+        RequestBody::KeepAlive { leases } => ("leases", leases.len(), KEPT_LEASES_MAX),
+        RequestBody::Check { compares } => ("compares", compares.len(), CHECKED_COMPARES_MAX),
+        _ => return Ok(()),
+    };
+    if !format.has(Feature::WorkBudgets) {
+        return Ok(());
+    }
+    limit("request", unit, count as u64, max, "fixed")
 }
 
 /// Whether the request concerns only keys that it names, and ends if the leader is cut off.

@@ -19,12 +19,10 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use crate::pending_request::PendingRequest;
-use crate::turn::TurnContext;
+use crate::turn::{ITEM_BYTES, TurnContext};
 
 /// Batches per turn, for all watches of a shard together.
 const POLLS_PER_TURN: usize = 2_000;
-/// What a change counts against the reads of a turn if a poll passes it without an event.
-const PASSED_CHANGE_BYTES: u64 = 64;
 /// The interval of progress notifications to idle watches that requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for watches without values: a cache waits for that.
@@ -292,7 +290,7 @@ impl Watches {
                 }
                 turn.bytes_read += batch.events.iter().map(Event::cost).sum::<u64>();
                 let passed = batch.visits.saturating_sub(batch.events.len() as u64);
-                turn.bytes_read += passed * PASSED_CHANGE_BYTES;
+                turn.bytes_read += passed * ITEM_BYTES;
                 if !self.hub.is_caught_up(id) {
                     turn.count_scan();
                 }

@@ -20,5 +20,6 @@ mod split;
 mod stale;
 mod storm;
 mod stream_views;
+mod turn_budgets;
 mod undecodable;
 mod witness;

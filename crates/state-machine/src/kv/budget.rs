@@ -22,7 +22,7 @@ use super::read::{Found, read_range, scan_current};
 use super::txn::holds_for;
 use super::write::{KvBatch, next_version};
 use super::{Stop, check_covers, holds_in_range, refuse};
-use crate::metered::{Meter, VISITED_BYTES_MAX};
+use crate::metered::{Meter, PAIR_BYTES, VISITED_BYTES_MAX};
 use crate::overlay::Scratch;
 
 /// Bytes of pairs that one transaction may return. A response of that size fits in a message.
@@ -51,6 +51,8 @@ impl KvBatch<'_> {
         let checked = self.select(txn, &meter, &mut steps);
         let checked = checked.and_then(|()| self.try_steps(&steps, &meter));
         self.overlay.charge(meter.bytes());
+        // A range without keys takes a seek, which the meter does not see.
+        self.overlay.charge_work(PAIR_BYTES * count_ranges(txn), self.counters.rules);
         checked.map_err(Stop::refuse_if_lost)
     }
 

@@ -197,8 +197,22 @@ impl VersionStore {
         view: &dyn ReadView,
         query: &ListQuery,
     ) -> Result<ListPage<i128>, MachineError> {
+        self.metered_counters(view, query, &mut 0)
+    }
+
+    /// As [`VersionStore::counters`]. Adds the rows that it visits to `visited_rows`.
+    ///
+    /// # Errors
+    /// [`MachineError`] when the engine can't be read.
+    pub fn metered_counters(
+        &self,
+        view: &dyn ReadView,
+        query: &ListQuery,
+        visited_rows: &mut u64,
+    ) -> Result<ListPage<i128>, MachineError> {
         let item = |key, row| Ok((key, Counter::of(&Row::decode(row)?)?.value()));
         let mut page = self.list(view, Kind::Counter, query, item)?;
+        *visited_rows += page.items.len() as u64;
         page.items.retain(|(_, sum)| *sum != 0);
         Ok(page)
     }

@@ -2,7 +2,7 @@
 //!
 //! Which requests share a turn depends on timing, so each case is costly with one request.
 
-use atoll_base::{KeyspaceId, VersionVector};
+use atoll_base::{KeyspaceId, LeaseId, VersionVector};
 use atoll_client::{Code, Keys, Keyspace, Previous};
 use atoll_cluster::{Copies, LeaderlessOp, LeaderlessRequest, RequestBody};
 use atoll_state_machine::{
@@ -101,4 +101,14 @@ async fn guarded_transaction_of_many_range_deletes_occupies_no_lane() {
     let deletes = vec![TxnStep::delete("a", KeyEnd::of_prefix(b"a")); 1000];
     assert_eq!(keyspace.apply(guarded(deletes)).await.unwrap_err().code, Code::TooLarge);
     check_turns(&cluster, "1,000 guarded deletes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keepalive_of_many_leases_occupies_no_lane() {
+    let cluster = start().await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    let leases = vec![LeaseId(1); 1_200_000];
+    let refusal = keyspace.ask(RequestBody::KeepAlive { leases }).await.err();
+    check_turns(&cluster, "a keepalive of 1,200,000 leases");
+    assert_eq!(refusal.map(|failure| failure.code), Some(Code::TooLarge));
 }

@@ -18,6 +18,8 @@ use super::subjects::{Found, Lookup};
 use crate::counters::FormatRules;
 use crate::error::{MachineError, damaged};
 use crate::kv::{Stop, check_size};
+use crate::metered::Meter;
+use crate::overlay::STEP_BYTES;
 use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::dead_letters::redriven_for;
@@ -58,9 +60,27 @@ impl StateMachine {
         query: &PullQuery,
         now: Now,
     ) -> Result<PullResponse, Failure> {
+        self.metered_pull_query(engine, name, query, now, &mut 0)
+    }
+
+    /// As [`StateMachine::pull_query`]. Adds the bytes that it visits to `visited_bytes`, also if it
+    /// fails.
+    ///
+    /// # Errors
+    /// As [`StateMachine::pull_query`].
+    pub fn metered_pull_query(
+        &self,
+        engine: &dyn Engine,
+        name: &Bytes,
+        query: &PullQuery,
+        now: Now,
+        visited_bytes: &mut u64,
+    ) -> Result<PullResponse, Failure> {
         let stream = self.streams.live(name)?;
         let view: &dyn ReadView = &*engine.view();
-        let lookup = Lookup { scope: &self.scope, reads: &view, name };
+        let meter = Meter::new(u64::MAX);
+        let reads = meter.on(&view);
+        let lookup = Lookup { scope: &self.scope, reads: &reads, name };
         let response = match query {
             PullQuery::Describe => Ok(PullResponse::Described(Box::new(stream.describe()))),
             PullQuery::Consumers { from, limit } => Ok(stream.consumer_page(from, *limit, now)),
@@ -71,6 +91,11 @@ impl StateMachine {
                 .map(PullResponse::Scanned),
             PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
         };
+        *visited_bytes += meter.bytes();
+        if let Ok(PullResponse::Consumers(page)) = &response {
+            let consumers = page.iter().filter_map(|info| stream.consumers.get(&info.name));
+            *visited_bytes += consumers.map(|it| STEP_BYTES * it.open().len() as u64).sum::<u64>();
+        }
         response.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,
             Stop::Broken(error) => damaged(&error),

@@ -41,6 +41,14 @@ impl StateMachine {
         })
     }
 
+    /// Returns the offset of a stream's next message.
+    ///
+    /// # Errors
+    /// As [`StateMachine::stream_info`].
+    pub fn next_offset(&self, name: &Bytes) -> Result<u64, Failure> {
+        Ok(self.streams.live(name)?.next)
+    }
+
     /// Returns the state of a stream with the number of its messages.
     ///
     /// # Errors

@@ -1,0 +1,73 @@
+//! Costly requests that arrive together are spread over several turns.
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
+
+use atoll_base::{NodeId, ShardId};
+use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
+use atoll_node::Maintenance;
+use atoll_state_machine::pull_op::{Extras, PullOp};
+use atoll_state_machine::pull_query::PullQuery;
+use atoll_state_machine::{
+    Command, Compare, CompareTarget, KeyEnd, NewMessage, Op, Relation, Reply, StreamOp,
+    StreamOptions,
+};
+use bytes::Bytes;
+
+use crate::lanes::{Cluster, DATA};
+
+const NODE: NodeId = NodeId(1);
+const STREAM: Bytes = Bytes::from_static(b"s");
+
+fn command(op: Op) -> RequestBody {
+    RequestBody::Command(Command::anonymous(op))
+}
+
+fn apply(cluster: &mut Cluster, shard: ShardId, op: Op) {
+    let response = cluster.ask_leader(shard, &command(op)).unwrap();
+    assert!(!matches!(response, ResponseBody::Command(Reply::Failed(_))), "{response:?}");
+}
+
+/// Sends the requests in one turn. Returns the most responses that any turn has made.
+fn most_responses_per_turn(cluster: &mut Cluster, requests: Vec<(ShardId, RequestBody)>) -> usize {
+    let (mut missing, mut most) = (requests.len(), 0);
+    cluster.take_answers();
+    for (shard, body) in requests {
+        cluster.call(NODE, shard, body);
+    }
+    while missing > 0 {
+        assert!(cluster.round(), "the lane is idle, and {missing} responses are missing");
+        let responses = cluster.take_answers();
+        assert!(responses.iter().all(|it| it.body.is_ok()), "{responses:?}");
+        missing -= responses.len();
+        most = most.max(responses.len());
+    }
+    most
+}
+
+#[test]
+fn searches_of_subjects_count_against_the_reads_of_a_turn() {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    let (options, extras) = (StreamOptions::default(), Extras::default());
+    let op = PullOp::Configure { options, extras, creates: true };
+    apply(&mut cluster, DATA, Op::Stream(StreamOp::Pull { stream: STREAM, op }));
+    let message = |n| NewMessage { subject: format!("s.{n}").into(), ..NewMessage::default() };
+    for part in 0..3 {
+        let messages = (1000 * part..1000 * (part + 1)).map(message).collect();
+        apply(&mut cluster, DATA, Op::Stream(StreamOp::Publish { stream: STREAM, messages }));
+    }
+    // Each search visits 2,000 messages and 3,000 subjects, which count over 2.5 MB.
+    let query = PullQuery::Last { subject: "*.none".into() };
+    let search = RequestBody::Stream(StreamQuery::Pull { stream: STREAM, query });
+    let most = most_responses_per_turn(&mut cluster, vec![(DATA, search); 20]);
+    assert!(most <= 7, "{most} searches in one turn");
+}
+
+#[test]
+fn checks_of_empty_ranges_count_against_the_reads_of_a_turn() {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    cluster.put(DATA, "z", "v");
+    let (target, relation) = (CompareTarget::Count(0), Relation::Equal);
+    let compare = Compare { key: "a".into(), end: KeyEnd::of_prefix(b"a"), target, relation };
+    // Each check counts a quarter of a turn.
+    let check = RequestBody::Check { compares: vec![compare; 8192] };
+    assert_eq!(most_responses_per_turn(&mut cluster, vec![(DATA, check); 6]), 4);
+}
