@@ -67,6 +67,8 @@ pub(crate) struct TurnContext {
     pub(crate) replicas: usize,
     /// Bytes that the turn's reads have visited.
     pub(crate) bytes_read: u64,
+    /// The same for the entries that it has applied.
+    pub(crate) apply_cost: u64,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     pub(crate) health: Health,
@@ -93,7 +95,15 @@ const BYTES_READ_PER_TURN: u64 = 16 << 20;
 pub(crate) const ROW_BYTES: u64 = 512;
 pub(crate) const ITEM_BYTES: u64 = 64;
 
+/// Further shards apply their entries in the next turn.
+const APPLY_COST_PER_TURN: u64 = 64 << 20;
+
 impl TurnContext {
+    /// Whether the turn should apply the entries of no further shard.
+    pub(crate) fn has_applied_enough(&self) -> bool {
+        self.apply_cost >= APPLY_COST_PER_TURN
+    }
+
     /// Whether the turn should serve no more reads.
     pub(crate) fn has_read_enough(&self) -> bool {
         self.bytes_read >= BYTES_READ_PER_TURN
@@ -131,6 +141,7 @@ impl TurnContext {
             flows: FlowControl::default(),
             replicas: 0,
             bytes_read: 0,
+            apply_cost: 0,
             peers: BTreeMap::new(),
             health: Health::default(),
             catalog_voters: Vec::new(),

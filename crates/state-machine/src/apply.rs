@@ -116,6 +116,12 @@ impl ApplyBatch<'_> {
         self.kv.overlay.cost() >= ENTRY_BYTES_MAX / 4
     }
 
+    /// The bytes that the batch has visited, replaced and returned.
+    #[must_use]
+    pub fn cost(&self) -> u64 {
+        self.kv.overlay.cost()
+    }
+
     /// Applies one entry. Pushes one reply per command, in order; none for entries that hold no
     /// commands.
     ///

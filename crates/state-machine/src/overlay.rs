@@ -13,6 +13,8 @@ use crate::counters::FormatRules;
 
 /// What a step of a loop in memory costs. It takes about a thirtieth of the time of a row.
 pub(crate) const STEP_BYTES: u64 = 16;
+/// The same for a step that changes an index in memory.
+pub(crate) const INDEX_STEP_BYTES: u64 = 128;
 
 type Change = (Bytes, Option<Bytes>);
 

@@ -192,12 +192,26 @@ impl Lane {
     /// The second phase: applies committed entries. Returns whether it wrote to the engine.
     pub fn apply(&mut self) -> bool {
         let turning = std::mem::take(&mut self.turning);
+        let mut postponed = Vec::new();
+        self.turn.apply_cost = 0;
         for shard in &turning {
+            if self.turn.has_applied_enough() && *shard != ShardId::SYSTEM {
+                postponed.push(*shard);
+                continue;
+            }
             let more = self.guarded(*shard, |replica, turn| replica.apply(turn));
             if more == Some(true) {
                 self.work_left = true;
                 self.touched.push(*shard);
             }
+        }
+        if !postponed.is_empty() {
+            // They come first in the next turn, so that busy shards can't starve them.
+            self.work_left = true;
+            postponed.append(&mut self.touched);
+            let mut seen = BTreeSet::new();
+            postponed.retain(|shard| seen.insert(*shard));
+            self.touched = postponed;
         }
         self.turning = turning;
         self.leaderless.apply(&mut self.turn);

@@ -516,6 +516,7 @@ impl Replica {
             // The events lack its size, so the keys are counted again.
             self.size = None;
         }
+        turn.apply_cost += batch.cost();
         let applied = batch.applied();
         let Applied { writes, events, effects, splits } = batch.finish()?;
         let is_reshaped = state_machine.shape_index() > self.applied;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use atoll_base::{NodeId, ShardId};
+use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_node::Maintenance;
 use atoll_state_machine::pull_op::{Extras, PullOp};
@@ -26,6 +27,15 @@ fn apply(cluster: &mut Cluster, shard: ShardId, op: Op) {
     assert!(!matches!(response, ResponseBody::Command(Reply::Failed(_))), "{response:?}");
 }
 
+fn pull(op: PullOp) -> Op {
+    Op::Stream(StreamOp::Pull { stream: STREAM, op })
+}
+
+fn create_stream(cluster: &mut Cluster, shard: ShardId) {
+    let (options, extras) = (StreamOptions::default(), Extras::default());
+    apply(cluster, shard, pull(PullOp::Configure { options, extras, creates: true }));
+}
+
 /// Sends the requests in one turn. Returns the most responses that any turn has made.
 fn most_responses_per_turn(cluster: &mut Cluster, requests: Vec<(ShardId, RequestBody)>) -> usize {
     let (mut missing, mut most) = (requests.len(), 0);
@@ -46,9 +56,7 @@ fn most_responses_per_turn(cluster: &mut Cluster, requests: Vec<(ShardId, Reques
 #[test]
 fn searches_of_subjects_count_against_the_reads_of_a_turn() {
     let mut cluster = Cluster::new(1, Maintenance::default());
-    let (options, extras) = (StreamOptions::default(), Extras::default());
-    let op = PullOp::Configure { options, extras, creates: true };
-    apply(&mut cluster, DATA, Op::Stream(StreamOp::Pull { stream: STREAM, op }));
+    create_stream(&mut cluster, DATA);
     let message = |n| NewMessage { subject: format!("s.{n}").into(), ..NewMessage::default() };
     for part in 0..3 {
         let messages = (1000 * part..1000 * (part + 1)).map(message).collect();
@@ -70,4 +78,22 @@ fn checks_of_empty_ranges_count_against_the_reads_of_a_turn() {
     // Each check counts a quarter of a turn.
     let check = RequestBody::Check { compares: vec![compare; 8192] };
     assert_eq!(most_responses_per_turn(&mut cluster, vec![(DATA, check); 6]), 4);
+}
+
+#[test]
+fn shards_of_a_lane_share_one_budget_for_their_entries() {
+    let mut cluster = Cluster::new(1, Maintenance::default());
+    for name in ["second", "third"] {
+        let spec = KeyspaceSpec::new(name);
+        cluster.change(|catalog| Ok(plan::create_keyspace(catalog, &spec).ok().map(|it| it.txn)));
+    }
+    // Each purge counts 1 MiB, so the entries of two shards use up a turn.
+    let purge = command(pull(PullOp::Remove { from: 1, before: 2, filter: None }));
+    let mut requests = Vec::new();
+    for shard in [DATA, ShardId(3), ShardId(4)] {
+        create_stream(&mut cluster, shard);
+        requests.extend(vec![(shard, purge.clone()); 40]);
+    }
+    let most = most_responses_per_turn(&mut cluster, requests);
+    assert!(most <= 80, "{most} purges in one turn");
 }

@@ -22,7 +22,7 @@ use crate::kv::at_limit;
 use crate::kv::check_size;
 use crate::lease::LeaseTable;
 use crate::limits::{ITEM_BYTES, MachineLimits};
-use crate::overlay::Overlay;
+use crate::overlay::{Overlay, STEP_BYTES};
 use crate::shares::User;
 use usage::{Added, Usage, claim_cost};
 
@@ -53,6 +53,11 @@ impl Step<'_, '_> {
 
     fn put_lock(&mut self, name: &Bytes, lock: &Lock) {
         self.overlay.set(Tree::Meta, self.scope.lock_key(name), lock.encode());
+    }
+
+    /// Counts work against the budget of the entry (BUDGET-2). Every replica must do that work.
+    pub(crate) fn charge(&self, bytes: u64) {
+        self.overlay.charge_work(bytes, self.counters.rules);
     }
 
     /// Refuses a command proposed in a term other than the entry's (LEASE-2).
@@ -411,7 +416,8 @@ impl LockTable {
         step.put_lock(name, lock);
         // Requests above the new limit can never be granted and must not block the queue.
         let is_over = |entry: &QueueEntry| matches!(entry.mode, Mode::Permits(n) if n > limit);
-        let over = lock.waiting().filter(|(_, entry)| is_over(entry));
+        let waiting = lock.waiting().inspect(|_| step.charge(STEP_BYTES));
+        let over = waiting.filter(|(_, entry)| is_over(entry));
         let over: Vec<u64> = over.map(|(place, _)| place).collect();
         for place in over {
             self.take_out(name, place, Some(LeaveReason::LimitShrunk), step);

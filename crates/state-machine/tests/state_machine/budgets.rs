@@ -1,10 +1,11 @@
 //! What a command may cost (BUDGET-1, BUDGET-2), and commands that only an older build has logged.
 
-use atoll_base::{ClientId, Code, Epoch, KeyspaceId, Sequence};
+use atoll_base::{ClientId, Code, Epoch, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start};
 use atoll_state_machine::{
     Command, Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp,
-    KeyEnd, MachineLimits, Op, PartKey, PutOp, RangeQuery, Relation, Reply, Token, TxnId, TxnOp,
-    TxnStep,
+    JoinOp, KeyEnd, LeaseOp, MachineLimits, NewMessage, Op, PartKey, PutOp, RangeQuery, Relation,
+    Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Worker,
 };
 use bytes::Bytes;
 
@@ -168,4 +169,76 @@ fn range_locks_count_against_the_budget_of_an_entry_from_format_6_on() {
         let puts: Vec<_> = (0..5000).map(put).map(Command::anonymous).collect();
         assert_eq!(count_admitted(&mut replica, &puts), expected);
     }
+}
+
+const STREAM: Bytes = Bytes::from_static(b"s");
+
+fn publish(messages: Vec<NewMessage>) -> Op {
+    Op::Stream(StreamOp::Publish { stream: STREAM, messages })
+}
+
+/// Checks how many of the costly commands one entry admits after the preparation: all of them before
+/// format 6, and then the same number with and without a restart.
+fn check_entry(preparation: &[Op], costly: Vec<Op>, admitted: usize) {
+    let costly: Vec<_> = costly.into_iter().map(Command::anonymous).collect();
+    let prepared = |rules| {
+        let mut replica = empty_replica(rules);
+        for op in preparation {
+            assert_eq!(code(&replica.run(1, Command::anonymous(op.clone()))), None);
+        }
+        replica
+    };
+    assert_eq!(count_admitted(&mut prepared(HistoryOp::UseFormat5Rules), &costly), costly.len());
+    let mut running = prepared(HistoryOp::UseFormat6Rules);
+    let mut restarted = prepared(HistoryOp::UseFormat6Rules);
+    restarted.reopen();
+    assert_eq!(count_admitted(&mut running, &costly), admitted);
+    assert_eq!(count_admitted(&mut restarted, &costly), admitted);
+    assert_eq!(running.hash(), restarted.hash());
+}
+
+#[test]
+fn filters_of_consumers_count_against_the_budget_of_an_entry() {
+    let pull = |op| Op::Stream(StreamOp::Pull { stream: STREAM, op });
+    let extras = Extras { keep: Keep::WhileWanted, ..Extras::default() };
+    let options = StreamOptions::default();
+    let mut preparation = vec![pull(PullOp::Configure { options, extras, creates: true })];
+    for n in 0..200 {
+        let filters = (0..16).map(|filter| Bytes::from(format!("x{filter}"))).collect();
+        let options = PullOptions { filters, wait_ms: vec![1000], ..PullOptions::default() };
+        let (name, start) = (Bytes::from(format!("c{n}")), Start::New);
+        preparation.push(pull(PullOp::PutConsumer { name, options, start, replaces: None }));
+    }
+    // Each message passes 3,200 filters and is removed from 200 consumers, for 54,912 bytes.
+    let unwanted = NewMessage { subject: "y".into(), ..NewMessage::default() };
+    check_entry(&preparation, vec![publish(vec![unwanted; 100]); 14], 13);
+}
+
+#[test]
+fn messages_that_joins_read_count_against_the_budget_of_an_entry() {
+    let lease = LeaseId(1);
+    let mut preparation = vec![
+        Op::Lease(LeaseOp::Grant { id: Some(lease), ttl_ms: 9000, lock_delay_ms: 0 }),
+        Op::Stream(StreamOp::Create { stream: STREAM, options: StreamOptions::default() }),
+    ];
+    let body = Bytes::from(vec![7; 512 << 10]);
+    for n in 0..8 {
+        let (key, body) = (Bytes::from(format!("k{n}")), body.clone());
+        preparation.push(publish(vec![NewMessage { key, body, ..NewMessage::default() }]));
+    }
+    // Each new consumer reads all 4 MiB to find the keys.
+    let join = |n| {
+        Op::Stream(StreamOp::Join(JoinOp {
+            stream: STREAM,
+            consumer: format!("c{n}").into(),
+            worker: Worker { lease, number: 0 },
+            prefetch: 8,
+            from: Some(1),
+            by_key: true,
+            tries: Some(0),
+            hold_ms: None,
+            reports: false,
+        }))
+    };
+    check_entry(&preparation, (0..20).map(join).collect(), 16);
 }

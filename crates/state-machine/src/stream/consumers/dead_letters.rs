@@ -12,6 +12,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::metered::PAIR_BYTES;
 use crate::stream::jetstream::pull_state::PullState;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::messages::clean::remove_messages;
@@ -213,6 +214,7 @@ impl Evicted {
             let from = self.end.max(stream.first);
             let found = next_message(step.scope, &*step.overlay, name, from)?;
             let (offset, stored) = found.unwrap_or((stream.next, Bytes::new()));
+            step.charge(PAIR_BYTES + stored.len() as u64);
             // A stream that is over its limits already is left to the cleanup.
             if offset >= floor || is_over(stream.count(), stream.bytes) {
                 let name = text(name);

@@ -20,6 +20,8 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::metered::PAIR_BYTES;
+use crate::overlay::INDEX_STEP_BYTES;
 use crate::stream::records::stored::{decode, next_message, read_message};
 use crate::stream::table::{StreamTable, check_length, full, not_joined, text, too_many_consumers};
 use crate::stream::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
@@ -336,6 +338,7 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let Some((given, hold_ms)) = self.assign(name, consumer, step)? else { return Ok(()) };
+        step.charge(INDEX_STEP_BYTES * given.len() as u64);
         let mut workers = BTreeSet::new();
         for Given { offset, token, worker, is_started } in given {
             workers.insert(worker);
@@ -384,6 +387,7 @@ impl StreamTable {
             } else {
                 return Ok(Taken::Message(Bytes::new(), Delay::default()));
             };
+            step.charge(PAIR_BYTES + stored.len() as u64);
             let (message, delay) = decode(scope, offset, stored)?;
             let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
             if target.is_some_and(|target| others.contains(target)) {

@@ -15,6 +15,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
+use crate::overlay::STEP_BYTES;
 use crate::shares::Share;
 use crate::stream::consumers::delay::Now;
 use crate::stream::jetstream::pull_state::is_selected;
@@ -181,6 +182,8 @@ impl StreamTable {
         let StreamState { controls, owner, .. } = self.live(&id.stream)?;
         let before = controls.schedules.get(&id.name).map_or(0, |it| it.schedule.cost());
         let added = schedule.cost().saturating_sub(before);
+        let schedules: usize = self.streams.values().map(|it| it.controls.schedules.len()).sum();
+        step.charge(STEP_BYTES * schedules as u64);
         let in_shard = self.streams.values().map(|it| it.controls.schedule_bytes()).sum();
         for (place, bytes, limit) in [
             ("stream", controls.schedule_bytes(), STREAM_SCHEDULE_BYTES_MAX),

@@ -29,6 +29,8 @@ use crate::doubts::LEADER_SKEW_MS;
 use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
+use crate::metered::Meter;
+use crate::overlay::INDEX_STEP_BYTES;
 use crate::stream::consumers::consumer::{Consumer, Open, State};
 use crate::stream::consumers::delay::{Delay, Now};
 use crate::stream::records::stored::{decode, offset_since};
@@ -224,11 +226,17 @@ impl StreamState {
         if self.pull_consumers() >= max {
             return Err(too_many_consumers(name, max));
         }
-        let lookup = Lookup::of(name, step);
         let cursor = match start {
             Start::Offset(offset) => offset.clamp(self.first, self.next),
             Start::Time(ms) => offset_since(step.scope, &*step.overlay, name, self, Timestamp(ms))?,
-            Start::Last => self.last_match(lookup, &options.filters)?.unwrap_or(self.next),
+            Start::Last => {
+                let meter = Meter::new(u64::MAX);
+                let reads = meter.on(&*step.overlay);
+                let lookup = Lookup { scope: step.scope, reads: &reads, name };
+                let found = self.last_match(lookup, &options.filters);
+                step.charge(meter.bytes());
+                found?.unwrap_or(self.next)
+            }
             Start::New => self.next,
             Start::LastPerSubject => self.check_extended(name).map(|_| self.first)?,
         };
@@ -269,7 +277,9 @@ impl StreamState {
         }
         let pull = self.pull_mut(names)?;
         (pull.options, pull.version) = (options, step.counters.next_serial());
-        self.consumer_mut(names)?.index_sent();
+        let found = self.consumer_mut(names)?;
+        step.charge(INDEX_STEP_BYTES * found.open().len() as u64);
+        found.index_sent();
         Ok(())
     }
 
@@ -485,6 +495,7 @@ impl StreamState {
             acked.map(|(offset, _)| *offset).max().filter(|_| pull.options.acks == Acks::All);
         let earlier = found.open().range(..last.unwrap_or(0));
         let earlier: Vec<_> = earlier.map(|(offset, _)| (*offset, Verdict::Ack)).collect();
+        step.charge(INDEX_STEP_BYTES * earlier.len() as u64);
         for (i, &(offset, verdict)) in verdicts.iter().chain(&earlier).enumerate() {
             let (found, pull) = self.pull_consumer(names)?;
             // A delayed message is open before its first delivery.

@@ -14,6 +14,8 @@ use super::ttl;
 use crate::error::MachineError;
 use crate::kv::Stop;
 use crate::lock::Step;
+use crate::metered::PAIR_BYTES;
+use crate::overlay::STEP_BYTES;
 use crate::stream::records::record;
 use crate::stream::records::stored::next_message;
 use crate::stream::state::{Restore, StreamState};
@@ -50,6 +52,7 @@ impl StreamState {
             self.added.gaps_end = self.added.gaps_end.max(offset + 1);
         }
         atoll_base::work::add(self.consumers.len());
+        step.charge(PAIR_BYTES + STEP_BYTES * self.consumers.len() as u64);
         for consumer in self.consumers.values_mut() {
             let lost = consumer.lost;
             consumer.settle_open(name, offset, step)?;
@@ -95,7 +98,7 @@ impl StreamState {
         message: Found,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let is_unwanted = self.keep() == Keep::WhileWanted && self.is_unwanted(&message);
+        let is_unwanted = self.keep() == Keep::WhileWanted && self.is_unwanted(&message, step);
         let expiry = self.expiry_entry(name, (message.offset, &message.stored), step)?;
         let stamp = self.added.newest.unwrap_or_default();
         let Some(extended) = &mut self.extended else { return Ok(()) };
@@ -126,9 +129,10 @@ impl StreamState {
     }
 
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
-    fn is_unwanted(&self, message: &Found) -> bool {
+    fn is_unwanted(&self, message: &Found, step: &Step<'_, '_>) -> bool {
         let matching = self.consumers.values().filter(|consumer| {
             let filters = consumer.pull.as_ref().map_or(&[][..], |pull| &pull.options.filters);
+            step.charge(STEP_BYTES * filters.len().max(1) as u64);
             is_selected(filters, &message.subject)
         });
         let mut settled = matching.map(|consumer| consumer.has_settled(message.offset));
@@ -150,7 +154,7 @@ impl StreamState {
             return self.remove_if_settled(name, offset, step);
         }
         let message = Lookup::of(name, step).message(offset)?;
-        if self.is_unwanted(&message) { self.remove(name, message, step) } else { Ok(()) }
+        if self.is_unwanted(&message, step) { self.remove(name, message, step) } else { Ok(()) }
     }
 
     /// Whether a message is over a limit per subject that was lowered.
@@ -216,7 +220,7 @@ impl StreamTable {
             stream.added.sweep_from = found.as_ref().map(|found| found.offset + 1);
             *budget -= 1;
             if let Some(found) = found
-                && (stream.is_unwanted(&found) || stream.is_surplus(lookup, &found)?)
+                && (stream.is_unwanted(&found, step) || stream.is_surplus(lookup, &found)?)
             {
                 stream.remove(name, found, step)?;
             }

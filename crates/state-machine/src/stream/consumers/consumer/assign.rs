@@ -15,6 +15,8 @@ use crate::stream::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 /// [`Feature::BoundedAssignment`]. Beyond that, each call passes one. The cleanup continues after
 /// them.
 const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
+/// A large message counts once more for each so many bytes that its read is charged.
+const PASSED_BYTES: u64 = 32 << 10;
 
 /// What a consumer finds at its cursor.
 pub(in crate::stream) enum Taken {
@@ -66,12 +68,13 @@ impl Consumer {
                     }
                     continue;
                 }
+                let cost_before = step.overlay.cost();
                 match take(self.cursor, step)? {
                     Taken::SkipTo(next) => self.cursor = next,
                     Taken::Message(key, delay) => self.open_next(name, (key, delay), step)?,
                 }
                 if rules.has(Feature::BoundedAssignment) && self.deliverable.is_empty() {
-                    *passed += 1;
+                    *passed += 1 + ((step.overlay.cost() - cost_before) / PASSED_BYTES) as usize;
                     if *passed >= PASSED_PER_ENTRY {
                         break;
                     }
