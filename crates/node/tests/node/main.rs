@@ -16,6 +16,7 @@ mod lost_engine;
 mod members;
 mod one_client;
 mod primary_backup;
+mod sessions;
 mod split;
 mod stale;
 mod storm;

@@ -1,10 +1,15 @@
 //! Exactly once with more clients than a shard keeps in memory (SESSION-6).
 
-use atoll_base::{Code, Epoch, Rng, Timestamp};
-use atoll_state_machine::{Command, HistoryOp, IntentOp, MachineLimits, Op, PutOp, Reply};
+use atoll_base::{Code, Epoch, KeyspaceId, Rng, Timestamp};
+use atoll_state_machine::increment::Increment;
+use atoll_state_machine::{
+    Command, CommandId, CommitOnceOp, HistoryOp, IntentOp, MachineLimits, Op, PartKey, PutOp,
+    Reply, TxnOp, TxnStep,
+};
 
 use crate::support::{Replica, identified};
 
+const FORGOTTEN_TAG: u8 = 4;
 const ARCHIVE_TAG: u8 = 32;
 const NOW: u64 = 1_800_000_000_000;
 
@@ -18,6 +23,28 @@ fn new() -> Replica {
 
 fn put(client: u64, sequence: u64, key: &'static str) -> Command {
     identified(client, sequence, 1, Op::Put(PutOp { key: key.into(), ..PutOp::default() }))
+}
+
+fn increment(key: &'static str) -> Op {
+    Increment::new(key, 1).into()
+}
+
+fn increment_in_txn(key: &'static str) -> TxnOp {
+    TxnOp { then: vec![TxnStep::Increment(Increment::new(key, 1))], ..TxnOp::default() }
+}
+
+/// An attempt of `client` to commit the transaction `request`, which increments the key `n`.
+fn commit_once(client: u64, request: CommandId) -> Command {
+    let commit = CommitOnceOp {
+        request,
+        succeeded: true,
+        anchor: PartKey { keyspace: KeyspaceId::DEFAULT, key: "n".into() },
+        intents: Vec::new(),
+        part: increment_in_txn("n"),
+        guards: Vec::new(),
+        after: None,
+    };
+    identified(client, 1, 1, Op::CommitOnce(Box::new(commit)))
 }
 
 fn code(reply: &Reply) -> Option<Code> {
@@ -47,7 +74,12 @@ fn repeats_get_their_first_replies_through_splits_merges_and_snapshots() {
                 right.as_mut().filter(|_| key > "m").unwrap_or(&mut left).run(now, command.clone())
             };
             let key = if rng.chance(1, 2) { "a" } else { "z" };
-            let command = put(rng.range(1, 60), step, key);
+            let op = match step % 3 {
+                0 => Op::Put(PutOp { key: key.into(), value: "0".into(), ..PutOp::default() }),
+                1 => increment(key),
+                _ => Op::Txn(increment_in_txn(key)),
+            };
+            let command = identified(rng.range(1, 60), step, 1, op);
             let reply = run(key, &command);
             assert_eq!(code(&reply), None);
             sent.push((key, command, reply));
@@ -61,6 +93,40 @@ fn repeats_get_their_first_replies_through_splits_merges_and_snapshots() {
             assert_eq!(stored.unwrap(), Some(reply));
         }
     }
+}
+
+#[test]
+fn many_one_shot_clients_stay_out_of_memory_and_count_once() {
+    const CLIENTS: u64 = 50_000;
+    let limits = MachineLimits::default();
+    let mut shard = Replica::new(limits.clone());
+    shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    let request = put(4, 1, "n").id.unwrap();
+    let first = [
+        identified(1, 1, 1, increment("n")),
+        identified(2, 1, 1, Op::Txn(increment_in_txn("n"))),
+        commit_once(3, request),
+    ];
+    let replies = first.clone().map(|it| shard.run(NOW, it));
+    assert_eq!(replies.each_ref().map(code), [None; 3]);
+
+    for start in (10..10 + CLIENTS).step_by(500) {
+        let clients = start..start + 500;
+        let commands: Vec<_> = clients.map(|it| identified(it, 1, 1, increment("n"))).collect();
+        let entry = shard.entry(NOW + start, &commands);
+        shard.apply(&[entry]);
+        assert!(shard.state_machine.session_count() as u64 <= limits.clients_max);
+    }
+    // The ids of forgotten clients would be in memory too.
+    assert_eq!(shard.records_with_tag(FORGOTTEN_TAG), 0);
+
+    let now = NOW + 2 * CLIENTS;
+    assert_eq!(first.map(|it| shard.run(now, it)), replies);
+    assert_eq!(code(&shard.run(now, commit_once(5, request))), Some(Code::AlreadyExists));
+    let Reply::Incremented { number, .. } = shard.succeed(now, increment("n")) else {
+        panic!("an increment returns its number");
+    };
+    assert_eq!(number as u64, 3 + CLIENTS + 1);
 }
 
 #[test]
@@ -104,6 +170,10 @@ fn full_bucket_drops_replies_and_refuses_new_clients_but_repeats_nothing() {
     (1..=300).for_each(|it| drop(shard.run(NOW, command(it))));
     assert_eq!(shard.state_machine.revision(), revision);
     assert_eq!(code(&shard.run(NOW, put(7, 1, "a"))), None, "other buckets have room");
+    let revision = shard.state_machine.revision();
+    let attempt = commit_once(8, command(299).id.unwrap());
+    assert_eq!(code(&shard.run(NOW, attempt)), Some(Code::Conflict));
+    assert_eq!(shard.state_machine.revision(), revision);
     expire(&mut shard, NOW + 301);
     assert_eq!(code(&shard.run(NOW, command(300))), None);
 }
