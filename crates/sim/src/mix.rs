@@ -8,6 +8,7 @@ use atoll_base::injected_bug::InjectedBug;
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::options::Options;
 use crate::regions::Regions;
+use crate::script::Script;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
@@ -101,8 +102,9 @@ impl Mix {
         }
         if shape.reshapes {
             // These runs have the newest format, so all further sessions are in the archive.
+            let has_one_shots = options.script.as_deref().is_some_and(Script::has_one_shots);
             settings.1.state_machine.clients_max =
-                if options.seed.is_multiple_of(2) { 2 } else { 100_000 };
+                if has_one_shots || options.seed.is_multiple_of(2) { 2 } else { 100_000 };
             mix.operator_pause = Duration::from_millis(50);
         }
         mix

@@ -39,6 +39,7 @@ pub mod pulling;
 pub mod ranges;
 pub mod reads;
 pub(crate) mod regions;
+pub(crate) mod repeats;
 pub mod serial;
 pub(crate) mod size;
 pub mod splits;

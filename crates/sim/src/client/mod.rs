@@ -4,7 +4,7 @@
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
 //! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`reserver`],
 //! [`worker`] (streams), [`puller`] (pull consumers), [`control_user`] (limits and schedules),
-//! [`time_user`] (TTLs, delays and the past) and
+//! [`time_user`] (TTLs, delays and the past), [`one_shots`] (a client id for each command) and
 //! [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`] carries them out.
 //! The [`prober`] finds out whether a shard serves.
 
@@ -23,6 +23,7 @@ pub(crate) mod jobs;
 mod key_user;
 pub(crate) mod leaderless_user;
 pub(crate) mod load;
+pub(crate) mod one_shots;
 pub(crate) mod operator;
 mod past_reader;
 pub(crate) mod prober;

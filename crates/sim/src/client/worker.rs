@@ -6,15 +6,15 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{Code, Rng, ShardId};
+use atoll_base::{ClientId, Code, Rng, Sequence, ShardId};
 use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
 use atoll_state_machine::{
     Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    StreamOp, StreamOptions, StreamReply, Token, Worker, WorkerReport, WorkerState,
-    dead_letters_of,
+    StreamOp, StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnStep, Worker, WorkerReport,
+    WorkerState, dead_letters_of,
 };
 use bytes::Bytes;
 
@@ -25,6 +25,7 @@ use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::streams::{Attempt, Outcome, Seen, TRIES, check_partitions};
 use crate::history::{KeyNumber, Value};
+use crate::script::Script;
 use crate::shell_bug::ShellBug;
 use crate::value::{LISTED, encode_key};
 
@@ -90,6 +91,8 @@ pub(crate) struct StreamUsers {
     members: Vec<Member>,
     /// Otherwise some workers are those of an older client, whose waiting messages can fail.
     all_report: bool,
+    /// Each ack and nak is the step of a transaction, whose client sends nothing else.
+    has_one_shots: bool,
     /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     is_read: bool,
@@ -98,11 +101,17 @@ pub(crate) struct StreamUsers {
 }
 
 impl StreamUsers {
-    pub(crate) fn new(number: u32, shards: &[ShardId], mut rng: Rng) -> Self {
+    pub(crate) fn new(
+        number: u32,
+        shards: &[ShardId],
+        script: Option<&Script>,
+        mut rng: Rng,
+    ) -> Self {
         let slots = SLOTS_MIN.max(PUBLISHERS + 2 * shards.len());
         Self {
             requests: RequestSlots::new(number, slots, rng.fork()),
             all_report: rng.chance(3, 4),
+            has_one_shots: script.is_some_and(Script::has_one_shots),
             rng,
             shards: shards.to_vec(),
             seen: shards.iter().map(|_| Seen::default()).collect(),
@@ -132,7 +141,15 @@ impl StreamUsers {
         ctx: &mut ClientContext<'_>,
     ) {
         ctx.record.others.0 += 1;
-        let call = RetryingCall::new(self.shards[job.0], body, TIMEOUT);
+        let shard = self.shards[job.0];
+        let call = match step_of(&body).filter(|_| self.has_one_shots) {
+            Some(step) => {
+                let txn = TxnOp { then: vec![TxnStep::Stream(step)], ..TxnOp::default() };
+                let id = (ClientId(self.rng.next_u64() | 1), Sequence(1));
+                RetryingCall::new(shard, command(Op::Txn(txn)), TIMEOUT).with_id(id)
+            }
+            None => RetryingCall::new(shard, body, TIMEOUT),
+        };
         self.requests.start_call(slot, job, call, ctx);
     }
 
@@ -402,6 +419,18 @@ impl StreamUsers {
             Job::Join | Job::Take | Job::Report(_) => self.members[slot] = Member::default(),
             _ => {}
         }
+    }
+}
+
+/// An ack or a nak as the step of a transaction.
+fn step_of(body: &RequestBody) -> Option<StreamStep> {
+    let RequestBody::Command(command) = body else { return None };
+    match &command.op {
+        Op::Stream(StreamOp::Ack(delivery)) => Some(StreamStep::Ack(delivery.clone())),
+        Op::Stream(StreamOp::Nak { delivery, pause_ms }) => {
+            Some(StreamStep::Nak { delivery: delivery.clone(), pause_ms: *pause_ms })
+        }
+        _ => None,
     }
 }
 

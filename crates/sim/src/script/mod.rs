@@ -19,6 +19,8 @@
 //! * `set NAME NUMBER`: one of [`SETTINGS`]; `nodes`, `shards` and `duration-ms` must be set.
 //!   `backups`, `min-in-sync` and `primary-lease` make the user shards primary-backup shards.
 //!   With `empties`, the run ends by deleting all data, and checks the size of the nodes.
+//!   With `one-shots`, which needs `reshapes` and no balancer, shards keep two sessions in memory,
+//!   and each increment, transaction and acknowledgement has a client id of its own.
 //! * `network calm`: no loss, no repetition, short delays.
 //! * `keyspace leaderless`: adds such a keyspace, with clients.
 //! * `operator random`: the operator makes random changes, as in a run without a script.
@@ -84,6 +86,8 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("clients", 0..=8, |shape, _, n| shape.clients = n as u32),
     ("holders", 0..=8, |shape, _, n| shape.holders = n as usize),
     ("reshapes", 0..=1, |shape, _, on| shape.reshapes = on == 1),
+    // Only the workers of a stream have messages to acknowledge.
+    ("one-shots", 0..=1, |shape, _, on| shape.has_stream = on == 1),
     ("empties", 0..=1, |shape, _, on| shape.empties = on == 1),
     ("expiry", 0..=1, |shape, _, on| shape.has_expiry = on == 1),
     ("transfers", 0..=1, |shape, _, on| shape.has_transfers = on == 1),
@@ -196,6 +200,11 @@ impl Script {
     /// The value of a setting, if the script has one.
     fn setting(&self, name: &str) -> Option<u64> {
         self.settings.iter().rev().find(|(known, ..)| *known == name).map(|(.., value)| *value)
+    }
+
+    /// Whether commands come from clients that send only one.
+    pub(crate) fn has_one_shots(&self) -> bool {
+        self.setting("one-shots") == Some(1)
     }
 
     /// Overrides the values drawn from the seed.

@@ -13,6 +13,7 @@ use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
 use crate::client::load::Load;
+use crate::client::one_shots::OneShots;
 use crate::client::operator::Operator;
 use crate::client::prober::Prober;
 use crate::client::puller::Puller;
@@ -84,7 +85,7 @@ impl Agents {
             others.push(Box::new(Controller::new(number(), rng.fork())));
         }
         for user in users {
-            others.push(Box::new(RangeUser::new(number(), user, rng.fork())));
+            others.push(range_user(number(), user, script, rng.fork()));
         }
         // Few shards, so that holders contend.
         let homes = &shards[..shards.len().min(rng.range(1, 3) as usize)];
@@ -100,7 +101,7 @@ impl Agents {
         }
         if let Some(shard) = rng.pick(shards).filter(|_| shape.has_stream) {
             let homes = if shell.mix.has_partitions { shards } else { std::slice::from_ref(shard) };
-            others.push(Box::new(StreamUsers::new(number(), homes, rng.fork())));
+            others.push(Box::new(StreamUsers::new(number(), homes, script, rng.fork())));
         }
         if shape.has_pulls
             && let Some(shard) = rng.pick(shards)
@@ -169,4 +170,12 @@ impl Agents {
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {
         self.all().nth(number as usize).expect("only agents have numbers")
     }
+}
+
+/// The agent that writes one key of the keyspace whose shards split and merge.
+fn range_user(number: u32, user: u8, script: Option<&Script>, rng: Rng) -> Box<dyn Agent> {
+    if script.is_some_and(Script::has_one_shots) {
+        return Box::new(OneShots::new(number, key_of(user), rng));
+    }
+    Box::new(RangeUser::new(number, user, rng))
 }

@@ -309,6 +309,11 @@ fn repeat_that_counts_twice_after_many_clients_is_caught() {
 }
 
 #[test]
+fn one_shot_client_that_counts_twice_is_caught() {
+    is_caught_by_script("one_shot_clients.txt", InjectedBug::ArchiveNotRead, &["exactly once"]);
+}
+
+#[test]
 fn reshape_lost_sessions_at_merge_is_caught() {
     is_caught_by_script(RESHAPES, InjectedBug::SessionsNotMerged, &["continuity"]);
 }

@@ -70,6 +70,7 @@ scripts! {
     log_damaged_twice,
     lost_node_replaced,
     nodes_become_small_again,
+    one_shot_clients,
     power_lost_after_first_member_change,
     power_lost_between_snapshot_and_log,
     power_lost_during_merges,
