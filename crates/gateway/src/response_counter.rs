@@ -24,7 +24,7 @@ pub(crate) struct CountedChunks<B> {
 impl ResponseCounter {
     pub(crate) fn count(&self, bytes: usize) -> ResponseMemory {
         match &self.0 {
-            Some(call) if ResponseMemory::is_large(bytes) => call.count_response(bytes),
+            Some(call) if ResponseMemory::is_counted(bytes) => call.count_response(bytes),
             _ => Recipient::default().count(bytes),
         }
     }

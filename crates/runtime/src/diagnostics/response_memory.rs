@@ -1,4 +1,4 @@
-//! Bounds the memory of large responses, from their lane until they are written to a socket.
+//! Bounds the memory of responses, from their lane until they are written to a socket.
 //!
 //! A request of a few bytes can have a response of megabytes, and a caller may send thousands
 //! without reading any. There is one count for the process, and one for each session, so that a
@@ -16,7 +16,12 @@ use super::shares::{Holder, Shares};
 use super::state::Requester;
 
 /// Smaller responses are limited by the number of calls in flight alone, and are never refused.
-const COUNTED_BYTES_MIN: usize = 16 << 10;
+const COUNTED_BYTES_MIN: usize = 1 << 10;
+/// Smaller responses are refused only for the share of their own connection or user.
+const LARGE_BYTES_MIN: usize = 16 << 10;
+/// Those shares are computed as if at least this much were free, so that a caller that reads its
+/// responses keeps a few in flight.
+const FREE_BYTES_MIN: usize = 1 << 20;
 /// Above this, large reads beyond a share are refused, and their callers try again.
 const READS_BYTES_MAX: usize = 128 << 20;
 /// Above this, all large reads are refused.
@@ -61,7 +66,7 @@ pub struct Recipient<'a> {
 impl ResponseMemory {
     /// Whether a response of this size counts.
     #[must_use]
-    pub fn is_large(bytes: usize) -> bool {
+    pub fn is_counted(bytes: usize) -> bool {
         bytes >= COUNTED_BYTES_MIN
     }
 
@@ -78,9 +83,9 @@ impl ResponseMemory {
         for response in responses {
             let Ok(body) = &response.body else { continue };
             let bytes = body.size() as usize;
-            if Self::is_large(bytes) && !has_flow_control(body) {
+            if Self::is_counted(bytes) && !has_flow_control(body) {
                 memory.caller.get_or_insert_with(|| caller.clone());
-                match refusal(body, caller.bytes.load(Relaxed), recipient) {
+                match refusal(body, bytes, caller.bytes.load(Relaxed), recipient) {
                     Some(failure) => response.body = Err(failure),
                     None => memory.add(bytes, recipient),
                 }
@@ -129,11 +134,11 @@ impl Drop for ResponseMemory {
 }
 
 impl Recipient<'_> {
-    /// Counts a response of this size, if it is large.
+    /// Counts a response of this size, unless it is tiny.
     #[must_use]
     pub fn count(self, bytes: usize) -> ResponseMemory {
         let mut memory = ResponseMemory::default();
-        if ResponseMemory::is_large(bytes) {
+        if ResponseMemory::is_counted(bytes) {
             memory.add(bytes, self);
         }
         memory
@@ -142,10 +147,18 @@ impl Recipient<'_> {
     /// Returns the failure that replaces a shard's response if a gateway has no memory to encode it.
     #[must_use]
     pub fn refusal(self, body: &ResponseBody) -> Option<Failure> {
-        let may_refuse = ResponseMemory::is_scarce()
-            && ResponseMemory::is_large(body.size() as usize)
-            && !has_flow_control(body);
-        if may_refuse { refusal(body, 0, self) } else { None }
+        if !ResponseMemory::is_scarce() || has_flow_control(body) {
+            return None;
+        }
+        let bytes = body.size() as usize;
+        if ResponseMemory::is_counted(bytes) { refusal(body, bytes, 0, self) } else { None }
+    }
+
+    /// Its connection or its user, if that has used up its share while `all` bytes are held.
+    fn used_up_share(self, all: usize) -> Option<Holder> {
+        let requester = self.requester.filter(|_| all >= READS_BYTES_MAX)?;
+        let free_bytes = OVERFLOW_END.saturating_sub(all).max(FREE_BYTES_MIN);
+        Holder::all_of(requester).into_iter().find(|it| SHARES.is_used_up(it, free_bytes))
     }
 
     fn holders(self) -> Vec<Holder> {
@@ -171,9 +184,19 @@ fn has_flow_control(body: &ResponseBody) -> bool {
     )
 }
 
-/// `own` is what waits in the queue of the response's caller.
-fn refusal(body: &ResponseBody, own: usize, recipient: Recipient<'_>) -> Option<Failure> {
+/// `bytes` is the size of the response, and `own` is what waits in the queue of its caller.
+fn refusal(
+    body: &ResponseBody,
+    bytes: usize,
+    own: usize,
+    recipient: Recipient<'_>,
+) -> Option<Failure> {
     let all = HELD_BYTES.load(Relaxed);
+    if bytes < LARGE_BYTES_MIN {
+        let holder = recipient.used_up_share(all)?;
+        let is_read = !matches!(body, ResponseBody::Command(_));
+        return is_read.then(|| share_refusal(all, &holder));
+    }
     let (code, what, held, limit) = match body {
         ResponseBody::Command(_) => (
             Code::ReplyForgotten,
@@ -189,12 +212,8 @@ fn refusal(body: &ResponseBody, own: usize, recipient: Recipient<'_>) -> Option<
                 return None;
             }
             let mut holders = recipient.holders().into_iter();
-            let kind = holders.find(|it| SHARES.is_used_up(it, OVERFLOW_END - all))?.kind();
-            let text = format!(
-                "read refused: {all} bytes of large responses wait for their callers, limit \
-                 {READS_BYTES_MAX}, and its {kind} has its share"
-            );
-            return Some(Failure::new(Code::Overloaded, text));
+            let holder = holders.find(|it| SHARES.is_used_up(it, OVERFLOW_END - all))?;
+            return Some(share_refusal(all, &holder));
         }
         _ => (Code::Overloaded, "read refused", all, OVERFLOW_END),
     };
@@ -204,6 +223,15 @@ fn refusal(body: &ResponseBody, own: usize, recipient: Recipient<'_>) -> Option<
         );
         Failure::new(code, text)
     })
+}
+
+fn share_refusal(all: usize, holder: &Holder) -> Failure {
+    let kind = holder.kind();
+    let text = format!(
+        "read refused: {all} bytes of large responses wait for their callers, limit \
+         {READS_BYTES_MAX}, and its {kind} has its share"
+    );
+    Failure::new(Code::Overloaded, text)
 }
 
 #[cfg(test)]

@@ -9,7 +9,9 @@ use h2::client::{ResponseFuture, SendRequest};
 use prost::Message as _;
 use serde_json::json;
 use tokio::net::TcpStream;
+use tonic::Status;
 use tonic::codegen::http::Request;
+use tonic::codegen::http::request::Builder;
 
 use crate::auth::enable;
 use crate::auth::grpc::Caller;
@@ -33,9 +35,11 @@ impl Stalled {
 
     /// Sends at most the first kilobyte of a message.
     async fn begin(&self, path: &str, token: &str, message: &[u8]) -> ResponseFuture {
-        let request = Request::post(format!("http://localhost{path}"))
-            .header("content-type", "application/grpc")
-            .header("authorization", token);
+        self.send(post(path).header("authorization", token), message).await
+    }
+
+    /// As `begin`, with any headers.
+    async fn send(&self, request: Builder, message: &[u8]) -> ResponseFuture {
         let mut sender = self.0.clone().ready().await.expect("a stream");
         let (response, mut body) =
             sender.send_request(request.body(()).expect("a request"), false).expect("a call");
@@ -45,6 +49,10 @@ impl Stalled {
         let _ = body.send_data(data.into(), start == message);
         response
     }
+}
+
+fn post(path: &str) -> Builder {
+    Request::post(format!("http://localhost{path}")).header("content-type", "application/grpc")
 }
 
 /// Begins puts of 50 kB until the node refuses one. Returns the others.
@@ -140,6 +148,44 @@ async fn unread_json_counts_against_its_keyspace() {
     call(&cluster, "kv/get", &json!({ "keyspace": "other", "key": "k" }));
     drop((first, second));
     call(&cluster, "kv/get", &get);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_unread_responses_count_against_their_connection() {
+    const GET: &str = "/atoll.v1.Kv/Get";
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let keys = client.keyspace("default");
+    keys.put("small", vec![b'x'; 15 << 10]).await.unwrap();
+    keys.put("bitmap", vec![0; 8 << 20]).await.unwrap();
+    let get = |key: &'static str| pb::GetRequest { key: key.into(), ..Default::default() };
+
+    // With 120 MiB of large responses, about 1,100 small ones use up the share.
+    let connection = Stalled::connect(&cluster).await;
+    let mut unread = Vec::new();
+    for _ in 0..15 {
+        let response = connection.begin(GET, "", &get("bitmap").encode_to_vec()).await;
+        let response = response.await.unwrap();
+        assert!(!response.headers().contains_key("grpc-status"));
+        unread.push(response);
+    }
+    let mut seconds = 1;
+    loop {
+        let request = post(GET).header("grpc-timeout", format!("{seconds}S"));
+        let response = connection.send(request, &get("small").encode_to_vec()).await;
+        let response = response.await.unwrap();
+        match Status::from_header_map(response.headers()) {
+            None => unread.push(response),
+            Some(status) if status.message().contains("its connection has its share") => break,
+            // On a slow machine, a call may time out before it is refused.
+            Some(status) => {
+                assert!(seconds < 10, "{status}");
+                seconds += 1;
+            }
+        }
+        assert!(unread.len() < 3000, "no get is refused");
+    }
+    call(&cluster, "kv/get", &json!({ "key": "small" }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

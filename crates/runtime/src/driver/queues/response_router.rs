@@ -62,7 +62,7 @@ pub struct Attached {
     pub sender: mpsc::Sender<Batch>,
     /// Takes responses from the queue.
     pub answers: mpsc::Receiver<Batch>,
-    /// Counts the large responses in the queue.
+    /// Counts the responses in the queue.
     pub memory: CallerBytes,
 }
 
