@@ -26,6 +26,7 @@ use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
 use super::json::{self, Dialect};
 use super::keyspace_name::KeyspaceName;
+use super::paused_call::{may_pause, with_pauses};
 use super::response::{OutgoingBody, ResponseFuture};
 use super::response_counter::ResponseCounter;
 use super::stream::{IncomingCall, answer};
@@ -148,6 +149,7 @@ impl Service {
         let record = recorded::begin(requester.clone(), &request);
         let observed = record.map(|(record, scope)| ObservedCall::new(record, scope));
         let counter = ResponseCounter(observed.clone());
+        let pausing = observed.as_ref().filter(|it| may_pause(it, request.uri().path())).cloned();
         let reservation = CallReservation::default();
         let access = &self.remote.access;
         let budget =
@@ -160,6 +162,10 @@ impl Service {
             self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
         } else {
             self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation, keyspace)))
+        };
+        let call = match pausing {
+            Some(observed) => with_pauses(call, observed),
+            None => call,
         };
         let response = async move {
             let _reservation = reservation;

@@ -83,6 +83,10 @@ pub(super) struct CatchUpWatch {
 impl CatchUpWatch {
     /// Resumes at revision `next`.
     pub(super) async fn resume(self, next: Revision) {
+        // Each watch would read megabytes of history ahead of a client that takes nothing.
+        if self.params.outbox.wait_for_capacity().await.is_err() {
+            return self.params.position.over();
+        }
         match builder(&self.call, &self.params, Some(next)).start().await {
             Ok(watch) => self.run(watch).await,
             Err(failure) => self.end(&failure).await,

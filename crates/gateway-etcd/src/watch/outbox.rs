@@ -103,12 +103,23 @@ impl Outbox {
         &self,
         message: Result<pb::WatchResponse, Status>,
     ) -> Result<(), StreamClosed> {
-        let mut item = std::iter::once(Item::Response(message));
+        self.put_when_free(std::iter::once(Item::Response(message))).await
+    }
+
+    /// Waits for space, and takes none of it.
+    pub(super) async fn wait_for_capacity(&self) -> Result<(), StreamClosed> {
+        self.put_when_free(std::iter::empty()).await
+    }
+
+    async fn put_when_free(
+        &self,
+        mut items: impl Iterator<Item = Item>,
+    ) -> Result<(), StreamClosed> {
         loop {
             let capacity_freed = self.capacity_freed.notified();
             let mut capacity_freed = std::pin::pin!(capacity_freed);
             capacity_freed.as_mut().enable();
-            match self.try_put(&mut item) {
+            match self.try_put(&mut items) {
                 Ok(()) => return Ok(()),
                 Err(Refused::Closed) => return Err(StreamClosed),
                 Err(Refused::Full) => capacity_freed.await,

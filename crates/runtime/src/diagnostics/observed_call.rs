@@ -91,6 +91,20 @@ impl ObservedCall {
         Recipient { requester: Some(&record.requester), shard: attempts.last_shard }.count(bytes)
     }
 
+    /// Whether the call responds with a stream of messages.
+    pub fn is_stream(&self) -> bool {
+        self.scope == Scope::EachRequest
+    }
+
+    /// Whether unread responses have used up the share of the call's connection or user.
+    pub fn has_used_up_share(&self) -> bool {
+        if !ResponseMemory::is_scarce() {
+            return false;
+        }
+        let (record, _) = &*lock(&self.state);
+        Recipient { requester: Some(&record.requester), shard: None }.has_used_up_share()
+    }
+
     /// Runs and records a call. `failure` returns the code of a result that is one; it also gets
     /// the code of the last response of a shard.
     pub async fn run<T>(

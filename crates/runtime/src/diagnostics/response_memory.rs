@@ -4,6 +4,9 @@
 //! without reading any. There is one count for the process, and one for each session, so that a
 //! session that does not read leaves memory for the others. Keyspaces, connections and users have
 //! [shares](super::shares) of the count for the process.
+//!
+//! One caller can pass its share: a write is applied before its reply has a size, and one range of
+//! etcd may be larger than all shares. That excess counts only against the caller itself.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +35,9 @@ const OVERFLOW_MIDDLE: usize = READS_BYTES_MAX + READS_BYTES_MAX / 4;
 const CALLER_BYTES_MAX: usize = READS_BYTES_MAX / 4;
 /// Above this, commands lose their large replies too. They can't be refused, since they are applied.
 const REPLIES_BYTES_MAX: usize = 2 * READS_BYTES_MAX;
+/// The most that the largest connection or user counts against other callers. With the first quarter,
+/// which counts against no share, it leaves them the whole overflow.
+const LARGEST_HOLDER_BYTES_MAX: usize = READS_BYTES_MAX - READS_BYTES_MAX / 4;
 
 static HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
 static SHARES: Shares = Shares::new();
@@ -154,6 +160,22 @@ impl Recipient<'_> {
         if ResponseMemory::is_counted(bytes) { refusal(body, bytes, 0, self) } else { None }
     }
 
+    /// Whether memory is scarce, and its connection or its user has used up its share.
+    pub(super) fn has_used_up_share(self) -> bool {
+        self.used_up_share(self.held_bytes()).is_some()
+    }
+
+    /// The bytes of all responses, without the excess of the largest other caller.
+    fn held_bytes(self) -> usize {
+        let all = HELD_BYTES.load(Relaxed);
+        if all < READS_BYTES_MAX {
+            return all;
+        }
+        let own = self.requester.map(Holder::all_of).unwrap_or_default();
+        let excess = SHARES.largest_caller_except(&own).saturating_sub(LARGEST_HOLDER_BYTES_MAX);
+        all.saturating_sub(excess)
+    }
+
     /// Its connection or its user, if that has used up its share while `all` bytes are held.
     fn used_up_share(self, all: usize) -> Option<Holder> {
         let requester = self.requester.filter(|_| all >= READS_BYTES_MAX)?;
@@ -191,11 +213,12 @@ fn refusal(
     own: usize,
     recipient: Recipient<'_>,
 ) -> Option<Failure> {
-    let all = HELD_BYTES.load(Relaxed);
+    let all = recipient.held_bytes();
     if bytes < LARGE_BYTES_MIN {
         let holder = recipient.used_up_share(all)?;
-        let is_read = !matches!(body, ResponseBody::Command(_));
-        return is_read.then(|| share_refusal(all, &holder));
+        if !matches!(body, ResponseBody::Command(_)) {
+            return Some(share_refusal(all, &holder));
+        }
     }
     let (code, what, held, limit) = match body {
         ResponseBody::Command(_) => (

@@ -69,6 +69,14 @@ impl Shares {
         !holders.is_empty() && !holders.iter().any(|it| held.contains_key(it))
     }
 
+    /// The most bytes that one connection or user holds, apart from those in `own`.
+    pub(crate) fn largest_caller_except(&self, own: &[Holder]) -> usize {
+        let held = lock(&self.0);
+        let is_other = |it: &Holder| !matches!(it, Holder::Keyspace(_)) && !own.contains(it);
+        let others = held.iter().filter(|(holder, _)| is_other(holder));
+        others.map(|(_, bytes)| *bytes).max().unwrap_or(0)
+    }
+
     pub(crate) fn add(&self, holder: &Holder, bytes: usize) {
         *lock(&self.0).entry(holder.clone()).or_default() += bytes;
     }

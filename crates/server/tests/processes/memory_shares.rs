@@ -3,15 +3,18 @@
 use std::time::{Duration, Instant};
 
 use atoll_client::KeyspaceSpec;
+use atoll_wire::etcd::etcdserverpb as etcd;
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
+use h2::RecvStream;
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message as _;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 use tokio::net::TcpStream;
 use tonic::Status;
-use tonic::codegen::http::Request;
 use tonic::codegen::http::request::Builder;
+use tonic::codegen::http::{Request, Response};
 
 use crate::auth::enable;
 use crate::auth::grpc::Caller;
@@ -25,9 +28,17 @@ struct Stalled(SendRequest<Bytes>);
 
 impl Stalled {
     async fn connect(cluster: &Cluster) -> Self {
+        Self::with_window(cluster, 0).await
+    }
+
+    /// Also takes the first `bytes` of each response.
+    async fn with_window(cluster: &Cluster, bytes: u32) -> Self {
         let socket = TcpStream::connect(cluster.client_address(1)).await.expect("a connection");
         socket.set_nodelay(true).expect("an option");
-        let handshake = h2::client::Builder::new().initial_window_size(0).handshake(socket);
+        let handshake = h2::client::Builder::new()
+            .initial_window_size(bytes)
+            .initial_connection_window_size(64 << 20)
+            .handshake(socket);
         let (sender, connection) = handshake.await.expect("HTTP/2");
         tokio::spawn(connection);
         Self(sender)
@@ -49,6 +60,17 @@ impl Stalled {
         let _ = body.send_data(data.into(), start == message);
         response
     }
+}
+
+/// Sends a put of etcd's API that asks for the previous value. Returns the unread response.
+async fn replace(connection: &Stalled, key: String) -> Response<RecvStream> {
+    let put = etcd::PutRequest { key: key.into(), prev_kv: true, ..Default::default() };
+    let response = connection.begin("/etcdserverpb.KV/Put", "", &put.encode_to_vec()).await;
+    response.await.expect("a response")
+}
+
+fn has_succeeded(response: &Response<RecvStream>) -> bool {
+    !response.headers().contains_key("grpc-status")
 }
 
 fn post(path: &str) -> Builder {
@@ -186,6 +208,80 @@ async fn small_unread_responses_count_against_their_connection() {
         assert!(unread.len() < 3000, "no get is refused");
     }
     call(&cluster, "kv/get", &json!({ "key": "small" }));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_ranges_and_replies_use_up_only_their_own_limits() {
+    let cluster = Cluster::start(1, &[]).await;
+    let connection = Stalled::connect(&cluster).await;
+    // This creates the keyspace.
+    assert!(has_succeeded(&replace(&connection, "other".into()).await));
+    let client = cluster.client(LONG).await;
+    let keys = client.keyspace("etcd");
+    keys.put("other", vec![b'x'; 100_000]).await.unwrap();
+    for n in 0..35 {
+        keys.put(format!("k{n}"), vec![0; 3 << 20]).await.unwrap();
+    }
+    let get = json!({ "keyspace": "etcd", "key": "other" });
+
+    // The two ranges have 210 MiB.
+    let range = etcd::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let mut unread = Vec::new();
+    for _ in 0..2 {
+        let response = connection.begin("/etcdserverpb.KV/Range", "", &range.encode_to_vec()).await;
+        unread.push(response.await.unwrap());
+    }
+    assert!(unread.iter().all(has_succeeded));
+    call(&cluster, "kv/get", &get);
+
+    // Replies take that to 256 MiB, and no further.
+    for n in 0..20 {
+        unread.push(replace(&connection, format!("k{n}")).await);
+    }
+    assert!(has_succeeded(&unread[2]));
+    assert!(!has_succeeded(&unread[21]));
+    call(&cluster, "kv/get", &get);
+    let other = Stalled::connect(&cluster).await;
+    assert!(has_succeeded(&replace(&other, "k34".into()).await));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_watches_pause_and_continue_when_they_are_read() {
+    const PUTS: usize = 8;
+    const VALUE_BYTES: usize = 1 << 20;
+    let mut cluster = Cluster::start(1, &[]).await;
+    let limit = Rlimit { current: Some(1 << 30), maximum: None };
+    prlimit(Pid::from_raw(cluster.node(1).id() as i32), Resource::Data, limit).expect("a limit");
+
+    // Each stream would keep two encoded events, which is over 1 GiB in all.
+    let connection = Stalled::with_window(&cluster, 16 << 10).await;
+    let create = etcd::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
+    let watch = etcd::WatchRequest { request_union }.encode_to_vec();
+    let mut streams = Vec::new();
+    for _ in 0..600 {
+        let response = connection.begin("/etcdserverpb.Watch/Watch", "", &watch).await;
+        let mut stream = response.await.unwrap().into_body();
+        within("the watch is created", LONG, stream.data()).await.unwrap().unwrap();
+        streams.push(stream);
+    }
+    let client = cluster.client(LONG).await;
+    let keys = client.keyspace("etcd");
+    keys.put("other", vec![b'x'; 100_000]).await.unwrap();
+    for _ in 0..PUTS {
+        keys.put("k", vec![0; VALUE_BYTES]).await.unwrap();
+    }
+    call(&cluster, "kv/get", &json!({ "keyspace": "etcd", "key": "other" }));
+
+    let mut last = streams.pop().unwrap();
+    drop(streams);
+    let mut bytes = 0;
+    while bytes < PUTS * VALUE_BYTES {
+        let data = within("all events arrive", LONG, last.data()).await.unwrap().unwrap();
+        last.flow_control().release_capacity(data.len()).unwrap();
+        bytes += data.len();
+    }
+    cluster.check_sound();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
