@@ -127,7 +127,8 @@ impl Client {
 
     fn keyspaces(&self) -> PyResult<Call> {
         self.0.call(|client| async move {
-            Ok(client.keyspaces().await?.into_iter().map(|it| it.keyspace.name).collect::<Vec<_>>())
+            let usable = client.usable_keyspaces().await?;
+            Ok(usable.into_iter().map(|it| it.keyspace.name).collect::<Vec<_>>())
         })
     }
 

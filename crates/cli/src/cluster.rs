@@ -4,7 +4,9 @@ mod check;
 
 use std::time::Duration;
 
-use atoll_client::{Descriptor, NodeId, ReplicaMember, Role, ShardId};
+use atoll_client::{
+    Client, Descriptor, Failure, NodeId, OperationInfo, ReplicaMember, Role, ShardId,
+};
 use atoll_text::quantity;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -108,15 +110,21 @@ impl ClusterArgs {
         match self.command {
             ClusterCommand::Status { connect, wide } => {
                 let client = connect.client().await?;
-                let (status, usage, trips) =
-                    tokio::join!(client.cluster_status(), client.usage(), client.round_trips());
+                let (status, usage, trips, usable) = tokio::join!(
+                    client.cluster_status(),
+                    client.usage(),
+                    client.round_trips(),
+                    client.usable_names()
+                );
                 // There is none before format 3.
                 let (status, usage, catalog) =
                     (status?, (usage.unwrap_or_default(), trips?), client.catalog());
                 let width = if wide { Width::Wide } else { Width::Narrow };
                 match connect.output {
                     Format::Json => print_line(cluster_status::json(&status, &usage, &catalog))?,
-                    Format::Table => cluster_status::print(&status, &usage, &catalog, width)?,
+                    Format::Table => {
+                        cluster_status::print(&status, &usage, &catalog, &usable, width)?;
+                    }
                 }
             }
             ClusterCommand::Check(args) => return args.run().await,
@@ -163,8 +171,8 @@ async fn operations(connect: ConnectArgs, cancel: Option<u64>) -> Result<(), Pro
     if let Some(id) = cancel {
         client.cancel_operation(id).await?;
     }
-    let all =
-        client.operations().await?.into_iter().filter(|it| cancel.is_none_or(|id| id == it.id));
+    let all = usable_operations(&client).await?;
+    let all = all.into_iter().filter(|it| cancel.is_none_or(|id| id == it.id));
     if connect.output == Format::Json {
         return print_line(Value::from_iter(all.map(
             |it| json!({ "id": it.id, "goal": it.goal, "state": it.state, "detail": it.detail }),
@@ -175,6 +183,14 @@ async fn operations(connect: ConnectArgs, cancel: Option<u64>) -> Result<(), Pro
         rows.add_row([it.id.to_string(), it.goal, it.state.to_owned(), it.detail]);
     }
     print_line(rows)
+}
+
+/// The operations without the splits and merges of keyspaces that the user may not use.
+pub(crate) async fn usable_operations(client: &Client) -> Result<Vec<OperationInfo>, Failure> {
+    let mut all = client.operations().await?;
+    let usable = client.usable_names().await;
+    all.retain(|it| usable.shows(it.keyspace.as_deref()));
+    Ok(all)
 }
 
 enum Change {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use atoll_client::health::catch_up;
 use atoll_client::{
     ClusterStatus, ClusterUsage, NodeMode, NodeStatus, Region, ReplicaStatus, RoundTrips,
+    UsableNames,
 };
 use atoll_cluster::Catalog;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
@@ -53,6 +54,7 @@ pub(crate) fn print(
     status: &ClusterStatus,
     (usage, trips): &(ClusterUsage, RoundTrips),
     catalog: &Catalog,
+    usable: &UsableNames,
     width: Width,
 ) -> Result<(), Problem> {
     print_line(format!("cluster {:016x}", status.cluster_id))?;
@@ -85,7 +87,7 @@ pub(crate) fn print(
         let keyspace = catalog.live_shard(r.shard).and_then(|d| catalog.keyspace_name(d.keyspace));
         shards.add_row([
             r.shard.to_string(),
-            keyspace.unwrap_or_default().to_owned(),
+            keyspace.filter(|name| usable.contains(name)).unwrap_or_default().to_owned(),
             r.node.to_string(),
             r.state.to_owned(),
             r.term.to_string(),

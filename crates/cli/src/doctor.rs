@@ -69,7 +69,7 @@ impl DoctorArgs {
                 Err(problem) => return Err(problem),
             }
         }
-        for Finding { level, check, message } in &findings {
+        for Finding { level, check, message, .. } in &findings {
             let level = level.name();
             match self.connect.output {
                 Format::Table => show!("{level:<5} {check}: {message}"),
@@ -98,12 +98,15 @@ impl DoctorArgs {
 }
 
 async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
-    let (_, mut findings) = atoll_client::health::check(client).await?;
+    let (checked, usable) =
+        tokio::join!(atoll_client::health::check(client), client.usable_names());
+    let (_, mut findings) = checked?;
     let may_pass = |check| matches!(check, "shards" | "identity" | "links" | "ready");
     if findings.iter().any(|it| it.level == Level::Bad && may_pass(it.check)) {
         tokio::time::sleep(RECHECK_AFTER).await;
         findings = atoll_client::health::check(client).await?.1;
     }
+    findings.retain(|it| usable.shows(it.keyspace.as_deref()));
     atoll_client::health::name_damaged_values(client, &mut findings).await;
     Ok(findings)
 }

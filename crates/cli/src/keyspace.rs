@@ -240,7 +240,7 @@ impl KeyspaceArgs {
 
 async fn list(connect: &ConnectArgs) -> Result<(), Problem> {
     let client = connect.client().await?;
-    let all = client.keyspaces().await?;
+    let all = client.usable_keyspaces().await?;
     if connect.output == Format::Json {
         return all.iter().try_for_each(|k| print_line(info_json(k, &client)));
     }

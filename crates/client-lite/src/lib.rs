@@ -70,6 +70,8 @@ pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
 pub use admin::prefixes::{PrefixUsage, Prefixes};
 pub use admin::regions::{Place, RoundTrips};
+#[doc(hidden)]
+pub use admin::usable::UsableNames;
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_api::consumer_control::{ConsumerControl, ConsumerLimits, DeliveryRate, WaitReason};
 pub use atoll_api::control_op::StreamControls;

@@ -19,6 +19,7 @@ use atoll_transport::call::{
     command_id, decode_change, decode_policy, decode_spec, encode_member, encode_policy,
     encode_status,
 };
+use atoll_transport::limits::CATALOG_REVISION;
 use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
 use tokio::sync::mpsc;
@@ -239,9 +240,17 @@ impl admin_server::Admin for Services {
         &self,
         request: Request<pb::ListKeyspacesRequest>,
     ) -> RpcResult<pb::ListKeyspacesResponse> {
-        let mut keyspaces = self.client.keyspaces().await.map_err(refused)?;
-        // The access check has waited for the stage that this call needs.
-        let viewer = login_of(&request)?.viewer(Stage::Starting).map_err(refused)?;
+        let login = login_of(&request)?;
+        let header = request.metadata().get(CATALOG_REVISION);
+        let needed = header.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+        let is_known = needed.is_some_and(|it| it <= self.client.catalog().revision().0);
+        let mut keyspaces = if is_known {
+            self.client.known_keyspaces()
+        } else {
+            login.await_stage(Stage::Confirmed).await.map_err(refused)?;
+            self.client.keyspaces().await.map_err(refused)?
+        };
+        let viewer = login.viewer(Stage::Starting).map_err(refused)?;
         keyspaces.retain(|it| viewer.sees_keyspace(&it.keyspace.name));
         let keyspaces = keyspaces.into_iter().map(|it| encode_keyspace(it, &self.client)).collect();
         Ok(Response::new(pb::ListKeyspacesResponse { keyspaces }))
@@ -434,7 +443,7 @@ impl admin_server::Admin for Services {
 
     async fn list_operations(
         &self,
-        _: Request<pb::ListOperationsRequest>,
+        request: Request<pb::ListOperationsRequest>,
     ) -> RpcResult<pb::ListOperationsResponse> {
         let encode = |it: OperationInfo| pb::list_operations_response::Operation {
             id: it.id,
@@ -442,7 +451,10 @@ impl admin_server::Admin for Services {
             state: it.state.to_owned(),
             detail: it.detail,
         };
-        let operations = self.client.operations().await.map_err(refused)?;
+        let login = login_of(&request)?;
+        let mut operations = self.client.operations().await.map_err(refused)?;
+        let viewer = login.viewer(Stage::Starting).map_err(refused)?;
+        operations.retain(|it| it.keyspace.as_ref().is_none_or(|name| viewer.sees_keyspace(name)));
         let operations = operations.into_iter().map(encode).collect();
         Ok(Response::new(pb::ListOperationsResponse { operations }))
     }

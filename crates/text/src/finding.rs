@@ -11,6 +11,8 @@ pub struct Finding {
     pub check: &'static str,
     /// What was found, and the remedy.
     pub message: String,
+    /// If it is set, only those who may use this keyspace are shown the finding.
+    pub keyspace: Option<String>,
 }
 
 /// How serious a finding is.
@@ -27,17 +29,23 @@ pub enum Level {
 impl Finding {
     /// A check that passed.
     pub fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { level: Level::Ok, check, message: message.into() }
+        Self { level: Level::Ok, check, message: message.into(), keyspace: None }
     }
 
     /// A risk that should be addressed soon.
     pub fn warn(check: &'static str, message: impl Into<String>) -> Self {
-        Self { level: Level::Warn, check, message: message.into() }
+        Self { level: Level::Warn, check, message: message.into(), keyspace: None }
     }
 
     /// A problem that reduces availability or redundancy now.
     pub fn bad(check: &'static str, message: impl Into<String>) -> Self {
-        Self { level: Level::Bad, check, message: message.into() }
+        Self { level: Level::Bad, check, message: message.into(), keyspace: None }
+    }
+
+    /// The same finding, for those who may use this keyspace.
+    #[must_use]
+    pub fn about(self, keyspace: &str) -> Self {
+        Self { keyspace: Some(keyspace.to_owned()), ..self }
     }
 }
 

@@ -21,6 +21,9 @@ pub const RELAYED_USER: &str = "atoll-relayed-user-bin";
 pub const CLIENT_NAME: &str = "atoll-client-name";
 /// The header in which a client names its region.
 pub const REGION: &str = "atoll-region";
+/// The header in which a caller of `Admin.ListKeyspaces` names the revision of its catalog. A node
+/// whose catalog is no older responds without asking the leader.
+pub const CATALOG_REVISION: &str = "atoll-catalog-revision";
 
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -139,7 +139,7 @@ class Client(Resource):
         await run(self._native.rename_keyspace(old, new, replace))
 
     async def keyspaces(self) -> list[str]:
-        """Returns the names of all keyspaces, in order."""
+        """Returns the names of the keyspaces that the user may use, in order."""
         return await run(self._native.keyspaces())
 
     async def transaction(self, function: Callable[[Transaction], MaybeAwaitable[T]]) -> T:

@@ -140,7 +140,7 @@ class Client(Resource):
         run(self._native.rename_keyspace(old, new, replace))
 
     def keyspaces(self) -> list[str]:
-        """Returns the names of all keyspaces, in order."""
+        """Returns the names of the keyspaces that the user may use, in order."""
         return run(self._native.keyspaces())
 
     def transaction(self, function: Callable[[Transaction], T]) -> T:

@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 use tempfile::NamedTempFile;
 
 use super::Finding;
+use crate::cluster::usable_operations;
 use crate::exit::Problem;
 use crate::output::note;
 
@@ -68,7 +69,7 @@ impl Bundle {
 
     /// Writes the file, unless another one has got its name meanwhile.
     pub(super) fn finish(mut self, findings: &[Finding]) -> Result<(), Problem> {
-        let findings = findings.iter().map(|Finding { level, check, message }| {
+        let findings = findings.iter().map(|Finding { level, check, message, .. }| {
             // The further lines of a syntax error quote the configuration file.
             json!({ "level": level.name(), "check": check, "message": message.lines().next() })
         });
@@ -99,7 +100,7 @@ impl Bundle {
 fn sections(client: &Client) -> Vec<Section<'_>> {
     let mut all: Vec<Section<'_>> = vec![
         ("cluster".into(), cluster(client).boxed_local()),
-        ("keyspaces".into(), async { Ok(keyspaces(client)) }.boxed_local()),
+        ("keyspaces".into(), async { Ok(keyspaces(client).await) }.boxed_local()),
         ("operations".into(), operations(client).boxed_local()),
         ("activity".into(), activity(client).boxed_local()),
     ];
@@ -120,7 +121,8 @@ async fn cluster(client: &Client) -> Result<Value, Failure> {
 
 /// From the catalog of the node that the client has reached. The bounds of shards are left out,
 /// because they are keys of users.
-fn keyspaces(client: &Client) -> Value {
+async fn keyspaces(client: &Client) -> Value {
+    let usable = client.usable_names().await;
     let catalog = client.catalog();
     let shard = |it: &Descriptor| {
         let members = it.members.iter().map(|member| {
@@ -143,11 +145,12 @@ fn keyspaces(client: &Client) -> Value {
             "shards": shards.iter().map(shard).collect::<Value>(),
         })
     };
-    client.known_keyspaces().iter().map(keyspace).collect()
+    let all = client.known_keyspaces();
+    all.iter().filter(|it| usable.contains(&it.keyspace.name)).map(keyspace).collect()
 }
 
 async fn operations(client: &Client) -> Result<Value, Failure> {
-    let all = client.operations().await?.into_iter();
+    let all = usable_operations(client).await?.into_iter();
     Ok(all
         .map(|it| json!({ "id": it.id, "goal": it.goal, "state": it.state, "detail": it.detail }))
         .collect())

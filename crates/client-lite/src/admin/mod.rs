@@ -18,6 +18,7 @@ pub(crate) mod replicas;
 mod schedules;
 mod split;
 pub(crate) mod upgrade;
+pub(crate) mod usable;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -239,7 +240,7 @@ impl Client {
         self.change_keyspaces(Change::Rename(names.to_vec())).await
     }
 
-    /// Lists all keyspaces, ordered by name.
+    /// Lists all keyspaces, ordered by name. See also [`Client::usable_keyspaces`].
     ///
     /// # Errors
     /// When the catalog cannot be read.

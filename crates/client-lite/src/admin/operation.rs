@@ -40,6 +40,8 @@ pub struct OperationInfo {
     pub state: &'static str,
     /// What it waits for, or why it failed; may be empty.
     pub detail: String,
+    /// The keyspace of a split or a merge.
+    pub keyspace: Option<String>,
 }
 
 /// Who takes the steps of an operation.
@@ -85,6 +87,10 @@ impl Client {
     }
 
     async fn describe_operation(&self, it: Operation, catalog: &Catalog) -> OperationInfo {
+        let keyspace = match &it.goal {
+            Goal::Split(name, _) | Goal::Merge(name, _) => Some(name.clone()),
+            Goal::Members(..) => None,
+        };
         let (id, goal, mut planner) = (it.id, it.goal.to_string(), OperationPlanner::new(it));
         let (state, detail) = loop {
             match planner.next(Time::ZERO, catalog) {
@@ -97,7 +103,7 @@ impl Client {
                 Step::End(Err(failure)) => break ("failed", failure.message),
             }
         };
-        OperationInfo { id, goal, state, detail }
+        OperationInfo { id, goal, state, detail, keyspace }
     }
 
     /// Has the cluster reach a goal, and waits for at most `wait` per step.

@@ -12,6 +12,8 @@ use indicatif::HumanDuration;
 use super::list::list;
 
 const CHECK: &str = "backups";
+/// Findings that list keyspaces are for those who may use this one, and so all others too.
+const SYSTEM: &str = "system";
 /// A backup is late after two intervals and this time, as in the alert `AtollBackupLate`.
 const SLACK: Duration = Duration::from_mins(10);
 
@@ -25,7 +27,7 @@ pub(super) fn check(schedule: &Schedule) -> Finding {
     if !schedule.missing.is_empty() {
         text += &format!(" and lacks {}", list(&schedule.missing, ", "));
     }
-    match &schedule.error {
+    let finding = match &schedule.error {
         Some(error) => Finding::warn(CHECK, format!("{text}; {error}")),
         None if !schedule.missing.is_empty() => Finding::warn(CHECK, text),
         None if age > schedule.every.saturating_mul(2).saturating_add(SLACK) => Finding::warn(
@@ -33,7 +35,8 @@ pub(super) fn check(schedule: &Schedule) -> Finding {
             format!("{text}, but one is due every {}", HumanDuration(schedule.every)),
         ),
         None => Finding::ok(CHECK, text),
-    }
+    };
+    if schedule.missing.is_empty() { finding } else { finding.about(SYSTEM) }
 }
 
 /// Names the keyspaces that have data and no schedule. That is no warning, because the cluster
@@ -49,5 +52,5 @@ pub(super) fn check_unscheduled(catalog: &Catalog, all: &[KeyspaceUsage]) -> Opt
         "no schedule saves the data of {}; see atoll backup schedule add",
         list(&names, ", ")
     );
-    (!names.is_empty()).then(|| Finding::ok(CHECK, text))
+    (!names.is_empty()).then(|| Finding::ok(CHECK, text).about(SYSTEM))
 }

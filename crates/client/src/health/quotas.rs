@@ -30,5 +30,5 @@ fn warning(usage: &KeyspaceUsage) -> Option<Finding> {
     let (bytes, limit) = (BinaryBytes(bytes), BinaryBytes(limit));
     let text =
         format!("keyspace {name} {state}: {bytes} of {limit}; see atoll keyspace usage {name}");
-    Some(Finding::warn(CHECK, text))
+    Some(Finding::warn(CHECK, text).about(name))
 }

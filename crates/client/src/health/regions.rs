@@ -28,6 +28,7 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog) -> Vec<Finding> {
             level: if problem.is_outside { Level::Bad } else { Level::Warn },
             check: CHECK,
             message: format!("{} ({policy}): {problem}; see atoll cluster moves", keyspace.name),
+            keyspace: Some(keyspace.name.clone()),
         }));
     }
     let up = status.nodes.iter().filter(|it| it.replicas.is_ok()).map(|it| it.node.id);
@@ -42,7 +43,7 @@ pub(super) fn check(status: &ClusterStatus, catalog: &Catalog) -> Vec<Finding> {
             "the drain of node {node} waits: the policy of {name} allows no other node for \
              {shards} of its shards; add one, or run atoll keyspace place"
         );
-        Finding::warn(CHECK, text)
+        Finding::warn(CHECK, text).about(name)
     }));
     if findings.is_empty() {
         findings.push(Finding::ok(CHECK, format!("the policies of {policies} keyspaces hold")));

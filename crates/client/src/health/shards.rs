@@ -15,6 +15,9 @@ use super::list::list;
 
 const LAG_MAX: u64 = ClusterStatus::LAG_MAX;
 
+/// A check, its text, and the keyspace that the text names.
+type Problem<'a> = (&'static str, String, Option<&'a str>);
+
 /// Reports each problem once, with the shards that have it.
 pub(super) fn check(
     status: &ClusterStatus,
@@ -26,16 +29,17 @@ pub(super) fn check(
     for replica in status.nodes.iter().flat_map(|node| node.replicas.iter().flatten()) {
         replicas.entry(replica.shard).or_default().push(replica);
     }
-    let mut problems = BTreeMap::<(&str, String), (Level, Vec<ShardId>)>::new();
+    let mut problems = BTreeMap::<Problem<'_>, (Level, Vec<ShardId>)>::new();
     let mut count = 0;
     for shard in catalog.keyspaces().flat_map(|it| catalog.shards_in(it.id, b"", None)) {
         count += 1;
         let replicas = replicas.remove(&shard.shard).unwrap_or_default();
         let keyspace = catalog.keyspace_name(shard.keyspace).unwrap_or("unknown");
         if let Some(text) = check_only_copy(keyspace, &replicas) {
+            let owner = catalog.keyspace_name(catalog.owner(shard.keyspace));
             // The other findings would advise to wait, or to start nodes.
             problems
-                .entry(("shards", text))
+                .entry(("shards", text, owner))
                 .or_insert((Level::Bad, Vec::new()))
                 .1
                 .push(shard.shard);
@@ -52,18 +56,17 @@ pub(super) fn check(
         let is_single = catalog.replicas_wanted(shard.keyspace) == Some(1);
         let name = if is_single { "unreplicated" } else { "redundancy" };
         for (check, (level, text)) in found.chain(risk.flatten().map(|it| (name, it))) {
-            problems.entry((check, text)).or_insert((level, Vec::new())).1.push(shard.shard);
+            problems.entry((check, text, None)).or_insert((level, Vec::new())).1.push(shard.shard);
         }
     }
     let mut findings = Vec::new();
     if problems.is_empty() {
         findings.push(Finding::ok("shards", format!("all {count} are available and replicated")));
     }
-    findings.extend(problems.into_iter().rev().map(|((check, text), (level, shards))| Finding {
-        level,
-        check,
-        message: with_shards(&text, shards),
-    }));
+    for ((check, text, keyspace), (level, shards)) in problems.into_iter().rev() {
+        let message = with_shards(&text, shards);
+        findings.push(Finding { level, check, message, keyspace: keyspace.map(str::to_owned) });
+    }
     findings
 }
 

@@ -68,6 +68,8 @@ impl Stage {
         let is_stale = |consistency, max_ms| consistency == pb::Consistency::Stale && max_ms == 0;
         let read = match path {
             "/atoll.v1.Admin/ClusterStatus" | "/api/cluster" => return Self::Starting,
+            // The service waits for the confirmation before it asks a leader.
+            "/atoll.v1.Admin/ListKeyspaces" => return Self::Starting,
             "/atoll.v1.Diagnostics/Inspect" => return Self::ReadOnly,
             "/atoll.v1.Admin/DescribeNode" => return Self::ReadOnly,
             "/atoll.v1.Kv/Leaderless" | "/atoll.v1.Subjects/Open" => return Self::Unconfirmed,

@@ -5,6 +5,7 @@ mod cli;
 pub(crate) mod grpc;
 mod leases;
 mod library;
+mod lists;
 pub(crate) mod nats;
 mod publishers;
 mod subjects;

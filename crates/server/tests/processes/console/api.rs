@@ -41,7 +41,12 @@ async fn get(console: &str, path: &str, headers: &str) -> String {
 
 /// The newest state of the cluster.
 pub(crate) async fn sample(console: &str) -> Value {
-    let head = format!("GET /api/cluster HTTP/1.1\r\nhost: {console}\r\n{OWN}");
+    sample_with(console, "").await
+}
+
+/// As [`sample`], with further headers.
+pub(crate) async fn sample_with(console: &str, headers: &str) -> Value {
+    let head = format!("GET /api/cluster HTTP/1.1\r\nhost: {console}\r\n{OWN}{headers}");
     let answer = ask(console, &head, "", "}\n").await;
     let json = answer.split_once("\r\n{").expect("a line of JSON").1;
     let line = json.split_once('\n').expect("a whole line").0;

@@ -83,6 +83,8 @@ async fn bundle_of_an_outage_says_what_it_lacks() {
     assert!(bundle["findings"].to_string().contains("no quorum"), "{}", bundle["findings"]);
     assert_eq!(bundle["node 1"]["settings"]["node_id"]["value"], "1");
     assert!(bundle["keyspaces"].to_string().contains("default"));
+    let (_, said) = cluster.run(&["cluster", "status", "--user=guest", "--password-file=pw"]).await;
+    assert!(said.contains("keyspace") && !said.contains("default"), "{said}");
     cluster.kill_node(1);
     let (code, bundle) = collect(&cluster, "root", "none.json").await;
     assert_eq!((code, missing(&bundle)), (3, vec!["cluster"]));

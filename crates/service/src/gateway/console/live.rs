@@ -29,6 +29,7 @@ use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
 use super::plot::Plot;
+use super::sample::{Item, Sample};
 use super::user::ConsoleUser;
 
 /// Limit on concurrent reads of keys; further ones wait.
@@ -44,7 +45,7 @@ const NAMED_MAX: usize = 8;
 pub(crate) struct Live {
     client: Client,
     interval: Duration,
-    latest: watch::Sender<Bytes>,
+    latest: watch::Sender<Option<Arc<Sample>>>,
     is_sampling: Mutex<bool>,
     /// It outlives the sampler, for a page that is opened again.
     plot: Mutex<Plot>,
@@ -64,7 +65,7 @@ impl Live {
         Arc::new(Self {
             client,
             interval,
-            latest: watch::Sender::new(Bytes::new()),
+            latest: watch::Sender::new(None),
             is_sampling: Mutex::new(false),
             plot: Mutex::default(),
             views: Arc::new(Semaphore::new(VIEWS_MAX)),
@@ -105,9 +106,9 @@ impl Live {
     }
 
     /// Subscribes to the samples, starting with the current one. A slow reader gets the newest.
-    pub(super) fn samples(self: &Arc<Self>) -> watch::Receiver<Bytes> {
+    pub(super) fn samples(self: &Arc<Self>) -> watch::Receiver<Option<Arc<Sample>>> {
         let mut samples = self.latest.subscribe();
-        if !samples.borrow().is_empty() {
+        if samples.borrow().is_some() {
             samples.mark_changed();
         }
         self.clone().start_sampling();
@@ -124,22 +125,22 @@ impl Live {
     async fn sample_while_read(self: Arc<Self>) {
         loop {
             let began = Instant::now();
-            let mut line = self.sample().await.to_string();
-            line.push('\n');
-            self.latest.send_replace(Bytes::from(line));
+            let sample = self.sample().await;
+            self.latest.send_replace(Some(Arc::new(sample)));
             // Back off after a slow sample, but not far: the cause may be a hung node, which is
             // when users watch the page.
             tokio::time::sleep((began.elapsed() * 4).clamp(self.interval, self.interval * 4)).await;
             let mut is_sampling = lock(&self.is_sampling);
             if self.latest.receiver_count() == 0 {
                 *is_sampling = false;
-                self.latest.send_replace(Bytes::new());
+                self.latest.send_replace(None);
                 return;
             }
         }
     }
 
-    async fn sample(&self) -> Value {
+    async fn sample(&self) -> Sample {
+        let failed = |error: &str| Sample::new(&json!({ "error": error }));
         let all = async {
             tokio::join!(atoll_client::health::check(&self.client), self.client.usage_and_traffic())
         };
@@ -147,8 +148,8 @@ impl Live {
             .await
         {
             Ok((Ok((status, findings)), measured)) => (status_json(&status), findings, measured),
-            Ok((Err(failure), _)) => return json!({ "error": failure.message }),
-            Err(_) => return json!({ "error": "no node reported the state of the cluster" }),
+            Ok((Err(failure), _)) => return failed(&failure.message),
+            Err(_) => return failed("no node reported the state of the cluster"),
         };
         let unmeasured = measured.as_ref().err().map(|failure| failure.message.clone());
         let (usage, traffic) = measured.unwrap_or_default();
@@ -157,21 +158,26 @@ impl Live {
         add_usage(&mut cluster, &usage);
         let (catalog, keyspaces) = (self.client.catalog(), self.client.known_keyspaces());
         add_regions(&mut cluster, &catalog);
-        let keyspaces: Vec<Value> =
-            keyspaces.iter().map(|it| keyspace_json(it, &usage, &catalog)).collect();
+        let keyspaces = keyspaces.iter().map(|it| Item {
+            keyspace: Some(it.keyspace.name.clone()),
+            json: keyspace_json(it, &usage, &catalog).to_string(),
+        });
         let seconds = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
         let (mut plot, current) = (lock(&self.plot), seconds / TRAFFIC_INTERVAL_SECONDS);
         plot.add(&traffic, current);
         let problems = findings.iter().filter(|it| it.level != Level::Ok);
-        let problems =
-            problems.map(|it| json!({ "level": it.level.name(), "message": it.message }));
-        json!({
-            "problems": problems.collect::<Value>(),
+        let problems = problems.map(|it| Item {
+            keyspace: it.keyspace.clone(),
+            json: json!({ "level": it.level.name(), "message": it.message }).to_string(),
+        });
+        let common = json!({
             "cluster": cluster,
-            "keyspaces": keyspaces,
             "traffic": (is_measured || !plot.is_empty()).then(|| plot.to_json(current)),
             "unmeasured": unmeasured,
-        })
+        });
+        Sample::new(&common)
+            .with_list("keyspaces", keyspaces.collect())
+            .with_list("problems", problems.collect())
     }
 
     /// Says whose requests the plots may lack.

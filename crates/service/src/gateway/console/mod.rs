@@ -15,13 +15,15 @@ mod live;
 mod locks;
 mod messages;
 mod plot;
+mod sample;
 mod usage;
 mod user;
 mod watch;
 
 use std::sync::Arc;
 
-use axum::extract::{DefaultBodyLimit, State};
+use atoll_gateway::access::{Login, Stage};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -105,11 +107,16 @@ fn file(kind: &'static str, content: &'static str) -> Response {
 }
 
 /// The cluster's state, a line of JSON for each sample.
-async fn cluster(State(live): State<Arc<Live>>) -> Result<Response, ApiError> {
+async fn cluster(State(live): State<Arc<Live>>, request: Request) -> Result<Response, ApiError> {
+    // The console of `atoll dev` has no login. A view ends when its user's rights change.
+    let login = request.extensions().get::<Login>();
+    let viewer = login.map(|it| it.viewer(Stage::Starting)).transpose()?;
     let mut samples = live.samples();
     live.view(|lines| async move {
         while samples.changed().await.is_ok() {
-            let line = samples.borrow_and_update().clone();
+            let sample = samples.borrow_and_update().clone();
+            let Some(sample) = sample else { continue };
+            let line = sample.line(|name| viewer.as_ref().is_none_or(|it| it.sees_keyspace(name)));
             if lines.send(line).await.is_err() {
                 return;
             }
