@@ -14,7 +14,7 @@ mod deferred;
 mod records;
 mod relay;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -33,7 +33,9 @@ use atoll_gateway::access::{Login, SessionAccess, Verdict};
 use atoll_gateway::in_flight::InFlightGuard;
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::{CallerMemory, Requester, ResponseMemory, Role, WatchGuard};
+use atoll_runtime::diagnostics::{
+    CallerMemory, Requester, Resource, ResponseMemory, Role, ShareGuard, weight_of_watch,
+};
 use atoll_runtime::driver::{
     Batch, NodeContext, Pool, Reservation, WatchCredit, member_of, observe,
 };
@@ -95,7 +97,7 @@ struct LongCalls {
     cancels: BTreeMap<u64, u64>,
     /// Calls that may wait for a lock or for messages. They have a separate limit, so that they
     /// cannot block other calls, and a closing session does not wait for them.
-    waits: BTreeSet<u64>,
+    waits: BTreeMap<u64, ShareGuard>,
 }
 
 /// A watch or observation. Its call is in flight until it is established; later events do not count
@@ -103,7 +105,7 @@ struct LongCalls {
 struct Watched {
     shard: ShardId,
     is_established: bool,
-    _counted: WatchGuard,
+    _counted: ShareGuard,
 }
 
 impl Drop for Session {
@@ -359,25 +361,29 @@ impl Session {
         request: &ShardRequest,
         requester: Option<&Arc<Requester>>,
     ) -> Result<(), Failure> {
-        let id = request.id;
+        let (id, shard) = (request.id, request.shard);
+        let take_share = |resource: Resource, weight: usize| match requester {
+            Some(it) => it.take_share(resource, weight),
+            None => Ok(ShareGuard::default()),
+        };
         if request.body.may_wait() {
             let mut long = lock(&self.long);
             if long.waits.len() >= self.in_flight_max {
                 return Err(self.too_many("calls waiting for locks and messages"));
             }
-            long.waits.insert(id);
+            long.waits.insert(id, take_share(Resource::Waits(shard), 1)?);
             return Ok(());
         }
         if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
             return Err(self.too_many("calls in flight"));
         }
         if request.body.is_watch() {
-            let shard = request.shard;
+            let weight = weight_of_watch(request.body.describe().keys);
+            let counted = take_share(Resource::Watches(shard), weight)?;
             let _counted = match requester {
                 // The catalog's watch is not the application's.
-                Some(it) if shard == ShardId::SYSTEM => it.admit_watch(Some(shard))?,
-                Some(it) => it.admit_watch(Some(shard))?.listed(&it.connection),
-                None => WatchGuard::default(),
+                Some(it) if shard != ShardId::SYSTEM => counted.listed(&it.connection),
+                _ => counted,
             };
             let watched = Watched { shard, is_established: false, _counted };
             lock(&self.long).watches.insert(id, watched);
@@ -420,12 +426,12 @@ impl Session {
                 true
             }
             Ok(ResponseBody::Command(Reply::Lock(_)) | ResponseBody::Stream(_)) => {
-                !lock(&self.long).waits.remove(&answer.id)
+                lock(&self.long).waits.remove(&answer.id).is_none()
             }
             Ok(ResponseBody::WatchCompacted { .. }) | Err(_) => {
                 let mut long = lock(&self.long);
                 long.cancels.remove(&answer.id);
-                let waited = long.waits.remove(&answer.id);
+                let waited = long.waits.remove(&answer.id).is_some();
                 !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.is_established)
             }
             Ok(_) => true,

@@ -4,20 +4,24 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Check, Rights};
-use atoll_runtime::diagnostics::WatchGuard;
+use atoll_runtime::diagnostics::{Resource, ShareGuard, weight_of_key_bytes};
 use atoll_transport::link::PEER_ADDRESS_METADATA;
 use atoll_transport::status::to_status;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use bytes::Bytes;
 use hyper::body::Frame;
+use prost::Message as _;
+use prost_reflect::DynamicMessage;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::body::Revocable;
 use super::{Access, Login, Stage};
+use crate::etcd::methods::descriptor;
 use crate::etcd::refusal;
 use crate::etcd::translate::KEYSPACE_METADATA;
 use crate::frames::peek;
+use crate::keyspace_name::KeyspaceName;
 use crate::method::{self, CheckInput, Length, Need, ROOT, Rule};
 use crate::response::OutgoingBody;
 
@@ -92,31 +96,25 @@ pub(crate) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     }
     let etcd_keyspace = head.headers.get(KEYSPACE_METADATA).cloned();
     let call = Checked { login, uri: head.uri.clone(), etcd_keyspace, need, message };
+    let length = method.map_or(Length::Short, |method| method.length);
     if is_unary {
         call.check().await?;
+        let _share = call.take_share(length)?;
         return Ok(service(Request::from_parts(head, body)).await);
     }
     // Both directions end (ACCESS-3): a client that reads no responses could continue to send.
     let call = Arc::new(call);
     let (requests_end, responses_end) = (call.clone().revoked(), call.clone().revoked());
     call.check().await?;
-    let is_watch = method.is_some_and(|method| method.length == Length::Watches);
-    let watch = is_watch.then(|| admit_watch(&call.login, call.uri.path())).transpose()?;
+    let share = call.take_share(length)?;
     let body = Body::new(Revocable::new(body, async { Some(Err(requests_end.await)) }));
     let trailers = async move {
-        let _watch = watch;
+        let _share = share;
         let mut trailers = HeaderMap::new();
         Some(responses_end.await.add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
     };
     let response = service(Request::from_parts(head, body)).await;
     Ok(response.map(|body| OutgoingBody::Other(Body::new(Revocable::new(body, trailers)))))
-}
-
-/// Counts a call that is one watch.
-fn admit_watch(login: &Login, path: &str) -> Result<WatchGuard, Status> {
-    let requester = login.requester();
-    let guard = requester.admit_watch(None).map_err(|failure| status(login, path, &failure))?;
-    Ok(guard.listed(&requester.connection))
 }
 
 /// Delays a call on a node that has just started (ACCESS-4).
@@ -139,10 +137,7 @@ impl Checked {
         let (login, path) = (&self.login, self.uri.path());
         let refused = |failure| status(login, path, &failure);
         let access = login.access();
-        let keyspace = match &self.etcd_keyspace {
-            Some(name) => name.to_str().unwrap_or_default(),
-            None => &access.etcd_keyspace,
-        };
+        let keyspace = self.keyspace_for_etcd();
         let (Need::Caller(rule) | Need::Message(rule)) = self.need;
         let rule = |rights: &Rights| {
             let (message, catalog) = (&self.message, &access.ctx.catalog);
@@ -151,6 +146,44 @@ impl Checked {
         let caller = login.identify(path).map_err(refused)?;
         let checked = login.complete(&caller, caller.check(rule)).await.map_err(refused)?;
         login.decide(&caller, path, checked, rule).map_err(refused)
+    }
+
+    fn keyspace_for_etcd(&self) -> &str {
+        match &self.etcd_keyspace {
+            Some(name) => name.to_str().unwrap_or_default(),
+            None => &self.login.access().etcd_keyspace,
+        }
+    }
+
+    /// The keyspace of a call that works on one.
+    fn keyspace(&self) -> String {
+        if !self.uri.path().starts_with("/atoll.") {
+            return self.keyspace_for_etcd().to_owned();
+        }
+        // A message may repeat the field. Encoded anew, it has only the name that was checked.
+        let method = descriptor(self.uri.path());
+        let decoded =
+            method.and_then(|it| DynamicMessage::decode(it.input(), self.message.clone()).ok());
+        let message = decoded.map(|it| it.encode_to_vec()).unwrap_or_default();
+        KeyspaceName::InMessage(self.uri.clone()).read(&message).unwrap_or_default()
+    }
+
+    /// Counts a call that is one watch, or that may wait for a lock or for messages.
+    fn take_share(&self, length: Length) -> Result<ShareGuard, Status> {
+        let taken = match length {
+            Length::Short | Length::Long | Length::Follows => Ok(ShareGuard::default()),
+            Length::Waits | Length::FollowsMessages => {
+                self.login.requester().take_share(Resource::GatewayWaits(self.keyspace()), 1)
+            }
+            Length::Watches => {
+                // The message may have only the first key, from which the last one follows.
+                let weight = weight_of_key_bytes(2 * self.message.len());
+                let requester = self.login.requester();
+                let taken = requester.take_share(Resource::GatewayWatches(self.keyspace()), weight);
+                taken.map(|guard| guard.listed(&requester.connection))
+            }
+        };
+        taken.map_err(|failure| status(&self.login, self.uri.path(), &failure))
     }
 
     /// Returns a future that completes when a later change of users denies the call.

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Denied, Level, Secret};
-use atoll_runtime::diagnostics::{Api, ObservedCall, Record, RequestKind, Scope};
+use atoll_runtime::diagnostics::{Api, ObservedCall, Record, RequestKind, Resource, Scope};
 use atoll_transport::TlsIdentity;
 use axum::extract::{Request, State};
 use axum::http::header::AUTHORIZATION;
@@ -61,7 +61,7 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
     if let Err(failure) = checked {
         return refused(&failure);
     }
-    let view = match is_view.then(|| login.requester().admit_view()).transpose() {
+    let view = match is_view.then(|| login.requester().take_share(Resource::Views, 1)).transpose() {
         Ok(view) => view,
         Err(failure) => return refused(&failure),
     };

@@ -20,7 +20,7 @@ use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
     CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
-    Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, stream_home,
+    Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, Wait, stream_home,
 };
 use bytes::Bytes;
 
@@ -416,8 +416,14 @@ impl Replica {
                 Calendar::check(schedule, turn.wall.0)
             }
             Op::CommitOnce(commit) => check_id(&commit.request),
-            Op::Lock(LockOp::Acquire(_))
-                if self.leases.lock_waiters.len() >= turn.config.limits.requests_per_shard_max =>
+            // A call that won't wait takes no place, so the waiters of others don't stop it.
+            Op::Lock(LockOp::Acquire(acquire))
+                if self.leases.lock_waiters.len() >= turn.config.limits.requests_per_shard_max
+                    && acquire.wait != Wait::No
+                    && self
+                        .state_machine()
+                        .and_then(|it| it.lock(&acquire.claim.lock))
+                        .is_some_and(|lock| lock.busy.held + lock.busy.waiting > 0) =>
             {
                 let (shard, max) = (self.shard(), turn.config.limits.requests_per_shard_max);
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");

@@ -3,14 +3,16 @@
 //! At each limit the caller is told, another keyspace gets the same resource, and the caller can go
 //! on once it has freed some.
 
+use std::time::Duration;
+
 use atoll_base::{ClientId, Failure, KeyspaceId, LeaseId, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
-use atoll_cluster::{CallerId, RequestBody};
+use atoll_cluster::{CallerId, RequestBody, ResponseBody};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_state_machine::{
     AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd, KeyRange,
-    LeaseOp, LockOp, LockRequestId, MachineLimits, MarkOp, Mode, Op, PartKey, PutOp, StreamOp,
-    Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
+    LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, PartKey, PutOp,
+    Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
 };
 use bytes::Bytes;
 
@@ -88,8 +90,12 @@ fn release_first() -> Vec<Op> {
 }
 
 fn acquire(lock: u64, request: u64) -> RequestBody {
+    acquire_as(lock, request, Mode::Shared, Wait::No)
+}
+
+fn acquire_as(lock: u64, request: u64, mode: Mode, wait: Wait) -> RequestBody {
     let claim = LockRequestId { lock: name(lock), session: SESSION, request };
-    let op = AcquireOp { claim, mode: Mode::Shared, wait: Wait::No, value: Bytes::new() };
+    let op = AcquireOp { claim, mode, wait, value: Bytes::new() };
     command(Op::Lock(LockOp::Acquire(op)))
 }
 
@@ -154,7 +160,12 @@ fn cluster_with_two_keyspaces() -> Cluster {
         marks_max: 20,
         ..MachineLimits::default()
     };
-    let limits = Limits { state_machine, watches_per_shard_max: 1000, ..Limits::default() };
+    let limits = Limits {
+        state_machine,
+        watches_per_shard_max: 1000,
+        requests_per_shard_max: 20,
+        ..Limits::default()
+    };
     let mut cluster = Cluster::with_limits(1, Maintenance::default(), limits);
     let spec = KeyspaceSpec::new("other");
     cluster.change(|catalog| Ok(plan::create_keyspace(catalog, &spec).ok().map(|it| it.txn)));
@@ -181,4 +192,22 @@ fn caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace() {
         cluster.nodes.get_mut(&NODE).unwrap().inputs.push(Input::CallerGone(CallerId(1)));
         cluster.ask(NODE, DATA, take(n)).expect(told);
     }
+}
+
+#[test]
+fn waiters_at_their_limit_stop_only_calls_that_would_wait() {
+    let mut cluster = cluster_with_two_keyspaces();
+    let exclusive = |lock, request, wait| acquire_as(lock, request, Mode::Exclusive, wait);
+    for request in 0..=20 {
+        cluster.call(NODE, DATA, exclusive(0, request, Wait::Forever));
+        cluster.run(Duration::from_millis(10));
+    }
+    let refusal = cluster.ask(NODE, DATA, exclusive(0, 21, Wait::Forever)).unwrap_err();
+    assert!(refusal.message.contains("20 calls waiting for locks"), "{refusal}");
+    let tried = cluster.ask(NODE, DATA, exclusive(0, 22, Wait::No)).unwrap();
+    assert!(matches!(tried, ResponseBody::Command(Reply::Lock(LockReply::Busy(_)))), "{tried:?}");
+    let free = cluster.ask(NODE, DATA, exclusive(1, 23, Wait::Forever)).unwrap();
+    let is_acquired =
+        matches!(free, ResponseBody::Command(Reply::Lock(LockReply::Acquired { .. })));
+    assert!(is_acquired, "{free:?}");
 }

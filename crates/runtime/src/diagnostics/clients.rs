@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_base::{Code, Failure, LeaseId, NodeId};
+use atoll_transport::limits::share_of_user;
 use atoll_wire::v1 as pb;
 use tokio::sync::Notify;
 
@@ -217,11 +218,11 @@ impl Table {
         Some(entry)
     }
 
-    /// Returns the share of a user who has used it up: nine tenths of what the others leave.
+    /// Returns the share of a user who has used it up.
     fn used_up_share(&self, port: Port, user: &str, connections_max: usize) -> Option<usize> {
         let own = self.by_user.get(&(port, user.to_owned())).map_or(0, BTreeSet::len);
         let others = self.by_port[port as usize] - own;
-        let share = (connections_max.saturating_sub(others) * 9 / 10).max(1);
+        let share = share_of_user(connections_max, others);
         (own >= share).then_some(share)
     }
 }

@@ -12,7 +12,8 @@
 //!   deletions, changes of the catalog ─> changes ─> events <─ leaders, peers
 //! ```
 //!
-//! The shares of connections, watches and memory are here too, because they go by the [`Requester`].
+//! The shares of connections, watches, waiting calls and memory are here too, because they go by
+//! the [`Requester`].
 //!
 //! Invariants:
 //! - DIAGNOSTICS-1 Every table has a fixed bound, and no label of a metric comes from a client.
@@ -33,7 +34,7 @@ pub(crate) mod shares;
 mod slow_log;
 mod state;
 mod traces;
-mod watch_shares;
+mod user_shares;
 
 pub use self::clients::{Api, Connection, Port};
 pub use self::events::Kind;
@@ -44,4 +45,6 @@ pub use self::observed_call::{Background, ObservedCall, Scope};
 pub use self::record::{Record, RequestKind};
 pub use self::response_memory::{CallerMemory, Recipient, ResponseMemory};
 pub use self::state::{Diagnostics, Requester, Role};
-pub use self::watch_shares::{VIEWS_MAX, WatchGuard};
+pub use self::user_shares::{
+    Resource, ShareGuard, VIEWS_MAX, WatchGuard, weight_of_key_bytes, weight_of_watch,
+};

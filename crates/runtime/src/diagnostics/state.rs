@@ -15,7 +15,7 @@ use super::keys::Keys;
 use super::latency::Latencies;
 use super::slow_log::SlowLog;
 use super::traces::Traces;
-use super::watch_shares::{WatchGuard, WatchServer, WatchShares};
+use super::user_shares::{Resource, ShareGuard, UserShares};
 use crate::config::NodeConfig;
 use crate::mutex::lock;
 
@@ -36,13 +36,14 @@ pub struct Diagnostics {
     pub(super) hot_keys: HotKeys,
     pub(super) slow_log: SlowLog,
     pub(super) traces: Option<Traces>,
-    watches: WatchShares,
+    shares: UserShares,
+    etcd_keyspace: String,
 }
 
 /// Which limits hold for the sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// It has a share of the connections and watches.
+    /// It has a share of the connections and of each [`Resource`].
     Limited,
     /// `root`, or anyone while users are not enforced.
     Unlimited,
@@ -77,7 +78,8 @@ impl Diagnostics {
             hot_keys: HotKeys::new(Instant::now()),
             slow_log: SlowLog::default(),
             traces: Traces::from_environment(config.node_id),
-            watches: WatchShares::default(),
+            shares: UserShares::default(),
+            etcd_keyspace: config.etcd_keyspace.clone(),
         }
     }
 
@@ -149,29 +151,27 @@ impl Requester {
         self.diagnostics.clients.set_user(&self.connection, &self.user, self.role == Role::Limited)
     }
 
-    /// Counts a watch that takes a place in a shard. Only a session knows its `shard`.
+    /// Counts a watch of short keys. One without a `shard` counts in the keyspace for etcd's API.
     ///
     /// # Errors
     /// `Overloaded` if the user has its share of watches.
-    pub fn admit_watch(&self, shard: Option<ShardId>) -> Result<WatchGuard, Failure> {
-        self.take_share(shard.map_or(WatchServer::Gateway, WatchServer::Replica))
+    pub fn admit_watch(&self, shard: Option<ShardId>) -> Result<ShareGuard, Failure> {
+        let of_etcd = || Resource::GatewayWatches(self.diagnostics.etcd_keyspace.clone());
+        self.take_share(shard.map_or_else(of_etcd, Resource::Watches), 1)
     }
 
-    /// Counts a live view of the console.
+    /// Counts an item of a resource `weight` times, if the user has a share.
     ///
     /// # Errors
-    /// `Overloaded` if the user has its share of views.
-    pub fn admit_view(&self) -> Result<WatchGuard, Failure> {
-        self.take_share(WatchServer::Console)
-    }
-
-    fn take_share(&self, server: WatchServer) -> Result<WatchGuard, Failure> {
+    /// `Overloaded` if the item would exceed that share.
+    pub fn take_share(&self, resource: Resource, weight: usize) -> Result<ShareGuard, Failure> {
         if self.role != Role::Limited {
-            return Ok(WatchGuard::default());
+            return Ok(ShareGuard::default());
         }
-        let is_gateway = server == WatchServer::Gateway;
+        let is_gateway =
+            matches!(resource, Resource::GatewayWatches(_) | Resource::GatewayWaits(_));
         let nodes = if is_gateway { self.diagnostics.catalog().nodes().count() } else { 1 };
-        self.diagnostics.watches.take(&self.user, server, nodes)
+        self.diagnostics.shares.take(&self.user, resource, weight, nodes)
     }
 
     pub(super) fn describe(&self) -> pb::Requester {

@@ -53,7 +53,8 @@ const END_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).se
 const FULL: &str = "is over its byte quota: it has";
 
 /// The limits of which the team gets a share, each with a part of the error when the shard is full.
-const SHARED: [(&str, &str); 3] = [
+const SHARED: [(&str, &str); 4] = [
+    ("bytes-of-watches", "the watches of long keys"),
     ("bytes-of-locks", "the names and values of the locks"),
     ("streams", "1000 streams, which is the limit"),
     ("schedules", "all streams in the shard"),
@@ -155,7 +156,7 @@ const LIMITS: [Limit; 13] = [
             keys.watch(Keys::one(long_name(n))).start().await.map(|it| team.hold(it))
         }),
         at_once: 32,
-        told: "the watches of long keys",
+        told: "this watch of long keys counts as 39",
         free: NOTHING,
     },
     Limit {
@@ -278,6 +279,7 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
         "user jetstream app request-memory",
         "role grant guest readwrite --all -k other",
         "role grant guest readwrite --all -k bytes-of-locks",
+        "role grant guest readwrite --all -k bytes-of-watches",
         "role grant guest readwrite --all -k streams",
         "role grant guest readwrite --all -k schedules",
         "role grant guest readwrite --subjects B.>",
