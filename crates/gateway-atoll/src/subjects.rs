@@ -49,10 +49,13 @@ impl subjects_server::Subjects for Services {
         request: Request<Streaming<pb::SubjectsRequest>>,
     ) -> Result<Response<Responses>, Status> {
         let (login, all) = (login_of(&request)?, self.ctx.subjects.buffered().clone());
+        let requester = login.requester();
+        let mut state = State::default();
+        all.assign(&mut state.held, requester.user_with_share());
         let subscriber =
-            Arc::new(GrpcSubscriber { login: login.clone(), all, state: Mutex::default() });
+            Arc::new(GrpcSubscriber { login: login.clone(), all, state: Mutex::new(state) });
         let mut connection = SubjectConnection::new(self.ctx.subjects.clone());
-        connection.set_requester(login.requester(), Api::Grpc);
+        connection.set_requester(requester, Api::Grpc);
         let reader = Reader {
             login,
             protected: self.ctx.subjects.protected(),
@@ -89,7 +92,7 @@ impl GrpcSubscriber {
     /// Queues a response to a frame.
     fn answer(&self, answer: Answer) -> Result<(), Failure> {
         let (mut state, bytes) = (lock(&self.state), FRAME_BYTES + answer.encoded_len());
-        if !self.all.fits(state.backlog.bytes(), bytes) {
+        if !self.all.fits(&state.held, state.backlog.bytes(), bytes) {
             let text = "too many responses wait: the client does not read them";
             return Err(Failure::new(Code::Overloaded, text));
         }
@@ -157,7 +160,7 @@ impl Subscriber for GrpcSubscriber {
         let Ok(subscription) = name.parse() else { return Appended::Closed };
         let bytes = message.size() + message.subject.len() + message.reply.len() + FRAME_BYTES;
         let mut state = lock(&self.state);
-        if !self.all.fits(state.backlog.bytes(), bytes) {
+        if !self.all.fits(&state.held, state.backlog.bytes(), bytes) {
             return Appended::Full;
         }
         let headers = Headers::decode(message.headers).unwrap_or_default();
@@ -189,7 +192,7 @@ impl Subscriber for GrpcSubscriber {
         let bytes = state.backlog.bytes();
         self.all.hold(&mut state.held, bytes);
         state.wake();
-        self.all.fill(bytes)
+        self.all.fill(&state.held, bytes)
     }
 
     fn lost(&self, name: &str, count: Option<u64>) {

@@ -316,7 +316,9 @@ impl Connection {
     /// Checks that the client is a user.
     fn admit(&mut self) -> Result<(), Ended> {
         self.login.check_user("nats").map_err(|failure| self.not_admitted(failure))?;
-        self.connection.set_requester(self.login.requester(), Api::Nats);
+        let requester = self.login.requester();
+        self.client.outbox.assign(requester.user_with_share());
+        self.connection.set_requester(requester, Api::Nats);
         self.is_admitted = true;
         Ok(())
     }

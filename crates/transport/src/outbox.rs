@@ -8,6 +8,7 @@
 //! - One task writes at a time, and a partial write is finished first, so bytes stay in order.
 //! - The caller that gets [`Appended::First`] flushes soon; others rely on it.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -17,6 +18,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 
+use crate::limits::share_of_user;
 use crate::shared_stream::SharedStream;
 
 /// A buffer up to this size is exempt from the node-wide limit.
@@ -44,13 +46,15 @@ impl Default for OutboxLimits {
 pub struct Buffered {
     limits: OutboxLimits,
     bytes: AtomicUsize,
+    /// The bytes of each user who has a share.
+    by_user: Mutex<BTreeMap<String, Arc<AtomicUsize>>>,
 }
 
 impl Buffered {
     /// Starts with a total of zero.
     #[must_use]
     pub fn new(limits: OutboxLimits) -> Self {
-        Self { limits, bytes: AtomicUsize::new(0) }
+        Self { limits, ..Self::default() }
     }
 
     /// Returns the total bytes in buffers above 64 KiB.
@@ -61,17 +65,26 @@ impl Buffered {
 
     /// Whether a buffer of `held` bytes may take `size` more.
     #[must_use]
-    pub fn fits(&self, held: usize, size: usize) -> bool {
-        let OutboxLimits { one_bytes_max, all_bytes_max } = self.limits;
+    pub fn fits(&self, counted: &Held, held: usize, size: usize) -> bool {
         let held = held + size;
-        held <= one_bytes_max && (held <= FREE_BYTES || self.bytes() + size <= all_bytes_max)
+        if held > self.limits.one_bytes_max {
+            return false;
+        }
+        if held <= FREE_BYTES {
+            return true;
+        }
+        let (all, all_bytes_max) = self.total_and_limit(counted);
+        all + size <= all_bytes_max
     }
 
     /// Returns the fill level of a buffer that holds `bytes`.
     #[must_use]
-    pub fn fill(&self, bytes: usize) -> Fill {
-        let OutboxLimits { one_bytes_max, all_bytes_max } = self.limits;
-        let all = if bytes > FREE_BYTES { self.bytes() } else { 0 };
+    pub fn fill(&self, counted: &Held, bytes: usize) -> Fill {
+        let one_bytes_max = self.limits.one_bytes_max;
+        let (all, all_bytes_max) = match bytes > FREE_BYTES {
+            true => self.total_and_limit(counted),
+            false => (0, self.limits.all_bytes_max),
+        };
         if bytes >= one_bytes_max || all >= all_bytes_max {
             Fill::Full
         } else if bytes >= one_bytes_max / 4 * 3 || all >= all_bytes_max / 4 * 3 {
@@ -81,19 +94,53 @@ impl Buffered {
         }
     }
 
-    /// Updates the total for a buffer that now holds `bytes`.
+    /// The bytes of a buffer's user and its share, or else those of the node and their limit.
+    fn total_and_limit(&self, counted: &Held) -> (usize, usize) {
+        let (all, limit) = (self.bytes(), self.limits.all_bytes_max);
+        let Some(of_user) = &counted.of_user else { return (all, limit) };
+        let own = of_user.load(Relaxed);
+        // With at most half, one user does not bring the buffers without a share to `Fill::High`.
+        (own, share_of_user(limit, all.saturating_sub(own)).min(limit / 2))
+    }
+
+    /// Updates the totals for a buffer that now holds `bytes`.
     pub fn hold(&self, counted: &mut Held, bytes: usize) {
         let bytes = Some(bytes).filter(|bytes| *bytes > FREE_BYTES).unwrap_or(0);
-        if bytes != counted.0 {
-            self.bytes.fetch_add(bytes.wrapping_sub(counted.0), Relaxed);
-            counted.0 = bytes;
+        if bytes != counted.bytes {
+            let change = bytes.wrapping_sub(counted.bytes);
+            self.bytes.fetch_add(change, Relaxed);
+            if let Some(of_user) = &counted.of_user {
+                of_user.fetch_add(change, Relaxed);
+            }
+            counted.bytes = bytes;
         }
+    }
+
+    /// Counts a buffer against the share of this user from now on, or against no share.
+    pub fn assign(&self, counted: &mut Held, user: Option<&str>) {
+        let bytes = counted.bytes;
+        self.hold(counted, 0);
+        counted.of_user = user.map(|name| self.total_of(name));
+        self.hold(counted, bytes);
+    }
+
+    fn total_of(&self, user: &str) -> Arc<AtomicUsize> {
+        let mut by_user = self.by_user.lock().unwrap_or_else(PoisonError::into_inner);
+        if !by_user.contains_key(user) {
+            // Forgets the users who have no buffer any more.
+            by_user.retain(|_, total| Arc::strong_count(total) > 1);
+        }
+        by_user.entry(user.to_owned()).or_default().clone()
     }
 }
 
-/// A buffer's share of the total in [`Buffered`]. Set it to zero before dropping it.
+/// A buffer's part of the totals in [`Buffered`]. Set it to zero before dropping it.
 #[derive(Debug, Default)]
-pub struct Held(usize);
+pub struct Held {
+    bytes: usize,
+    /// The total of its user, if that user has a share.
+    of_user: Option<Arc<AtomicUsize>>,
+}
 
 /// The result of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -188,7 +235,7 @@ impl Outbox {
     /// Appends about `size` bytes, if they fit.
     pub fn append(&self, size: usize, write: impl FnOnce(&mut Vec<u8>)) -> Appended {
         let mut state = self.lock();
-        if !self.all.fits(state.bytes(), size) {
+        if !self.all.fits(&state.held, state.bytes(), size) {
             return if state.connection.is_some() { Appended::Full } else { Appended::Closed };
         }
         state.append(write)
@@ -206,6 +253,17 @@ impl Outbox {
         self.lock().bytes()
     }
 
+    /// Counts the buffer against the share of this user from now on, or against no share.
+    pub fn assign(&self, user: Option<&str>) {
+        self.all.assign(&mut self.lock().held, user);
+    }
+
+    /// Returns the fill level that the buffer would have with so many bytes.
+    #[must_use]
+    pub fn fill_at(&self, bytes: usize) -> Fill {
+        self.all.fill(&self.lock().held, bytes)
+    }
+
     /// Writes as many buffered bytes as the socket accepts. Never blocks.
     pub fn flush(&self) -> Fill {
         let mut state = self.lock();
@@ -218,7 +276,7 @@ impl Outbox {
             state = self.lock();
         }
         state.count(&self.all);
-        self.all.fill(state.bytes())
+        self.all.fill(&state.held, state.bytes())
     }
 
     /// Takes the next bytes to write, unless a write is in progress.

@@ -9,10 +9,12 @@ use atoll_base::{Failure, Feature};
 use atoll_client::pull::TARGETS_MAX;
 use atoll_cluster::Catalog;
 use atoll_runtime::backoff::Backoff;
+use atoll_runtime::diagnostics::Requester;
 use atoll_runtime::mutex::lock;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use super::consumer::Consumer;
 use super::dispatchers::Dispatchers;
 use super::error::is_denial;
 use super::inbox::Inbox;
@@ -85,10 +87,20 @@ async fn bind_in(
         subjects.iter().map(|it| Bytes::copy_from_slice(it.as_bytes())).collect();
     for chunk in subjects.chunks(TARGETS_MAX) {
         for (consumer, subject) in node.streams.push_consumers(name, chunk.to_vec()).await? {
-            if !node.bind(&consumer) {
-                node.ctx.subjects.lookups.add(&String::from_utf8_lossy(&subject));
+            let subject = String::from_utf8_lossy(&subject);
+            let user = user_of(node, &consumer, &subject);
+            if !node.bind(&consumer, user.as_deref()) {
+                node.ctx.subjects.lookups.add(&subject);
             }
         }
     }
     Ok(())
+}
+
+/// A subscriber to whom a push consumer may deliver. Without one, its dispatcher ends soon.
+fn user_of(node: &Dispatchers, consumer: &Consumer, subject: &str) -> Option<Arc<Requester>> {
+    let mut inboxes = Inbox::matching(&node.ctx.subjects, subject);
+    let inbox = inboxes.find(|it| it.check_rights(&consumer.stream).is_ok())?;
+    let login = lock(&inbox.client.login).clone();
+    Some(login.requester())
 }

@@ -7,6 +7,7 @@ use atoll_base::Feature;
 use atoll_cluster::catalog::StreamName;
 use atoll_gateway::access::Access;
 use atoll_gateway::deadline::stopped;
+use atoll_runtime::diagnostics::{DISPATCHERS_MAX, PULLS_MAX, Requester, Resource};
 use atoll_runtime::driver::NodeContext;
 use atoll_runtime::mutex::lock;
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
@@ -16,12 +17,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use super::advisories::Advisories;
 use super::consumer::Consumer;
 use super::dispatcher::{Dispatcher, Input};
+use super::receiver::PullPermit;
 use super::stream_access::StreamAccess;
 
-/// Consumers that have receivers on one node, and those that it checks for used-up deliveries.
-const DISPATCHERS_MAX: usize = 10_000;
-/// Pull requests on one node.
-const WAITING_MAX: usize = 100_000;
+/// Consumers that one node checks for used-up deliveries.
+const REPORTING_MAX: usize = DISPATCHERS_MAX;
 /// Bytes of the messages that are read and not yet delivered.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 const INPUTS_MAX: usize = 1024;
@@ -33,7 +33,7 @@ pub(crate) struct Dispatchers {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) streams: StreamAccess,
     pub(super) advisories: Advisories,
-    pub(super) waiting: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
     pub(super) page_bytes: Arc<Semaphore>,
     /// By stream and consumer. Senders are cloned only under this lock.
     running: Mutex<HashMap<(StreamName, Bytes), mpsc::Sender<Input>>>,
@@ -48,7 +48,7 @@ impl Dispatchers {
             ctx: access.ctx.clone(),
             streams: StreamAccess::new(access),
             advisories: Advisories { subjects: access.ctx.subjects.clone() },
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            waiting: Arc::new(Semaphore::new(PULLS_MAX)),
             page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
             running: Mutex::default(),
             reporting: Mutex::default(),
@@ -56,9 +56,19 @@ impl Dispatchers {
         })
     }
 
+    /// Counts a pull request; `None` if the node or the user has too many.
+    pub(super) fn admit_pull(&self, user: &Requester) -> Option<PullPermit> {
+        let share = user.take_share(Resource::Pulls, 1).ok()?;
+        Some((self.waiting.clone().try_acquire_owned().ok()?, share))
+    }
+
     /// Returns the queue of a consumer's dispatcher, which is started if needed; `None` if the node
-    /// has too many.
-    pub(super) fn start(self: &Arc<Self>, consumer: &Consumer) -> Option<mpsc::Sender<Input>> {
+    /// or the user has too many. A dispatcher counts for the user who starts it, until it ends.
+    pub(super) fn start(
+        self: &Arc<Self>,
+        consumer: &Consumer,
+        user: Option<&Requester>,
+    ) -> Option<mpsc::Sender<Input>> {
         let mut running = lock(&self.running);
         if let Some(sender) = running.get(&key(consumer)).filter(|it| !it.is_closed()) {
             return Some(sender.clone());
@@ -66,11 +76,13 @@ impl Dispatchers {
         if running.len() >= DISPATCHERS_MAX {
             return None;
         }
+        let share = user.map(|it| it.take_share(Resource::Dispatchers, 1)).transpose().ok()?;
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         running.insert(key(consumer), sender.clone());
         let dispatcher = Dispatcher::new(self.clone(), consumer.clone(), inputs);
         let (stop, subjects) = (self.stop.clone(), self.ctx.subjects.clone());
         spawn(Scope::Isolated, async move {
+            let _share = share;
             // After a panic, the next pull or the lookup of push consumers starts a new dispatcher.
             let _guard = OnPanic(|| {
                 let subjects = subjects.clone();
@@ -95,7 +107,7 @@ impl Dispatchers {
             let _ = wake.try_send(());
             return;
         }
-        if !self.ctx.format().has(Feature::UsedUpReports) || reporting.len() >= DISPATCHERS_MAX {
+        if !self.ctx.format().has(Feature::UsedUpReports) || reporting.len() >= REPORTING_MAX {
             return;
         }
         let (wake, mut wakes) = mpsc::channel(1);
@@ -122,8 +134,8 @@ impl Dispatchers {
 
     /// Has a push consumer deliver to this node's subscriptions. Returns false if it must be tried
     /// again.
-    pub(super) fn bind(self: &Arc<Self>, consumer: &Consumer) -> bool {
-        self.start(consumer).is_some_and(|it| it.try_send(Input::Bind).is_ok())
+    pub(super) fn bind(self: &Arc<Self>, consumer: &Consumer, user: Option<&Requester>) -> bool {
+        self.start(consumer, user).is_some_and(|it| it.try_send(Input::Bind).is_ok())
     }
 
     /// Passes an input to a consumer's dispatcher, if it has one.

@@ -80,7 +80,7 @@ impl Inbox {
     /// Whether the client reads fast enough for more messages.
     pub(super) fn has_space(&self) -> bool {
         let bytes = self.client.outbox.bytes() + self.client.reserved_bytes.load(Relaxed);
-        bytes < BUFFER_BYTES_HIGH && self.subjects.buffered().fill(bytes) == Fill::Low
+        bytes < BUFFER_BYTES_HIGH && self.client.outbox.fill_at(bytes) == Fill::Low
     }
 
     /// Counts bytes against [`Self::has_space`] before they are buffered.

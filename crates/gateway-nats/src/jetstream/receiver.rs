@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_client::pull::PullInfo;
 use atoll_cluster::subjects::Message;
+use atoll_runtime::diagnostics::ShareGuard;
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -19,6 +20,9 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 const FIRST_READ_GRACE: Duration = Duration::from_secs(1);
 /// With flow control, a response is requested after so many bytes. Delivery stops at twice as many.
 const FLOW_BYTES: u64 = 2 << 20;
+
+/// Counts a pull request against the limit of its node and the share of its user.
+pub(super) type PullPermit = (OwnedSemaphorePermit, ShareGuard);
 
 /// The body of `CONSUMER.MSG.NEXT`. Durations are nanoseconds.
 #[derive(Deserialize, Default)]
@@ -71,7 +75,7 @@ struct Pull {
     messages_left: u64,
     bytes_left: Option<u64>,
     expires_at: Option<Instant>,
-    _waiting: OwnedSemaphorePermit,
+    _waiting: PullPermit,
 }
 
 /// Positions in the bytes that were delivered.
@@ -111,7 +115,7 @@ impl Receiver {
         inbox: Inbox,
         request: PullRequest,
         arrived_at: Instant,
-        waiting: OwnedSemaphorePermit,
+        waiting: PullPermit,
     ) -> Self {
         let heartbeat = request.idle_heartbeat;
         let pull = Pull {

@@ -108,7 +108,7 @@ impl Session {
                 // Faster than the node's lookup, which also needs a response of every shard.
                 Request::Subscribed(pattern) => {
                     if let Some((consumer, _)) = self.pushing.get(pattern.as_str()) {
-                        self.node.bind(consumer);
+                        self.node.bind(consumer, Some(&*login.requester()));
                     }
                 }
                 Request::Unsubscribed(pattern) => {
@@ -197,8 +197,9 @@ impl Session {
             Ok(request) => request,
             Err(status) => return inbox.status(status),
         };
-        match (self.node.waiting.clone().try_acquire_owned(), self.node.start(consumer)) {
-            (Ok(waiting), Some(dispatcher)) => {
+        let user = lock(&self.client.login).requester();
+        match (self.node.admit_pull(&user), self.node.start(consumer, Some(&*user))) {
+            (Some(waiting), Some(dispatcher)) => {
                 let pull = Box::new(Receiver::pull(inbox, request, arrived_at, waiting));
                 let _ = dispatcher.send(Input::Pull(pull)).await;
             }

@@ -151,6 +151,11 @@ impl Requester {
         self.diagnostics.clients.set_user(&self.connection, &self.user, self.role == Role::Limited)
     }
 
+    /// Returns the name of the user, if it has shares.
+    pub fn user_with_share(&self) -> Option<&str> {
+        (self.role == Role::Limited).then_some(self.user.as_str())
+    }
+
     /// Counts a watch of short keys. One without a `shard` counts in the keyspace for etcd's API.
     ///
     /// # Errors
@@ -165,13 +170,11 @@ impl Requester {
     /// # Errors
     /// `Overloaded` if the item would exceed that share.
     pub fn take_share(&self, resource: Resource, weight: usize) -> Result<ShareGuard, Failure> {
-        if self.role != Role::Limited {
-            return Ok(ShareGuard::default());
-        }
+        let Some(user) = self.user_with_share() else { return Ok(ShareGuard::default()) };
         let is_gateway =
             matches!(resource, Resource::GatewayWatches(_) | Resource::GatewayWaits(_));
         let nodes = if is_gateway { self.diagnostics.catalog().nodes().count() } else { 1 };
-        self.diagnostics.shares.take(&self.user, resource, weight, nodes)
+        self.diagnostics.shares.take(user, resource, weight, nodes)
     }
 
     pub(super) fn describe(&self) -> pb::Requester {

@@ -18,6 +18,10 @@ use crate::mutex::lock;
 
 /// Limit on the console's concurrent live views per node.
 pub const VIEWS_MAX: usize = 64;
+/// Limit on the consumers of JetStream that have receivers on one node.
+pub const DISPATCHERS_MAX: usize = 10_000;
+/// Limit on JetStream's pull requests on one node.
+pub const PULLS_MAX: usize = 100_000;
 /// A shard admits 8 MiB of the keys of watches whose keys are longer than this, and as many of the
 /// names of such observers.
 const SHORT_KEYS_BYTES_MAX: usize = 1 << 10;
@@ -40,6 +44,10 @@ pub enum Resource {
     GatewayWaits(String),
     /// The console's live views.
     Views,
+    /// The consumers of JetStream that have receivers on this node.
+    Dispatchers,
+    /// JetStream's pull requests.
+    Pulls,
 }
 
 /// What each user holds on this node.
@@ -100,6 +108,8 @@ impl Resource {
             Self::Waits(_) => (waits, waits / 2),
             Self::GatewayWaits(_) => (waits / nodes, waits * 2 / 5 / nodes),
             Self::Views => (VIEWS_MAX, VIEWS_MAX / 2),
+            Self::Dispatchers => (DISPATCHERS_MAX, DISPATCHERS_MAX),
+            Self::Pulls => (PULLS_MAX, PULLS_MAX),
         };
         share_of_user(limit, of_others).min(part_max.max(1))
     }
@@ -111,6 +121,8 @@ impl Resource {
             Self::Waits(shard) => ("call", format!("waiting calls of shard {shard}")),
             Self::GatewayWaits(name) => ("call", format!("waiting calls in keyspace {name}")),
             Self::Views => ("watch", "watches in the console".to_owned()),
+            Self::Dispatchers => ("consumer", "consumers in use".to_owned()),
+            Self::Pulls => ("pull request", "pull requests".to_owned()),
         };
         let note = match weight {
             1 => String::new(),
@@ -204,6 +216,8 @@ mod tests {
             (Resource::Waits(SHARD), [8192, 7372, 738]),
             (Resource::GatewayWaits("a".to_owned()), [3276, 3276, 1476]),
             (Resource::Views, [32, 28, 3]),
+            (Resource::Dispatchers, [9000, 900, 90]),
+            (Resource::Pulls, [90_000, 9000, 900]),
         ];
         let shares = UserShares::default();
         let mut held = Vec::new();

@@ -88,6 +88,37 @@ async fn full_buffer_refuses_and_has_space_once_it_is_read() {
     assert_eq!(all.bytes(), 0, "nothing waits any more");
 }
 
+#[test]
+fn two_users_leave_buffers_to_a_third() {
+    const MIB: usize = 1 << 20;
+    let all = Buffered::default();
+    // Fills buffers of 1 MiB until the user is refused.
+    let fill = |user: &str| {
+        let buffers = std::iter::from_fn(|| {
+            let mut held = Held::default();
+            all.assign(&mut held, Some(user));
+            if !all.fits(&held, 0, MIB) {
+                return None;
+            }
+            all.hold(&mut held, MIB);
+            Some(held)
+        });
+        buffers.collect::<Vec<Held>>()
+    };
+    let mut first = fill("a");
+    assert_eq!(all.fill(&first[0], MIB), Fill::Full);
+    assert!(all.fits(&first[0], 0, FREE_BYTES));
+    assert_eq!(all.fill(&Held::default(), MIB), Fill::Low, "one user slows no other buffer");
+    let (second, third) = (fill("b"), fill("c"));
+    assert_eq!([first.len(), second.len(), third.len()], [128, 115, 11]);
+
+    for held in &mut first {
+        all.assign(held, None);
+    }
+    assert_eq!(all.bytes(), 254 * MIB);
+    assert_eq!(all.total_of("a").load(Relaxed), 0);
+}
+
 #[tokio::test]
 async fn drain_finishes_a_cancelled_write() {
     let outbox = Outbox::new(Arc::default());

@@ -1,5 +1,6 @@
 //! Users, roles and permissions on every port.
 
+mod buffers;
 mod bulk;
 mod cli;
 pub(crate) mod grpc;
