@@ -1,153 +1,264 @@
 //! The limits of a shard that a test with real processes can't reach quickly, most of them made small.
 //!
-//! At each limit the caller is told, another keyspace gets the same resource, and the caller can go
-//! on once it has freed some.
+//! At each limit the caller is told, a second user of the keyspace fares as the row says, another
+//! keyspace gets the same resource, and the caller can go on once it has freed some.
 
 use std::time::Duration;
 
 use atoll_base::{ClientId, Failure, KeyspaceId, LeaseId, NodeId, Sequence, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
-use atoll_cluster::{CallerId, RequestBody, ResponseBody};
+use atoll_cluster::{CallerId, MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_state_machine::{
     AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd, KeyRange,
-    LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, PartKey, PutOp,
-    Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
+    LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, Owner, PartKey,
+    PutOp, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
 };
 use bytes::Bytes;
 
-use crate::lanes::{Cluster, DATA};
+use crate::lanes::{Cluster, DATA, SECOND};
 
 const NODE: NodeId = NodeId(1);
 const OTHER: ShardId = ShardId(3);
-const SESSION: LeaseId = LeaseId(1);
-const STREAM: Bytes = Bytes::from_static(b"s");
 /// The keyspace of the locks in guards, and of the anchors of transactions.
 const AWAY: KeyspaceId = KeyspaceId(99);
 
+/// Each user has a session and a stream, and names that begin with its number.
+#[derive(Clone, Copy, PartialEq)]
+enum User {
+    /// It has no share.
+    Root = 1,
+    First = 2,
+    Second = 3,
+}
+
 struct Limit {
-    /// Takes item `n`.
-    take: fn(u64) -> RequestBody,
+    /// Takes item `n` for a user.
+    take: fn(User, u64) -> RequestBody,
     /// A part of the refusal at the limit.
     told: &'static str,
-    /// Frees item 0, if the end of the caller's connection does not.
-    free: fn() -> Vec<Op>,
+    second_user: SecondUser,
+    /// Frees a user's item 0, if the end of the caller's connection does not.
+    free: fn(User) -> Vec<Op>,
 }
 
-const LIMITS: [Limit; 12] = [
+/// What becomes of a second user of the keyspace while the first one is at the limit.
+#[derive(Clone, Copy)]
+enum SecondUser {
+    /// It is served, because the first user is told this at the end of its share. Only `root`
+    /// reaches the limit itself.
+    HasShare(&'static str),
+    /// It is served, because the limit is that of one lease, stream or consumer.
+    HasItsOwn,
+    /// The shard refuses it too. Gateways give out shares, so that no user gets this far.
+    ReliesOnGateway,
+    /// It is refused too: the limit has no share.
+    Refused,
+}
+
+const LIMITS: [Limit; 14] = [
     Limit {
-        take: |n| command(grant(LeaseId(n + 2))),
+        take: |user, n| command(user, grant(user.lease(n))),
         told: "leases, limit is 20",
-        free: || vec![Op::Lease(LeaseOp::Revoke { id: LeaseId(2) })],
+        second_user: SecondUser::HasShare("user 2 has 9 leases"),
+        free: |user| vec![Op::Lease(LeaseOp::Revoke { id: user.lease(0) })],
     },
-    Limit { take: |n| command(leased_put(n, 1)), told: "would have 21 keys", free: delete_first },
     Limit {
-        take: |n| command(leased_put(n, 30_000)),
-        told: "would have 4 keys",
+        take: |user, n| leased_put(user, n, 1),
+        told: "would have 21 keys",
+        second_user: SecondUser::HasItsOwn,
         free: delete_first,
     },
-    Limit { take: |n| acquire(n, 0), told: "on 20 locks", free: release_first },
-    Limit { take: |n| acquire(0, n), told: "has 30 claims", free: release_first },
-    Limit { take: guarded_put, told: "fencing tokens, limit is 20", free: sweep_marks },
-    Limit { take: |n| prepare(n, 1), told: "10000 transactions open", free: abort_first },
-    Limit { take: |n| prepare(n, 400_000), told: "the open transactions of", free: abort_first },
     Limit {
-        take: |n| join(n, 0),
+        take: |user, n| leased_put(user, n, 30_000),
+        told: "would have 4 keys",
+        second_user: SecondUser::HasItsOwn,
+        free: delete_first,
+    },
+    Limit {
+        take: |user, n| acquire(user, user.name(n), 0, Mode::Shared, Wait::No),
+        told: "on 20 locks",
+        second_user: SecondUser::HasShare("user 2 would have 19 locks and claims"),
+        free: release_first,
+    },
+    Limit {
+        take: |user, n| acquire(user, user.name(0), n, Mode::Shared, Wait::No),
+        told: "has 30 claims",
+        second_user: SecondUser::HasShare("user 2 would have 28 locks and claims"),
+        free: release_first,
+    },
+    Limit {
+        take: |user, n| acquire(user, User::Root.name(0), n, Mode::Exclusive, Wait::Forever),
+        told: "20 calls waiting for locks",
+        second_user: SecondUser::ReliesOnGateway,
+        free: nothing,
+    },
+    Limit {
+        take: guarded_put,
+        told: "fencing tokens, limit is 20",
+        second_user: SecondUser::Refused,
+        free: sweep_marks,
+    },
+    Limit {
+        take: |user, n| prepare(user, n, 1),
+        told: "10000 transactions open",
+        second_user: SecondUser::Refused,
+        free: abort_first,
+    },
+    Limit {
+        take: |user, n| prepare(user, n, 400_000),
+        told: "the open transactions of",
+        second_user: SecondUser::Refused,
+        free: abort_first,
+    },
+    Limit {
+        take: |user, n| join(user, n, 0),
         told: "100 consumers",
-        free: || {
-            let delete = StreamOp::DeleteConsumer { stream: STREAM, consumer: name(0) };
-            vec![first_worker_leaves(), Op::Stream(delete)]
+        second_user: SecondUser::HasItsOwn,
+        free: |user| {
+            let delete = StreamOp::DeleteConsumer { stream: user.stream(), consumer: user.name(0) };
+            vec![first_worker_leaves(user), Op::Stream(delete)]
         },
     },
-    Limit { take: |n| join(0, n), told: "1000 workers", free: || vec![first_worker_leaves()] },
-    Limit { take: |n| observe(n, 1), told: "1000 calls observe", free: Vec::new },
-    Limit { take: |n| observe(n, 4_000), told: "the observers of long names", free: Vec::new },
+    Limit {
+        take: |user, n| join(user, 0, n),
+        told: "1000 workers",
+        second_user: SecondUser::HasItsOwn,
+        free: |user| vec![first_worker_leaves(user)],
+    },
+    Limit {
+        take: |user, _| wait_for_message(user),
+        told: "20 calls wait for messages",
+        second_user: SecondUser::ReliesOnGateway,
+        free: nothing,
+    },
+    Limit {
+        take: |user, n| observe(user, n, 1),
+        told: "1000 calls observe",
+        second_user: SecondUser::ReliesOnGateway,
+        free: nothing,
+    },
+    Limit {
+        take: |user, n| observe(user, n, 3_000),
+        told: "the observers of long names",
+        second_user: SecondUser::ReliesOnGateway,
+        free: nothing,
+    },
 ];
 
-fn name(n: u64) -> Bytes {
-    format!("{n:05}").into()
+impl User {
+    fn name(self, n: u64) -> Bytes {
+        format!("{}{n:05}", self as u64).into()
+    }
+
+    fn session(self) -> LeaseId {
+        LeaseId(self as u64)
+    }
+
+    /// A lease besides its session.
+    fn lease(self, n: u64) -> LeaseId {
+        LeaseId(100 * self as u64 + n)
+    }
+
+    fn stream(self) -> Bytes {
+        format!("{}s", self as u64).into()
+    }
+
+    fn txn(self, n: u64) -> TxnId {
+        TxnId { client: ClientId(self as u64), sequence: Sequence(n + 1) }
+    }
 }
 
-fn command(op: Op) -> RequestBody {
+/// Names the owner, as a gateway does.
+fn command(user: User, mut op: Op) -> RequestBody {
+    let has_share = user != User::Root;
+    let owner = || Some(Owner { user: (user as u64).to_string(), has_share, ..Owner::default() });
+    op.replace_owner(owner);
+    op.replace_creator(owner);
     RequestBody::Command(Command::anonymous(op))
+}
+
+fn nothing(_: User) -> Vec<Op> {
+    Vec::new()
 }
 
 fn grant(id: LeaseId) -> Op {
     Op::Lease(LeaseOp::Grant { id: Some(id), ttl_ms: 3_600_000, lock_delay_ms: 0 })
 }
 
-fn leased_put(n: u64, bytes: usize) -> Op {
+fn leased_put(user: User, n: u64, bytes: usize) -> RequestBody {
     let value = vec![0; bytes].into();
-    Op::Put(PutOp { key: name(n), value, lease: Some(SESSION), ..PutOp::default() })
+    let put = PutOp { key: user.name(n), value, lease: Some(user.session()), ..PutOp::default() };
+    command(user, Op::Put(put))
 }
 
-fn delete_first() -> Vec<Op> {
-    vec![Op::Delete(DeleteOp { key: name(0), end: KeyEnd::Single, prev_kv: false })]
+fn delete_first(user: User) -> Vec<Op> {
+    vec![Op::Delete(DeleteOp { key: user.name(0), end: KeyEnd::Single, prev_kv: false })]
 }
 
-fn release_first() -> Vec<Op> {
-    vec![Op::Lock(LockOp::Release { lock: name(0), session: SESSION, token: Token(1) })]
+fn release_first(user: User) -> Vec<Op> {
+    vec![Op::Lock(LockOp::Release { lock: user.name(0), session: user.session(), token: Token(1) })]
 }
 
-fn acquire(lock: u64, request: u64) -> RequestBody {
-    acquire_as(lock, request, Mode::Shared, Wait::No)
-}
-
-fn acquire_as(lock: u64, request: u64, mode: Mode, wait: Wait) -> RequestBody {
-    let claim = LockRequestId { lock: name(lock), session: SESSION, request };
+fn acquire(user: User, lock: Bytes, request: u64, mode: Mode, wait: Wait) -> RequestBody {
+    let claim = LockRequestId { lock, session: user.session(), request };
     let op = AcquireOp { claim, mode, wait, value: Bytes::new() };
-    command(Op::Lock(LockOp::Acquire(op)))
+    command(user, Op::Lock(LockOp::Acquire(op)))
 }
 
-fn guarded_put(n: u64) -> RequestBody {
-    let guards = vec![Guard { keyspace: AWAY, lock: name(0), token: Token(5) }];
-    let op = Box::new(Op::Put(PutOp { key: name(n), ..PutOp::default() }));
-    command(Op::Guarded(GuardedOp { guards, op }))
+fn guarded_put(user: User, n: u64) -> RequestBody {
+    let guards = vec![Guard { keyspace: AWAY, lock: user.name(0), token: Token(5) }];
+    let op = Box::new(Op::Put(PutOp { key: user.name(n), ..PutOp::default() }));
+    command(user, Op::Guarded(GuardedOp { guards, op }))
 }
 
 /// What the node proposes once it has asked for the tokens that are held.
-fn sweep_marks() -> Vec<Op> {
+fn sweep_marks(_: User) -> Vec<Op> {
     let valid = ValidTokens { names: KeyRange::ALL, minimum: Token(5), older: Vec::new() };
     let steps = [MarkOp::Raise { keyspace: AWAY, valid }, MarkOp::Sweep { from: Bytes::new() }];
     steps.map(Op::Marks).into()
 }
 
-fn txn(n: u64) -> TxnId {
-    TxnId { client: ClientId(7), sequence: Sequence(n + 1) }
+fn prepare(user: User, n: u64, bytes: usize) -> RequestBody {
+    let key = user.name(n);
+    let part = TxnOp { then: vec![TxnStep::put(key.clone(), vec![0; bytes])], ..TxnOp::default() };
+    let (anchor, guards) = (PartKey { keyspace: AWAY, key: user.name(0) }, Vec::new());
+    command(user, Op::Intent(IntentOp::Prepare { txn: user.txn(n), key, anchor, part, guards }))
 }
 
-fn prepare(n: u64, bytes: usize) -> RequestBody {
-    let part = TxnOp { then: vec![TxnStep::put(name(n), vec![0; bytes])], ..TxnOp::default() };
-    let (anchor, guards) = (PartKey { keyspace: AWAY, key: name(0) }, Vec::new());
-    command(Op::Intent(IntentOp::Prepare { txn: txn(n), key: name(n), anchor, part, guards }))
+fn abort_first(user: User) -> Vec<Op> {
+    let (key, decision) = (user.name(0), Decision::Abort);
+    vec![Op::Intent(IntentOp::Resolve { txn: user.txn(0), key, decision, time: None })]
 }
 
-fn abort_first() -> Vec<Op> {
-    let (key, decision) = (name(0), Decision::Abort);
-    vec![Op::Intent(IntentOp::Resolve { txn: txn(0), key, decision, time: None })]
-}
-
-fn join(consumer: u64, number: u64) -> RequestBody {
-    command(Op::Stream(StreamOp::Join(JoinOp {
-        stream: STREAM,
-        consumer: name(consumer),
-        worker: Worker { lease: SESSION, number },
+fn join(user: User, consumer: u64, number: u64) -> RequestBody {
+    let join = JoinOp {
+        stream: user.stream(),
+        consumer: user.name(consumer),
+        worker: Worker { lease: user.session(), number },
         prefetch: 1,
         from: None,
         by_key: false,
         tries: None,
         hold_ms: None,
         reports: false,
-    })))
+    };
+    command(user, Op::Stream(StreamOp::Join(join)))
 }
 
-fn first_worker_leaves() -> Op {
-    let worker = Worker { lease: SESSION, number: 0 };
-    Op::Stream(StreamOp::Leave { stream: STREAM, consumer: name(0), worker })
+fn first_worker_leaves(user: User) -> Op {
+    let worker = Worker { lease: user.session(), number: 0 };
+    Op::Stream(StreamOp::Leave { stream: user.stream(), consumer: user.name(0), worker })
 }
 
-fn observe(n: u64, repeats: usize) -> RequestBody {
-    RequestBody::Observe { lock: name(n).repeat(repeats).into() }
+fn wait_for_message(user: User) -> RequestBody {
+    let stream = user.stream();
+    let query = MessagesQuery { stream, birth: None, from: ReadFrom::End, limit: 1, waits: true };
+    RequestBody::Stream(StreamQuery::Messages(query))
+}
+
+fn observe(user: User, n: u64, repeats: usize) -> RequestBody {
+    RequestBody::Observe { lock: user.name(n).repeat(repeats).into() }
 }
 
 fn cluster_with_two_keyspaces() -> Cluster {
@@ -169,44 +280,82 @@ fn cluster_with_two_keyspaces() -> Cluster {
     let mut cluster = Cluster::with_limits(1, Maintenance::default(), limits);
     let spec = KeyspaceSpec::new("other");
     cluster.change(|catalog| Ok(plan::create_keyspace(catalog, &spec).ok().map(|it| it.txn)));
+    // The leaders switch to the rules of the newest format, which have the shares.
+    cluster.run(SECOND);
     for shard in [DATA, OTHER] {
-        let create = StreamOp::Create { stream: STREAM, options: Default::default() };
-        for op in [grant(SESSION), Op::Stream(create)] {
-            cluster.ask_leader(shard, &command(op)).expect("it is applied");
+        for user in [User::Root, User::First, User::Second] {
+            let create = StreamOp::Create { stream: user.stream(), options: Default::default() };
+            for op in [grant(user.session()), Op::Stream(create)] {
+                cluster.ask_leader(shard, &command(user, op)).expect("it is applied");
+            }
         }
     }
     cluster
 }
 
+/// Sends a request. One that may wait has succeeded unless it is refused at once.
+fn send(cluster: &mut Cluster, shard: ShardId, request: RequestBody) -> Result<(), Failure> {
+    if !request.may_wait() {
+        return cluster.ask(NODE, shard, request).map(drop);
+    }
+    let id = cluster.call(NODE, shard, request);
+    cluster.run(Duration::from_millis(10));
+    let response = cluster.take_answers().into_iter().find(|it| it.id == id);
+    response.map_or(Ok(()), |it| it.body.map(drop))
+}
+
+/// Takes items until the user is refused with `told`. Returns the number of the refused item.
+fn reach(cluster: &mut Cluster, limit: &Limit, user: User, told: &str) -> u64 {
+    let refusal = |n| Some((n, send(cluster, DATA, (limit.take)(user, n)).err()?));
+    let (n, Failure { message, .. }) = (0..=10_000).find_map(refusal).expect(told);
+    assert!(message.contains(told), "{told}: item {n} is refused with: {message}");
+    n
+}
+
 #[test]
 fn caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace() {
-    for Limit { take, told, free } in LIMITS {
+    for limit in &LIMITS {
+        let Limit { take, told, second_user, free } = *limit;
+        let has_share = matches!(second_user, SecondUser::HasShare(_));
+        let user = if has_share { User::Root } else { User::First };
         let mut cluster = cluster_with_two_keyspaces();
-        let mut refusal = |n| Some((n, cluster.ask(NODE, DATA, take(n)).err()?));
-        let (n, Failure { message, .. }) = (0..=10_000).find_map(&mut refusal).expect(told);
-        assert!(message.contains(told), "{told}: item {n} is refused with: {message}");
-        cluster.ask(NODE, OTHER, take(n)).expect(told);
-        for op in free() {
-            cluster.ask(NODE, DATA, command(op)).expect(told);
+        let n = reach(&mut cluster, limit, user, told);
+        match second_user {
+            SecondUser::HasShare(at_share) => {
+                let mut cluster = cluster_with_two_keyspaces();
+                reach(&mut cluster, limit, User::First, at_share);
+                send(&mut cluster, DATA, take(User::Second, n)).expect(told);
+            }
+            SecondUser::HasItsOwn => send(&mut cluster, DATA, take(User::Second, n)).expect(told),
+            SecondUser::ReliesOnGateway | SecondUser::Refused => {
+                let refusal = send(&mut cluster, DATA, take(User::Second, n)).expect_err(told);
+                assert!(refusal.message.contains(told), "{told}: {refusal}");
+            }
+        }
+        send(&mut cluster, OTHER, take(user, n)).expect(told);
+        for op in free(user) {
+            send(&mut cluster, DATA, command(user, op)).expect(told);
         }
         cluster.nodes.get_mut(&NODE).unwrap().inputs.push(Input::CallerGone(CallerId(1)));
-        cluster.ask(NODE, DATA, take(n)).expect(told);
+        send(&mut cluster, DATA, take(user, n)).expect(told);
     }
 }
 
 #[test]
 fn waiters_at_their_limit_stop_only_calls_that_would_wait() {
     let mut cluster = cluster_with_two_keyspaces();
-    let exclusive = |lock, request, wait| acquire_as(lock, request, Mode::Exclusive, wait);
+    let exclusive = |user: User, lock: u64, request: u64, wait: Wait| {
+        acquire(user, User::Root.name(lock), request, Mode::Exclusive, wait)
+    };
     for request in 0..=20 {
-        cluster.call(NODE, DATA, exclusive(0, request, Wait::Forever));
-        cluster.run(Duration::from_millis(10));
+        send(&mut cluster, DATA, exclusive(User::First, 0, request, Wait::Forever)).unwrap();
     }
-    let refusal = cluster.ask(NODE, DATA, exclusive(0, 21, Wait::Forever)).unwrap_err();
+    let refusal =
+        cluster.ask(NODE, DATA, exclusive(User::Second, 0, 0, Wait::Forever)).unwrap_err();
     assert!(refusal.message.contains("20 calls waiting for locks"), "{refusal}");
-    let tried = cluster.ask(NODE, DATA, exclusive(0, 22, Wait::No)).unwrap();
+    let tried = cluster.ask(NODE, DATA, exclusive(User::Second, 0, 1, Wait::No)).unwrap();
     assert!(matches!(tried, ResponseBody::Command(Reply::Lock(LockReply::Busy(_)))), "{tried:?}");
-    let free = cluster.ask(NODE, DATA, exclusive(1, 23, Wait::Forever)).unwrap();
+    let free = cluster.ask(NODE, DATA, exclusive(User::Second, 1, 2, Wait::Forever)).unwrap();
     let is_acquired =
         matches!(free, ResponseBody::Command(Reply::Lock(LockReply::Acquired { .. })));
     assert!(is_acquired, "{free:?}");

@@ -1,7 +1,8 @@
 //! One team runs into each limit while another team uses a keyspace of its own.
 //!
-//! At every limit the first team is told or slowed, the other team is served, and the first team
-//! can go on once it has freed something. The node has 1 GiB of memory for all of that.
+//! At every limit the first team is told or slowed, a second user of its keyspace fares as the row
+//! says, the other team is served, and the first team can go on once it has freed something. The
+//! node has 1 GiB of memory for all of that.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -9,14 +10,21 @@ use std::time::Duration;
 
 use atoll_client::{
     Action, AuthChange, Client, Code, Failure, KeyEnd, Keys, Keyspace, KeyspaceSpec, LeaseId,
-    NewMessage, Options, Permission, Previous, Schedule, Secret, StreamOptions,
+    NewMessage, NodeId, Options, Permission, Previous, Schedule, Secret, StreamOptions,
 };
+use atoll_cluster::{MessagesQuery, ReadFrom, RequestBody, StreamQuery};
+use atoll_transport::status::from_status;
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1 as pb;
+use futures_util::StreamExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
+use crate::auth::grpc::Caller;
 use crate::auth::{PASSWORD, enable};
-use crate::harness::{Cluster, done, eventually};
+use crate::harness::{Cluster, done, eventually, within};
 use crate::jetstream::{Nats, Nodes};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -36,8 +44,22 @@ struct Limit {
     at_once: u64,
     /// A part of the error at the limit.
     told: &'static str,
+    second_user: SecondUser,
     /// Frees item `n`, if dropping what the team holds does not.
     free: Step,
+}
+
+/// What becomes of a second user of the keyspace while the first one is at the limit.
+#[derive(Clone, Copy)]
+enum SecondUser {
+    /// It has a share of its own.
+    Served,
+    /// Likewise. `root` can then take the rest, and is told this.
+    ServedUntil(&'static str),
+    /// It is told the same, because a quota is that of the whole keyspace.
+    Refused,
+    /// Its writes are refused, because the first user's writes use up the rate quota.
+    OverRate,
 }
 
 macro_rules! step {
@@ -50,23 +72,18 @@ const NOTHING: Step = step!(|_, _| Ok::<(), Failure>(()));
 const REMOVE_QUOTA: Step = step!(|team, _| team.set_quota((None, None)).await);
 const ADD_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).set_limit(1).await);
 const END_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).set_limit(0).await);
+const PUT_BRIEFLY: Step = step!(|team, _| team.keys.clone().with_timeout(SHORT).put("k", "").await);
 const FULL: &str = "is over its byte quota: it has";
+const OVER_RATE: &str = "is over its rate quota";
 
-/// The limits of which the team gets a share, each with a part of the error when the shard is full.
-const SHARED: [(&str, &str); 4] = [
-    ("bytes-of-watches", "the watches of long keys"),
-    ("bytes-of-locks", "the names and values of the locks"),
-    ("streams", "1000 streams, which is the limit"),
-    ("schedules", "all streams in the shard"),
-];
-
-const LIMITS: [Limit; 13] = [
+const LIMITS: [Limit; 15] = [
     Limit {
         name: "keys",
         quota: (Some(1 << 20), None),
         take: step!(|team, n| team.keys.put(n.to_string(), vec![0; 50_000]).await),
         at_once: 1,
         told: FULL,
+        second_user: SecondUser::Refused,
         free: step!(|team, n| team
             .keys
             .delete_range(Keys::one(n.to_string()), Previous::Drop)
@@ -78,15 +95,17 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, n| team.overwrite_under_snapshot(n).await),
         at_once: 1,
         told: "snapshot or backup still reads",
+        second_user: SecondUser::Refused,
         // A hold lasts for another minute.
         free: REMOVE_QUOTA,
     },
     Limit {
         name: "rate",
         quota: (None, Some(1)),
-        take: step!(|team, _| team.keys.clone().with_timeout(SHORT).put("k", "").await),
+        take: PUT_BRIEFLY,
         at_once: 4,
-        told: "is over its rate quota",
+        told: OVER_RATE,
+        second_user: SecondUser::Refused,
         free: REMOVE_QUOTA,
     },
     Limit {
@@ -95,6 +114,7 @@ const LIMITS: [Limit; 13] = [
         take: ADD_SEMAPHORE,
         at_once: 4,
         told: FULL,
+        second_user: SecondUser::Refused,
         free: END_SEMAPHORE,
     },
     Limit {
@@ -103,6 +123,7 @@ const LIMITS: [Limit; 13] = [
         take: ADD_SEMAPHORE,
         at_once: 32,
         told: "bytes of locks in shard",
+        second_user: SecondUser::ServedUntil("the names and values of the locks"),
         free: step!(|team, n| if n < 640 { END_SEMAPHORE(team, n).await } else { Ok(()) }),
     },
     Limit {
@@ -111,6 +132,7 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, n| team.keys.leases().grant_only(Some(LeaseId(n + 1)), LONG * 9).await),
         at_once: 128,
         told: FULL,
+        second_user: SecondUser::Refused,
         free: step!(|team, n| team.keys.leases().revoke(LeaseId(n + 1)).await),
     },
     Limit {
@@ -119,6 +141,7 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, n| team.publish_with_id(long_name(n)).await),
         at_once: 1,
         told: FULL,
+        second_user: SecondUser::Refused,
         free: step!(|team, _| team.keys.stream("s").delete().await),
     },
     Limit {
@@ -127,6 +150,7 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, n| team.keys.stream(n.to_string()).create(Default::default()).await),
         at_once: 64,
         told: "user app would have 901 streams",
+        second_user: SecondUser::ServedUntil("1000 streams, which is the limit"),
         free: step!(|team, n| team.keys.stream(n.to_string()).delete().await),
     },
     Limit {
@@ -135,6 +159,7 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, n| team.add_schedule(n).await),
         at_once: 32,
         told: "bytes of schedules in shard",
+        second_user: SecondUser::ServedUntil("all streams in the shard"),
         free: step!(|team, n| team.keys.stream((n / 100).to_string()).delete().await),
     },
     Limit {
@@ -146,6 +171,7 @@ const LIMITS: [Limit; 13] = [
         }),
         at_once: 256,
         told: "watches",
+        second_user: SecondUser::Served,
         free: NOTHING,
     },
     Limit {
@@ -157,7 +183,26 @@ const LIMITS: [Limit; 13] = [
         }),
         at_once: 32,
         told: "this watch of long keys counts as 39",
+        second_user: SecondUser::ServedUntil("the watches of long keys"),
         free: NOTHING,
+    },
+    Limit {
+        name: "grpc-watches",
+        quota: (None, None),
+        take: step!(|team, n| team.watch_over_grpc(long_name(n)).await),
+        at_once: 1,
+        told: "user app has 3978 watches in keyspace grpc-watches",
+        second_user: SecondUser::Served,
+        free: NOTHING,
+    },
+    Limit {
+        name: "waiting-calls",
+        quota: (None, None),
+        take: step!(|team, _| team.wait_for_messages().await),
+        at_once: 1,
+        told: "user app has 8192 waiting calls",
+        second_user: SecondUser::Served,
+        free: step!(|team, _| team.keys.stream(team.user).publish(NewMessage::default()).await),
     },
     Limit {
         name: "request-memory",
@@ -165,24 +210,27 @@ const LIMITS: [Limit; 13] = [
         take: step!(|team, _| team.publish_large_message().await),
         at_once: 8,
         told: "slowed",
+        second_user: SecondUser::OverRate,
         free: REMOVE_QUOTA,
     },
     Limit {
         name: "connections",
         quota: (None, None),
         take: step!(|team, _| {
-            log_in(&team.nodes.cluster, "app", SHORT).await.map(|it| team.hold(it))
+            log_in(&team.nodes.cluster, team.user, SHORT).await.map(|it| team.hold(it))
         }),
         at_once: 2,
         told: "connections",
+        second_user: SecondUser::Served,
         free: NOTHING,
     },
 ];
 
-/// The user `app` in the keyspace of one limit.
+/// A user in the keyspace of one limit.
 struct Team<'a> {
     nodes: &'a Nodes,
     root: &'a Client,
+    user: &'static str,
     keys: Keyspace,
     held: RefCell<Vec<Box<dyn Any>>>,
 }
@@ -217,6 +265,43 @@ impl Team<'_> {
         stream.create(StreamOptions::default()).await?;
         let message = NewMessage { body: long_name(n).into(), ..Default::default() };
         stream.set_schedule(n.to_string(), Schedule::every(LONG * 60, message)).await.map(drop)
+    }
+
+    /// Starts a third of a share of watches on a new connection.
+    async fn watch_over_grpc(&self, key: String) -> Result<(), Failure> {
+        let caller = Caller::log_in(&self.nodes.cluster.client_address(1), self.user).await;
+        let mut kv = KvClient::new(caller.channel.clone());
+        let keyspace = self.keys.name().to_owned();
+        let watch = pb::WatchRequest { keyspace, start: key.into(), ..Default::default() };
+        let mut watches = Vec::new();
+        for _ in 0..34 {
+            let started = kv.watch(caller.request(watch.clone())).await;
+            watches.push(started.map_err(|status| from_status(&status))?);
+        }
+        self.hold((caller, watches));
+        Ok(())
+    }
+
+    /// Starts 512 calls that wait for the next message of the user's stream.
+    async fn wait_for_messages(&self) -> Result<(), Failure> {
+        self.keys.stream(self.user).create(StreamOptions::default()).await?;
+        let shard = self.root.describe_keyspace(self.keys.name()).await?.shards[0].shard;
+        let read = |waits: bool| {
+            let (stream, from) = (self.user.into(), ReadFrom::End);
+            let query = MessagesQuery { stream, birth: None, from, limit: 1, waits };
+            let body = RequestBody::Stream(StreamQuery::Messages(query));
+            let client = self.keys.client().clone();
+            async move { client.ask_node(NodeId(1), shard, body, LONG).await.map(drop) }
+        };
+        let mut waiting: FuturesUnordered<_> = (0..512).map(|_| read(true)).collect();
+        // A refusal comes at once, so usually before the response to a later call.
+        let result = tokio::select! {
+            biased;
+            Some(ended) = waiting.next() => ended,
+            later = read(false) => later,
+        };
+        self.hold(waiting);
+        result
     }
 
     async fn publish_large_message(&self) -> Result<(), Failure> {
@@ -264,24 +349,23 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
     // Together, because each waits for an election.
     let create = async |name| root.create_keyspace(&KeyspaceSpec::new(name)).await.expect(name);
     join_all(LIMITS.iter().map(|it| it.name).chain(["other"]).map(create)).await;
+    root.change_auth(&AuthChange::AddRole { role: "guest".into() }).await.expect("a role");
     for limit in &LIMITS {
-        let permission = Permission {
-            keyspace: limit.name.into(),
-            start: "".into(),
-            end: KeyEnd::ToEnd,
-            action: Action::ReadWrite,
-        };
-        let grant = AuthChange::Grant { role: "app".into(), permission };
-        root.change_auth(&grant).await.expect("a permission");
+        for role in ["app", "guest"] {
+            let permission = Permission {
+                keyspace: limit.name.into(),
+                start: "".into(),
+                end: KeyEnd::ToEnd,
+                action: Action::ReadWrite,
+            };
+            let grant = AuthChange::Grant { role: role.into(), permission };
+            root.change_auth(&grant).await.expect("a permission");
+        }
     }
     for line in [
         "role grant app readwrite --subjects A.>",
         "user jetstream app request-memory",
         "role grant guest readwrite --all -k other",
-        "role grant guest readwrite --all -k bytes-of-locks",
-        "role grant guest readwrite --all -k bytes-of-watches",
-        "role grant guest readwrite --all -k streams",
-        "role grant guest readwrite --all -k schedules",
         "role grant guest readwrite --subjects B.>",
         "user grant guest guest",
         "user jetstream guest other",
@@ -312,6 +396,32 @@ async fn reach(limit: &Limit, team: &Team<'_>, first: u64) -> u64 {
     panic!("{}: no limit after {asked} items, last failure: {last_failure:?}", limit.name);
 }
 
+/// Checks what becomes of `guest` in the keyspace in which `first` is at the limit.
+async fn check_second_user(limit: &Limit, first: &Team<'_>, guest: &Client) {
+    let beside = |user: &'static str, client: &Client| Team {
+        nodes: first.nodes,
+        root: first.root,
+        user,
+        keys: client.keyspace(limit.name),
+        held: RefCell::default(),
+    };
+    let second = beside("guest", guest);
+    match limit.second_user {
+        SecondUser::Served | SecondUser::ServedUntil(_) => {
+            // Some steps have a short timeout. The first user frees nothing meanwhile.
+            let take = async || (limit.take)(&second, 100_000).await.map_err(|it| it.to_string());
+            eventually(&format!("{}: a second user has a share", limit.name), LONG, take).await;
+        }
+        SecondUser::Refused => _ = reach(limit, &second, 100_000).await,
+        SecondUser::OverRate => {
+            reach(&Limit { take: PUT_BRIEFLY, told: OVER_RATE, ..*limit }, &second, 0).await;
+        }
+    }
+    if let SecondUser::ServedUntil(told) = limit.second_user {
+        reach(&Limit { told, ..*limit }, &beside("root", first.root), 200_000).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn team_at_a_limit_is_told_can_go_on_and_hurts_no_other_team() {
     let settings = ["--request-memory-bytes=4MiB", "--connections-max=24"];
@@ -321,25 +431,24 @@ async fn team_at_a_limit_is_told_can_go_on_and_hurts_no_other_team() {
     let root = enable(&nodes.cluster).await;
     prepare_teams(&nodes, &root).await;
     let app = log_in(&nodes.cluster, "app", LONG).await.unwrap();
+    let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
     for limit in &LIMITS {
         let (name, keys) = (limit.name, app.keyspace(limit.name));
         let began = std::time::Instant::now();
-        let team = Team { nodes: &nodes, root: &root, keys, held: RefCell::default() };
+        let team = Team { nodes: &nodes, root: &root, user: "app", keys, held: RefCell::default() };
         team.set_quota(limit.quota).await.unwrap();
         let asked = reach(limit, &team, 0).await;
-        if let Some((_, told)) = SHARED.into_iter().find(|it| it.0 == name) {
-            let beside =
-                |it: &Client| Team { keys: it.keyspace(name), held: RefCell::default(), ..team };
-            let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
-            (limit.take)(&beside(&guest), 100_000).await.expect("a second user has a share");
-            reach(&Limit { told, ..*limit }, &beside(&root), 200_000).await;
-        }
+        check_second_user(limit, &team, &guest).await;
         use_other_keyspace(&nodes).await.unwrap_or_else(|failure| panic!("{name}: {failure}"));
         team.held.take();
-        for some in Vec::from_iter(0..asked).chunks(limit.at_once.max(32) as usize) {
-            // The last items were refused, so freeing them may fail.
-            join_all(some.iter().map(|n| (limit.free)(&team, *n))).await;
-        }
+        let free = async {
+            for some in Vec::from_iter(0..asked).chunks(limit.at_once.max(32) as usize) {
+                // The last items were refused, so freeing them may fail.
+                join_all(some.iter().map(|n| (limit.free)(&team, *n))).await;
+            }
+        };
+        // One call that times out takes longer than this.
+        within(&format!("{name}: the team frees its items"), LONG - SHORT, free).await;
         let go_on = async || (limit.take)(&team, 0).await.map_err(|it| it.to_string());
         eventually(&format!("{name}: the team can go on"), LONG, go_on).await;
         println!("{name}: {asked} items in {:.1?}", began.elapsed());
