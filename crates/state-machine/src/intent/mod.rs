@@ -101,7 +101,12 @@ impl ApplyBatch<'_> {
     fn find_conflict(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<Failure> {
         let bytes = STEP_BYTES * self.intents.range_count();
         self.kv.overlay.charge_work(bytes, self.kv.counters.rules);
-        self.intents.find_lock(access, start, end).map(conflict)
+        // The refusal of a prepare is stored, so all replicas must name the same lock (APPLY-1).
+        let found = match self.kv.counters.rules.has(Feature::WorkBudgets) {
+            true => self.intents.first_lock(access, start, end),
+            false => self.intents.find_lock(access, start, end),
+        };
+        found.map(conflict)
     }
 
     /// Ending a lease deletes its keys, so it conflicts with locks on them.

@@ -91,10 +91,20 @@ impl IntentTable {
         self.ranges.len() as u64
     }
 
-    /// Finds a locked key or range that conflicts with `access` to `start..end`.
+    /// Finds a locked key or range that conflicts with `access` to `start..end`. A restart changes
+    /// the order of the ranges, and so may change which one that is.
     pub(crate) fn find_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
+        self.key_met(access, start, end).or_else(|| self.ranges_met(access, start, end).next())
+    }
+
+    /// As [`IntentTable::find_lock`], with the same result on all replicas.
+    pub(crate) fn first_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
+        self.key_met(access, start, end).or_else(|| self.ranges_met(access, start, end).min())
+    }
+
+    fn key_met(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
         let is_met = |lock: &KeyLock| lock.writers > 0 || access == Access::Write;
-        let key = match end {
+        let found = match end {
             KeyEnd::Single => self.keys.get_key_value(start).filter(|(_, lock)| is_met(lock)),
             KeyEnd::Until(until) if until.as_ref() <= start => None,
             end => {
@@ -106,16 +116,22 @@ impl IntentTable {
                 keys.find(|(_, lock)| is_met(lock))
             }
         };
-        let range = || {
-            atoll_base::work::add(self.ranges.len());
-            let mut ranges = self.ranges.iter();
-            let met = ranges.find(|(_, held, first, last)| {
-                (access == Access::Write || *held == Access::Write)
-                    && overlap((start, end), (first, last))
-            });
-            met.map(|(_, _, first, _)| first)
-        };
-        key.map(|(key, _)| key).or_else(range)
+        found.map(|(key, _)| key)
+    }
+
+    /// The first keys of the locked ranges that conflict with the access.
+    fn ranges_met<'t>(
+        &'t self,
+        access: Access,
+        start: &[u8],
+        end: &KeyEnd,
+    ) -> impl Iterator<Item = &'t Bytes> {
+        atoll_base::work::add(self.ranges.len());
+        let met = self.ranges.iter().filter(move |(_, held, first, last)| {
+            (access == Access::Write || *held == Access::Write)
+                && overlap((start, end), (first, last))
+        });
+        met.map(|(_, _, first, _)| first)
     }
 
     /// The first of these resources that an intent holds.

@@ -158,6 +158,23 @@ fn range_locks_have_a_limit_from_format_6_on() {
 }
 
 #[test]
+fn conflict_with_several_ranges_names_the_same_one_after_a_restart() {
+    let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
+    for (number, start) in [(2, "b"), (1, "c")] {
+        let mut command = prepare(number, 1);
+        let Op::Intent(IntentOp::Prepare { part, .. }) = &mut command.op else { unreachable!() };
+        let TxnStep::Range(query) = &mut part.then[0] else { unreachable!() };
+        (query.start, query.end) = (start.into(), KeyEnd::ToEnd);
+        assert_eq!(code(&replica.run(1, command)), None);
+    }
+    let put = Command::anonymous(Op::Put(PutOp { key: "d".into(), ..PutOp::default() }));
+    let refusal = replica.run(1, put.clone());
+    assert_eq!(code(&refusal), Some(Code::Conflict));
+    replica.reopen();
+    assert_eq!(replica.run(1, put), refusal);
+}
+
+#[test]
 fn range_locks_count_against_the_budget_of_an_entry_from_format_6_on() {
     // Each put passes 1,000 locks, which count 16 bytes each.
     for (rules, expected) in
