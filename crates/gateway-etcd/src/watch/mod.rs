@@ -20,7 +20,7 @@ use atoll_gateway::access::grpc::login_of;
 use atoll_gateway::etcd::refusal::{self, refused};
 use atoll_gateway::response::RpcResult;
 use atoll_gateway::streaming::Answers;
-use atoll_runtime::diagnostics::WatchGuard;
+use atoll_runtime::diagnostics::{Resource, ShareGuard};
 use atoll_runtime::spawn::{OnPanic, Scope, spawn};
 use atoll_state_machine::KeyEnd;
 use atoll_transport::stub::etcdserverpb::watch_server;
@@ -114,7 +114,7 @@ struct Open {
     /// The catch-up task.
     task: Option<JoinHandle<()>>,
     call: Arc<CallContext>,
-    _listed: WatchGuard,
+    _listed: ShareGuard,
 }
 
 impl Open {
@@ -348,12 +348,12 @@ impl Watches {
     /// needs it only until it has caught up.
     ///
     /// The stream does nothing else meanwhile, so all its watches share one deadline.
-    async fn take_share(&mut self) -> Result<WatchGuard, Failure> {
+    async fn take_share(&mut self) -> Result<ShareGuard, Failure> {
         let requester = self.login.requester();
         self.share_deadline.take_if(|end| end.elapsed() > SHARE_WAIT);
         let end = *self.share_deadline.get_or_insert_with(|| Instant::now() + SHARE_WAIT);
         loop {
-            match requester.admit_watch(None) {
+            match requester.take_share(Resource::GatewayWatches(self.keyspace.clone()), 1) {
                 Err(_) if Instant::now() < end => tokio::time::sleep(SHARE_RETRY_PAUSE).await,
                 result => return result.inspect(|_| self.share_deadline = None),
             }
@@ -379,7 +379,7 @@ impl Watches {
             fragment_bytes_max: request.fragment.then_some(self.bytes_max),
             task: None,
             call: self.call.clone(),
-            _listed: WatchGuard::default().listed(&self.login.remote().connection),
+            _listed: ShareGuard::default().listed(&self.login.remote().connection),
         }
     }
 

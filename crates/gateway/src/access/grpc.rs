@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Check, Rights};
-use atoll_runtime::diagnostics::{Resource, ShareGuard, weight_of_key_bytes};
+use atoll_runtime::diagnostics::{Requester, Resource, ShareGuard, weight_of_key_bytes};
 use atoll_transport::link::PEER_ADDRESS_METADATA;
 use atoll_transport::status::to_status;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, Uri};
@@ -170,16 +170,23 @@ impl Checked {
 
     /// Counts a call that is one watch, or that may wait for a lock or for messages.
     fn take_share(&self, length: Length) -> Result<ShareGuard, Status> {
+        // Finding the keyspace decodes the message again, which callers without shares are spared.
+        let take = |requester: &Requester, resource: fn(String) -> Resource, weight| match requester
+            .user_with_share()
+        {
+            Some(_) => requester.take_share(resource(self.keyspace()), weight),
+            None => Ok(ShareGuard::default()),
+        };
         let taken = match length {
             Length::Short | Length::Long | Length::Follows => Ok(ShareGuard::default()),
             Length::Waits | Length::FollowsMessages => {
-                self.login.requester().take_share(Resource::GatewayWaits(self.keyspace()), 1)
+                take(&self.login.requester(), Resource::GatewayWaits, 1)
             }
             Length::Watches => {
                 // The message may have only the first key, from which the last one follows.
                 let weight = weight_of_key_bytes(2 * self.message.len());
                 let requester = self.login.requester();
-                let taken = requester.take_share(Resource::GatewayWatches(self.keyspace()), weight);
+                let taken = take(&requester, Resource::GatewayWatches, weight);
                 taken.map(|guard| guard.listed(&requester.connection))
             }
         };

@@ -46,6 +46,6 @@ pub use self::record::{Record, RequestKind};
 pub use self::response_memory::{CallerMemory, Recipient, ResponseMemory};
 pub use self::state::{Diagnostics, Requester, Role};
 pub use self::user_shares::{
-    DISPATCHERS_MAX, PULLS_MAX, Resource, ShareGuard, VIEWS_MAX, WatchGuard, weight_of_key_bytes,
+    DISPATCHERS_MAX, PULLS_MAX, Resource, ShareGuard, VIEWS_MAX, weight_of_key_bytes,
     weight_of_watch,
 };

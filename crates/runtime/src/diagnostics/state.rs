@@ -37,7 +37,6 @@ pub struct Diagnostics {
     pub(super) slow_log: SlowLog,
     pub(super) traces: Option<Traces>,
     shares: UserShares,
-    etcd_keyspace: String,
 }
 
 /// Which limits hold for the sender of a request.
@@ -79,7 +78,6 @@ impl Diagnostics {
             slow_log: SlowLog::default(),
             traces: Traces::from_environment(config.node_id),
             shares: UserShares::default(),
-            etcd_keyspace: config.etcd_keyspace.clone(),
         }
     }
 
@@ -154,15 +152,6 @@ impl Requester {
     /// Returns the name of the user, if it has shares.
     pub fn user_with_share(&self) -> Option<&str> {
         (self.role == Role::Limited).then_some(self.user.as_str())
-    }
-
-    /// Counts a watch of short keys. One without a `shard` counts in the keyspace for etcd's API.
-    ///
-    /// # Errors
-    /// `Overloaded` if the user has its share of watches.
-    pub fn admit_watch(&self, shard: Option<ShardId>) -> Result<ShareGuard, Failure> {
-        let of_etcd = || Resource::GatewayWatches(self.diagnostics.etcd_keyspace.clone());
-        self.take_share(shard.map_or_else(of_etcd, Resource::Watches), 1)
     }
 
     /// Counts an item of a resource `weight` times, if the user has a share.

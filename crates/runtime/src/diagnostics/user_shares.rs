@@ -27,6 +27,9 @@ pub const PULLS_MAX: usize = 100_000;
 const SHORT_KEYS_BYTES_MAX: usize = 1 << 10;
 /// Those 8 MiB, divided by the 10,000 watches that a shard admits.
 const BYTES_PER_WATCH: usize = 838;
+/// A shard's waiting calls are divided into at most so many parts, so that a program that uses one
+/// node of a large cluster can still have over a thousand.
+const WAITS_PARTS_MAX: usize = 6;
 
 /// What the users of a node share.
 ///
@@ -68,9 +71,6 @@ pub struct ShareGuard {
     taken: Option<Taken>,
 }
 
-/// Counts one watch until it is dropped.
-pub type WatchGuard = ShareGuard;
-
 struct Taken {
     shares: UserShares,
     resource: Resource,
@@ -106,7 +106,10 @@ impl Resource {
             Self::Watches(_) => (watches, watches / 2),
             Self::GatewayWatches(_) => (watches / nodes, watches * 2 / 5 / nodes),
             Self::Waits(_) => (waits, waits / 2),
-            Self::GatewayWaits(_) => (waits / nodes, waits * 2 / 5 / nodes),
+            Self::GatewayWaits(_) => {
+                let nodes = nodes.min(WAITS_PARTS_MAX);
+                (waits / nodes, waits * 2 / 5 / nodes)
+            }
             Self::Views => (VIEWS_MAX, VIEWS_MAX / 2),
             Self::Dispatchers => (DISPATCHERS_MAX, DISPATCHERS_MAX),
             Self::Pulls => (PULLS_MAX, PULLS_MAX),
