@@ -46,3 +46,8 @@ fn new_primary_outside_the_catalog_keeps_its_shard_beside_a_slow_disk() {
 fn initial_member_whose_disk_hung_until_its_removal_forms_a_majority() {
     assert_eq!(run(&Options::new(4_393_757)).violation, None);
 }
+
+#[test]
+fn date_that_a_transaction_brings_from_a_wrong_clock_is_refused() {
+    assert_eq!(run(&Options::new(4_404_015)).violation, None);
+}

@@ -35,7 +35,7 @@ use bytes::Bytes;
 
 use super::change::{ChangeLog, ChangeTimes, Segment, TxnTimes};
 use super::{Change, KvBatch, Stop, refuse};
-use crate::doubts::TIME_AHEAD_MAX_MS;
+use crate::doubts::{LEADER_SKEW_MS, TIME_AHEAD_MAX_MS};
 use crate::error::{MachineError, damaged};
 use crate::overlay::Reads;
 use crate::state_machine::StateMachine;
@@ -65,8 +65,16 @@ impl KvBatch<'_> {
 
     /// Ensures that no later change is dated before a commit.
     pub(crate) fn observe_commit(&mut self, time: Timestamp) {
-        if time > self.state.time() {
-            self.state.commit_clock = time;
+        if time <= self.state.time() {
+            return;
+        }
+        self.state.commit_clock = time;
+        // A wrong clock has dated another shard, and the next changes of this one get that date too.
+        if self.counters.rules.has(Feature::UnreliableDates)
+            && time.0.saturating_sub(self.stamp.0) > LEADER_SKEW_MS
+        {
+            let from = self.txn_times.oldest_prepare.map_or(self.stamp, |it| it.min(self.stamp));
+            self.add_doubt((from, time));
         }
     }
 

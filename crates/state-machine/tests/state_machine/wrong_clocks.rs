@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, EntryKind, LeaseId, Term, Timestamp};
+use atoll_base::{ClientId, Code, EntryKind, KeyspaceId, LeaseId, Sequence, Term, Timestamp};
 use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::{
-    Command, Expiry, HistoryLimits, HistoryOp, JoinOp, LeaseOp, MachineLimits, NewMessage, Op,
-    PutOp, Reply, StreamOp, StreamOptions, StreamStep, TimeDispute, Token, TxnOp, TxnStep, Worker,
+    Command, Decision, Expiry, HistoryLimits, HistoryOp, IntentOp, JoinOp, LeaseOp, MachineLimits,
+    NewMessage, Op, PartKey, PutOp, Reply, StreamOp, StreamOptions, StreamStep, TimeDispute, Token,
+    TxnId, TxnOp, TxnStep, Worker,
 };
 use bytes::Bytes;
 
@@ -342,6 +343,23 @@ fn dates_that_were_briefly_ahead_are_refused_without_a_correction() {
     run(&mut shard, NOW + 6000, TimeDispute::default(), &[]);
     let ask = |time| revision_as_of(&shard, time, NOW + 20_000);
     assert_eq!([NOW + 3000, NOW + 5000, NOW + 13_000].map(ask), [Ok(3), REFUSED, Ok(4)]);
+}
+
+#[test]
+fn dates_that_a_transaction_has_moved_ahead_are_refused() {
+    for (ahead_ms, expected) in [(4000, Ok(3)), (9000, REFUSED)] {
+        let mut shard = shard();
+        let txn = TxnId { client: ClientId(5), sequence: Sequence(1) };
+        let anchor = PartKey { keyspace: KeyspaceId(9), key: "z".into() };
+        let part = TxnOp { then: vec![TxnStep::Put(put_op())], ..TxnOp::default() };
+        let prepare = IntentOp::Prepare { txn, key: "k".into(), anchor, part, guards: Vec::new() };
+        shard.succeed(NOW + 3000, Op::Intent(prepare));
+        let (decision, time) = (Decision::Commit, Some(Timestamp(NOW + 3000 + ahead_ms)));
+        let resolve = IntentOp::Resolve { txn, key: "k".into(), decision, time };
+        run(&mut shard, NOW + 3000, TimeDispute::default(), &[Op::Intent(resolve), put()]);
+        let ask = |time| revision_as_of(&shard, time, NOW + 20_000);
+        assert_eq!([NOW + 2500, NOW + 6000, NOW + 12_000].map(ask), [Ok(3), expected, Ok(5)]);
+    }
 }
 
 #[test]
