@@ -1,7 +1,7 @@
-//! Pauses the watches and workers of a caller that has used up its share of the memory for responses.
+//! Pauses the watches and readers of a caller that has used up its share of the memory for responses.
 //!
 //! A refusal would end them. Their own flow control lets them continue where they have paused.
-//! Sessions and keepalives never pause: a session frees memory by sending, and leases would expire.
+//! Sessions and workers never pause: a session frees memory by sending, and leases would expire.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,20 +28,16 @@ struct PausedBody {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// Whether a call may have to pause. A unary call can do that only before it begins.
+/// Whether a call may have to pause.
 pub(crate) fn may_pause(call: &ObservedCall, path: &str) -> bool {
-    (call.is_stream() || call.has_used_up_share())
-        && describe(path).is_some_and(Method::depends_on_others)
+    call.is_stream() && describe(path).is_some_and(Method::follows_others)
 }
 
-/// Has the call begin, and send each message, only while its caller's share is not used up.
+/// Has the call send each message only while its caller's share is not used up.
 pub(crate) fn with_pauses(response: ResponseFuture, call: Arc<ObservedCall>) -> ResponseFuture {
     Box::pin(async move {
-        while call.has_used_up_share() {
-            sleep(CHECK_INTERVAL).await;
-        }
         response.await.map(|body| match body {
-            OutgoingBody::Other(body) if call.is_stream() => {
+            OutgoingBody::Other(body) => {
                 OutgoingBody::Other(Body::new(PausedBody { body, call, timer: None }))
             }
             other => other,
