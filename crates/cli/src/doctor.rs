@@ -106,7 +106,8 @@ async fn findings_of(client: &Client) -> Result<Vec<Finding>, Problem> {
         tokio::time::sleep(RECHECK_AFTER).await;
         findings = atoll_client::health::check(client).await?.1;
     }
-    findings.retain(|it| usable.shows(it.keyspace.as_deref()));
+    // An outage decides the exit code, which must be the same for a user that only monitors.
+    findings.retain(|it| it.level == Level::Bad || usable.shows(it.keyspace.as_deref()));
     atoll_client::health::name_damaged_values(client, &mut findings).await;
     Ok(findings)
 }

@@ -27,7 +27,7 @@ pub(super) fn check(schedule: &Schedule) -> Finding {
     if !schedule.missing.is_empty() {
         text += &format!(" and lacks {}", list(&schedule.missing, ", "));
     }
-    let finding = match &schedule.error {
+    match &schedule.error {
         Some(error) => Finding::warn(CHECK, format!("{text}; {error}")),
         None if !schedule.missing.is_empty() => Finding::warn(CHECK, text),
         None if age > schedule.every.saturating_mul(2).saturating_add(SLACK) => Finding::warn(
@@ -35,8 +35,7 @@ pub(super) fn check(schedule: &Schedule) -> Finding {
             format!("{text}, but one is due every {}", HumanDuration(schedule.every)),
         ),
         None => Finding::ok(CHECK, text),
-    };
-    if schedule.missing.is_empty() { finding } else { finding.about(SYSTEM) }
+    }
 }
 
 /// Names the keyspaces that have data and no schedule. That is no warning, because the cluster

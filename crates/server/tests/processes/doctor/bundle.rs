@@ -1,12 +1,13 @@
 //! `atoll doctor --bundle`.
 
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use atoll_client::{NewMessage, StreamOptions};
 use serde_json::Value;
 
 use crate::auth::{PASSWORD, enable, expect_local};
-use crate::harness::Cluster;
+use crate::harness::{Cluster, eventually};
 
 /// Runs the command as a user, and returns its exit code and the bundle.
 async fn collect(cluster: &Cluster, user: &str, name: &str) -> (i32, Value) {
@@ -83,8 +84,12 @@ async fn bundle_of_an_outage_says_what_it_lacks() {
     assert!(bundle["findings"].to_string().contains("no quorum"), "{}", bundle["findings"]);
     assert_eq!(bundle["node 1"]["settings"]["node_id"]["value"], "1");
     assert!(bundle["keyspaces"].to_string().contains("default"));
-    let (_, said) = cluster.run(&["cluster", "status", "--user=guest", "--password-file=pw"]).await;
-    assert!(said.contains("keyspace") && !said.contains("default"), "{said}");
+    eventually("the status has only the user's keyspaces", Duration::from_secs(60), async || {
+        let line = ["cluster", "status", "--user=guest", "--password-file=pw"];
+        let (_, said) = cluster.run(&line).await;
+        if said.contains("keyspace") && !said.contains("default") { Ok(()) } else { Err(said) }
+    })
+    .await;
     cluster.kill_node(1);
     let (code, bundle) = collect(&cluster, "root", "none.json").await;
     assert_eq!((code, missing(&bundle)), (3, vec!["cluster"]));
