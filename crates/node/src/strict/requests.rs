@@ -423,7 +423,9 @@ impl Replica {
                     && self
                         .state_machine()
                         .and_then(|it| it.lock(&acquire.claim.lock))
-                        .is_some_and(|lock| lock.busy.held + lock.busy.waiting > 0) =>
+                        .is_some_and(|it| {
+                            it.busy.held + it.busy.waiting > 0 || it.delay_ms.is_some()
+                        }) =>
             {
                 let (shard, max) = (self.shard(), turn.config.limits.requests_per_shard_max);
                 let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
