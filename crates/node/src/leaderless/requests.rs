@@ -354,10 +354,12 @@ impl Running {
             let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
             let read: BTreeSet<_> = read.iter().collect();
             let mut count = row.versions().iter().filter(|it| !read.contains(&it.id)).count();
+            let mut pending = 0;
             if turn.format.has(Feature::WorkBudgets) {
                 let earlier = earlier_puts.entry(key).or_insert(0_usize);
-                count += *earlier + self.requests.pending_versions(key);
+                count += *earlier;
                 *earlier += 1;
+                pending = self.requests.pending_versions(key);
             }
             if count >= VERSIONS_MAX {
                 let text = format!(
@@ -366,6 +368,15 @@ impl Running {
                     key.escape_ascii()
                 );
                 return Err(Failure::new(Code::TooLarge, text));
+            }
+            // These puts may also replace versions, so the caller must try again.
+            if count + pending >= VERSIONS_MAX {
+                let text = format!(
+                    "put refused for now: key \"{}\" has {count} other versions and {pending} \
+                     pending puts, limit {VERSIONS_MAX}",
+                    key.escape_ascii()
+                );
+                return Err(Failure::new(Code::Overloaded, text));
             }
         }
         Ok(())

@@ -48,13 +48,21 @@ impl VersionStore {
             return Ok(PreparedWrite { first: write.into(), rest: None });
         };
         let mut end = whole_end.clone();
-        if end != KeyEnd::Single && format.has(Feature::WorkBudgets) {
-            self.count_values(view, &key, &mut end, visits)?;
-        }
-        let collections = match replaces {
-            Replaces::All => self.find_collections(view, &key, &mut end, earlier, visits)?,
+        // Collections take far more updates, each of which would otherwise count the same values.
+        let mut of_collections = Visits::default();
+        let mut collections = match replaces {
+            Replaces::All => {
+                self.find_collections(view, &key, &mut end, earlier, &mut of_collections)?
+            }
             Replaces::These(_) => None,
         };
+        if end != KeyEnd::Single && format.has(Feature::WorkBudgets) {
+            self.count_values(view, &key, &mut end, visits)?;
+            if let Some(collections) = &mut collections {
+                collections.counters.retain(|(counter, _)| end.contains(&key, counter));
+            }
+        }
+        visits.add(of_collections);
         let rest = match &end {
             KeyEnd::Until(next) if end != whole_end => Some(Write::Delete {
                 key: next.clone(),
