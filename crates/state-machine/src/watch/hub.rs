@@ -281,19 +281,26 @@ impl WatchHub {
         }
     }
 
-    /// The same with one search for each watcher. It ignores the filters and points the cursors at
-    /// the first event, so a poll may pass changes that its watcher does not want.
+    /// The same with a search for each watcher, in the keys of the puts and of the deletes. A cursor
+    /// begins at the first such event, so a poll may pass changes of other keys.
     fn queue_by_keys(&mut self, events: &[Event]) {
-        let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
-        let mut keys: Vec<&[u8]> = events.iter().map(|event| &event.key[..]).collect();
-        keys.sort_unstable();
-        atoll_base::work::add(keys.len() + self.watchers.len());
-        for (id, watcher) in &mut self.watchers {
+        let (deletes, puts) =
+            events.iter().partition(|event| matches!(event.kind, EventKind::Delete));
+        let kinds = [deletes, puts].map(|events: Vec<&Event>| {
+            let mut keys: Vec<&[u8]> = events.iter().map(|event| &event.key[..]).collect();
+            keys.sort_unstable();
+            Some((*events.first()?, *events.last()?, keys))
+        });
+        atoll_base::work::add(events.len() + self.watchers.len());
+        for (id, watcher) in self.watchers.iter_mut().filter(|(_, it)| it.next.is_none()) {
             let (start, end) = (&watcher.request.start[..], &watcher.request.end);
-            let nearest = keys.get(keys.partition_point(|key| *key < start));
-            let has_key = nearest.is_some_and(|key| end.contains(start, key));
-            if has_key && watcher.next.is_none() && watcher.from <= last.revision {
-                watcher.next = Some((watcher.from.max(first.revision), 0));
+            let wanted = kinds.iter().flatten().filter(|(_, last, keys)| {
+                let nearest = keys.get(keys.partition_point(|key| *key < start));
+                watcher.wants(last.revision, &last.kind)
+                    && nearest.is_some_and(|key| end.contains(start, key))
+            });
+            if let Some(first) = wanted.map(|(first, ..)| first.revision).min() {
+                watcher.next = Some((watcher.from.max(first), 0));
                 watcher.is_queued = true;
                 self.queue.push_back(*id);
             }
