@@ -232,8 +232,11 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
-        if progress.state == SendState::Snapshot {
-            let next = progress.matched.next();
+        // A later snapshot may need this follower's acknowledgements, and a follower without state
+        // sends no heartbeat reply that would repeat a lost append. A probe from before the log would
+        // only offer the same snapshot again at once.
+        let next = progress.matched.next();
+        if progress.state == SendState::Snapshot || next >= self.log.first() {
             progress.become_probe(next);
             self.send_appends(t, at);
         }

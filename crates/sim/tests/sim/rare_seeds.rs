@@ -51,3 +51,8 @@ fn initial_member_whose_disk_hung_until_its_removal_forms_a_majority() {
 fn date_that_a_transaction_brings_from_a_wrong_clock_is_refused() {
     assert_eq!(run(&Options::new(4_404_015)).violation, None);
 }
+
+#[test]
+fn backup_without_state_gets_the_entries_that_a_later_snapshot_needs() {
+    assert_eq!(run(&Options::new(4_412_932)).violation, None);
+}
