@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{Failure, NodeId, Time};
+use atoll_base::{Failure, NodeId, Role, Time};
 
 use crate::catalog::Catalog;
-use crate::catalog::operation::{Goal, MemberGoal, Stage};
+use crate::catalog::operation::{Goal, MemberGoal};
 use crate::descriptor::{Descriptor, voters};
 use crate::request::ResponseBody;
 
@@ -60,25 +60,33 @@ impl LeaderSearch {
 }
 
 /// The nodes that may serve a shard: its voters, and in a strict shard the source of a move and the
-/// nodes that are being removed. Those may still lead after the descriptor has dropped them.
+/// nodes of unfinished removals. Those may still lead after the descriptor has dropped them.
 #[must_use]
 pub fn candidates(catalog: &Catalog, descriptor: &Descriptor) -> Vec<NodeId> {
-    let changes = catalog
-        .balance()
-        .running()
-        .filter(|it| it.shard == descriptor.shard && it.stage == Stage::Changed);
-    let removed = changes.filter_map(|it| match it.goal {
-        Goal::Members(node, _, MemberGoal::Remove) => Some(node),
-        _ => None,
-    });
-    let mut leaving: BTreeSet<NodeId> = removed.collect();
+    if descriptor.protocol.is_hashed() {
+        return voters(descriptor).collect();
+    }
+    let source = catalog.balance().move_of(descriptor.shard).and_then(|it| it.from);
+    let source = source.filter(|node| descriptor.role_of(*node).is_none());
+    let mut leaving: BTreeSet<NodeId> =
+        unfinished_removals(catalog, descriptor).chain(source).collect();
     // A node is often removed because it is dead. A minority needs a voter that stays, which names the leader.
     if leaving.len() < voters(descriptor).count() {
         // Only a primary can serve alone.
-        let in_sync = catalog.in_sync(descriptor.shard);
-        leaving.retain(|node| in_sync.is_some_and(|it| it.primary == Some(*node)));
+        let primary = catalog.in_sync(descriptor.shard).and_then(|it| it.primary);
+        leaving.retain(|node| [primary, source].contains(&Some(*node)));
     }
-    leaving.extend(catalog.balance().move_of(descriptor.shard).and_then(|it| it.from));
-    leaving.retain(|it| !descriptor.protocol.is_hashed() && descriptor.role_of(*it).is_none());
     voters(descriptor).chain(leaving).collect()
+}
+
+/// The nodes that have no vote in the descriptor, but may still have one in the group. A removal that
+/// was cancelled or replaced counts too: the descriptor keeps its change until the balancer undoes it.
+fn unfinished_removals(catalog: &Catalog, descriptor: &Descriptor) -> impl Iterator<Item = NodeId> {
+    catalog.balance().operations().filter_map(move |operation| {
+        let Goal::Members(node, _, MemberGoal::Remove) = operation.goal else { return None };
+        let is_unfinished =
+            operation.shard == descriptor.shard && operation.outcome != Some(Ok(()));
+        let has_vote = descriptor.role_of(node).is_some_and(Role::votes);
+        (is_unfinished && !has_vote && catalog.node(node).is_some()).then_some(node)
+    })
 }

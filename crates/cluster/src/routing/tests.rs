@@ -3,6 +3,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Incarnation, ShardId, Time};
 
 use super::*;
+use crate::catalog::operation::{Goal, MemberGoal, Operation};
 use crate::plan::balance::update_node;
 use crate::plan::region::set_region;
 use crate::plan::test_catalog::{carry_out, cluster};
@@ -132,4 +133,33 @@ fn rotation_reaches_all_members_although_each_names_a_former_leader() {
         let tried = [(); 4].map(|()| rotation.next(&catalog, &shard, NodeId(former)).unwrap().0);
         assert_eq!(tried, expected);
     }
+}
+
+/// A catalog with the records of two operations that remove nodes 1 and 3 from shard 9.
+fn catalog_with_removals(outcome: Option<&Result<(), Failure>>) -> Catalog {
+    let mut catalog = catalog();
+    for id in [1, 3] {
+        let goal = Goal::Members(NodeId(id), None, MemberGoal::Remove);
+        let new = Operation::new(goal, Duration::ZERO);
+        let removal = Operation { id, shard: ShardId(9), outcome: outcome.cloned(), ..new };
+        let key = catalog.balance().operations.key(id);
+        let record = catalog.balance().operations.encode(id, &removal);
+        catalog.put(&key, &record, catalog.revision().next()).unwrap();
+    }
+    catalog
+}
+
+#[test]
+fn removed_nodes_that_could_form_a_majority_are_asked_until_their_removal_is_done() {
+    let asked = |outcome, members: &[(u64, Role)]| {
+        let nodes = candidates(&catalog_with_removals(outcome), &shard(members));
+        Vec::from_iter(nodes.iter().map(|node| node.0))
+    };
+    let cancelled = Err(Failure::new(Code::PreconditionFailed, "it was cancelled"));
+    for outcome in [None, Some(&cancelled)] {
+        assert_eq!(asked(outcome, &[(2, Role::Voter)]), [2, 1, 3]);
+        assert_eq!(asked(outcome, &[(2, Role::Voter), (1, Role::Learner)]), [2, 1, 3]);
+        assert_eq!(asked(outcome, &[(2, Role::Voter), (1, Role::Voter)]), [2, 1]);
+    }
+    assert_eq!(asked(Some(&Ok(())), &[(2, Role::Voter)]), [2]);
 }

@@ -56,3 +56,8 @@ fn date_that_a_transaction_brings_from_a_wrong_clock_is_refused() {
 fn backup_without_state_gets_the_entries_that_a_later_snapshot_needs() {
     assert_eq!(run(&Options::new(4_412_932)).violation, None);
 }
+
+#[test]
+fn client_finds_a_leader_whose_removal_was_cancelled() {
+    assert_eq!(run(&Options::new(4_420_699)).violation, None);
+}
