@@ -426,7 +426,6 @@ impl RaftCore {
 
     pub(crate) fn on_heartbeat_reply(&mut self, t: &mut StepContext<'_>, from: NodeId, round: u64) {
         let Some(at) = self.follower(from) else { return };
-        let last = self.log.last();
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
         progress.is_unconfirmed = false;
@@ -434,25 +433,33 @@ impl RaftCore {
         if progress.is_stateless {
             progress.clear_stateless();
         }
-        // No acknowledgement for a whole interval: assume the append or its response was lost.
-        if t.now >= progress.probe_at {
-            match progress.state {
-                SendState::Probe { .. } => {
-                    progress.state = SendState::Probe { waiting: false };
-                    if progress.matched < last {
-                        self.send_appends(t, at);
-                    }
-                }
-                SendState::Replicate if progress.matched < last => {
-                    atoll_base::cov_mark!("an append or its answer was lost");
-                    self.counters.appends_lost += 1;
-                    self.send_append(t, at, 0);
-                }
-                _ => {}
-            }
-        }
+        self.repeat_lost_append(t, at);
         if self.role == CoreRole::Leader {
             self.confirm_reads(t);
+        }
+    }
+
+    /// Call this when a follower has answered a heartbeat. If it has acknowledged nothing for a whole
+    /// interval, the append or its response counts as lost.
+    pub(crate) fn repeat_lost_append(&mut self, t: &mut StepContext<'_>, at: usize) {
+        let last = self.log.last();
+        let progress = &mut self.progress[at].1;
+        if t.now < progress.probe_at {
+            return;
+        }
+        match progress.state {
+            SendState::Probe { .. } => {
+                progress.state = SendState::Probe { waiting: false };
+                if progress.matched < last {
+                    self.send_appends(t, at);
+                }
+            }
+            SendState::Replicate if progress.matched < last => {
+                atoll_base::cov_mark!("an append or its answer was lost");
+                self.counters.appends_lost += 1;
+                self.send_append(t, at, 0);
+            }
+            _ => {}
         }
     }
 

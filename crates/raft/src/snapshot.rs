@@ -232,11 +232,8 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
-        // A later snapshot may need this follower's acknowledgements, and a follower without state
-        // sends no heartbeat reply that would repeat a lost append. A probe from before the log would
-        // only offer the same snapshot again at once.
-        let next = progress.matched.next();
-        if progress.state == SendState::Snapshot || next >= self.log.first() {
+        if progress.state == SendState::Snapshot {
+            let next = progress.matched.next();
             progress.become_probe(next);
             self.send_appends(t, at);
         }
@@ -252,6 +249,11 @@ impl RaftCore {
         if progress.state != SendState::Snapshot && !progress.snapshot_requested && !self.interim {
             progress.snapshot_requested = true;
             t.out.snapshots_wanted.push(from);
+        }
+        // This request is its only answer to a heartbeat, and commits may need its acknowledgements.
+        // An append from before the log would only ask for the snapshot again.
+        if progress.next >= self.log.first() {
+            self.repeat_lost_append(t, at);
         }
     }
 

@@ -177,3 +177,26 @@ fn stateless_voter_passes_on_a_commit_of_its_dead_leader() {
     run(&mut w, &[2, 3], 60);
     assert_serves(&mut w, n(3));
 }
+
+#[test]
+fn lost_append_is_repeated_for_a_stateless_voter_that_waits_for_its_snapshot() {
+    let mut w = led(&[1, 2]);
+    lose_state(&mut w, n(2));
+    cut(&mut w, 1, &[2]);
+    w.propose(n(1), &["a"]);
+    w.settle();
+    assert!(w.core(n(1)).commit() < w.core(n(1)).last_index());
+    w.cuts.clear();
+    for _ in 0..4 {
+        w.now = w.now.after(Duration::from_millis(20));
+        w.step(n(1), Input::Tick);
+        // `settle` would also deliver the snapshot.
+        while !w.net.is_empty() {
+            w.deliver(0);
+            w.write_done(n(2), usize::MAX);
+            w.report_written(n(2));
+        }
+    }
+    assert_eq!(w.core(n(2)).counters().snapshots_installed, 0);
+    assert_eq!(w.core(n(1)).commit(), w.core(n(1)).last_index());
+}
