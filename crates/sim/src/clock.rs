@@ -27,7 +27,7 @@ pub struct NodeClock {
     step: (Time, i64),
     /// Whether other clocks have confirmed the right time to the node since it booted.
     pub(crate) knows_time: bool,
-    /// Whether the node has ever used a wrong time before it could know the right one.
+    /// Whether the node has used a wrong time before it could know the right one, since the last inspection.
     pub(crate) was_misled: bool,
     /// Whether the node's time has been behind ever since the last sleep.
     pub(crate) has_missed_sleep: bool,

@@ -36,6 +36,8 @@ pub(crate) struct TrueTime {
     was_majority_behind: bool,
     /// Whether a node has taken a wrong time when it started.
     pub(crate) is_unknown: bool,
+    /// Until this true time, such a node or one that believes it has used a wrong time.
+    pub(crate) misled_until_ms: u64,
     /// Until this true time, wrong clocks have kept a node from learning of its sleep.
     pub(crate) woke_wrong_until_ms: u64,
     pub(crate) has_restarts: bool,
@@ -178,7 +180,7 @@ impl TrueTime {
         for finding in std::mem::take(&mut self.findings) {
             match finding {
                 // Allowed by docs/design/clocks.md: "A node that starts while its own clock or most clocks are wrong, and hears no node that knows better, believes them"
-                Finding::Mistimed(..) if self.is_unknown => {
+                Finding::Mistimed(sent, _) if sent.ms <= self.misled_until_ms => {
                     cov_mark!("exempt: a node that started with a wrong time mistimed something");
                 }
                 // Allowed by docs/design/clocks.md: "If its own clock or most clocks are first set to a wrong time, it can't know how long it has slept"

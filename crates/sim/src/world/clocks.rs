@@ -102,13 +102,27 @@ impl World {
         }
     }
 
+    /// Notes whether a node has started with a wrong time, and for how long that time is in use.
+    fn note_misled_nodes(&mut self) {
+        let now = self.fabric.now();
+        let time = &mut self.record.time;
+        for node in &mut self.nodes {
+            let was_misled = std::mem::take(&mut node.clock.was_misled);
+            time.is_unknown |= was_misled;
+            if was_misled || time.is_unknown && node.running.is_some() && !node.has_right_time(now)
+            {
+                time.misled_until_ms = time.at(now) + ALIKE_MS;
+            }
+        }
+    }
+
     /// Judges what the clients have found since the last inspection, and the times of the shards.
     pub(super) fn check_times(&mut self) -> Result<(), Violation> {
         let now = self.fabric.now();
         self.note_unheard_sleep();
         self.note_wrong_wake();
+        self.note_misled_nodes();
         let time = &mut self.record.time;
-        time.is_unknown |= self.nodes.iter().any(|it| it.clock.was_misled);
         time.has_restarts = self.crashes > 0;
         self.nodes.iter_mut().for_each(|it| it.note_doubt(now));
         time.in_doubt_at = self.nodes.iter().filter_map(|it| it.clock.in_doubt_at).max();

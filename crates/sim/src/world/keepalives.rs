@@ -104,12 +104,17 @@ impl SimNode {
         if self.clock.knows_time {
             return;
         }
-        let reading = self.reading(now);
-        let possible = reading.earliest().0.saturating_sub(WRONG_MS)..reading.time.0 + WRONG_MS;
-        let is_right = possible.contains(&self.clock.true_time(now).0);
+        let is_right = self.has_right_time(now);
         let Some(trust) = self.time_trust().filter(|it| *it != TimeTrust::Pending) else { return };
         self.clock.knows_time = is_right && trust.is_trusted();
         self.clock.was_misled |= !is_right && !self.hears_right_majority(now);
+    }
+
+    /// Whether the true time is among those that the node holds possible.
+    pub(super) fn has_right_time(&self, now: Time) -> bool {
+        let reading = self.reading(now);
+        let possible = reading.earliest().0.saturating_sub(WRONG_MS)..reading.time.0 + WRONG_MS;
+        possible.contains(&self.clock.true_time(now).0)
     }
 
     /// Whether most clocks that the node hears are right, so that a wrong time has no excuse.
