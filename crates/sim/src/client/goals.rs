@@ -122,11 +122,14 @@ impl Goals<'_, '_> {
         };
         let lasting = catalog.lasting_members(shard).into_iter();
         let others = lasting.filter(|m| m.role == Role::Voter && m.node != node);
-        // Allowed by docs/simulator.md: "Logs are damaged on no more nodes than a group tolerates."
-        if others.count() < voters_min {
-            cov_mark!("exempt: the operator kept a voter that damage relies on");
-            return false;
+        if others.count() >= voters_min {
+            return true;
         }
-        true
+        // Allowed by docs/simulator.md: "In a script, the operator shrinks no group below its initial size"
+        if !self.is_scripted {
+            // Allowed by docs/simulator.md: "Logs are damaged on no more nodes than a group tolerates."
+            cov_mark!("exempt: the operator kept a voter that damage relies on");
+        }
+        false
     }
 }
