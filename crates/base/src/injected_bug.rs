@@ -45,6 +45,8 @@ bugs! {
     SnapshotEndsWithLeadership,
     /// Writers are not slowed down for a replica that catches up.
     WritersOutrunReceiver,
+    /// Writers are slowed down for a learner that nothing waits for.
+    LearnerSlowsWriters,
     /// All replicas of a node catch up at once.
     CatchUpsNotQueued,
     /// The timeout of a snapshot chunk ignores how long chunks take.

@@ -9,8 +9,8 @@
 //! on a slow link. A repeated pull causes a retransmission only after a timeout, which follows the
 //! measured time of a chunk and doubles (RFC 6298).
 //!
-//! - **REGION-5** A snapshot finishes on any link that is faster than the shard's writes, which are
-//!   slowed down if the log would outgrow its limit (`log_hold`).
+//! - **REGION-5** A snapshot finishes on any link that is faster than the shard's writes, which
+//!   CATCH-UP-3 slows down if needed (`log_hold`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

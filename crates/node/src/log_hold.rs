@@ -4,7 +4,7 @@
 //! All shards of a node share the segments of its log, so the limits count those.
 //!
 //! * **CATCH-UP-3** Writers are slowed down before the log outgrows its limit, but only for a replica
-//!   that makes progress.
+//!   that makes progress, and not for read replicas alone.
 
 use std::collections::VecDeque;
 use std::time::Duration;

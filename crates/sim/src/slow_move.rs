@@ -63,3 +63,12 @@ pub fn run(options: &MoveOptions) -> Result<MoveCost, Violation> {
 pub fn run_beside_busy_shard(options: &MoveOptions) -> Result<(), Violation> {
     errors::kept_during(|| LargeCluster::copy_quiet_shard(options))
 }
+
+/// Another false alarm of CATCH-UP-3: the link to a read replica is too slow for the writes. The
+/// checker requires that they are not slowed down, and that the replica catches up after them.
+///
+/// # Errors
+/// The first violation.
+pub fn run_with_read_replica(options: &MoveOptions) -> Result<(), Violation> {
+    errors::kept_during(|| LargeCluster::outrun_read_replica(options))
+}

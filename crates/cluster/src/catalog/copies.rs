@@ -13,7 +13,7 @@
 //! A write without a record is itself the request: the removal by a client that plans by itself, or
 //! the undo of votes that the group has never given (BALANCE-5).
 
-use atoll_base::{NodeId, Role, ShardId, injected_bug};
+use atoll_base::{Feature, NodeId, Role, ShardId, injected_bug};
 
 use super::Catalog;
 use super::balance::{Move, MoveReason};
@@ -26,6 +26,26 @@ impl Catalog {
     #[must_use]
     pub fn is_provisional(&self, shard: ShardId, node: NodeId) -> bool {
         self.balance().running().any(|it| it.may_remove(shard, node))
+    }
+
+    /// Whether the node is a learner of the shard that no move or operation waits for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_read_replica(&self, shard: ShardId, node: NodeId) -> bool {
+        let Some(descriptor) = self.live_shard(shard) else { return false };
+        // Each change of a leaderless shard waits for all of its members.
+        let waits_for_all = descriptor.protocol.is_hashed();
+        let move_waits = |open: Move| waits_for_all || open.to == Some(node);
+        let operation_waits = |operation: &Operation| {
+            let Goal::Members(own, only, goal) = operation.goal else { return false };
+            let adds_it = own == node && matches!(goal, MemberGoal::Add(_) | MemberGoal::Promote);
+            (waits_for_all || adds_it) && only.is_none_or(|only| only == shard)
+        };
+        // In an older format an operation has no record.
+        self.format().has(Feature::Operations)
+            && descriptor.role_of(node) == Some(Role::Learner)
+            && !self.balance().move_of(shard).is_some_and(move_waits)
+            && !self.balance().running().any(operation_waits)
     }
 
     /// The members that vote, and still do when the shard's move and its operations have ended.

@@ -388,6 +388,19 @@ fn move_says_when_the_log_has_outgrown_its_budget() {
 }
 
 #[test]
+fn read_replica_that_repeats_its_snapshot_delays_no_repair() {
+    let mut model = Model::new(3);
+    model.join(5);
+    model.node(5, |it| it.mode = NodeMode::Manual);
+    model.apply(|it| members::add(it, DEFAULT, NodeId(5), Role::Learner));
+    model.waiting_for = WAITING_FOR_ANOTHER_SNAPSHOT.to_owned();
+    model.down.insert(3);
+    model.join(4);
+    model.rounds(140);
+    assert_eq!(model.members(DEFAULT), [1, 2, 4, 5].into());
+}
+
+#[test]
 fn moving_shard_is_not_split() {
     let mut model = Model::new(3);
     model.join(4);

@@ -13,7 +13,7 @@ use atoll_cluster::copysets::{self, CORE, Copysets, Zone};
 use atoll_cluster::descriptor::{Descriptor, Protocol, ReplicaMember, voters, votes};
 use atoll_cluster::placement::{Defects, Rules};
 use atoll_cluster::plan::members;
-use atoll_cluster::report::{ReplicaReport, Reports, ShardSize};
+use atoll_cluster::report::{ReplicaReport, Reports, ShardSize, WAITING_FOR_ANOTHER_SNAPSHOT};
 use atoll_cluster::routing::first_voter;
 use atoll_cluster::usage::{ClusterUsage, NodeUsage};
 
@@ -396,7 +396,14 @@ impl<'a> View<'a> {
 
     /// Whether the group reports no unfinished change.
     pub(super) fn is_settled(&self, shard: &Descriptor) -> bool {
-        self.is_available(shard) && self.leader(shard).is_none_or(|it| it.waiting_for.is_empty())
+        let is_read_replica =
+            |it: &ReplicaMember| self.catalog.is_read_replica(shard.shard, it.node);
+        let is_done = |leader: &ReplicaReport| match leader.waiting_for.as_str() {
+            // A read replica behind a slow link gets one snapshot after the other.
+            WAITING_FOR_ANOTHER_SNAPSHOT => shard.members.iter().any(is_read_replica),
+            other => other.is_empty(),
+        };
+        self.is_available(shard) && self.leader(shard).is_none_or(is_done)
     }
 
     /// Whether all members work, as changes that are not urgent require.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{NodeId, Time, injected_bug};
+use atoll_cluster::Catalog;
 
 use crate::catch_ups::{Receiver, Transfer};
 use crate::health::CatchUpLoad;
@@ -48,11 +49,12 @@ impl CatchUpQueue {
 
     /// What the node's health monitor needs to know.
     #[must_use]
-    pub fn load(&self, now: Time) -> CatchUpLoad {
+    pub fn load(&self, now: Time, catalog: &Catalog) -> CatchUpLoad {
         // CATCH-UP-3. The shards that wait behind a running transfer need their logs too.
         let all = || self.transfers.iter().map(|((_, node), it)| (*node, it));
         let running = all().filter(|(_, it)| it.makes_progress(now));
-        let nodes: BTreeSet<NodeId> = running.map(|(node, _)| node).collect();
+        let mut nodes: BTreeSet<NodeId> = running.map(|(node, _)| node).collect();
+        nodes.retain(|node| self.must_catch_up(*node, catalog));
         let awaited = all().filter(|(node, it)| nodes.contains(node) && it.is_alive(now));
         let log_pressure = awaited.map(|(_, it)| it.lag.log_pressure).max();
         let log_pressure = log_pressure.filter(|_| !injected_bug!(WritersOutrunReceiver));
@@ -61,10 +63,18 @@ impl CatchUpQueue {
 
     /// Whether a limit on the rate of snapshots would slow writers down, or keep a shard without a quorum.
     #[must_use]
-    pub fn delays_writers(&self, now: Time) -> bool {
+    pub fn delays_writers(&self, now: Time, catalog: &Catalog) -> bool {
         let blocks =
             |it: &Transfer| it.lag.needs_snapshot && it.lag.blocks_quorum && it.is_running(now);
-        self.transfers.values().any(blocks) || self.load(now).log_pressure > 0
+        self.transfers.values().any(blocks) || self.load(now, catalog).log_pressure > 0
+    }
+
+    /// Read replicas may stay behind. But their transfers must end if the node also lacks another shard,
+    /// which may wait behind them.
+    fn must_catch_up(&self, node: NodeId, catalog: &Catalog) -> bool {
+        let mut receivers = self.transfers.keys().filter(|(_, to)| *to == node);
+        receivers.any(|(shard, _)| !catalog.is_read_replica(*shard, node))
+            || injected_bug!(LearnerSlowsWriters)
     }
 
     fn count(&mut self, bytes: u64, now: Time) {

@@ -1,9 +1,7 @@
 //! A lane's report to the balancer. It wakes no group and changes no replicated state.
 
 use atoll_cluster::ResponseBody;
-use atoll_cluster::report::{
-    LaneReport, ReplicaReport, WAITING_FOR_ANOTHER_SNAPSHOT, WAITING_FOR_RESIZE,
-};
+use atoll_cluster::report::{LaneReport, ReplicaReport, WAITING_FOR_ANOTHER_SNAPSHOT};
 use atoll_cluster::usage::LaneUsage;
 use atoll_state_machine::StateMachine;
 
@@ -121,9 +119,7 @@ impl Replica {
             is_leader: self.leads() && has_state,
             is_ready: has_state && self.incoming.is_none(),
             waiting_for: match self.members.waits_for.as_str() {
-                what if what != WAITING_FOR_RESIZE && self.repeats_snapshot() => {
-                    WAITING_FOR_ANOTHER_SNAPSHOT
-                }
+                "" if self.repeats_snapshot() => WAITING_FOR_ANOTHER_SNAPSHOT,
                 what => what,
             }
             .to_owned(),

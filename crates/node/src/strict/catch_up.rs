@@ -5,7 +5,8 @@
 //! node is down, each replica keeps its log without being told. docs/design/catching-up.md has the
 //! whole design.
 //!
-//! * **CATCH-UP-1** A replica gets one snapshot, whoever leads meanwhile, as long as its sender runs.
+//! * **CATCH-UP-1** A replica gets one snapshot, whoever leads meanwhile, as long as its sender runs
+//!   and the log stays within its limit.
 
 use atoll_base::{Entry, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
 use atoll_raft::{Body, Progress, SendState};

@@ -4,7 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId};
+use atoll_base::{NodeId, Role, ShardId};
+use atoll_cluster::catalog::balance::{Move, MoveReason};
+use atoll_cluster::catalog::operation::{Goal, MemberGoal};
+use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::{RequestBody, plan};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_replica::PeerBody;
@@ -89,7 +92,8 @@ fn fill_segments(cluster: &mut Cluster, segments: usize) {
 
 fn pressure(cluster: &mut Cluster) -> u8 {
     cluster.run(SECOND / 2);
-    cluster.nodes[&NodeId(1)].catch_up_queue.load(cluster.now).log_pressure
+    let sender = &cluster.nodes[&NodeId(1)];
+    sender.catch_up_queue.load(cluster.now, &sender.view).log_pressure
 }
 
 #[test]
@@ -196,6 +200,31 @@ fn only_a_receiver_that_makes_progress_slows_writers() {
 }
 
 #[test]
+fn learner_slows_writers_only_while_a_move_or_an_operation_waits_for_it() {
+    let mut cluster = with_dead_node(0);
+    let learner = NodeId(4);
+    cluster.join(learner.0);
+    limit_chunks(&mut cluster, 10);
+    let shard = cluster.descriptor(DATA);
+    let addition = Move { from: None, to: Some(learner), reason: MoveReason::Zone };
+    cluster.change(|it| plan::balance::start_move_as(it, &shard, addition, Role::Learner));
+    set_link(&mut cluster, learner, true);
+    cluster.run(2 * SECOND);
+    fill_segments(&mut cluster, 18);
+    assert_eq!(pressure(&mut cluster), 50);
+
+    cluster.change(|it| Ok(Some(plan::balance::finish_move(it, DATA))));
+    assert_eq!(pressure(&mut cluster), 0);
+
+    let promotion = Goal::Members(learner, None, MemberGoal::Promote);
+    cluster.change(|it| match plan::operation::submit(it, &promotion, SECOND)? {
+        Submission::Record(_, txn) => Ok(Some(txn)),
+        Submission::Running(_) => Ok(None),
+    });
+    assert_eq!(pressure(&mut cluster), 50);
+}
+
+#[test]
 fn power_loss_during_a_large_snapshot_costs_another_one_and_no_vote() {
     let mut cluster = with_dead_node(0);
     limit_chunks(&mut cluster, 40);
@@ -228,7 +257,10 @@ fn snapshot_is_urgent_once_the_quorum_needs_it() {
     let mut cluster = with_dead_node(0);
     limit_chunks(&mut cluster, 10);
     bring_back(&mut cluster);
-    let delays = |it: &Cluster| it.nodes[&NodeId(1)].catch_up_queue.delays_writers(it.now);
+    let delays = |it: &Cluster| {
+        let sender = &it.nodes[&NodeId(1)];
+        sender.catch_up_queue.delays_writers(it.now, &sender.view)
+    };
     assert!(!delays(&cluster));
     cluster.crash(NodeId(2));
     set_link(&mut cluster, NodeId(2), false);

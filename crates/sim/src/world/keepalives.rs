@@ -81,7 +81,8 @@ impl SimNode {
             backlog: 0,
             has_peers: shell.shape.all_nodes() > 1,
         };
-        running.monitor.on_catch_up_load(running.catch_up_queue.load(self.clock.monotonic(now)));
+        let load = running.catch_up_queue.load(self.clock.monotonic(now), &running.view);
+        running.monitor.on_catch_up_load(load);
         if running.monitor.observe(self.clock.monotonic(now), seen) {
             let health = running.monitor.health().clone();
             let (faults, time) = (&health.faults, &health.time);

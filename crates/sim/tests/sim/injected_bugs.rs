@@ -103,6 +103,16 @@ fn quiet_shard_that_keeps_a_long_log_is_caught() {
 }
 
 #[test]
+fn read_replica_that_slows_writers_is_caught() {
+    let mut options = slow_move::MoveOptions::new(1_000_000, 250_000);
+    options.rate = 200;
+    atoll_base::injected_bug::inject(Some(InjectedBug::LearnerSlowsWriters));
+    let caught = slow_move::run_with_read_replica(&options);
+    atoll_base::injected_bug::inject(None);
+    assert_eq!(caught.expect_err("a violation").checker, "one snapshot");
+}
+
+#[test]
 fn wasteful_ways_to_catch_up_are_caught() {
     for (bug, seed) in [
         (InjectedBug::SnapshotEndsWithLeadership, 0),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_cluster::Protocol;
-use atoll_sim::slow_move::{MoveOptions, run, run_beside_busy_shard};
+use atoll_sim::slow_move::{MoveOptions, run, run_beside_busy_shard, run_with_read_replica};
 
 const MB: u64 = 1_000_000;
 const PROTOCOLS: [Protocol; 3] = [Protocol::Raft, Protocol::PrimaryBackup, Protocol::Leaderless];
@@ -56,5 +56,14 @@ fn slow_copy_of_a_quiet_shard_does_not_slow_a_busy_one() {
         let mut options = options(protocol, MB, MB / 10);
         options.rate = 200;
         assert_eq!(run_beside_busy_shard(&options).err(), None, "{protocol:?}");
+    }
+}
+
+#[test]
+fn read_replica_behind_a_slow_link_slows_no_writer() {
+    for protocol in PROTOCOLS {
+        let mut options = options(protocol, MB, MB / 4);
+        options.rate = 200;
+        assert_eq!(run_with_read_replica(&options).err(), None, "{protocol:?}");
     }
 }

@@ -47,7 +47,7 @@ pub struct Node {
     /// When a server would have restarted for a damaged value.
     pub rebuild_at: Option<Time>,
     pub catch_up_queue: CatchUpQueue,
-    view: Catalog,
+    pub view: Catalog,
 }
 
 impl Node {

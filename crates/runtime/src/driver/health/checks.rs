@@ -38,8 +38,10 @@ impl NodeContext {
         let before = Fault::ALL.map(|(fault, _)| self.health.has(fault));
         let (wall, backlog) = (Clock::wall(), self.engine.backlog().percent());
         let seen = Observation { wall, log, is_out_of_connections, backlog, has_peers };
-        let load = lock(&self.catch_up_queue).load(self.now());
-        let delays_writers = lock(&self.catch_up_queue).delays_writers(self.now());
+        let (load, delays_writers) = self.catalog.with(|catalog| {
+            let queue = lock(&self.catch_up_queue);
+            (queue.load(self.now(), catalog), queue.delays_writers(self.now(), catalog))
+        });
         self.snapshots.is_suspended.store(delays_writers, Relaxed);
         let changed = self.health.observe(seen, load);
         let correction = self.health.time().0.wrapping_sub(Clock::wall().0).cast_signed();

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, ShardId};
 use atoll_cluster::Protocol;
+use atoll_cluster::catalog::operation::{Goal, MemberGoal};
 use atoll_cluster::catalog::region::Region;
+use atoll_cluster::plan::operation::Submission;
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
@@ -70,27 +72,56 @@ impl LargeCluster {
     }
 
     pub(crate) fn copy_quiet_shard(options: &MoveOptions) -> Result<(), Violation> {
-        let scale = ScaleOptions::new(FOUNDERS + 1, 1);
-        let mut this = Self::start_with(&scale, FOUNDERS, |shell| shrink_limits(shell, false))?;
-        let quiet = this.create_filled("quiet", options)?;
-        let busy = this.create_filled("busy", &MoveOptions::new(0, 0))?;
-        this.world.fabric.network.use_distances(distances(options));
-        this.join(FOUNDERS + 1)?;
-        let (load, mut ctx) = this.load();
-        (load.shards, load.value) = ([vec![busy; 49], vec![quiet]].concat(), vec![7; 4_000].into());
-        load.run_at(options.rate, &mut ctx);
-        this.run_for(Duration::from_secs(2))?;
-        this.change(|it| plan::members::add(it, quiet, DISTANT, Role::Learner))?;
+        let (mut this, quiet) = Self::begin_copy(options, 49)?;
+        // Without this operation the learner is a read replica, which never slows writers down.
+        let goal = Goal::Members(DISTANT, Some(quiet), MemberGoal::Add(Role::Voter));
+        this.change(|it| match plan::operation::submit(it, &goal, SHORT_BOUND)? {
+            Submission::Record(_, txn) => Ok(Some(txn)),
+            Submission::Running(_) => Ok(None),
+        })?;
         let (began, wanted) = (this.world.fabric.now(), this.progress(NodeId(1), quiet));
         let bound = Duration::from_secs(2 * options.shard_bytes / options.bytes_per_second);
         while this.progress(DISTANT, quiet) < wanted {
-            this.run_for(STEP)?;
-            let (took, latency) = (this.world.fabric.now().since(began), this.load().0.latency_max);
-            require(took < bound && latency < 2 * STEP, CHECKER, || {
-                format!("CATCH-UP-3: after {took:?} of the copy, the slowest put took {latency:?}")
-            })?;
+            this.require_quick_puts_for(STEP)?;
+            let took = this.world.fabric.now().since(began);
+            require(took < bound, CHECKER, || format!("REGION-5: the copy took over {took:?}"))?;
         }
         this.verify()
+    }
+
+    pub(crate) fn outrun_read_replica(options: &MoveOptions) -> Result<(), Violation> {
+        let (mut this, shard) = Self::begin_copy(options, 0)?;
+        this.require_quick_puts_for(Duration::from_secs(8))?;
+        this.run_load(0);
+        let wanted = this.progress(NodeId(1), shard);
+        this.wait(Duration::from_secs(120), |it| {
+            (it.progress(DISTANT, shard) < wanted).then(|| "the learner is behind".to_owned())
+        })?;
+        this.verify()
+    }
+
+    /// Adds a distant learner to a shard under load. For each put to that shard, another shard gets
+    /// `other_puts`.
+    fn begin_copy(options: &MoveOptions, other_puts: usize) -> Result<(Self, ShardId), Violation> {
+        let scale = ScaleOptions::new(FOUNDERS + 1, 1);
+        let mut this = Self::start_with(&scale, FOUNDERS, |shell| shrink_limits(shell, false))?;
+        let copied = this.create_filled("copied", options)?;
+        let other = this.create_filled("other", &MoveOptions::new(0, 0))?;
+        this.world.fabric.network.use_distances(distances(options));
+        this.join(FOUNDERS + 1)?;
+        let (load, mut ctx) = this.load();
+        load.shards = [vec![other; other_puts], vec![copied]].concat();
+        load.value = vec![7; 4_000].into();
+        load.run_at(options.rate, &mut ctx);
+        this.run_for(Duration::from_secs(2))?;
+        this.change(|it| plan::members::add(it, copied, DISTANT, Role::Learner))?;
+        Ok((this, copied))
+    }
+
+    fn require_quick_puts_for(&mut self, duration: Duration) -> Result<(), Violation> {
+        self.run_for(duration)?;
+        let latency = self.load().0.latency_max;
+        require(latency < 2 * STEP, CHECKER, || format!("CATCH-UP-3: a put took {latency:?}"))
     }
 
     /// Creates a keyspace of one shard on the first nodes, and writes its values.
