@@ -59,6 +59,8 @@ pub(crate) struct Transfer {
     pub(crate) stalls_at: Option<Time>,
     done_bytes: u64,
     bytes_per_second: u64,
+    /// The time that this rate covers.
+    averaged_ms: u64,
     reported_at: Time,
 }
 
@@ -89,7 +91,9 @@ impl Transfer {
         let from = before.position.filter(|_| before.needs_snapshot == lag.needs_snapshot);
         let bytes = lag.position.zip(from).map_or(0, |(to, from)| to.saturating_sub(from));
         let ms = now.since(std::mem::replace(&mut self.reported_at, now)).as_millis() as u64;
-        let weight = if self.done_bytes == 0 { 1 } else { AVERAGE_MS };
+        // The first bytes arrive in a burst, so they weigh only as much as the time that they took.
+        let weight = if self.done_bytes == 0 { 1 } else { self.averaged_ms };
+        self.averaged_ms = (weight + ms).min(AVERAGE_MS);
         self.bytes_per_second = (self.bytes_per_second * weight + bytes * 1000) / (weight + ms);
         self.done_bytes += bytes;
         if bytes > 0 || lag.is_installing != before.is_installing {
@@ -178,5 +182,20 @@ impl CatchUps {
             it
         };
         self.transfers.iter().map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_at_the_start_does_not_inflate_the_rate() {
+        let mut transfer = Transfer::default();
+        for (ms, position) in [(0, 0), (10, 1_000), (1_000, 2_000), (2_000, 3_000)] {
+            let lag = Lag { position: Some(position), ..Lag::default() };
+            transfer.update(lag, Time::from_millis(ms));
+        }
+        assert!((1_000..=1_500).contains(&transfer.bytes_per_second), "{transfer:?}");
     }
 }
