@@ -5,6 +5,7 @@ mod lost_values;
 mod values;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,9 +27,10 @@ fn value(n: u64) -> String {
 
 /// Flips one bit of the file's byte at `offset`.
 pub(crate) fn flip(path: &Path, offset: usize) {
-    let mut bytes = std::fs::read(path).expect("the file is there");
-    bytes[offset] ^= 0x10;
-    std::fs::write(path, bytes).expect("the file can be written");
+    let byte = std::fs::read(path).expect("the file is there")[offset];
+    // A running node may read the file, so it must never be truncated.
+    let file = std::fs::File::options().write(true).open(path).expect("the file can be opened");
+    file.write_all_at(&[byte ^ 0x10], offset as u64).expect("the file can be written");
 }
 
 fn files_below(folder: &Path) -> Vec<PathBuf> {

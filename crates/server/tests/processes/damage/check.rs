@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use atoll_client::{CheckOutcome, Client, Copies, Descriptor};
+use atoll_client::{CheckOutcome, Client, Copies, Descriptor, Options};
 use atoll_storage::{Direction, Engine, LsmEngine, LsmOptions, Tree, WriteBatch};
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1::CheckClusterRequest;
@@ -21,7 +21,11 @@ const PROTOCOLS: [&str; 3] = ["raft", "primary-backup", "leaderless"];
 async fn start(settings: &[&str]) -> (Cluster, Client) {
     let short_logs = ["--persist-interval=500ms", "--log-keep-entries=0"];
     let cluster = Cluster::start(3, &[&short_logs, settings].concat()).await;
-    let client = cluster.client(LONG).await;
+    // A check reports a node that it can't connect to in time, so that time must suit a busy machine.
+    let options = Options { timeout: LONG, connect_timeout: LONG, ..Options::default() };
+    let addresses = cluster.all().map(|node| cluster.client_address(node));
+    let client = Client::builder().addresses(addresses).options(options).connect().await;
+    let client = client.expect("the cluster is there");
     done(&cluster, &["cluster", "balance", "off"]).await;
     for protocol in PROTOCOLS {
         create(&cluster, protocol, protocol, "3").await;
