@@ -7,15 +7,16 @@ use atoll_base::{Code, Failure, Feature, KeyspaceId, NodeId, Role, ShardId, cov_
 use bytes::Bytes;
 
 use super::txn::{compare, puts, unchanged_shard};
-use super::{SHARDS_MAX, members, set};
+use super::{SHARDS_MAX, SplitPlan, members, set};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{
     BalanceSettings, KeyspacePolicy, Kind, Move, MoveReason, MoveRecord, NodePolicy, Pin,
     ShardPolicy, Table,
 };
 use crate::catalog::rebalance::{Limits, Step};
+use crate::catalog::replica_goal::ReplicaGoal;
 use crate::copysets::Copysets;
-use crate::descriptor::Descriptor;
+use crate::descriptor::{Descriptor, votes};
 use crate::placement::Rules;
 
 const SPLIT_SIZE_MIN: u64 = 64 << 10;
@@ -115,12 +116,28 @@ pub fn update_keyspace(
     update(catalog, &catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = new)
 }
 
-/// Plans to let the balancer merge a shard that it has split off.
-///
-/// # Errors
-/// As [`ClusterFormat::require`](atoll_base::ClusterFormat::require).
-pub fn mark_mergeable(catalog: &Catalog, shard: ShardId) -> Planned {
-    update(catalog, &catalog.balance().shards, shard.0, |it| it.is_mergeable = true)
+/// Plans the policy of the shard that a split creates. The balancer merges only what it has split off.
+#[must_use]
+pub fn child_policy(catalog: &Catalog, split: &SplitPlan, is_mergeable: bool) -> TxnOp {
+    let policy = ShardPolicy { pin: inherited_pin(catalog, &split.parent), is_mergeable };
+    let mut txn = TxnOp::default();
+    if policy != ShardPolicy::default() {
+        set(&mut txn, &catalog.balance().shards, split.child.shard.0, Some(&policy));
+    }
+    txn
+}
+
+/// The pin that follows the keys of `shard` through a split or merge: one without which the balancer
+/// would remove copies (CATALOG-5). Any other pin stays behind, so that a growing keyspace spreads.
+pub(super) fn inherited_pin(catalog: &Catalog, shard: &Descriptor) -> Pin {
+    let has_spare_votes = match catalog.replica_goal(shard.keyspace) {
+        Some(ReplicaGoal::Exactly(count)) => votes(shard) > count,
+        _ => Rules::explicit(catalog, shard.keyspace).is_some_and(|it| votes(shard) > it.replicas),
+    };
+    match catalog.balance().shard(shard.shard).pin {
+        Pin::Members if has_spare_votes => Pin::Members,
+        _ => Pin::None,
+    }
 }
 
 /// Adds a pin to an operator's change of a shard, so that the balancer does not undo it.

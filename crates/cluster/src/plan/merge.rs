@@ -13,6 +13,7 @@
 use atoll_api::TxnOp;
 use atoll_base::{Code, Failure, Feature, LogIndex, NodeId, Role, ShardId, injected_bug};
 
+use super::balance::{inherited_pin, with_pin};
 use super::shards::{check_reshapable, quorum_waits_for};
 use super::txn::{change, join};
 use crate::catalog::Catalog;
@@ -61,7 +62,11 @@ pub fn neighbors<'a>(
 /// As [`neighbors`]; `PreconditionFailed` if their members differ.
 pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<TxnOp>, Failure> {
     let Some([left, right]) = neighbors(catalog, keyspace, key)? else { return Ok(None) };
-    if let Some(member) = only_in(left, right).chain(only_in(right, left)).next() {
+    let differing = only_in(left, right).chain(only_in(right, left));
+    // A node with two roles is the cause: moves resolve all other differences.
+    let is_in_one =
+        |it: &&ReplicaMember| left.role_of(it.node).and(right.role_of(it.node)).is_none();
+    if let Some(member) = differing.min_by_key(is_in_one) {
         let text = format!(
             "shards {} and {} can't be merged: node {} does not have the same role in both",
             left.shard, right.shard, member.node
@@ -190,11 +195,13 @@ fn commit(catalog: &Catalog, [left, right]: [&Descriptor; 2], statuses: &[Replic
     if !missing.is_empty() {
         return Step::Wait(missing);
     }
+    let pin = with_pin(catalog, left.shard, inherited_pin(catalog, right), None);
     let absorbing = Some(Merge::Absorbing { right: right.shard, closed_at: right.epoch });
     let merged = Some(Merge::Merged { left: left.shard, absorbed_at: left.epoch.next() });
     let left = Descriptor { end: right.end.clone(), ..with(left, absorbing) };
     let mut txn = write(catalog, [Descriptor { dropped: true, ..with(right, merged) }, left]);
     txn.then.extend(super::in_sync::delete_record(catalog, right.shard));
+    join(&mut txn, pin.unwrap_or_default());
     Step::Change(txn)
 }
 

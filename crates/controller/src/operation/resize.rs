@@ -55,10 +55,8 @@ impl Pass<'_> {
             Some(whole) => self.check_members(whole, "split")?,
             None => {}
         }
-        if self.memory.is_mergeable {
-            let mark = balance::mark_mergeable(catalog, split.child.shard)?;
-            plan::txn::join(&mut split.txn, mark.unwrap_or_default());
-        }
+        let policy = balance::child_policy(catalog, &split, self.memory.is_mergeable);
+        plan::txn::join(&mut split.txn, policy);
         (self.operation.shard, self.operation.stage) = (split.parent.shard, Stage::Changed);
         Ok(split.txn)
     }

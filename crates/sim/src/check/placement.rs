@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{InSyncRecord, NodeId, ShardId, cov_mark};
 use atoll_cluster::catalog::NodeRecord;
-use atoll_cluster::catalog::balance::NodeMode;
+use atoll_cluster::catalog::balance::{NodeMode, Pin};
 use atoll_cluster::catalog::operation::{Goal, MemberGoal, Operation};
+use atoll_cluster::descriptor::votes;
 use atoll_cluster::plan::operation::unfinished as operations;
 use atoll_cluster::report::Reports;
 use atoll_cluster::{Catalog, Protocol};
@@ -100,7 +101,9 @@ impl Placement {
         }
         let changed = after.balance().changed_policies(before.balance());
         for shard in changed.into_iter().filter(|it| Some(*it) != pinned) {
-            if after.balance().shard(shard).pin > before.balance().shard(shard).pin {
+            if after.balance().shard(shard).pin > before.balance().shard(shard).pin
+                && !inherits_pin(before, after, shard)
+            {
                 return Err(format!("shard {shard} is pinned"));
             }
         }
@@ -114,6 +117,16 @@ impl Placement {
         }
         Ok(())
     }
+}
+
+/// Whether the shard has taken keys from a pinned one that has more votes than its keyspace asks for.
+fn inherits_pin(before: &Catalog, after: &Catalog, shard: ShardId) -> bool {
+    let Some(new) = after.live_shard(shard) else { return false };
+    // Allowed by docs/operations.md: "a split or merge passes the pin on with the keys"
+    before.shards_in(new.keyspace, &new.start, new.end.as_deref()).any(|old| {
+        before.balance().shard(old.shard).pin == Pin::Members
+            && before.replicas_wanted(old.keyspace) < Some(votes(old))
+    })
 }
 
 /// BALANCE-3, whoever has started the move.
@@ -192,7 +205,6 @@ fn is_needed(catalog: &Catalog, shard: ShardId, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use atoll_cluster::catalog::balance::Pin;
     use atoll_cluster::plan::{self, BootstrapNode, balance};
     use atoll_state_machine::{TxnOp, TxnStep};
 

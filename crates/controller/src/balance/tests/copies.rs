@@ -234,3 +234,22 @@ fn restore_of_a_smaller_backup_keeps_the_copies_and_the_goal() {
         assert!(model.catalog.in_sync(right).is_none_or(|it| it.nodes.len() == 4));
     }
 }
+
+#[test]
+fn copies_that_a_pin_protects_outlast_a_merge_and_a_split() {
+    let (mut model, [left, right]) = two_shards(Protocol::Raft);
+    model.apply(|c| plan::region::set_replicas(c, "orders", 3));
+    for node in [4, 5] {
+        model.run(&goal(node, Some(right), MemberGoal::Add(Role::Voter)));
+    }
+    let keyspace = model.shard(left).keyspace;
+    for resize in [Goal::Merge, Goal::Split] {
+        model.run(&resize("orders".to_owned(), "m".into()));
+        model.settle();
+        let shard = model.catalog.shard_of(keyspace, b"z").unwrap().shard;
+        assert_eq!(model.with_role(shard, Role::Voter), [1, 2, 3, 4, 5]);
+    }
+    model.apply(|c| Ok(balance::unpin(c)));
+    model.settle();
+    assert_eq!(model.members(left).len(), 3);
+}
