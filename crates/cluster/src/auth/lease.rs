@@ -2,7 +2,7 @@
 //!
 //! Using it needs a permission on all that depends on it: its keys, its locks, and the streams that
 //! its workers consume. Another user than its owner may attach only what the owner may write, and
-//! revoke it while it is empty only with all of the owner's permissions to write.
+//! renew or revoke it while it is empty only with all of the owner's permissions to write.
 //!
 //! Only the shard knows the names and the owner, so for a caller without a permission on the whole
 //! keyspace a check ends in a [`LeaseCheck`], which the gateway completes. That result must come

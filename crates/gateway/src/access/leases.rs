@@ -207,7 +207,8 @@ impl Search {
         }
     }
 
-    /// Whether the request would lock the owner out of its lease, or end a lease that is not shared.
+    /// Whether the request would lock the owner out of its lease, or decide when a lease ends
+    /// that is not shared.
     async fn takes_from_owner(&self, lease: &LeaseAt, owner: &Rights) -> Result<bool, Failure> {
         let (write, name) = (Action::Write, self.keyspace.name());
         match self.usage {
@@ -216,7 +217,7 @@ impl Search {
                 let mut names = self.attached[first..].iter().take_while(|(_, id)| *id == lease.1);
                 Ok(names.any(|(key, _)| !owner.allows(write, name, key, &KeyEnd::Single)))
             }
-            LeaseUse::Revoke => {
+            LeaseUse::Revoke | LeaseUse::Renew | LeaseUse::RenewCopy => {
                 let may_write =
                     |it: &KeyRange| self.rights.allows(write, name, &it.start, &it.key_end());
                 let ranges = owner.ranges(write, name);
@@ -229,7 +230,7 @@ impl Search {
                 let first_name = |copy: &LeaseStatus, _: Option<&str>| copy.keys.first().cloned();
                 Ok(self.keyspace.search_lease(lease.clone(), &[], first_name).await?.is_none())
             }
-            LeaseUse::Show | LeaseUse::Renew | LeaseUse::RenewCopy => Ok(false),
+            LeaseUse::Show => Ok(false),
         }
     }
 }

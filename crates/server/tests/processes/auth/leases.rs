@@ -72,11 +72,13 @@ async fn leases_of_another_team_are_refused_over_grpc_and_etcd() {
     let mut leases = etcd_stub::lease_client::LeaseClient::new(app.channel.clone());
     leases.lease_grant(app.request(etcd::LeaseGrantRequest { ttl: 600, id: 7 })).await.unwrap();
     root.keyspace("default").leases().grant_only(Some(LeaseId(7)), LONG * 10).await.unwrap();
+    let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
+    let denied = Some(tonic::Code::PermissionDenied);
+    // The last calls renew and revoke the leases, which stay empty.
+    assert_eq!(use_lease_7(&guest, "app/".into()).await[7..], [denied; 4]);
     for keyspace in ["default", "etcd"] {
         root.keyspace(keyspace).put_with(put("app/key", LeaseId(7))).await.unwrap();
     }
-    let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
-    let denied = Some(tonic::Code::PermissionDenied);
     assert_eq!(use_lease_7(&guest, "z/".into()).await, [denied; 11]);
     assert_eq!(use_lease_7(&app, "app/".into()).await, [None; 11]);
 }
@@ -172,9 +174,11 @@ async fn empty_lease_stays_with_its_owner_unless_it_is_shared() {
     root.split("default", "m").await.unwrap();
     let after_split = own.leases().grant(LONG).await.unwrap();
     for id in [before_split.id(), after_split.id()] {
+        assert_denied(other.leases().renew(id).await);
         assert_denied(other.leases().revoke(id).await);
         assert_denied(other.put_with(put("z/key", id)).await);
         other.put_with(put("app/both/key", id)).await.unwrap();
+        assert!(other.leases().renew(id).await.unwrap().is_some());
         assert_denied(other.put_with(put("z/key", id)).await);
         assert!(own.leases().renew(id).await.unwrap().is_some());
         assert_eq!(other.leases().revoke(id).await, Ok(1));
