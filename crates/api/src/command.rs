@@ -119,7 +119,7 @@ pub enum Op {
     OwnedGrant(Box<OwnedGrant>),
     /// A transaction that can't read history which etcd's clients have compacted. Since format 6.
     EtcdTxn(TxnOp),
-    /// Makes a stream or a semaphore that belongs to a user. Since format 6.
+    /// A command of a user who has a share of the shard. Since format 6.
     Owned(Box<OwnedOp>),
 }
 

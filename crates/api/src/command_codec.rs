@@ -236,7 +236,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_OWNED => {
             let (user, number) = (r.string("user")?.into(), r.u8("owned command")?);
             let op = (number != OP_OWNED).then(|| decode_op(number, r)).transpose()?;
-            let op = op.filter(Op::may_be_owned).ok_or_else(|| unknown("owned command", number))?;
+            let op = op.ok_or_else(|| unknown("owned command", number))?;
             Op::Owned(Box::new(OwnedOp { user, op }))
         }
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),

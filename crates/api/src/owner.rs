@@ -1,4 +1,4 @@
-//! Who has asked for a lease, since format 4, or for a stream or semaphore, since format 6.
+//! Who has asked for a lease, since format 4, or has sent any command, since format 6.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,12 +35,12 @@ pub struct OwnedGrant {
     pub owner: Owner,
 }
 
-/// A command whose stream or semaphore counts against a user's share of the shard.
+/// A command of a user. What the shard stores for it counts against that user's shares.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnedOp {
     /// The name of the user.
     pub user: Arc<str>,
-    /// The creation of a stream, or the setting of a semaphore.
+    /// Any command that names no user itself.
     pub op: Op,
 }
 
@@ -112,7 +112,34 @@ impl Op {
         }
     }
 
-    pub(crate) fn may_be_owned(&self) -> bool {
+    /// The command without its user.
+    #[must_use]
+    pub fn without_user(&self) -> &Self {
+        if let Self::Owned(owned) = self { &owned.op } else { self }
+    }
+
+    /// Removes the user of the command, and returns it.
+    pub fn take_user(&mut self) -> Option<Arc<str>> {
+        let Self::Owned(owned) = self else { return None };
+        let user = owned.user.clone();
+        *self = owned.op.take();
+        Some(user)
+    }
+
+    /// Replaces the user of the command. Naming one needs format 6.
+    pub fn replace_user(&mut self, user: Option<Arc<str>>) {
+        self.take_user();
+        if let Some(user) = user {
+            *self = Self::Owned(Box::new(OwnedOp { user, op: self.take() }));
+        }
+    }
+
+    /// Moves the command out, and leaves a placeholder.
+    fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::ExpireKeys)
+    }
+
+    fn has_creator(&self) -> bool {
         matches!(
             self,
             Self::Lock(LockOp::SetSemaphore { .. })
@@ -125,13 +152,8 @@ impl Op {
 
     /// Replaces the user for whom a stream or semaphore is made. Other commands stay as they are.
     pub fn replace_creator(&mut self, owner: impl FnOnce() -> Option<Owner>) {
-        if let Self::Owned(owned) = self {
-            *self = owned.op.clone();
-        }
-        if self.may_be_owned()
-            && let Some(owner) = owner().filter(|it| it.has_share)
-        {
-            *self = Self::Owned(Box::new(OwnedOp { user: owner.user.into(), op: self.clone() }));
+        if self.without_user().has_creator() {
+            self.replace_user(owner().filter(|it| it.has_share).map(|it| it.user.into()));
         }
     }
 }

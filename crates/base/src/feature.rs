@@ -304,7 +304,7 @@ features! {
         SessionArchive = "archived sessions",
         /// The shard decides whether a past revision is compacted for etcd's clients.
         EtcdCompactionChecks = "checks of etcd's compactions",
-        /// Streams, semaphores and claims on locks count against the share of their user.
+        /// Streams, locks, transactions, fencing marks and sessions count against their user's share.
         ResourceOwners = "owners of streams and locks",
         /// Requests whose work the budgets of earlier formats miss are charged, divided or refused.
         WorkBudgets = "budgets of work",

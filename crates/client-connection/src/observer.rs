@@ -30,6 +30,11 @@ pub trait Observer: Send + Sync {
     fn is_awaited(&self) -> bool {
         false
     }
+
+    /// The user against whose shares of a shard the commands count.
+    fn limited_user(&self) -> Option<Arc<str>> {
+        None
+    }
 }
 
 /// Wraps times, so that a link can deliver them in one batch with their response.
@@ -57,6 +62,11 @@ pub fn inherited<F: Future>(work: F) -> impl Future<Output = F::Output> {
 /// Returns [`Observer::is_awaited`] of the current task's observer; false without one.
 pub fn is_awaited() -> bool {
     OBSERVER.try_with(|it| it.as_ref().is_some_and(|it| it.is_awaited())).unwrap_or(false)
+}
+
+/// Returns [`Observer::limited_user`] of the current task's observer.
+pub fn limited_user() -> Option<Arc<str>> {
+    current()?.limited_user()
 }
 
 fn current() -> Option<Arc<dyn Observer>> {

@@ -240,6 +240,7 @@ impl<'a> RequestDescription<'a> {
     }
 
     fn command(Command { id, op }: &'a Command) -> Self {
+        let op = op.without_user();
         let waits = matches!(op, Op::Lock(LockOp::Acquire(acquire)) if acquire.wait != Wait::No);
         Self {
             partition_right: PartitionRight::Command(op),

@@ -107,12 +107,12 @@ impl OldClients {
 
     /// Whether [`Self::visit_copies`] serves this request from a library of format 1.
     pub(super) fn may_have_copies(&self, request: &ShardRequest) -> bool {
-        let is_for_lease = matches!(
-            request.body,
-            RequestBody::KeepAlive { .. }
-                | RequestBody::Lease { .. }
-                | RequestBody::Command(Command { op: Op::Lease(LeaseOp::Revoke { .. }), .. })
-        );
+        let is_for_lease = match &request.body {
+            RequestBody::Command(Command { op, .. }) => {
+                matches!(op.without_user(), Op::Lease(LeaseOp::Revoke { .. }))
+            }
+            body => matches!(body, RequestBody::KeepAlive { .. } | RequestBody::Lease { .. }),
+        };
         is_for_lease && self.locate(request).is_some()
     }
 
@@ -135,7 +135,8 @@ impl OldClients {
             RequestBody::Lease { id, keys } => {
                 keyspace.lease_status(&key, id, keys).await.map(ResponseBody::Lease)
             }
-            RequestBody::Command(revoke) => {
+            RequestBody::Command(mut revoke) => {
+                revoke.op.take_user();
                 keyspace.carry_out(&key, revoke).await.map(ResponseBody::Command)
             }
             _ => Err(Failure::new(Code::Internal, "the request names no lease")),

@@ -218,7 +218,7 @@ fn written_bytes(body: &RequestBody) -> Option<usize> {
                 Target::Txn(txn) | Target::Part(txn) => may_write(txn),
                 Target::Shard | Target::Name(_) | Target::Stream(_) => {
                     it.messages.len() + it.conditional_messages.len() > 0
-                        || matches!(command.op, Op::Load(_))
+                        || matches!(command.op.without_user(), Op::Load(_))
                 }
             };
             (has_data && it.space != Space::Frees).then(|| {

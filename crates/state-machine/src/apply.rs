@@ -81,6 +81,7 @@ impl StateMachine {
             events: Vec::new(),
             lost_previous: Default::default(),
             own_work: Default::default(),
+            user: None,
             stamp: Timestamp::default(),
             earlier_ms: 0,
             changed_by: Timestamp::default(),
@@ -140,6 +141,7 @@ impl ApplyBatch<'_> {
         self.skip_lost_numbers();
         self.streams.begin_entry();
         let events_before = self.kv.events.len();
+        let replies_before = replies.len();
         match entry.kind {
             EntryKind::Commands => {
                 let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };
@@ -147,7 +149,6 @@ impl ApplyBatch<'_> {
                 self.kv.take_stamp(batch.stamp(), batch.dispute());
                 let (mut commands, cost_max) =
                     (Vec::new(), self.kv.overlay.cost() + ENTRY_BYTES_MAX);
-                let replies_before = replies.len();
                 loop {
                     for command in batch.by_ref().take(COMMANDS_AT_ONCE) {
                         commands.push(command.map_err(unreadable)?);
@@ -156,7 +157,8 @@ impl ApplyBatch<'_> {
                         break;
                     }
                     self.kv.prefetch(&commands);
-                    for command in commands.drain(..) {
+                    for mut command in commands.drain(..) {
+                        self.kv.user = command.op.take_user();
                         let place = (entry.index, replies.len() - replies_before);
                         replies.push(match self.unreadable.contains(&place) {
                             true => self.refuse_unreadable(command),
@@ -171,8 +173,9 @@ impl ApplyBatch<'_> {
                 return Err(MachineError::Inconsistent { shard, what: text });
             }
         }
+        self.kv.user = None;
         self.kv.flush_changes();
-        self.archive_excess_sessions()?;
+        self.archive_excess_sessions(replies.len() - replies_before)?;
         if self.streams.is_touched {
             self.state_machine.streams_changed_at = entry.index;
         }
@@ -328,7 +331,7 @@ impl ApplyBatch<'_> {
             }
             Op::Lease(op) => self.lease(op),
             Op::OwnedGrant(op) => self.owned_grant(*op),
-            Op::Owned(op) => self.owned(*op),
+            Op::Owned(owned) => return self.perform(owned.op),
             Op::Load(op) => self.load(op),
             Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),

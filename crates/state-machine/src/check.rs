@@ -248,12 +248,17 @@ impl StateMachine {
             return Err(scope.inconsistent(format!("keys of missing lease {id} (LEASE-4)")));
         }
         self.check_records(view, "lease and lock records", keys::COUNTERS..keys::MARK, wanted)?;
-        let marks = self.scan(view, Tree::Meta, &scope.meta_span(keys::MARK..keys::FLOOR + 1))?;
-        if marks.len() as u64 != self.counters.marks {
-            let (stored, counted) = (marks.len(), self.counters.marks);
+        let (stored, of_users) = crate::lock::MarkCounts(scope).expected(&view)?;
+        if stored != self.counters.marks {
+            let counted = self.counters.marks;
             return Err(scope.inconsistent(format!("{stored} token marks, {counted} counted")));
         }
-        Ok(())
+        self.check_records(
+            view,
+            "counts of marks",
+            keys::MARK_COUNT..keys::MARK_COUNT + 1,
+            of_users,
+        )
     }
 
     fn check_intents(&self, view: &dyn ReadView) -> Result<(), MachineError> {

@@ -69,7 +69,9 @@ pub(crate) const RETENTION: u8 = 30;
 /// `(shard, SEGMENTS)`: the list of the change records that are stored by key.
 pub(crate) const SEGMENTS: u8 = 31;
 /// `(shard, ARCHIVE, bucket)`: sessions that are not in memory.
-const ARCHIVE: u8 = 32;
+pub(crate) const ARCHIVE: u8 = 32;
+/// `(shard, MARK_COUNT, user)`: the number of marks and floors that belong to a user.
+pub(crate) const MARK_COUNT: u8 = 33;
 /// Tags from here on are reserved for the node.
 pub(crate) const FOREIGN: u8 = 0x80;
 

@@ -65,6 +65,7 @@ pub use damage::OnDamage;
 pub use doubts::TIME_AHEAD_MAX_MS;
 pub use effect::{Effect, LeaveReason, StreamEffect};
 pub use error::MachineError;
+pub use intent::INTENT_BYTES_MAX;
 pub use kv::{KeySize, replacement_bytes};
 pub use lease::Lease;
 pub use limits::MachineLimits;

@@ -39,7 +39,7 @@ impl<'a> ApplyBatch<'a> {
             clock,
             expiry_time: Timestamp(clock.0.saturating_sub(kv.earlier_ms)),
             log_clock: kv.state.clock,
-            creator: None,
+            creator: kv.user.clone(),
         };
         (&mut self.locks, &mut self.streams, step)
     }

@@ -2,29 +2,16 @@
 
 use std::time::Duration;
 
-use atoll_api::{KeyEnd, LeaseOwner, LeaseReply, Op, OwnedGrant, OwnedOp, RangeQuery, Reply};
-use atoll_base::{Code, Failure, Feature, LeaseId, Timestamp};
+use atoll_api::{KeyEnd, LeaseOwner, LeaseReply, OwnedGrant, RangeQuery, Reply};
+use atoll_base::{Failure, Feature, LeaseId, Timestamp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::kv::{Stop, refuse};
+use crate::kv::Stop;
 use crate::state_machine::StateMachine;
 
 impl ApplyBatch<'_> {
-    pub(crate) fn owned(&mut self, OwnedOp { user, op }: OwnedOp) -> Result<Reply, Stop> {
-        if let Op::Stream(op) = &op {
-            self.require_rules_for(op);
-        }
-        let (locks, streams, mut step) = self.tables();
-        step.creator = Some(user);
-        match op {
-            Op::Stream(op) => streams.apply(op, &mut step),
-            Op::Lock(op) => Ok(Reply::Lock(locks.apply(op, &mut step)?)),
-            _ => refuse(Code::InvalidArgument, "only streams and semaphores take an owner"),
-        }
-    }
-
     pub(crate) fn owned_grant(&mut self, op: OwnedGrant) -> Result<Reply, Stop> {
         self.require_rules(Feature::LeaseOwners);
         self.kv.leases.check_share(&op.owner, self.kv.scope.shard, &self.kv.limits)?;

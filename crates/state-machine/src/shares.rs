@@ -1,4 +1,4 @@
-//! A user's share of a shard's streams, schedules and locks. Since format 6.
+//! A user's share of a shard's bounds. Since format 6.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl Share {
     /// Refuses an addition beyond nine tenths of what the other users leave.
     pub(crate) fn check(&self, added: u64, user: &str, shard: ShardId) -> Result<(), Failure> {
         let left = self.of_user + self.limit.saturating_sub(self.of_all);
-        let (wanted, limit, what) = (self.of_user + added, left - left / 10, self.what);
+        let (wanted, limit, what) = (self.of_user + added, share_of(left), self.what);
         if added == 0 || wanted <= limit {
             return Ok(());
         }
@@ -33,6 +33,17 @@ impl Share {
         // The refusal is stored with its command, so a retry can't succeed.
         Err(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
     }
+}
+
+/// The most that a user may have of what the others leave.
+pub(crate) fn share_of(left: u64) -> u64 {
+    left - left / 10
+}
+
+/// How much the users have beyond the largest possible share, as after a merge. That does not count
+/// against the limit, or one user could get all others refused.
+pub(crate) fn excess(of_each_user: impl Iterator<Item = u64>, limit: u64) -> u64 {
+    of_each_user.map(|held| held.saturating_sub(share_of(limit))).sum()
 }
 
 /// Begins a record with its version and its owner.

@@ -212,7 +212,7 @@ impl Inner {
     pub(crate) async fn attempt(
         &self,
         route: &Route,
-        body: RequestBody,
+        mut body: RequestBody,
         deadline: Instant,
     ) -> Result<ResponseBody, Failure> {
         self.calls.fetch_add(1, Ordering::Relaxed);
@@ -237,6 +237,13 @@ impl Inner {
             (body, Protocol::Leaderless) => {
                 LeaderlessOp::of(body).map_err(|it| unsupported(map.holder(route.shard), it))?;
             }
+        }
+        if let RequestBody::Command(command) = &mut body
+            && let Some(user) = atoll_client_connection::observer::limited_user()
+            && route.shard != ShardId::SYSTEM
+            && map.catalog.format().has(Feature::ResourceOwners)
+        {
+            command.op.replace_user(Some(user));
         }
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);

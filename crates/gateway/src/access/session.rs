@@ -11,7 +11,7 @@ use atoll_base::{Code, Failure, Feature, LeaseId, ShardId};
 use atoll_cluster::auth::{Action, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::quota::QuotaResponse;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody, ShardRequest, StreamQueryResponse};
-use atoll_runtime::diagnostics::Requester;
+use atoll_runtime::diagnostics::{Requester, Role};
 use atoll_state_machine::{Command, Description, KeyEnd, Op, Target, TxnStep};
 use bytes::Bytes;
 
@@ -79,6 +79,12 @@ impl SessionAccess {
         if request.shard == ShardId::SYSTEM {
             skip_to(caller.rights.catalog_start(), &mut request.body);
         }
+        if let RequestBody::Command(Command { op: Op::Owned(_), .. }) = request.body
+            && caller.requester.role == Role::Limited
+        {
+            let text = "command refused: only a node may name the user of a command";
+            return Err(Failure::new(Code::PermissionDenied, text));
+        }
         if caller.mode != AuthMode::Off {
             let view = &self.login.access().ctx.catalog;
             let rule = |rights: &Rights| view.with(|catalog| check(rights, request, catalog));
@@ -118,15 +124,16 @@ impl SessionAccess {
         Ok(Verdict::Allowed)
     }
 
-    /// Makes the caller the owner of a new lease, stream or semaphore. Only a node may name another.
+    /// Makes the caller the owner of all that its command stores. Only a node may name another.
     pub fn set_owner(&self, request: &mut ShardRequest) {
         if let (RequestBody::Command(command), Ok(caller)) = (&mut request.body, &self.caller)
             && caller.rights.level() != Level::Node
         {
+            command.op.take_user();
             command.op.replace_owner(|| self.login.owner_of(caller));
             // The command may be forwarded to an older build.
             let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
-            command.op.replace_creator(|| self.login.owner_of(caller).filter(|_| is_known()));
+            command.op.replace_user(caller.requester.limited_user().filter(|_| is_known()));
         }
     }
 

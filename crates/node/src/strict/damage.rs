@@ -288,7 +288,9 @@ pub(crate) fn op_at(entry: &Entry, place: usize) -> Option<Op> {
     if entry.kind != EntryKind::Commands {
         return None;
     }
-    Some(BatchReader::new(entry.payload.clone()).ok()?.nth(place)?.ok()?.op)
+    let mut op = BatchReader::new(entry.payload.clone()).ok()?.nth(place)?.ok()?.op;
+    op.take_user();
+    Some(op)
 }
 
 /// The timer that proposes `op`, if that wakes a consumer or runs a schedule.

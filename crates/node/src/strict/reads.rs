@@ -351,6 +351,12 @@ impl Reads {
         leases: &mut Leases,
         turn: &mut TurnContext,
     ) {
+        if let ReadOp::Revision { writers: None, .. } | ReadOp::OpenView { writers: None, .. } =
+            what
+        {
+            // The search for its writers passes all intents.
+            turn.bytes_read += state_machine.intent_bytes();
+        }
         if what.is_locked(state_machine) {
             atoll_base::cov_mark!("a read waited for the lock of a transaction");
             self.locked.push((caller, what));

@@ -4,6 +4,7 @@
 //! the leader, queue full, disk full, or replica rebuilding. An admitted request gets exactly one
 //! response.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{
@@ -19,8 +20,9 @@ use atoll_state_machine::command_codec::DEPTH_MAX;
 use atoll_state_machine::control_op::ControlOp;
 use atoll_state_machine::stream_view::{ViewOp, ViewRequest};
 use atoll_state_machine::{
-    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, IntentOp, KeyEnd, LeaseOp, LockOp, Op,
-    Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, Wait, stream_home,
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, Description, INTENT_BYTES_MAX, IntentOp, KeyEnd,
+    LeaseOp, LockOp, Op, Proposer, PutOp, StreamOp, StreamStep, Target, TxnOp, TxnStep, Wait,
+    stream_home,
 };
 use bytes::Bytes;
 
@@ -30,8 +32,6 @@ use crate::calendar::Calendar;
 use crate::pending_request::{PendingRequest, limit};
 use crate::turn::TurnContext;
 
-/// A shard whose intents have this many bytes prepares no further transaction.
-const INTENT_BYTES_MAX: u64 = 64 << 20;
 /// The leases of one keepalive: as many as a shard grants.
 const KEPT_LEASES_MAX: u64 = 100_000;
 /// The compares of one check. More would exceed its budget even if each visited only one key.
@@ -63,13 +63,12 @@ impl Replica {
     /// Admits and dispatches a request, or rejects it.
     pub(crate) fn on_request(&mut self, mut request: ShardRequest, turn: &mut TurnContext) {
         let caller = PendingRequest::of(&request);
+        let mut user = None;
         if let RequestBody::Command(command) = &mut request.body {
             // Older replicas could not read the owner. The command is applied without one.
+            user = command.op.take_user().filter(|_| turn.format.has(Feature::ResourceOwners));
             if !turn.format.has(Feature::LeaseOwners) {
                 command.op.replace_owner(|| None);
-            }
-            if !turn.format.has(Feature::ResourceOwners) {
-                command.op.replace_creator(|| None);
             }
         }
         if let RequestBody::Status = request.body {
@@ -92,7 +91,7 @@ impl Replica {
         }
         self.load.on_request(&request.body);
         self.note_dispute_support(turn);
-        self.dispatch(caller, request.body, turn);
+        self.dispatch(caller, user, request.body, turn);
     }
 
     /// A node that has missed an upgrade must not refuse for good what an earlier leader has allowed.
@@ -108,9 +107,15 @@ impl Replica {
         Failure::new(Code::Overloaded, text)
     }
 
-    fn dispatch(&mut self, caller: PendingRequest, body: RequestBody, turn: &mut TurnContext) {
+    fn dispatch(
+        &mut self,
+        caller: PendingRequest,
+        user: Option<Arc<str>>,
+        body: RequestBody,
+        turn: &mut TurnContext,
+    ) {
         match body {
-            RequestBody::Command(command) => self.queue_command(caller, command, turn),
+            RequestBody::Command(command) => self.queue_command(caller, user, command, turn),
             RequestBody::Get { key, at, consistency } => {
                 self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
             }
@@ -192,16 +197,18 @@ impl Replica {
     fn queue_command(
         &mut self,
         caller: PendingRequest,
+        user: Option<Arc<str>>,
         mut command: Command,
         turn: &mut TurnContext,
     ) {
         if self.reservations.turn_away(&command) {
             atoll_base::cov_mark!("a command met the reservation of an older transaction");
             let is_logged = !atoll_base::injected_bug!(CommitRefusedUnlogged);
-            let Some(abort) = abort_of(&command).filter(|_| is_logged) else {
+            let Some(mut abort) = abort_of(&command).filter(|_| is_logged) else {
                 let text = "an older transaction has reserved a key";
                 return turn.refuse(caller, Failure::new(Code::Conflict, text));
             };
+            abort.replace_user(user.clone());
             // An earlier copy of a commit may still be applied, so only the log can refuse it. If the
             // abort is not proposed, the commit merely keeps its turn.
             let _ = self.propose_op(abort, turn);
@@ -231,7 +238,10 @@ impl Replica {
                 self.note_in_sync_write(&command.op);
                 self.writes.push_unchecked(caller, command);
             }
-            _ => self.writes.push(caller, command),
+            _ => {
+                command.op.replace_user(user);
+                self.writes.push(caller, command);
+            }
         }
     }
 

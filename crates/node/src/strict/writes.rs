@@ -110,7 +110,10 @@ impl Writes {
     /// The queued command, if no other one is queued or in the log.
     pub(crate) fn only_queued(&mut self) -> Option<&mut Op> {
         let is_only = self.count == 1;
-        self.queued.first_mut().filter(|_| is_only).map(|(_, command)| &mut command.op)
+        self.queued.first_mut().filter(|_| is_only).map(|(_, command)| match &mut command.op {
+            Op::Owned(owned) => &mut owned.op,
+            op => op,
+        })
     }
 
     /// Whether the requests of this entry have not got its replies yet.
@@ -138,7 +141,7 @@ impl Writes {
             }
         }
         let until = lingered.unwrap_or(now.after(FORGET_LINGER));
-        let mut ops = self.queued.iter().map(|(_, command)| &command.op);
+        let mut ops = self.queued.iter().map(|(_, command)| command.op.without_user());
         let lingers =
             now < until && ops.all(|op| matches!(op, Op::Intent(IntentOp::Forget { .. })));
         self.linger_until = lingers.then_some(until);
@@ -158,6 +161,7 @@ impl Writes {
     /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of
     /// transactions over several shards never do.
     fn must_wait(&self, op: &Op, state_machine: &StateMachine, now: Time) -> bool {
+        let op = op.without_user();
         match op.describe().waits {
             Waits::Never => false,
             Waits::ForDelay => self.delay.is_on(now),
@@ -184,7 +188,7 @@ impl Writes {
     /// Whether `part` must yield to commands that have waited too long.
     pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
         self.aside_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
-            && self.aside.iter().any(|(_, command)| part.would_stop(&command.op))
+            && self.aside.iter().any(|(_, command)| part.would_stop(command.op.without_user()))
     }
 
     /// Moves unblocked commands to the front of the queue. Returns whether there were any.

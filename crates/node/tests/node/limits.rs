@@ -10,9 +10,10 @@ use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{CallerId, MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_state_machine::{
-    AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd, KeyRange,
-    LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, Owner, PartKey,
-    PutOp, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait, Worker,
+    AcquireOp, Command, CommandId, Decision, DeleteOp, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd,
+    KeyRange, LeaseOp, LockOp, LockReply, LockRequestId, MachineLimits, MarkOp, Mode, Op, Owner,
+    PartKey, PutOp, RangeQuery, Reply, StreamOp, Token, TxnId, TxnOp, TxnStep, ValidTokens, Wait,
+    Worker,
 };
 use bytes::Bytes;
 
@@ -38,7 +39,7 @@ struct Limit {
     /// A part of the refusal at the limit.
     told: &'static str,
     second_user: SecondUser,
-    /// Frees a user's item 0, if the end of the caller's connection does not.
+    /// Frees a user's item 0, if neither the end of the caller's connection nor time does.
     free: fn(User) -> Vec<Op>,
 }
 
@@ -52,11 +53,9 @@ enum SecondUser {
     HasItsOwn,
     /// The shard refuses it too. Gateways give out shares, so that no user gets this far.
     ReliesOnGateway,
-    /// It is refused too: the limit has no share.
-    Refused,
 }
 
-const LIMITS: [Limit; 14] = [
+const LIMITS: &[Limit] = &[
     Limit {
         take: |user, n| command(user, grant(user.lease(n))),
         told: "leases, limit is 20",
@@ -83,8 +82,8 @@ const LIMITS: [Limit; 14] = [
     },
     Limit {
         take: |user, n| acquire(user, user.name(0), n, Mode::Shared, Wait::No),
-        told: "has 30 claims",
-        second_user: SecondUser::HasShare("user 2 would have 28 locks and claims"),
+        told: "has 200 claims",
+        second_user: SecondUser::HasShare("user 2 would have 181 locks and claims"),
         free: release_first,
     },
     Limit {
@@ -94,22 +93,56 @@ const LIMITS: [Limit; 14] = [
         free: nothing,
     },
     Limit {
+        take: campaign,
+        told: "the names and values of the locks",
+        second_user: SecondUser::HasShare("bytes of locks in shard 2, limit for this user"),
+        free: release_first,
+    },
+    Limit {
+        take: |user, n| {
+            command(user, Op::Lock(LockOp::SetSemaphore { lock: user.name(n), limit: 1 }))
+        },
+        told: "20 locks",
+        second_user: SecondUser::HasShare("user 2 would have 19 locks and claims"),
+        free: |user| vec![Op::Lock(LockOp::SetSemaphore { lock: user.name(0), limit: 0 })],
+    },
+    Limit {
+        take: put_of_new_client,
+        told: "can't remember another client",
+        second_user: SecondUser::HasShare("user 2 would have 217 recent client ids"),
+        free: nothing,
+    },
+    Limit {
         take: guarded_put,
         told: "fencing tokens, limit is 20",
-        second_user: SecondUser::Refused,
+        second_user: SecondUser::HasShare("user 2 would have 19 fencing marks"),
         free: sweep_marks,
     },
     Limit {
         take: |user, n| prepare(user, n, 1),
         told: "10000 transactions open",
-        second_user: SecondUser::Refused,
+        second_user: SecondUser::HasShare("user 2 would have 9001 open transactions"),
         free: abort_first,
     },
     Limit {
         take: |user, n| prepare(user, n, 400_000),
         told: "the open transactions of",
-        second_user: SecondUser::Refused,
+        second_user: SecondUser::HasShare(
+            "bytes of open transactions in shard 2, limit for this user",
+        ),
         free: abort_first,
+    },
+    Limit {
+        take: lock_ranges,
+        told: "ranges, limit 2048",
+        second_user: SecondUser::HasShare("user 2 would have 1900 locked ranges"),
+        free: abort_first,
+    },
+    Limit {
+        take: commit,
+        told: "10000 decisions open",
+        second_user: SecondUser::HasShare("user 2 would have 9001 open decisions"),
+        free: |user| vec![Op::Intent(IntentOp::Forget { txn: user.txn(0), key: user.name(0) })],
     },
     Limit {
         take: |user, n| join(user, n, 0),
@@ -169,13 +202,23 @@ impl User {
     }
 }
 
+fn command(user: User, op: Op) -> RequestBody {
+    command_with_id(user, None, op)
+}
+
 /// Names the owner, as a gateway does.
-fn command(user: User, mut op: Op) -> RequestBody {
+fn command_with_id(user: User, id: Option<TxnId>, mut op: Op) -> RequestBody {
     let has_share = user != User::Root;
     let owner = || Some(Owner { user: (user as u64).to_string(), has_share, ..Owner::default() });
     op.replace_owner(owner);
-    op.replace_creator(owner);
-    RequestBody::Command(Command::anonymous(op))
+    op.replace_user(owner().filter(|_| has_share).map(|it| it.user.into()));
+    let id = id.map(|TxnId { client, sequence }| CommandId {
+        client,
+        sequence,
+        first_unacknowledged: sequence,
+        checksum: None,
+    });
+    RequestBody::Command(Command { id, op })
 }
 
 fn nothing(_: User) -> Vec<Op> {
@@ -206,6 +249,20 @@ fn acquire(user: User, lock: Bytes, request: u64, mode: Mode, wait: Wait) -> Req
     command(user, Op::Lock(LockOp::Acquire(op)))
 }
 
+fn campaign(user: User, request: u64) -> RequestBody {
+    let claim = LockRequestId { lock: user.name(0), session: user.session(), request };
+    let op =
+        AcquireOp { claim, mode: Mode::Shared, wait: Wait::No, value: vec![0; 400_000].into() };
+    command(user, Op::Lock(LockOp::Acquire(op)))
+}
+
+fn put_of_new_client(user: User, n: u64) -> RequestBody {
+    // The inverse of the hash's factor puts all into the first bucket of the archive.
+    let client = ClientId((1000 * user as u64 + n).wrapping_mul(0xf1de_83e1_9937_733d));
+    let put = PutOp { key: user.name(0), ..PutOp::default() };
+    command_with_id(user, Some(TxnId { client, sequence: Sequence(1) }), Op::Put(put))
+}
+
 fn guarded_put(user: User, n: u64) -> RequestBody {
     let guards = vec![Guard { keyspace: AWAY, lock: user.name(0), token: Token(5) }];
     let op = Box::new(Op::Put(PutOp { key: user.name(n), ..PutOp::default() }));
@@ -220,8 +277,30 @@ fn sweep_marks(_: User) -> Vec<Op> {
 }
 
 fn prepare(user: User, n: u64, bytes: usize) -> RequestBody {
+    prepare_steps(user, n, vec![TxnStep::put(user.name(n), vec![0; bytes])])
+}
+
+fn lock_ranges(user: User, n: u64) -> RequestBody {
+    let read = TxnStep::Range(RangeQuery::new(user.name(n), KeyEnd::Until(user.name(n + 1))));
+    prepare_steps(user, n, vec![read; 100])
+}
+
+fn commit(user: User, n: u64) -> RequestBody {
+    let anchor = PartKey { keyspace: KeyspaceId::DEFAULT, key: user.name(0) };
+    let intents = vec![PartKey { keyspace: AWAY, key: user.name(0) }];
+    let op = IntentOp::Commit {
+        anchor,
+        intents,
+        part: TxnOp::default(),
+        guards: Vec::new(),
+        after: None,
+    };
+    command_with_id(user, Some(user.txn(n)), Op::Intent(op))
+}
+
+fn prepare_steps(user: User, n: u64, then: Vec<TxnStep>) -> RequestBody {
     let key = user.name(n);
-    let part = TxnOp { then: vec![TxnStep::put(key.clone(), vec![0; bytes])], ..TxnOp::default() };
+    let part = TxnOp { then, ..TxnOp::default() };
     let (anchor, guards) = (PartKey { keyspace: AWAY, key: user.name(0) }, Vec::new());
     command(user, Op::Intent(IntentOp::Prepare { txn: user.txn(n), key, anchor, part, guards }))
 }
@@ -267,8 +346,10 @@ fn cluster_with_two_keyspaces() -> Cluster {
         lease_keys_max: 20,
         lease_bytes_max: 100_000,
         locks_max: 20,
-        claims_max: 30,
+        claims_max: 200,
         marks_max: 20,
+        clients_max: 4,
+        lock_value_bytes_max: 400_000,
         ..MachineLimits::default()
     };
     let limits = Limits {
@@ -312,9 +393,19 @@ fn reach(cluster: &mut Cluster, limit: &Limit, user: User, told: &str) -> u64 {
     n
 }
 
+/// A lane sweeps only in its turns, so it gets a request now and then.
+fn wait_for_archive_to_expire(cluster: &mut Cluster) {
+    if cluster.nodes[&NODE].lane.state_machine(DATA).expect("it serves").archives_sessions() {
+        for _ in 0..70 {
+            cluster.run(60 * SECOND);
+            cluster.status(NODE, DATA);
+        }
+    }
+}
+
 #[test]
 fn caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace() {
-    for limit in &LIMITS {
+    for limit in LIMITS {
         let Limit { take, told, second_user, free } = *limit;
         let has_share = matches!(second_user, SecondUser::HasShare(_));
         let user = if has_share { User::Root } else { User::First };
@@ -327,7 +418,7 @@ fn caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace() {
                 send(&mut cluster, DATA, take(User::Second, n)).expect(told);
             }
             SecondUser::HasItsOwn => send(&mut cluster, DATA, take(User::Second, n)).expect(told),
-            SecondUser::ReliesOnGateway | SecondUser::Refused => {
+            SecondUser::ReliesOnGateway => {
                 let refusal = send(&mut cluster, DATA, take(User::Second, n)).expect_err(told);
                 assert!(refusal.message.contains(told), "{told}: {refusal}");
             }
@@ -337,7 +428,10 @@ fn caller_at_a_limit_is_told_can_go_on_and_hurts_no_other_keyspace() {
             send(&mut cluster, DATA, command(user, op)).expect(told);
         }
         cluster.nodes.get_mut(&NODE).unwrap().inputs.push(Input::CallerGone(CallerId(1)));
-        send(&mut cluster, DATA, take(user, n)).expect(told);
+        wait_for_archive_to_expire(&mut cluster);
+        // A command with an id would get its stored refusal again.
+        let has_id = matches!(take(user, n), RequestBody::Command(Command { id: Some(_), .. }));
+        send(&mut cluster, DATA, take(user, n + u64::from(has_id))).expect(told);
     }
 }
 

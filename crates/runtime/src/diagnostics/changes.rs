@@ -56,7 +56,7 @@ pub(super) fn expect(
     body: &RequestBody,
 ) -> Option<OnResponse> {
     let change = match body {
-        RequestBody::Command(command) => change_of(&command.op, shard, diagnostics)?,
+        RequestBody::Command(command) => change_of(command.op.without_user(), shard, diagnostics)?,
         RequestBody::Leaderless(request) => {
             let LeaderlessOp::Write(writes) = request.op.plain() else { return None };
             let range = writes.iter().find(|it| it.end() != KeyEnd::Single)?;

@@ -138,6 +138,10 @@ fn finish(record: &mut Record, attempts: &mut Attempts) {
 }
 
 impl Observer for ObservedCall {
+    fn limited_user(&self) -> Option<Arc<str>> {
+        lock(&self.state).0.requester.limited_user()
+    }
+
     fn is_awaited(&self) -> bool {
         let (record, attempts) = &*lock(&self.state);
         // A NATS connection has one call at a time, and no error that would name the quota.

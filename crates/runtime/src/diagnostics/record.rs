@@ -219,7 +219,9 @@ pub(super) fn on_request(
     shard: ShardId,
     body: &RequestBody,
 ) -> Option<OnResponse> {
-    if let RequestBody::Command(Command { op: Op::Lease(LeaseOp::Revoke { id }), .. }) = body {
+    if let RequestBody::Command(Command { op, .. }) = body
+        && let Op::Lease(LeaseOp::Revoke { id }) = op.without_user()
+    {
         requester.connection.on_lease(*id, None);
     }
     changes::expect(&requester.diagnostics, Some(requester), shard, body)

@@ -34,7 +34,9 @@
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
 //! decides).
 
+mod range_locks;
 mod table;
+mod usage;
 
 use std::collections::BTreeSet;
 
@@ -51,22 +53,18 @@ use bytes::Bytes;
 
 pub(crate) use self::table::IntentTable;
 use self::table::{Committed, Intent};
+pub use self::usage::INTENT_BYTES_MAX;
+use self::usage::{INTENTS_MAX, RANGE_LOCKS_MAX};
 use crate::apply::ApplyBatch;
 use crate::error::{MachineError, damaged};
 use crate::kv::{Stop, check_covers, check_holds, count_ranges, holds_in_range, refuse};
 use crate::lock::Touched;
 use crate::locks_and_leases::txn_touches;
 use crate::metered::{Meter, VISITED_BYTES_MAX};
-use crate::overlay::STEP_BYTES;
+use crate::overlay::INDEX_STEP_BYTES;
 use crate::session::{Admission, BUCKET_CLIENTS_MAX};
 use crate::state_machine::StateMachine;
 
-/// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
-/// which starts a new attempt: a retry with the same id would only get the stored refusal.
-const INTENTS_MAX: usize = 10_000;
-/// The ranges that the intents of one shard may lock, with [`Feature::WorkBudgets`]. Each access to a
-/// key passes all of them.
-const RANGE_LOCKS_MAX: u64 = 2048;
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;
 
@@ -97,10 +95,8 @@ impl ApplyBatch<'_> {
         Ok(found)
     }
 
-    /// Returns the refusal of an access that meets a lock. The search counts against BUDGET-2.
+    /// Returns the refusal of an access that meets a lock.
     fn find_conflict(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<Failure> {
-        let bytes = STEP_BYTES * self.intents.range_count();
-        self.kv.overlay.charge_work(bytes, self.kv.counters.rules);
         // The refusal of a prepare is stored, so all replicas must name the same lock (APPLY-1).
         let found = match self.kv.counters.rules.has(Feature::WorkBudgets) {
             true => self.intents.first_lock(access, start, end),
@@ -120,7 +116,7 @@ impl ApplyBatch<'_> {
 
     /// Whether an intent forbids changing the key.
     pub(crate) fn is_key_locked(&self, key: &Bytes) -> bool {
-        self.intents.find_lock(Access::Write, key, &KeyEnd::Single).is_some()
+        self.intents.first_lock(Access::Write, key, &KeyEnd::Single).is_some()
     }
 
     /// Applies a step of a transaction over several shards.
@@ -144,16 +140,23 @@ impl ApplyBatch<'_> {
         {
             return Ok(refusal);
         }
+        let owner = self.kv.user.clone();
+        let ranges = self.intents.range_count();
         let done = match op {
             IntentOp::Prepare { txn, key, anchor, part, guards } => {
                 let (leases, time) =
                     (BTreeSet::new(), self.kv.time().filter(|it| self.is_within(1, *it)));
-                self.prepare(txn, Intent { anchor, part, key, guards, leases, time })
+                self.prepare(txn, Intent { anchor, part, key, guards, leases, time, owner })
             }
             IntentOp::Commit { anchor, intents, part, guards, after } => match id {
                 Some(id) => {
                     let time = self.commit_time(after);
-                    self.commit(id.into(), Committed { anchor, intents, time }, part, &guards)
+                    self.commit(
+                        id.into(),
+                        Committed { anchor, intents, time, owner },
+                        part,
+                        &guards,
+                    )
                 }
                 None => refuse(Code::InvalidArgument, "a transaction's commit needs a command id"),
             },
@@ -167,6 +170,11 @@ impl ApplyBatch<'_> {
                 Ok(IntentReply::Forgotten)
             }
         };
+        if ranges != self.intents.range_count() {
+            // Both indexes of the range locks must be built again (BUDGET-2).
+            let bytes = 2 * INDEX_STEP_BYTES * self.intents.range_count();
+            self.kv.overlay.charge_work(bytes, self.kv.counters.rules);
+        }
         match done {
             Ok(reply) => Ok(Reply::Intent(reply)),
             Err(Stop::Refused(failure)) => Ok(Reply::Failed(failure)),
@@ -217,10 +225,11 @@ impl ApplyBatch<'_> {
             let text = format!("shard {shard} has prepared another part of the transaction");
             return refuse(Code::StaleEpoch, text);
         }
-        if intents.len() >= INTENTS_MAX {
+        if intents.len() as u64 >= INTENTS_MAX {
             let text = format!("shard {shard} has {INTENTS_MAX} transactions open, the limit");
             return refuse(Code::Conflict, text);
         }
+        self.intents.check_shares(&intent, shard)?;
         let (revision, time) = (self.kv.state.revision, intent.time);
         let Some(mut results) = self.kv.prepare_part(&intent.part)? else {
             return Ok(IntentReply::Prepared {
@@ -281,9 +290,12 @@ impl ApplyBatch<'_> {
             let text = format!("transaction has keys in {parts} shards, limit {limit}");
             return refuse(Code::TooLarge, text);
         }
-        if self.intents.decisions().len() >= INTENTS_MAX {
+        if self.intents.decision_usage.counted() >= INTENTS_MAX {
             let text = format!("shard {shard} has {INTENTS_MAX} decisions open, the limit");
             return refuse(Code::Conflict, text);
+        }
+        if let Some(user) = &committed.owner {
+            self.intents.decision_usage.check("open decisions", 1, user, shard)?;
         }
         let (before, guarded) =
             (self.kv.state.revision, (!guards.is_empty()).then(|| part.clone()));
@@ -331,7 +343,7 @@ impl ApplyBatch<'_> {
     ) -> Result<IntentReply, MachineError> {
         let intent = self.intents.resolve(txn, &self.kv.scope, &mut self.kv.overlay);
         let had_intent = intent.is_some();
-        if let (Some(Intent { part, guards, time: prepared, .. }), Decision::Commit) =
+        if let (Some(Intent { part, guards, time: prepared, owner, .. }), Decision::Commit) =
             (intent, decision)
         {
             let before = self.kv.state.revision;
@@ -345,6 +357,8 @@ impl ApplyBatch<'_> {
             if time.is_none() && self.kv.state.revision > before {
                 self.kv.forget_past();
             }
+            // The part is its owner's, also if a node resolves it.
+            self.kv.user = owner;
             self.remember_tokens(&guards, &touched(&part), before)?;
             self.resolve_stream_steps(part)?;
         }
@@ -432,7 +446,7 @@ impl StateMachine {
     #[must_use]
     pub fn is_locked(&self, start: &[u8], end: &KeyEnd) -> bool {
         self.intents.has_intents()
-            && self.intents.find_lock(Access::Read, start, end).is_some()
+            && self.intents.first_lock(Access::Read, start, end).is_some()
             && !injected_bug!(LocksPassed)
     }
 
@@ -523,7 +537,7 @@ impl StateMachine {
         if self.intents.has_intents() && !injected_bug!(LocksPassed) {
             is_locked = self.intents.find_held(Resource::changed_by(op)).is_some();
             accesses_of(op, &mut |access, start, end| {
-                is_locked = is_locked || self.intents.find_lock(access, start, end).is_some();
+                is_locked = is_locked || self.intents.first_lock(access, start, end).is_some();
             });
         }
         is_locked

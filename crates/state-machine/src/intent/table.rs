@@ -5,16 +5,19 @@ use std::ops::Bound;
 
 use atoll_api::access::{Access, accesses};
 use atoll_api::command_codec::{DEPTH_MAX, decode_txn, encode_txn};
-use atoll_api::query::overlap;
 use atoll_api::resource::Resource;
 use atoll_api::{Guard, KeyEnd, PartKey, TxnId, TxnOp};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{LeaseId, Timestamp, injected_bug};
+use atoll_base::{Failure, LeaseId, ShardId, Timestamp, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::range_locks::{RangeLock, RangeLocks};
+use super::usage::{INTENT_BYTES_MAX, INTENTS_MAX, RANGE_LOCKS_MAX, Usage};
 use crate::keys::{self, Scope, parse_txn_key};
+use crate::kv::count_ranges;
 use crate::overlay::Overlay;
+use crate::shares::{User, read_head, write_head};
 
 const VERSION: u8 = 1;
 
@@ -31,6 +34,8 @@ pub(crate) struct Intent {
     pub(crate) leases: BTreeSet<LeaseId>,
     /// The shard's time at the prepare. Since format 4.
     pub(crate) time: Option<Timestamp>,
+    /// The user against whose share it counts. Since format 6.
+    pub(crate) owner: Option<User>,
 }
 
 /// A commit decision, kept until every intent is resolved.
@@ -42,13 +47,8 @@ pub(crate) struct Committed {
     pub(crate) intents: Vec<PartKey>,
     /// The commit time, if the transaction has one.
     pub(crate) time: Option<Timestamp>,
-}
-
-/// The locks of one key.
-#[derive(Default, Debug)]
-struct KeyLock {
-    readers: u32,
-    writers: u32,
+    /// The user against whose share it counts. Since format 6.
+    pub(crate) owner: Option<User>,
 }
 
 /// Intents and decisions in memory, equal to those in the engine after every batch.
@@ -56,15 +56,19 @@ struct KeyLock {
 pub(crate) struct IntentTable {
     intents: BTreeMap<TxnId, Intent>,
     decisions: BTreeMap<TxnId, Committed>,
-    keys: BTreeMap<Bytes, KeyLock>,
-    /// Range locks; a list, since few transactions read or delete ranges.
-    ranges: Vec<(TxnId, Access, Bytes, KeyEnd)>,
+    /// The number of locks on each key, and the number of its write locks.
+    keys: BTreeMap<Bytes, u32>,
+    written_keys: BTreeMap<Bytes, u32>,
+    ranges: RangeLocks,
     leases: BTreeMap<LeaseId, u32>,
     resources: BTreeMap<Resource, u32>,
     times: BTreeMap<Timestamp, u32>,
-    /// The size of each intent's record, and their sum.
+    /// The size of each intent's record.
     sizes: BTreeMap<TxnId, u64>,
-    bytes: u64,
+    byte_usage: Usage<INTENT_BYTES_MAX>,
+    intent_usage: Usage<INTENTS_MAX>,
+    range_usage: Usage<RANGE_LOCKS_MAX>,
+    pub(super) decision_usage: Usage<INTENTS_MAX>,
 }
 
 impl IntentTable {
@@ -79,14 +83,14 @@ impl IntentTable {
 
     /// About the bytes that the intents take.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+        self.byte_usage.total
     }
 
     pub(crate) fn decisions(&self) -> &BTreeMap<TxnId, Committed> {
         &self.decisions
     }
 
-    /// The number of range locks, all of which [`IntentTable::find_lock`] may pass.
+    /// The number of range locks.
     pub(crate) fn range_count(&self) -> u64 {
         self.ranges.len() as u64
     }
@@ -94,44 +98,28 @@ impl IntentTable {
     /// Finds a locked key or range that conflicts with `access` to `start..end`. A restart changes
     /// the order of the ranges, and so may change which one that is.
     pub(crate) fn find_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
-        self.key_met(access, start, end).or_else(|| self.ranges_met(access, start, end).next())
+        self.key_met(access, start, end).or_else(|| self.ranges.oldest(access, start, end))
     }
 
-    /// As [`IntentTable::find_lock`], with the same result on all replicas.
+    /// As [`IntentTable::find_lock`], in logarithmic time and with the same result on all replicas.
     pub(crate) fn first_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
-        self.key_met(access, start, end).or_else(|| self.ranges_met(access, start, end).min())
+        self.key_met(access, start, end).or_else(|| self.ranges.first(access, start, end))
     }
 
     fn key_met(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
-        let is_met = |lock: &KeyLock| lock.writers > 0 || access == Access::Write;
+        let keys = if access == Access::Write { &self.keys } else { &self.written_keys };
         let found = match end {
-            KeyEnd::Single => self.keys.get_key_value(start).filter(|(_, lock)| is_met(lock)),
+            KeyEnd::Single => keys.get_key_value(start),
             KeyEnd::Until(until) if until.as_ref() <= start => None,
             end => {
                 let to = match end {
                     KeyEnd::Until(until) => Bound::Excluded(until.as_ref()),
                     _ => Bound::Unbounded,
                 };
-                let mut keys = self.keys.range::<[u8], _>((Bound::Included(start), to));
-                keys.find(|(_, lock)| is_met(lock))
+                keys.range::<[u8], _>((Bound::Included(start), to)).next()
             }
         };
         found.map(|(key, _)| key)
-    }
-
-    /// The first keys of the locked ranges that conflict with the access.
-    fn ranges_met<'t>(
-        &'t self,
-        access: Access,
-        start: &[u8],
-        end: &KeyEnd,
-    ) -> impl Iterator<Item = &'t Bytes> {
-        atoll_base::work::add(self.ranges.len());
-        let met = self.ranges.iter().filter(move |(_, held, first, last)| {
-            (access == Access::Write || *held == Access::Write)
-                && overlap((start, end), (first, last))
-        });
-        met.map(|(_, _, first, _)| first)
     }
 
     /// The first of these resources that an intent holds.
@@ -153,6 +141,15 @@ impl IntentTable {
         self.leases.contains_key(&lease)
     }
 
+    /// Refuses an intent that exceeds a share of its owner.
+    pub(super) fn check_shares(&self, intent: &Intent, shard: ShardId) -> Result<(), Failure> {
+        let Some(user) = &intent.owner else { return Ok(()) };
+        self.intent_usage.check("open transactions", 1, user, shard)?;
+        self.range_usage.check("locked ranges", count_ranges(&intent.part), user, shard)?;
+        let bytes = intent.encode().len() as u64;
+        self.byte_usage.check("bytes of open transactions", bytes, user, shard)
+    }
+
     /// Stores an intent and takes its locks, which must be free.
     pub(crate) fn prepare(
         &mut self,
@@ -168,9 +165,11 @@ impl IntentTable {
 
     fn insert(&mut self, txn: TxnId, intent: Intent, bytes: usize) {
         self.lock(txn, &intent);
+        let owner = intent.owner.as_ref();
+        self.intent_usage.add(owner, 1);
+        self.byte_usage.add(owner, bytes as u64);
+        self.sizes.insert(txn, bytes as u64);
         self.intents.insert(txn, intent);
-        self.bytes += bytes as u64;
-        self.bytes -= self.sizes.insert(txn, bytes as u64).unwrap_or(0);
     }
 
     /// Removes an intent and releases its locks.
@@ -183,7 +182,9 @@ impl IntentTable {
         let intent = self.intents.remove(&txn)?;
         overlay.delete(Tree::Meta, scope.txn_key(keys::INTENT, txn));
         self.unlock(txn, &intent);
-        self.bytes -= self.sizes.remove(&txn).unwrap_or(0);
+        let owner = intent.owner.as_ref();
+        self.intent_usage.remove(owner, 1);
+        self.byte_usage.remove(owner, self.sizes.remove(&txn).unwrap_or(0));
         Some(intent)
     }
 
@@ -196,12 +197,20 @@ impl IntentTable {
         overlay: &mut Overlay<'_>,
     ) {
         overlay.put(Tree::Meta, scope.txn_key(keys::DECISION, txn), committed.encode());
-        self.decisions.insert(txn, committed);
+        self.insert_decision(txn, committed);
+    }
+
+    fn insert_decision(&mut self, txn: TxnId, committed: Committed) {
+        self.decision_usage.add(committed.owner.as_ref(), 1);
+        if let Some(replaced) = self.decisions.insert(txn, committed) {
+            self.decision_usage.remove(replaced.owner.as_ref(), 1);
+        }
     }
 
     /// Deletes a decision, if it is there.
     pub(crate) fn forget(&mut self, txn: TxnId, scope: &Scope, overlay: &mut Overlay<'_>) {
-        if self.decisions.remove(&txn).is_some() {
+        if let Some(committed) = self.decisions.remove(&txn) {
+            self.decision_usage.remove(committed.owner.as_ref(), 1);
             overlay.delete(Tree::Meta, scope.txn_key(keys::DECISION, txn));
         }
     }
@@ -209,16 +218,16 @@ impl IntentTable {
     fn lock(&mut self, txn: TxnId, intent: &Intent) {
         accesses(&intent.part, &mut |access, start, end| {
             if *end != KeyEnd::Single {
-                self.ranges.push((txn, access, start.clone(), end.clone()));
+                self.ranges.push(RangeLock { txn, access, start: start.clone(), end: end.clone() });
+                self.range_usage.add(intent.owner.as_ref(), 1);
                 return;
             }
             if access == Access::Read && injected_bug!(ReadsNotLocked) {
                 return;
             }
-            let lock = self.keys.entry(start.clone()).or_default();
-            match access {
-                Access::Read => lock.readers += 1,
-                Access::Write => lock.writers += 1,
+            *self.keys.entry(start.clone()).or_default() += 1;
+            if access == Access::Write {
+                *self.written_keys.entry(start.clone()).or_default() += 1;
             }
         });
         if let Some(time) = intent.time {
@@ -240,16 +249,15 @@ impl IntentTable {
             if access == Access::Read && injected_bug!(ReadsNotLocked) {
                 return;
             }
-            let Some(lock) = self.keys.get_mut(start) else { return };
-            match access {
-                Access::Read => lock.readers -= 1,
-                Access::Write => lock.writers -= 1,
-            }
-            if lock.readers + lock.writers == 0 {
-                self.keys.remove(start);
+            decrement(&mut self.keys, start);
+            if access == Access::Write {
+                decrement(&mut self.written_keys, start);
             }
         });
-        self.ranges.retain(|(holder, ..)| *holder != txn);
+        if let ranges @ 1.. = count_ranges(&intent.part) {
+            self.ranges.release(txn);
+            self.range_usage.remove(intent.owner.as_ref(), ranges);
+        }
         intent.time.iter().for_each(|time| decrement(&mut self.times, time));
         intent.leases.iter().for_each(|lease| decrement(&mut self.leases, lease));
         for resource in Resource::held_by(&intent.part, &intent.guards) {
@@ -262,18 +270,20 @@ impl IntentTable {
         let malformed = DecodeError::Truncated { what: "transaction key", offset: 0, needed: 1 };
         let txn = parse_txn_key(key).ok_or(malformed)?;
         let (bytes, mut r) = (value.len(), Reader::new(value));
-        r.version(VERSION, "transaction version")?;
+        let (_, owner) = read_head(&mut r, VERSION, "transaction version")?;
         let anchor = PartKey::decode(&mut r)?;
         if key.get(8) == Some(&keys::INTENT) {
             let part = decode_txn(&mut r, DEPTH_MAX)?;
             let (key, guards) = (r.bytes("part key")?, r.list("guards", Guard::decode)?);
             let leases = (0..r.varint("leases")?).map(|_| r.varint("lease").map(LeaseId));
             let leases = leases.collect::<Result<_, _>>()?;
-            let intent = Intent { anchor, part, key, guards, leases, time: decode_time(&mut r)? };
+            let intent =
+                Intent { anchor, part, key, guards, leases, time: decode_time(&mut r)?, owner };
             self.insert(txn, intent, bytes);
         } else {
             let intents = r.list("part keys", PartKey::decode)?;
-            self.decisions.insert(txn, Committed { anchor, intents, time: decode_time(&mut r)? });
+            let time = decode_time(&mut r)?;
+            self.insert_decision(txn, Committed { anchor, intents, time, owner });
         }
         r.finish("transaction")
     }
@@ -306,7 +316,7 @@ fn decrement<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) {
 impl Intent {
     fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
-        self.anchor.encode(w.u8(VERSION));
+        self.anchor.encode(write_head(&mut w, VERSION, self.owner.as_ref()));
         encode_txn(&self.part, &mut w);
         w.bytes(&self.key).list(&self.guards, Guard::encode);
         w.list(&self.leases, |lease, w| _ = w.varint(lease.0));
@@ -318,7 +328,7 @@ impl Intent {
 impl Committed {
     fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
-        self.anchor.encode(w.u8(VERSION));
+        self.anchor.encode(write_head(&mut w, VERSION, self.owner.as_ref()));
         w.list(&self.intents, PartKey::encode);
         self.time.iter().for_each(|time| _ = w.varint(time.0));
         w.finish()

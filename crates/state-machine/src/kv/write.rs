@@ -28,6 +28,7 @@ use crate::metered::PAIR_BYTES;
 use crate::overlay::Overlay;
 use crate::own_work::OwnWorkState;
 use crate::shape::Shape;
+use crate::shares::User;
 use crate::state::State;
 
 /// The key-value side of a batch: state, pending writes, events.
@@ -53,6 +54,8 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) events: Vec<Event>,
     pub(crate) lost_previous: Cell<LostPrevious>,
     pub(crate) own_work: OwnWorkState,
+    /// The user of the command that is being applied, if it has a share.
+    pub(crate) user: Option<User>,
 }
 
 /// What the current command does about a lost value that it would only return (`prev_kv`).
@@ -261,7 +264,7 @@ impl<'a> KvBatch<'a> {
         }
         let mut keys = Vec::with_capacity(commands.len());
         for command in commands {
-            looked_up(&command.op, &mut keys);
+            looked_up(command.op.without_user(), &mut keys);
         }
         self.overlay.engine().prefetch(self.scope.current(), &keys);
     }
@@ -340,8 +343,8 @@ impl<'a> KvBatch<'a> {
 
     /// The fencing tokens seen in guards on other shards' locks.
     pub(crate) fn marks(&mut self) -> SeenTokens<'_, 'a> {
-        let Self { scope, limits, counters, overlay, .. } = self;
-        SeenTokens { scope, limits, counters, overlay }
+        let Self { scope, limits, counters, overlay, user, .. } = self;
+        SeenTokens { scope, limits, counters, overlay, user: user.as_ref() }
     }
 
     /// Moves a version to history.

@@ -16,13 +16,13 @@ use std::ops::Bound;
 
 use atoll_api::refusal::lock_lost;
 use atoll_api::{Guard, KeyEnd, MarkOp, Reply, Swept, Token};
-use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, KeyspaceId, injected_bug};
 use atoll_storage::Tree;
 use atoll_storage::engine::KEY_BYTES_MAX;
 use bytes::Bytes;
 
 use super::TokenMinimums;
+use super::mark::{Mark, MarkCounts};
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{FLOOR, MARK, Scope, parse_mark_key};
@@ -30,6 +30,7 @@ use crate::kv::{Stop, at_limit, check_size, refuse};
 use crate::limits::MachineLimits;
 use crate::metered::{Meter, PAIR_BYTES};
 use crate::overlay::{Overlay, Reads};
+use crate::shares::{Share, User, share_of};
 
 /// The records that one sweep looks at.
 const SWEPT_PER_COMMAND: usize = 8192;
@@ -48,13 +49,18 @@ pub(crate) struct SeenTokens<'m, 'e> {
     pub(crate) limits: &'m MachineLimits,
     pub(crate) counters: &'m mut Counters,
     pub(crate) overlay: &'m mut Overlay<'e>,
+    /// The owner of new marks.
+    pub(crate) user: Option<&'m User>,
 }
 
 impl SeenTokens<'_, '_> {
     fn token(&self, key: &[u8]) -> Result<Option<Token>, MachineError> {
+        Ok(self.mark(key)?.map(|it| it.token))
+    }
+
+    fn mark(&self, key: &[u8]) -> Result<Option<Mark>, MachineError> {
         let found = self.overlay.get(Tree::Meta, key).map_err(|e| self.scope.engine(e))?;
-        let Some(bytes) = found else { return Ok(None) };
-        decode(bytes).map(Some).map_err(|e| self.scope.record("token mark", e))
+        found.map(|bytes| Mark::read(self.scope, bytes)).transpose()
     }
 
     /// Returns the refusal, if `guard` does not allow the writes to `touched`, or if the marks in
@@ -65,11 +71,8 @@ impl SeenTokens<'_, '_> {
         touched: &[Touched<'_>],
         meter: &Meter,
     ) -> Result<Option<Failure>, MachineError> {
-        let (marks, max) = (self.counters.marks, self.limits.marks_max);
-        if marks + touched.len() as u64 > max {
-            let shard = self.scope.shard;
-            let text = format!("shard {shard} remembers {marks} fencing tokens, limit is {max}");
-            return Ok(Some(at_limit(text, self.counters.rules)));
+        if let Some(failure) = self.refusal_at_limit(touched.len() as u64)? {
+            return Ok(Some(failure));
         }
         // Only an older build has logged such a guard, and none of its replicas could store it.
         let marks = touched.iter().filter_map(|one| match one {
@@ -109,6 +112,24 @@ impl SeenTokens<'_, '_> {
         Ok(None)
     }
 
+    /// Returns the refusal, if the shard or the user has no room for `added` marks.
+    fn refusal_at_limit(&self, added: u64) -> Result<Option<Failure>, MachineError> {
+        let (marks, limit) = (self.counters.marks, self.limits.marks_max);
+        if marks + added <= share_of(limit) {
+            return Ok(None);
+        }
+        let shard = self.scope.shard;
+        let counts = MarkCounts(self.scope);
+        let of_all = marks.saturating_sub(counts.excess(limit, self.overlay)?);
+        if of_all + added > limit {
+            let text = format!("shard {shard} remembers {marks} fencing tokens, limit is {limit}");
+            return Ok(Some(at_limit(text, self.counters.rules)));
+        }
+        let Some(user) = self.user else { return Ok(None) };
+        let of_user = counts.of(user, self.overlay)?;
+        Ok(Share { what: "fencing marks", of_user, of_all, limit }.check(added, user, shard).err())
+    }
+
     /// Returns the largest token seen for the guard's lock in a range. Stops early if the `meter` is
     /// exceeded.
     fn largest(
@@ -131,7 +152,7 @@ impl SeenTokens<'_, '_> {
                 break;
             }
             if self.parse(&key)? == (guard.keyspace.0, &guard.lock[..]) {
-                let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
+                let token = Mark::read(self.scope, value)?.token;
                 largest = largest.max(Some(token));
             }
         }
@@ -145,30 +166,41 @@ impl SeenTokens<'_, '_> {
 
     /// Records that `key` was written under `guard`.
     pub(crate) fn remember(&mut self, guard: &Guard, key: &[u8]) -> Result<(), MachineError> {
-        self.raise(self.scope.mark_key(key, guard), guard.token)
+        self.raise(self.scope.mark_key(key, guard), self.mark_of(guard))
     }
 
     /// Records a delete under `guard`.
     pub(crate) fn raise_floor(&mut self, guard: &Guard) -> Result<(), MachineError> {
-        self.raise(self.scope.floor_key(guard), guard.token)
+        self.raise(self.scope.floor_key(guard), self.mark_of(guard))
     }
 
     /// Takes over the floor record of a shard that is merged into this one.
     pub(crate) fn absorb_floor(&mut self, key: Vec<u8>, value: Bytes) -> Result<(), MachineError> {
-        self.raise(key, decode(value).map_err(|e| self.scope.record("token mark", e))?)
+        self.raise(key, Mark::read(self.scope, value)?)
     }
 
-    fn raise(&mut self, key: Vec<u8>, token: Token) -> Result<(), MachineError> {
-        let seen = self.token(&key)?;
-        if seen.is_none() {
-            self.counters.marks += 1;
+    fn mark_of(&self, guard: &Guard) -> Mark {
+        Mark { token: guard.token, owner: self.user.cloned() }
+    }
+
+    /// A record keeps its first owner.
+    fn raise(&mut self, key: Vec<u8>, mut mark: Mark) -> Result<(), MachineError> {
+        match self.mark(&key)? {
+            Some(seen) if seen.token >= mark.token => return Ok(()),
+            Some(seen) => mark.owner = seen.owner,
+            None => {
+                MarkCounts(self.scope).add(&mark, 1, self.overlay)?;
+                self.counters.marks += 1;
+            }
         }
-        if seen.is_none_or(|seen| seen < token) {
-            let mut w = Writer::default();
-            w.varint(token.0);
-            self.overlay.put(Tree::Meta, key, w.finish());
-        }
+        self.overlay.put(Tree::Meta, key, mark.encode());
         Ok(())
+    }
+
+    fn delete(&mut self, key: Bytes, mark: &Mark) -> Result<(), MachineError> {
+        self.overlay.delete(Tree::Meta, key);
+        self.counters.marks -= 1;
+        MarkCounts(self.scope).add(mark, -1, self.overlay)
     }
 
     pub(crate) fn apply(&mut self, op: MarkOp) -> Result<Reply, Stop> {
@@ -206,7 +238,8 @@ impl SeenTokens<'_, '_> {
             }
             bytes += key.len();
             self.overlay.charge(PAIR_BYTES + key.len() as u64);
-            let token = decode(value).map_err(|e| scope.record("token mark", e))?;
+            let mark = Mark::read(scope, value)?;
+            let token = mark.token;
             let (keyspace, lock) = self.parse(&key).map(|(id, lock)| (KeyspaceId(id), lock))?;
             let minimums = match minimums.entry(keyspace) {
                 Entry::Occupied(found) => found.into_mut(),
@@ -217,14 +250,13 @@ impl SeenTokens<'_, '_> {
             let guard = Guard { keyspace, lock: Bytes::copy_from_slice(lock), token };
             let largest = self.token(&scope.floor_key(&guard))?.map_or(token, |it| it.max(token));
             if is_home || largest <= minimums.at(lock) || injected_bug!(MarksSweptWithoutMinimum) {
-                deleted.push(key);
+                deleted.push((key, mark));
             } else {
                 kept.insert(keyspace);
             }
         }
-        self.counters.marks -= deleted.len() as u64;
-        for key in deleted {
-            self.overlay.delete(Tree::Meta, key);
+        for (key, mark) in deleted {
+            self.delete(key, &mark)?;
         }
         Ok(Swept { next, keyspaces: kept.into_iter().collect() })
     }
@@ -236,31 +268,13 @@ impl SeenTokens<'_, '_> {
         }
         let span = self.scope.mark_span(key, &KeyEnd::Single);
         let found: Result<Vec<_>, _> = self.scope.scan(self.overlay, Tree::Meta, &span).collect();
-        for (mark, value) in found? {
-            let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
-            let (keyspace, lock) = self.parse(&mark)?;
+        for (key, value) in found? {
+            let mark = Mark::read(self.scope, value)?;
+            let (keyspace, lock) = self.parse(&key)?;
             let (keyspace, lock) = (KeyspaceId(keyspace), Bytes::copy_from_slice(lock));
-            self.overlay.delete(Tree::Meta, mark);
-            self.counters.marks -= 1;
-            self.raise_floor(&Guard { keyspace, lock, token })?;
+            self.delete(key, &mark)?;
+            self.raise(self.scope.floor_key(&Guard { keyspace, lock, token: mark.token }), mark)?;
         }
         Ok(())
-    }
-}
-
-fn decode(bytes: Bytes) -> Result<Token, DecodeError> {
-    let mut r = Reader::new(bytes);
-    let token = Token(r.varint("token mark")?);
-    r.finish("token mark")?;
-    Ok(token)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fuzz_fencing_mark() {
-        atoll_fuzz::check(decode);
     }
 }

@@ -37,10 +37,12 @@
 //! term, like lease expiries (LEASE-2).
 
 mod guard;
+mod mark;
 mod minimums;
 mod queue;
 mod table;
 
 pub(crate) use guard::{SeenTokens, Touched};
+pub(crate) use mark::MarkCounts;
 pub(crate) use minimums::TokenMinimums;
 pub(crate) use table::{LockTable, Step};

@@ -27,6 +27,9 @@ pub(crate) const BUCKET_CLIENTS_MAX: usize = 240;
 pub const ARCHIVE_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The stored buckets that one such command visits. Its time decides where it begins.
 const SWEPT_BUCKETS: u64 = 256;
+/// The sessions that an entry archives besides those that it may have added. So the surplus after a
+/// merge takes several entries.
+const ARCHIVED_PER_ENTRY: usize = 256;
 
 impl StateMachine {
     /// Whether it has so many clients that it moves sessions from memory to the engine.
@@ -58,7 +61,7 @@ impl StateMachine {
 
 impl ApplyBatch<'_> {
     /// Brings a client's session into memory. This must precede [`SessionTable::admit`]. Returns the
-    /// refusal of a new client whose bucket has `clients_max` sessions.
+    /// refusal of a new client whose bucket has `clients_max` sessions, or its user's share of them.
     pub(crate) fn load_session(
         &mut self,
         client: ClientId,
@@ -68,15 +71,28 @@ impl ApplyBatch<'_> {
         if !self.has_archive() || self.sessions.knows(client) || injected_bug!(ArchiveNotRead) {
             return Ok(None);
         }
-        let others = self.unarchive(client)?;
-        Ok((others >= clients_max && !self.sessions.knows(client)).then(|| {
+        let bucket = self.unarchive(client)?;
+        if self.sessions.knows(client) {
+            return Ok(None);
+        }
+        let session = Session::new(self.kv.user.as_deref(), self.kv.state.clock);
+        let share = bucket.share(session.owner, clients_max as u64);
+        if share.of_all >= share.limit {
             let text = format!(
                 "shard {} can't remember another client: it has had too many within an hour, the \
                  limit is about 3 million; use one client id for all writes of a process",
                 self.kv.scope.shard
             );
-            Reply::Failed(Failure::new(Code::Overloaded, text))
-        }))
+            return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
+        }
+        let Some(user) = &self.kv.user else { return Ok(None) };
+        if let Err(Failure { message, .. }) = share.check(1, user, self.kv.scope.shard) {
+            // This refusal is not stored, so a retry may succeed.
+            let text = format!("{message}; use one client id for all writes of a process");
+            return Ok(Some(Reply::Failed(Failure::new(Code::Overloaded, text))));
+        }
+        self.sessions.add(client, session);
+        Ok(None)
     }
 
     /// As [`Self::load_session`], before a transaction may be aborted. Locks wait for that, so it has
@@ -87,8 +103,7 @@ impl ApplyBatch<'_> {
     ) -> Result<Option<Reply>, MachineError> {
         if self.has_archive() && self.sessions.has_forgotten(txn.client) {
             // A late commit must still be refused when the record that its client is forgotten has gone.
-            let mut session = Session::default();
-            session.last_used = self.kv.state.clock;
+            let mut session = Session::new(self.kv.user.as_deref(), self.kv.state.clock);
             session.acknowledge(Sequence(txn.sequence.0.saturating_add(1)));
             self.archive(txn.client, session)?;
         }
@@ -96,11 +111,14 @@ impl ApplyBatch<'_> {
     }
 
     /// Moves the least recently used sessions to the archive, at the end of an entry.
-    pub(crate) fn archive_excess_sessions(&mut self) -> Result<(), MachineError> {
-        if !self.has_archive() {
+    pub(crate) fn archive_excess_sessions(&mut self, commands: usize) -> Result<(), MachineError> {
+        // Replicas of a closed shard stop at different entries, and must be equal.
+        if !self.has_archive() || self.kv.shape.is_closed {
             return Ok(());
         }
-        for (client, session) in self.sessions.take_excess(&self.kv.limits) {
+        // A commit adds the sessions of its attempt and of its request.
+        let count = ARCHIVED_PER_ENTRY + 2 * commands;
+        for (client, session) in self.sessions.take_excess(&self.kv.limits, count) {
             atoll_base::cov_mark!("a session was archived");
             let archived = self.archive(client, session).map(|()| true);
             if !self.unless_lost(archived)? {
@@ -143,9 +161,10 @@ impl ApplyBatch<'_> {
         self.sessions.has_archive = self.has_archive();
         if self.has_archive() {
             for (number, record) in self.stored_buckets(right, 0, BUCKETS)? {
-                let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, number)?;
-                bucket.absorb(Bucket::decode(record).map_err(malformed(right))?);
-                self.write_bucket(number, &bucket);
+                let own = read_record(&self.kv.scope, &self.kv.overlay, number)?;
+                let joined = Bucket::join(own, record).map_err(malformed(right))?;
+                self.kv.overlay.put(Tree::Meta, self.kv.scope.bucket_key(number), joined);
+                self.kv.overlay.delete(Tree::Meta, right.bucket_key(number));
             }
             // The record that a client is forgotten may not last as long as its other session must.
             let own = self.sessions.take_forgotten_by(&table);
@@ -157,7 +176,10 @@ impl ApplyBatch<'_> {
         self.sessions.absorb(table, &self.kv.limits, &mut self.kv.state.forgotten_next);
         if self.has_archive() {
             for client in self.sessions.clients() {
-                self.unarchive(client)?;
+                let record = read_record(&self.kv.scope, &self.kv.overlay, bucket_of(client))?;
+                if record.is_some_and(|it| Bucket::may_have(&it, client)) {
+                    self.unarchive(client)?;
+                }
             }
         }
         Ok(())
@@ -185,15 +207,15 @@ impl ApplyBatch<'_> {
         Ok(())
     }
 
-    /// Returns the number of sessions that stay in the client's bucket.
-    fn unarchive(&mut self, client: ClientId) -> Result<usize, MachineError> {
+    /// Returns the sessions that stay in the client's bucket.
+    fn unarchive(&mut self, client: ClientId) -> Result<Bucket, MachineError> {
         let mut bucket = read_bucket(&self.kv.scope, &self.kv.overlay, bucket_of(client))?;
         if let Some(session) = bucket.take(client).map_err(malformed(&self.kv.scope))? {
             atoll_base::cov_mark!("a session came back from the archive");
             self.sessions.add(client, session);
             self.write_bucket(bucket_of(client), &bucket);
         }
-        Ok(bucket.len())
+        Ok(bucket)
     }
 
     fn sweep(&mut self, unused_since: Timestamp) -> Result<u64, MachineError> {
@@ -202,8 +224,7 @@ impl ApplyBatch<'_> {
         let buckets = self.stored_buckets(&self.kv.scope, first, SWEPT_BUCKETS)?;
         self.sessions.has_unswept_buckets = buckets.len() as u64 == SWEPT_BUCKETS;
         for (number, record) in buckets {
-            let before = Bucket::decode(record).map_err(malformed(&self.kv.scope))?;
-            let mut bucket = before.clone();
+            let mut bucket = Bucket::decode(record.clone()).map_err(malformed(&self.kv.scope))?;
             let expired = bucket.expire(unused_since, self.kv.state.clock);
             for client in expired.map_err(malformed(&self.kv.scope))? {
                 // After a burst of clients, more would only displace each other.
@@ -213,7 +234,7 @@ impl ApplyBatch<'_> {
                 }
                 count += 1;
             }
-            if bucket != before {
+            if bucket.encode().is_none_or(|it| it != record) {
                 self.write_bucket(number, &bucket);
             }
         }
@@ -247,8 +268,16 @@ impl ApplyBatch<'_> {
 }
 
 fn read_bucket(scope: &Scope, overlay: &Overlay<'_>, number: u64) -> Result<Bucket, MachineError> {
-    let record = overlay.get(Tree::Meta, &scope.bucket_key(number)).map_err(|e| scope.engine(e))?;
+    let record = read_record(scope, overlay, number)?;
     record.map_or(Ok(Bucket::default()), Bucket::decode).map_err(malformed(scope))
+}
+
+fn read_record(
+    scope: &Scope,
+    overlay: &Overlay<'_>,
+    number: u64,
+) -> Result<Option<Bytes>, MachineError> {
+    overlay.get(Tree::Meta, &scope.bucket_key(number)).map_err(|e| scope.engine(e))
 }
 
 fn malformed(scope: &Scope) -> impl FnOnce(DecodeError) -> MachineError {

@@ -1,18 +1,24 @@
 //! One record of the archive: the sessions whose clients have the same hash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ClientId, Timestamp};
 use bytes::Bytes;
 
-use super::replies::Session;
+use super::replies::{Session, UserHash};
+use crate::shares::{Share, excess};
 
 const VERSION: u8 = 1;
+/// The sessions of two records in a row. Those that a split has given to both shards are there twice.
+const VERSION_JOINED: u8 = 2;
+/// Up to this size, a merge removes such copies at once.
+const SMALL_BUCKET_BYTES: usize = 512;
 
 /// The number of buckets of a shard.
 pub(super) const BUCKETS: u64 = 1 << 14;
-/// A bucket above this size drops the replies of its oldest sessions.
+/// Above this size, the oldest sessions of one owner lose their replies. If there are several owners,
+/// each gets half of what the others leave of twice this size.
 const BYTES_MAX: usize = 4 << 10;
 /// The bytes of replies that one session may bring along.
 pub(super) const SESSION_BYTES_MAX: u64 = 2 << 10;
@@ -31,8 +37,15 @@ pub(super) fn bucket_of(client: ClientId) -> u64 {
 pub(super) struct Bucket(Vec<(ClientId, Bytes)>);
 
 impl Bucket {
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
+    /// How much of its room for `limit` sessions is in use.
+    pub(super) fn share(&self, owner: Option<UserHash>, limit: u64) -> Share {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for user in self.0.iter().filter_map(|(_, record)| UserHash::in_record(record)) {
+            *counts.entry(user).or_default() += 1;
+        }
+        let of_user = owner.and_then(|it| counts.get(&it).copied()).unwrap_or(0);
+        let of_all = self.0.len() as u64 - excess(counts.into_values(), limit);
+        Share { what: "recent client ids of one hash bucket", of_user, of_all, limit }
     }
 
     /// Removes the session of a client.
@@ -53,10 +66,11 @@ impl Bucket {
         session.absorb(self.take(client)?.unwrap_or_default());
         session.shrink_to(SESSION_BYTES_MAX);
         self.0.push((client, session.encode().into()));
-        let mut bytes: usize = self.0.iter().map(|(_, it)| ENTRY_BYTES + it.len()).sum();
+        let (mut bytes, bytes_max) = self.size_and_limit(session.owner);
         for cost in [SMALL_SESSION_BYTES, 0] {
-            for (_, record) in self.0.iter_mut().filter(|(_, it)| it.len() as u64 > cost) {
-                if bytes <= BYTES_MAX {
+            let own = self.0.iter_mut().filter(|(_, it)| UserHash::in_record(it) == session.owner);
+            for (_, record) in own.filter(|(_, it)| it.len() as u64 > cost) {
+                if bytes <= bytes_max {
                     break;
                 }
                 let mut oldest = Session::decode(record.clone())?;
@@ -69,11 +83,32 @@ impl Bucket {
         Ok(())
     }
 
-    /// Adds the sessions of another shard, except those that a split has given to both.
-    pub(super) fn absorb(&mut self, mut other: Self) {
-        let own = BTreeSet::from_iter(&self.0);
-        other.0.retain(|it| !own.contains(it));
-        self.0.append(&mut other.0);
+    /// The bytes of one owner's sessions, and how many they may have.
+    fn size_and_limit(&self, owner: Option<UserHash>) -> (usize, usize) {
+        let mut sizes = BTreeMap::<_, usize>::new();
+        for (_, record) in &self.0 {
+            *sizes.entry(UserHash::in_record(record)).or_default() += ENTRY_BYTES + record.len();
+        }
+        let own = sizes.remove(&owner).unwrap_or(0);
+        let others: usize = sizes.into_values().map(|it| it.min(BYTES_MAX)).sum();
+        (own, BYTES_MAX.saturating_sub(others / 2))
+    }
+
+    /// Combines the records of two shards. It decodes no large one: a merge has millions of sessions.
+    pub(super) fn join(left: Option<Bytes>, right: Bytes) -> Result<Bytes, DecodeError> {
+        let Some(left) = left.filter(|it| *it != right) else { return Ok(right) };
+        let [left, right] = [&left, &right].map(|it| it.get(1..).unwrap_or_default());
+        let joined = Bytes::from([&[VERSION_JOINED], left, right].concat());
+        if joined.len() > SMALL_BUCKET_BYTES {
+            return Ok(joined);
+        }
+        Ok(Self::decode(joined.clone())?.encode().map_or(joined, Bytes::from))
+    }
+
+    /// False if a record has no session of the client. This is much quicker than decoding it.
+    pub(super) fn may_have(record: &[u8], client: ClientId) -> bool {
+        let id = client.0.to_le_bytes();
+        record.windows(id.len()).any(|it| it == id)
     }
 
     /// Removes the sessions that were last used before `unused_since`, and returns their clients.
@@ -118,10 +153,18 @@ impl Bucket {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let (mut r, mut sessions) = (Reader::new(bytes), Vec::new());
-        r.version(VERSION, "archive version")?;
+        let version = r.u8("archive version")?;
+        if ![VERSION, VERSION_JOINED].contains(&version) {
+            return Err(unknown("archive version", version));
+        }
         while r.remaining() > 0 {
             sessions
                 .push((ClientId(r.u64_fixed("archived client")?), r.bytes("archived session")?));
+        }
+        if version == VERSION_JOINED {
+            atoll_base::work::add(sessions.len());
+            let mut seen = BTreeSet::new();
+            sessions.retain(|it| seen.insert(it.clone()));
         }
         Ok(Self(sessions))
     }
@@ -138,6 +181,17 @@ mod tests {
         bucket.add(client, session).unwrap();
         assert_eq!(bucket.encode().unwrap(), b"\x01\x07\0\0\0\0\0\0\0\x06\x01\x09\x01\x00\x01\x07");
         assert_eq!(bucket_of(client), 5345);
+    }
+
+    #[test]
+    fn joined_records_have_each_session_once() {
+        let of = |clients: std::ops::Range<u64>| {
+            Bucket(clients.map(|it| (ClientId(it), Session::default().encode().into())).collect())
+        };
+        let [left, right] = [0..60, 30..90].map(|it| Bytes::from(of(it).encode().unwrap()));
+        let joined = Bucket::join(Some(left.clone()), right.clone()).unwrap();
+        assert_eq!(joined, [&[2], &left[1..], &right[1..]].concat());
+        assert_eq!(Bucket::decode(joined), Ok(of(0..90)));
     }
 
     #[test]

@@ -22,6 +22,7 @@
 //!   and the stored reply stays.
 //! - **SESSION-6** From cluster format 6 on, only an idle session is dropped. One that does not fit
 //!   into memory moves to the `archive`, and a shard whose archive is full refuses new clients.
+//!   A user has a share of the archive, and its sessions cost other users no stored reply.
 //!
 //! A batch writes one record per active client, not one per command.
 

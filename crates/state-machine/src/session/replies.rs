@@ -11,12 +11,31 @@ use bytes::Bytes;
 use crate::limits::MachineLimits;
 
 const VERSION: u8 = 1;
+/// Since format 6.
+const VERSION_WITH_OWNER: u8 = 2;
 
 /// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
 const PLAIN_PUT: u8 = 1;
 /// Tags the checksum of a request, which precedes its reply; no reply has this tag.
 const CHECKSUM: u8 = 255;
+
+/// The checksum of a user's name, which would take too much of a bucket. Users with the same
+/// checksum have one share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct UserHash(u32);
+
+impl UserHash {
+    pub(super) fn of(user: &str) -> Self {
+        Self(atoll_base::checksum::crc32c(user.as_bytes()))
+    }
+
+    /// The owner of an encoded session.
+    pub(super) fn in_record(record: &[u8]) -> Option<Self> {
+        let rest = record.strip_prefix(&[VERSION_WITH_OWNER])?;
+        Some(Self(u32::from_le_bytes(*rest.first_chunk()?)))
+    }
+}
 
 /// A stored reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,6 +98,8 @@ struct Request {
 /// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
+    /// The user of its first command, if that user has a share.
+    pub(super) owner: Option<UserHash>,
     /// Log time of its last command.
     pub(super) last_used: Timestamp,
     /// Replies below this sequence were acknowledged or evicted.
@@ -90,6 +111,10 @@ pub(super) struct Session {
 }
 
 impl Session {
+    pub(super) fn new(user: Option<&str>, last_used: Timestamp) -> Self {
+        Self { owner: user.map(UserHash::of), last_used, ..Self::default() }
+    }
+
     /// Bytes of its encoded replies, plus a fixed overhead for each.
     pub(super) fn cost(&self) -> u64 {
         self.bytes + 16 * self.replies.len() as u64
@@ -165,6 +190,7 @@ impl Session {
     /// Adds the same client's session of another shard. A result replaces a refusal.
     pub(super) fn absorb(&mut self, mut other: Self) {
         self.last_used = self.last_used.max(other.last_used);
+        self.owner = self.owner.or(other.owner);
         self.acknowledge(other.floor);
         other.acknowledge(self.floor);
         for request in other.replies {
@@ -179,7 +205,11 @@ impl Session {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::with_capacity(16 + 6 * self.replies.len() + self.bytes as usize);
-        w.u8(VERSION).varint(self.last_used.0).varint(self.floor.0);
+        match self.owner {
+            Some(owner) => w.u8(VERSION_WITH_OWNER).u32_fixed(owner.0),
+            None => w.u8(VERSION),
+        };
+        w.varint(self.last_used.0).varint(self.floor.0);
         let mut before = self.floor.0;
         for Request { sequence, checksum, kept } in &self.replies {
             w.varint(sequence.0 - before);
@@ -198,10 +228,14 @@ impl Session {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        r.version(VERSION, "session version")?;
+        let owner = match r.u8("session version")? {
+            VERSION => None,
+            VERSION_WITH_OWNER => Some(UserHash(r.u32_fixed("session owner")?)),
+            other => return Err(unknown("session version", other)),
+        };
         let last_used = Timestamp(r.varint("session last used")?);
         let floor = Sequence(r.varint("session floor")?);
-        let mut session = Self { last_used, floor, ..Self::default() };
+        let mut session = Self { owner, last_used, floor, ..Self::default() };
         let mut before = floor.0;
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;
@@ -254,6 +288,15 @@ mod tests {
         let (checksum, kept) = (Some(0x0a0b_0c0d), Kept::Put(Revision(7)));
         assert_eq!(session.replies, [Request { sequence: Sequence(2), checksum, kept }]);
         assert_eq!(session.encode(), bytes);
+    }
+
+    #[test]
+    fn owner_follows_the_version() {
+        let session = Session::new(Some("a"), Timestamp(9));
+        let bytes = b"\x02\x30\x43\xd0\xc1\x09\x00";
+        assert_eq!(session.encode(), bytes);
+        assert_eq!(UserHash::in_record(bytes), session.owner);
+        assert_eq!(Session::decode(Bytes::from_static(bytes)), Ok(session));
     }
 
     #[test]

@@ -190,8 +190,12 @@ impl SessionTable {
             || self.cost > part(limits.replies_bytes_max)
     }
 
-    /// Removes the least recently used sessions if it is over a limit, and a few more.
-    pub(super) fn take_excess(&mut self, limits: &MachineLimits) -> Vec<(ClientId, Session)> {
+    /// Removes the least recently used sessions if it is over a limit, and a few more, up to `count`.
+    pub(super) fn take_excess(
+        &mut self,
+        limits: &MachineLimits,
+        count: usize,
+    ) -> Vec<(ClientId, Session)> {
         if !self.exceeds(limits, |limit| limit) {
             return Vec::new();
         }
@@ -199,7 +203,7 @@ impl SessionTable {
         let has_room = self.cost <= limits.replies_bytes_max / 8;
         let may_leave =
             |client: &ClientId| !has_room || self.clients[client].cost() <= SESSION_BYTES_MAX;
-        let candidates: Vec<_> = self.oldest_first().filter(may_leave).collect();
+        let candidates: Vec<_> = self.oldest_first().filter(may_leave).take(count).collect();
         let oldest = candidates.into_iter().map_while(|client| {
             self.exceeds(limits, |limit| limit - limit / 64).then(|| self.remove(client))?
         });

@@ -115,8 +115,9 @@ impl ApplyBatch<'_> {
     fn absorb_records(&mut self, right: &Scope) -> Result<(), MachineError> {
         let left = self.kv.scope.clone();
         let before = self.records(right, keys::STATE..keys::CHANGE)?;
-        let after = self.records(right, keys::CHANGE + 1..keys::FOREIGN)?;
-        for (key, value) in before.into_iter().chain(after) {
+        let after = self.records(right, keys::CHANGE + 1..keys::ARCHIVE)?;
+        let last = self.records(right, keys::ARCHIVE + 1..keys::FOREIGN)?;
+        for (key, value) in before.into_iter().chain(after).chain(last) {
             match key[8] {
                 keys::FLOOR => self.kv.marks().absorb_floor(key_in(&left, &key), value)?,
                 keys::DECISION if injected_bug!(DecisionsNotMerged) => {}

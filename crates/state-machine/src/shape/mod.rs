@@ -39,6 +39,7 @@ use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::keys::{self, Scope};
 use crate::kv::check_covers;
+use crate::lock::MarkCounts;
 use crate::state_machine::{StateMachine, load_tables};
 
 impl StateMachine {
@@ -129,12 +130,8 @@ impl ApplyBatch<'_> {
         (self.kv.leases, self.locks, self.intents, self.streams) =
             load_tables(&self.kv.scope, &self.kv.overlay)?;
         self.kv.expiry = ExpiryIndex::load(&self.kv.scope, &self.kv.overlay)?;
-        self.kv.counters.marks = self.count_marks(&self.kv.scope)?;
+        self.kv.counters.marks = MarkCounts(&self.kv.scope).rebuild(&mut self.kv.overlay)?;
         Ok(())
-    }
-
-    fn count_marks(&self, scope: &Scope) -> Result<u64, MachineError> {
-        Ok(self.records(scope, keys::MARK..keys::FLOOR + 1)?.len() as u64)
     }
 
     fn records(&self, scope: &Scope, tags: Range<u8>) -> Result<Vec<Pair>, MachineError> {

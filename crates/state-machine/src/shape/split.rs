@@ -14,7 +14,7 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
 use crate::kv::{Stop, refuse};
-use crate::lock::TokenMinimums;
+use crate::lock::{MarkCounts, TokenMinimums};
 use crate::state::State;
 
 impl ApplyBatch<'_> {
@@ -102,7 +102,8 @@ impl ApplyBatch<'_> {
     }
 
     fn write_child(&mut self, child: &Scope) -> Result<(), MachineError> {
-        let counters = Counters { marks: self.count_marks(child)?, ..self.kv.counters };
+        let marks = MarkCounts(child).rebuild(&mut self.kv.overlay)?;
+        let counters = Counters { marks, ..self.kv.counters };
         let kv = &mut self.kv;
         let state = State { applied: CHILD_START, term: self.term, ..kv.state };
         // The child counts its own epochs; its descriptors begin after this one.

@@ -176,16 +176,26 @@ fn conflict_with_several_ranges_names_the_same_one_after_a_restart() {
 
 #[test]
 fn range_locks_count_against_the_budget_of_an_entry_from_format_6_on() {
-    // Each put passes 1,000 locks, which count 16 bytes each.
-    for (rules, expected) in
-        [(HistoryOp::UseFormat5Rules, 5000), (HistoryOp::UseFormat6Rules, 4195)]
-    {
-        let mut replica = empty_replica(rules);
-        assert_eq!(code(&replica.run(1, prepare(1, 1000))), None);
-        let put = |n| Op::Put(PutOp { key: format!("a{n}").into(), ..PutOp::default() });
-        let puts: Vec<_> = (0..5000).map(put).map(Command::anonymous).collect();
-        assert_eq!(count_admitted(&mut replica, &puts), expected);
-    }
+    // Each prepare changes over 1,000 locks, which count 256 bytes each.
+    let costly = (2..400).map(|number| prepare(number, 1).op).collect();
+    check_entry(&[prepare(1, 1000).op], costly, 235);
+}
+
+#[test]
+fn reads_writes_and_the_end_of_a_lease_do_not_pass_all_range_locks() {
+    let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
+    let id = LeaseId(77);
+    replica.succeed(1, Op::Lease(LeaseOp::Grant { id: Some(id), ttl_ms: 9000, lock_delay_ms: 0 }));
+    assert_eq!(code(&replica.run(1, prepare(1, 1000))), None);
+    let before = atoll_base::work::total();
+    let put =
+        |n| Op::Put(PutOp { key: format!("a{n}").into(), lease: Some(id), ..PutOp::default() });
+    let puts: Vec<_> = (0..5000).map(put).map(Command::anonymous).collect();
+    assert_eq!(count_admitted(&mut replica, &puts), 5000);
+    assert!((0..5000).all(|_| !replica.state_machine.is_locked(b"a", &KeyEnd::Single)));
+    replica.succeed(1, Op::Lease(LeaseOp::Revoke { id }));
+    let work = atoll_base::work::total() - before;
+    assert!(work < 50_000, "{work}");
 }
 
 const STREAM: Bytes = Bytes::from_static(b"s");

@@ -6,6 +6,7 @@ use atoll_state_machine::{
     Command, CommandId, CommitOnceOp, HistoryOp, IntentOp, MachineLimits, Op, PartKey, PutOp,
     Reply, TxnOp, TxnStep,
 };
+use atoll_storage::{Engine, Tree, WriteBatch};
 
 use crate::support::{Replica, identified};
 
@@ -209,4 +210,87 @@ fn short_lived_clients_cost_a_busy_one_no_replies() {
     let replies: Vec<_> = (1..500).map(|it| shard.run(NOW, put(1, it, "a"))).collect();
     (2..20).for_each(|client| drop(shard.run(NOW + 1, put(client, 1, "a"))));
     assert_eq!(shard.run(NOW + 2, put(1, 1, "a")), replies[0]);
+}
+
+/// The only command of a user's client, whose session belongs into the first bucket.
+fn put_of(user: &str, number: u64, key: &'static str) -> Command {
+    let mut command = put(number.wrapping_mul(0xf1de_83e1_9937_733d), 1, key);
+    command.op.replace_user(Some(user.into()));
+    command
+}
+
+#[test]
+fn clients_of_one_user_cost_another_neither_its_room_nor_its_replies() {
+    let mut left = new();
+    let reply = left.run(NOW, put_of("second", 1, "a"));
+    let mut right = left.split(NOW, &"m".into(), Epoch(2));
+    for number in 100..400 {
+        left.run(NOW + number, put_of("first", number, "a"));
+        right.run(NOW + number, put_of("first", 1000 + number, "z"));
+    }
+    left.merge(NOW + 400, right, Epoch(3));
+    let mut shard = left.installed();
+    assert_eq!(code(&shard.run(NOW + 500, put_of("first", 500, "a"))), Some(Code::Overloaded));
+    for number in 2..20 {
+        assert_eq!(code(&shard.run(NOW + 500, put_of("second", number, "a"))), None);
+    }
+    assert_eq!(shard.run(NOW + 500, put_of("second", 1, "a")), reply);
+}
+
+fn add_clients(shard: &mut Replica, clients: std::ops::Range<u64>, key: &'static str) {
+    let commands: Vec<_> = clients.map(|it| put(it, 1, key)).collect();
+    for commands in commands.chunks(500) {
+        shard.apply(&[shard.entry(NOW, commands)]);
+    }
+}
+
+#[test]
+fn memory_does_not_grow_after_a_thousand_clients() {
+    let mut shard = Replica::new(MachineLimits { clients_max: 999, ..MachineLimits::default() });
+    shard.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    // This counts all fields and elements that the state machine holds, in whichever table.
+    let values = |shard: &Replica| format!("{:?}", shard.state_machine).matches(',').count();
+    add_clients(&mut shard, 1..1000, "a");
+    let at_first = values(&shard);
+    add_clients(&mut shard, 1000..20_000, "a");
+    assert!(values(&shard) <= at_first, "{} values after {at_first}", values(&shard));
+}
+
+/// Stores 240 sessions in each of the 16,384 buckets.
+fn fill_archive(shard: &Replica) {
+    let id = shard.state_machine.shard().0;
+    let mut record = vec![1];
+    for client in (id << 32..).take(240) {
+        record.extend(client.to_le_bytes());
+        record.extend([8, 1, 0x80, 0x80, 0x80, 0x80, 0x80, 0x40, 2]);
+    }
+    let record = bytes::Bytes::from(record);
+    let mut batch = WriteBatch::default();
+    for bucket in 0..1_u64 << 14 {
+        let key = [&id.to_be_bytes()[..], &[ARCHIVE_TAG], &bucket.to_be_bytes()].concat();
+        batch.put(Tree::Meta, key, record.clone());
+    }
+    shard.engine.write(batch).expect("memory has room");
+}
+
+#[test]
+fn split_and_merge_of_full_archives_stay_within_the_work_of_a_turn() {
+    let mut left = Replica::new(MachineLimits { clients_max: 1000, ..MachineLimits::default() });
+    left.succeed(NOW, Op::History(HistoryOp::UseFormat6Rules));
+    let mut right = left.split(NOW, &"m".into(), Epoch(2));
+    add_clients(&mut left, 1..1001, "a");
+    add_clients(&mut right, 1001..2001, "z");
+    fill_archive(&left);
+    fill_archive(&right);
+    let before = atoll_base::work::total();
+    let merged = left.merge(NOW, right, Epoch(3));
+    assert!(left.state_machine.session_count() > 1700, "later entries archive the surplus");
+    let (_, split) = left.split_counting_writes(NOW, &"m".into(), Epoch(4));
+    // A node also counts each row that is written, after a read of up to 8 KiB.
+    let work = atoll_base::work::total() - before + 10 * (merged + split) as u64;
+    assert!(work < 1_000_000, "{work}");
+    for _ in 0..2 {
+        left.apply(&[left.entry(NOW, &[])]);
+    }
+    assert!(left.state_machine.session_count() <= 1000);
 }

@@ -1,16 +1,22 @@
-//! Users' shares of a shard's streams and locks.
+//! Users' shares of a shard's streams, locks, transactions and fencing marks.
 
-use atoll_base::LeaseId;
+use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::{
-    AcquireOp, Command, HistoryOp, LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, Op, Owner,
-    Reply, StreamOp, StreamOptions, Wait,
+    AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, KeyEnd, LeaseOp,
+    LockOp, LockRequestId, MachineLimits, Mode, Op, Owner, PartKey, PutOp, RangeQuery, Reply,
+    StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait,
 };
 
 use crate::support::Replica;
 
 /// A shard in which user `1` has session 1, and user `2` session 2.
 fn shard() -> Replica {
-    let limits = MachineLimits { locks_max: 100, claims_max: 200, ..MachineLimits::default() };
+    let limits = MachineLimits {
+        locks_max: 100,
+        claims_max: 200,
+        marks_max: 100,
+        ..MachineLimits::default()
+    };
     let mut shard = Replica::new(limits);
     shard.run(0, Command::anonymous(Op::History(HistoryOp::UseFormat6Rules)));
     assert!([1, 2].into_iter().all(|user| run(&mut shard, user, grant(user))));
@@ -25,7 +31,7 @@ fn grant(user: u64) -> Op {
 fn run(shard: &mut Replica, user: u64, mut op: Op) -> bool {
     let owner = || Some(Owner { user: user.to_string(), has_share: true, ..Owner::default() });
     op.replace_owner(owner);
-    op.replace_creator(owner);
+    op.replace_user(Some(user.to_string().into()));
     let Reply::Failed(failure) = shard.run(0, Command::anonymous(op)) else { return true };
     assert!(failure.message.starts_with(&format!("user {user} would have")), "{failure}");
     false
@@ -91,4 +97,73 @@ fn lock_in_a_delay_counts_for_its_last_holder() {
     shard.state_machine.check(&shard.engine).unwrap();
     shard.reopen();
     assert!(!run(&mut shard, 1, SEMAPHORE(1, 100)));
+}
+
+fn guards() -> Vec<Guard> {
+    vec![Guard { keyspace: KeyspaceId(99), lock: "l".into(), token: Token(5) }]
+}
+
+fn guarded_put(key: String) -> Op {
+    let op = Box::new(Op::Put(PutOp { key: key.into(), ..PutOp::default() }));
+    Op::Guarded(GuardedOp { guards: guards(), op })
+}
+
+const MARK: Take = |user, n| guarded_put(format!("a{user}/{n}"));
+const RIGHT_MARK: Take = |user, n| guarded_put(format!("z{user}/{n}"));
+
+fn txn(user: u64, n: u64) -> TxnId {
+    TxnId { client: ClientId(user), sequence: Sequence(n + 1) }
+}
+
+fn prepare(txn: TxnId, then: Vec<TxnStep>) -> Op {
+    let anchor = PartKey { keyspace: KeyspaceId(99), key: "a".into() };
+    let part = TxnOp { then, ..TxnOp::default() };
+    Op::Intent(IntentOp::Prepare { txn, key: "a".into(), anchor, part, guards: guards() })
+}
+
+fn resolve(txn: TxnId) -> Op {
+    Op::Intent(IntentOp::Resolve { txn, key: "a".into(), decision: Decision::Commit, time: None })
+}
+
+#[test]
+fn marks_keep_their_owners_through_splits_merges_and_snapshots() {
+    let mut left = shard();
+    assert_eq!(fill(&mut left, 1, RIGHT_MARK), 90);
+    let mut right = left.split(0, &"m".into(), Epoch(2));
+    right.check();
+    assert_eq!(fill(&mut right, 1, RIGHT_MARK), 0);
+    assert_eq!(fill(&mut left, 1, MARK), 90);
+    left.merge(0, right, Epoch(3));
+    let mut shard = left.installed();
+    assert_eq!(fill(&mut shard, 1, MARK), 0);
+    assert_eq!(fill(&mut shard, 2, MARK), 9);
+    shard.succeed(0, Op::Delete(DeleteOp { key: "a".into(), end: KeyEnd::ToEnd, prev_kv: false }));
+    shard.check();
+    assert_eq!(fill(&mut shard, 1, MARK), 89, "one floor is left");
+}
+
+#[test]
+fn marks_of_a_transaction_count_for_its_user_whoever_resolves_it() {
+    let mut shard = shard();
+    let puts = (0..50).map(|n| TxnStep::put(format!("t{n}"), "")).collect();
+    assert!(run(&mut shard, 1, prepare(txn(1, 0), puts)));
+    shard.reopen();
+    shard.succeed(0, resolve(txn(1, 0)));
+    assert_eq!(fill(&mut shard, 1, MARK), 40);
+}
+
+#[test]
+fn share_of_transactions_outlasts_a_snapshot_and_returns_when_they_end() {
+    let ranges: Take = |user, n| {
+        let read = TxnStep::Range(RangeQuery::new(bytes::Bytes::from("a"), KeyEnd::ToEnd));
+        prepare(txn(user, n), vec![read; 100])
+    };
+    let mut shard = shard();
+    assert_eq!(fill(&mut shard, 1, ranges), 18);
+    let mut shard = shard.installed();
+    shard.check();
+    assert!(!run(&mut shard, 1, ranges(1, 18)));
+    shard.succeed(0, resolve(txn(1, 0)));
+    assert!(run(&mut shard, 1, ranges(1, 18)));
+    assert!(run(&mut shard, 2, ranges(2, 0)));
 }

@@ -99,3 +99,43 @@ async fn transaction_over_keyspaces_applies_once_within_the_users_rights() {
     let without_id = pb::TransactRequest { id: None, ..whole };
     assert_eq!(send(&first, &without_id).await.unwrap_err().code, Code::InvalidArgument);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shard_learns_the_user_of_a_write_through_any_node_and_api() {
+    use atoll_state_machine::{Command, CommandId, Op, PutOp};
+    use futures_util::{StreamExt, stream};
+
+    let cluster = Cluster::start(2, &[]).await;
+    let root = enable(&cluster).await.keyspace("default");
+    let app = log_in(&cluster, "app").await.keyspace("default");
+    // The inverse of the hash's factor puts all into the first bucket of the archive.
+    let in_bucket = |number: u64| number.wrapping_mul(0xf1de_83e1_9937_733d);
+    let key = Bytes::from("app/key");
+    let put_of = |client| {
+        let sequence = atoll_base::Sequence(1);
+        let id = CommandId {
+            client: atoll_base::ClientId(client),
+            sequence,
+            first_unacknowledged: sequence,
+            checksum: None,
+        };
+        Command { id: Some(id), op: Op::Put(PutOp { key: key.clone(), ..PutOp::default() }) }
+    };
+    // The later clients push the user's whole share of the bucket out of memory.
+    let clients = stream::iter((1..=216).map(in_bucket).chain(1..=4600));
+    let write = async |client| drop(app.carry_out(&key, put_of(client)).await.unwrap());
+    clients.for_each_concurrent(200, write).await;
+
+    for node in [1, 2] {
+        let caller = Caller::log_in(&cluster.client_address(node), "app").await;
+        let id = Some(pb::CommandId { client: in_bucket(300), sequence: 1, ..Default::default() });
+        let mut put = caller.request(pb::PutRequest { key: key.clone(), id, ..Default::default() });
+        put.set_timeout(Duration::from_secs(2));
+        let refusal = KvClient::new(caller.channel.clone()).put(put).await.unwrap_err();
+        assert!(refusal.message().contains("user app would have 217"), "{refusal}");
+    }
+    let mut forged = put_of(in_bucket(300));
+    forged.op.replace_user(Some("guest".into()));
+    assert_denied(app.carry_out(&key, forged).await);
+    root.carry_out(&key, put_of(in_bucket(300))).await.unwrap();
+}
