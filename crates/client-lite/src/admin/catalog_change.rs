@@ -26,8 +26,8 @@ use crate::client::Client;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::catalog_watcher::wait_for_revision;
 
-/// Maximum attempts at a change that conflicts with concurrent ones.
-const PLANS_MAX: usize = 20;
+/// The longest pause of a change that conflicts with concurrent ones.
+const CONFLICT_PAUSE_MS_MAX: u64 = 1000;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the creation of a keyspace waits for a node whose link is down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -42,16 +42,25 @@ pub(crate) struct Committed {
 }
 
 /// Repeats an attempt while it returns `None`, which means that it must be planned again.
+/// Only one of the concurrent attempts succeeds, so each waits for a random and growing time.
 async fn replan<T, F: Future<Output = Result<Option<T>, Failure>>>(
+    deadline: Instant,
     attempt: impl Fn() -> F,
 ) -> Result<T, Failure> {
-    for _ in 0..PLANS_MAX {
+    let mut attempts: u64 = 0;
+    loop {
         if let Some(done) = attempt().await? {
             return Ok(done);
         }
+        attempts += 1;
+        let longest_ms = (5 * attempts * attempts).min(CONFLICT_PAUSE_MS_MAX);
+        let pause = Duration::from_millis(random() % longest_ms);
+        if Instant::now() + pause + RETRY_PAUSE >= deadline {
+            let text = format!("the catalog changed concurrently in each of {attempts} attempts");
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        tokio::time::sleep(pause).await;
     }
-    let text = format!("the catalog changed concurrently in each of {PLANS_MAX} attempts");
-    Err(Failure::new(Code::Overloaded, text))
 }
 
 impl Client {
@@ -61,7 +70,7 @@ impl Client {
         plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        replan(|| async {
+        replan(deadline, || async {
             self.inner().newest_map(deadline).await?;
             let Some(txn) = plan(&self.inner().map.load().catalog)? else { return Ok(Some(())) };
             Ok(self.commit_catalog_txn(txn, deadline).await?.then_some(()))
@@ -104,7 +113,7 @@ impl Client {
         change: &Change,
         deadline: Instant,
     ) -> Result<Committed, Failure> {
-        replan(|| async {
+        replan(deadline, || async {
             loop {
                 match Box::pin(self.attempt_change(change, deadline)).await {
                     Err(failure)

@@ -122,3 +122,12 @@ async fn change_is_applied_once_when_its_request_or_response_is_lost() {
         assert_eq!(links.calls.load(Ordering::Relaxed), calls, "{lost}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_concurrent_changes_of_the_catalog_all_succeed() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG * 3).await;
+    let specs = Vec::from_iter((0..40).map(|n| KeyspaceSpec::new(format!("k{n}"))));
+    let creations = specs.iter().map(|spec| client.create_keyspace(spec));
+    futures_util::future::try_join_all(creations).await.unwrap();
+}
