@@ -176,7 +176,7 @@ impl session_server::Session for Services {
             waiting: VecDeque::new(),
             memory: Vec::new(),
             stages: BTreeMap::new(),
-            frame_bytes_max: self.message_bytes_max - self.message_bytes_max / 8,
+            message_bytes_max: self.message_bytes_max,
         }) as Self::OpenStream);
         if let Some(to) = relay_to {
             opened.metadata_mut().insert(RELAY_TO, to);
@@ -459,7 +459,7 @@ struct ServerFrames {
     memory: Vec<ResponseMemory>,
     /// The times of responses in `waiting`, if the client is a node.
     stages: BTreeMap<u64, StageTimes>,
-    frame_bytes_max: usize,
+    message_bytes_max: usize,
 }
 
 impl Stream for ServerFrames {
@@ -502,16 +502,19 @@ impl ServerFrames {
     /// Builds a frame from as many queued responses as fit.
     fn next_frame(&mut self) -> ServerFrame {
         let mut answers = Vec::with_capacity(self.waiting.len());
+        let frame_bytes_max = self.message_bytes_max - self.message_bytes_max / 8;
         let (mut bytes, mut done) = (0, 0);
         let (mut credits, mut stages) = (Vec::new(), Vec::new());
         while let Some(answer) = self.waiting.front() {
             let size = response_bytes(answer);
-            if bytes + size > self.frame_bytes_max && !answers.is_empty() {
+            if bytes + size > frame_bytes_max && !answers.is_empty() {
                 break;
             }
             let Some(mut answer) = self.waiting.pop_front() else { break };
-            if size > self.frame_bytes_max {
-                answer.body = Err(self.too_large(&answer, size));
+            if size > frame_bytes_max
+                && let Err(failure) = self.check_exact_size(&answer)
+            {
+                answer.body = Err(failure);
             }
             bytes += size;
             done += usize::from(self.session.on_response(&answer, &mut credits));
@@ -526,14 +529,21 @@ impl ServerFrames {
         ServerFrame { answers, stages }
     }
 
-    fn too_large(&self, answer: &ShardResponse, size: usize) -> Failure {
+    /// Checks a response that gets a frame of its own. Its estimate would refuse results that the
+    /// shard has allowed, after their transaction was applied.
+    fn check_exact_size(&self, answer: &ShardResponse) -> Result<(), Failure> {
+        const FRAME_OVERHEAD_BYTES: usize = 256;
+        let size = encode_answer(answer.clone()).encoded_len() + FRAME_OVERHEAD_BYTES;
+        let limit = self.message_bytes_max;
+        if size <= limit {
+            return Ok(());
+        }
         let happened = match answer.body {
             Ok(ResponseBody::Command(_)) => Happened::Yes,
             _ => Happened::No,
         };
-        let limit = self.frame_bytes_max;
         let text = format!("the response has {size} bytes, limit {limit} (message_bytes_max)");
-        Failure::new(Code::TooLarge, text).with_happened(happened)
+        Err(Failure::new(Code::TooLarge, text).with_happened(happened))
     }
 }
 
