@@ -22,6 +22,8 @@ use crate::frames::body_of;
 
 /// The length of an escape such as `\u0000`.
 const ESCAPE_BYTES: usize = 6;
+/// The largest request that is read to its end although it is refused.
+const DISCARDED_BYTES_MAX: usize = 128 << 20;
 
 /// The JSON body of one call.
 pub(super) struct Requests {
@@ -98,6 +100,8 @@ impl Requests {
             let bytes = end.unwrap_or(self.read.len().max(self.announced_bytes));
             if self.counted_bytes(bytes, &mut escapes) > self.bytes_max {
                 let text = format!("JSON request refused: it has over {} bytes", self.bytes_max);
+                drop(reservation);
+                self.discard_rest().await;
                 return Err(self.dialect.too_large(text));
             }
             // Bytes beyond the limit are reserved only when they have arrived.
@@ -117,6 +121,17 @@ impl Requests {
                 return Ok((text, reservation));
             }
             self.read_chunk().await?;
+        }
+    }
+
+    /// Many clients read a response only after they have sent their whole request. If the
+    /// connection were closed before that, they would report a broken pipe instead of the refusal.
+    async fn discard_rest(&mut self) {
+        while (1..=DISCARDED_BYTES_MAX).contains(&self.announced_bytes) && !self.has_ended {
+            self.read = BytesMut::new();
+            if self.read_chunk().await.is_err() {
+                return;
+            }
         }
     }
 
