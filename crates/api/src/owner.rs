@@ -7,6 +7,7 @@ use atoll_base::LeaseId;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
 use crate::command::Op;
+use crate::control_op::ControlOp;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::lock_op::LockOp;
 use crate::pull_op::PullOp;
@@ -146,11 +147,14 @@ impl Op {
                 | Self::Stream(
                     StreamOp::Create { .. }
                         | StreamOp::Pull { op: PullOp::Configure { creates: true, .. }, .. }
+                        | StreamOp::Pull { op: PullOp::PutConsumer { .. }, .. }
+                        | StreamOp::Join(_)
+                        | StreamOp::Control { op: ControlOp::SetSchedule(_), .. }
                 )
         )
     }
 
-    /// Replaces the user for whom a stream or semaphore is made. Other commands stay as they are.
+    /// Replaces the user for whom a stream, consumer, schedule or semaphore is made.
     pub fn replace_creator(&mut self, owner: impl FnOnce() -> Option<Owner>) {
         if self.without_user().has_creator() {
             self.replace_user(owner().filter(|it| it.has_share).map(|it| it.user.into()));

@@ -79,6 +79,24 @@ impl Extras {
         let ttls = self.allows_ttl.then_some(Feature::MessageTtls);
         ttls.or(self.is_sealed.then_some(Feature::SealedStreams))
     }
+
+    /// Whether the stream has JetStream's option `deny_delete`.
+    #[must_use]
+    pub fn denies_delete(&self) -> bool {
+        self.has_in_metadata(r#""deny_delete":true"#)
+    }
+
+    /// Whether the stream has JetStream's option `deny_purge`.
+    #[must_use]
+    pub fn denies_purge(&self) -> bool {
+        self.has_in_metadata(r#""deny_purge":true"#)
+    }
+
+    /// Released builds store these options only in the JSON of the configuration, and could not
+    /// read a new flag. A user's text can't look like such a field, since JSON escapes its quotes.
+    fn has_in_metadata(&self, field: &str) -> bool {
+        str::from_utf8(&self.metadata).is_ok_and(|json| json.contains(field))
+    }
 }
 
 /// The earlier messages that a new one removes.
@@ -293,6 +311,21 @@ pub enum PullReply {
     Taken(Vec<Option<Sent>>),
     /// The messages to report, each as its offset and its number of deliveries.
     UsedUp(Vec<(u64, u64)>),
+}
+
+/// Whether some subject [`matches()`] both filters.
+#[must_use]
+pub fn filters_overlap(one: &[u8], other: &[u8]) -> bool {
+    let [mut one, mut other] = [one, other].map(|it| it.split(|byte| *byte == b'.').peekable());
+    loop {
+        match (one.next(), other.next()) {
+            (None, None) => return true,
+            (Some(b">"), Some(_)) if one.peek().is_none() => return true,
+            (Some(_), Some(b">")) if other.peek().is_none() => return true,
+            (Some(a), Some(b)) if a == b || a == b"*" || b == b"*" => {}
+            _ => return false,
+        }
+    }
 }
 
 /// Whether a filter matches a subject. The token `*` matches one token, a final `>` one or more.

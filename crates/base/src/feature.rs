@@ -304,6 +304,8 @@ features! {
         SessionArchive = "archived sessions",
         /// The shard decides whether a past revision is compacted for etcd's clients.
         EtcdCompactionChecks = "checks of etcd's compactions",
+        /// The shard keeps the rules of sealed streams, denied removals and work queues.
+        StreamProtection = "protection of messages",
         /// Streams, locks, transactions, fencing marks and sessions count against their user's share.
         ResourceOwners = "owners of streams and locks",
         /// Requests whose work the budgets of earlier formats miss are charged, divided or refused.

@@ -231,10 +231,12 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamSetScheduleRequest>,
     ) -> RpcResult<pb::ScheduleStatus> {
+        let owner = login_of(&request)?.owner().map_err(refused)?;
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let schedule =
             controls::decode_schedule(wire.schedule.unwrap_or_default()).map_err(refused)?;
-        let status = keyspace.stream(wire.stream).set_schedule(wire.name, schedule).await;
+        let stream = keyspace.owned_by(owner).stream(wire.stream);
+        let status = stream.set_schedule(wire.name, schedule).await;
         Ok(Response::new(controls::encode_status(status.map_err(refused)?)))
     }
 

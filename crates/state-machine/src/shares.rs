@@ -20,10 +20,15 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Refuses an addition beyond nine tenths of what the other users leave.
-    pub(crate) fn check(&self, added: u64, user: &str, shard: ShardId) -> Result<(), Failure> {
+    /// Returns nine tenths of what the other users leave.
+    pub(crate) fn user_limit(&self) -> u64 {
         let left = self.of_user + self.limit.saturating_sub(self.of_all);
-        let (wanted, limit, what) = (self.of_user + added, share_of(left), self.what);
+        share_of(left)
+    }
+
+    /// Refuses an addition beyond the user's limit.
+    pub(crate) fn check(&self, added: u64, user: &str, shard: ShardId) -> Result<(), Failure> {
+        let (wanted, limit, what) = (self.of_user + added, self.user_limit(), self.what);
         if added == 0 || wanted <= limit {
             return Ok(());
         }

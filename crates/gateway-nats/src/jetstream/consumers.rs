@@ -130,7 +130,8 @@ async fn store(
         };
         match put {
             Ok(()) => {
-                // Another consumer may have been created since the first check. The later one goes.
+                // Before format 6, the shard accepts a consumer that conflicts with one that was
+                // created since the first check. The later one goes.
                 let loaded = consumer.load().await?;
                 let version = Some(loaded.info.version);
                 if retention == Retention::WorkQueue
@@ -145,6 +146,9 @@ async fn store(
                 return describe_with_pause(call, consumer, loaded).await;
             }
             Err(failure) if failure.code == Code::PreconditionFailed => {
+                if retention == Retention::WorkQueue {
+                    check_work_queue(&consumer.stream, config, None).await?;
+                }
                 if refusal.replace(failure) == refusal {
                     break;
                 }

@@ -267,6 +267,19 @@ mod tests {
     }
 
     #[test]
+    fn shard_sees_denied_removals_in_the_options_and_not_in_texts() {
+        for (request, denies) in [
+            (r#"{"deny_delete":true}"#, (true, false)),
+            (r#"{"deny_purge": true}"#, (false, true)),
+            (r#"{"description":"\"deny_purge\":true"}"#, (false, false)),
+            (r#"{"metadata":{"deny_delete":"true"}}"#, (false, false)),
+        ] {
+            let (_, extras) = parse::<StreamConfig>(request.as_bytes()).unwrap().options(0);
+            assert_eq!((extras.denies_delete(), extras.denies_purge()), denies, "{request}");
+        }
+    }
+
+    #[test]
     fn fuzz_stream_config() {
         let sample = r#"{"name": "S", "subjects": ["a.*", "b.>"], "retention": "workqueue",
                 "max_msgs": 1, "max_bytes": 1, "max_age": 1000000000, "duplicate_window": 1000000}"#;

@@ -82,7 +82,14 @@ impl Replica {
             self.watches.credit(caller.origin, watch);
             return self.leases.lock_waiters.credit(caller.origin, watch, turn);
         }
-        if let Err(failure) = self.admit(&request, turn) {
+        let admitted =
+            self.admit(&request, turn).and_then(|()| match (&request.body, self.state_machine()) {
+                (RequestBody::Command(it), Some(state)) => {
+                    state.check_consumer_bytes(&it.op, user.as_ref())
+                }
+                _ => Ok(()),
+            });
+        if let Err(failure) = admitted {
             let failure = self.retryable_if_format_lags(failure, turn);
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, &failure, turn);

@@ -17,7 +17,7 @@ use crate::shares::User;
 #[derive(Default, Debug)]
 pub(crate) struct StreamState {
     pub(super) options: StreamOptions,
-    /// Against whose share the stream and its schedules count.
+    /// Against whose share the stream counts.
     pub(super) owner: Option<User>,
     pub(super) birth: u64,
     pub(super) first: u64,

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
 use super::consumers::delay::Now;
+use super::consumers::usage::UsageTotals;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::effect::{Effect, StreamEffect};
@@ -31,6 +32,8 @@ type Membership = (Bytes, Bytes, Worker);
 pub(crate) struct StreamTable {
     pub(super) streams: BTreeMap<Bytes, StreamState>,
     pub(super) by_lease: BTreeMap<LeaseId, BTreeSet<Membership>>,
+    /// What the consumers had in memory at the last flush.
+    pub(super) usage: UsageTotals,
     /// Streams changed since the last flush.
     pub(super) changed: BTreeSet<Bytes>,
     pub(super) changed_controls: BTreeSet<ControlId>,
@@ -103,7 +106,7 @@ impl StreamTable {
         self.by_lease.get(&lease).into_iter().flatten().map(|(stream, ..)| stream)
     }
 
-    pub(super) fn owned_by(&self, user: &User) -> impl Iterator<Item = &StreamState> {
+    fn owned_by(&self, user: &User) -> impl Iterator<Item = &StreamState> {
         self.streams.values().filter(move |it| it.owner.as_ref() == Some(user))
     }
 
@@ -143,6 +146,11 @@ impl StreamTable {
         let (name, rules) = (op.stream().clone(), step.counters.rules);
         check_length("stream name", &name)?;
         crate::kv::check_holds(step.scope, &stream_home(&name))?;
+        if rules.has(Feature::StreamProtection)
+            && let Ok(stream) = self.live(&name)
+        {
+            stream.check_protection(&op, step)?;
+        }
         match op {
             StreamOp::Create { stream, options } => self.create(stream, options, step)?,
             StreamOp::Delete { stream } => self.delete(&stream, step)?,

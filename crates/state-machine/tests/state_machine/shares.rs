@@ -1,10 +1,14 @@
 //! Users' shares of a shard's streams, locks, transactions and fencing marks.
 
+use std::time::Duration;
+
 use atoll_base::{ClientId, Epoch, KeyspaceId, LeaseId, Sequence};
+use atoll_state_machine::control_op::ControlOp;
+use atoll_state_machine::schedule::Schedule;
 use atoll_state_machine::{
     AcquireOp, Command, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp, KeyEnd, LeaseOp,
-    LockOp, LockRequestId, MachineLimits, Mode, Op, Owner, PartKey, PutOp, RangeQuery, Reply,
-    StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait,
+    LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op, Owner, PartKey, PutOp, RangeQuery,
+    Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait,
 };
 
 use crate::support::Replica;
@@ -76,6 +80,24 @@ fn each_user_gets_nine_tenths_of_what_the_others_leave_also_after_a_restart() {
         assert_eq!(fill(&mut shard, 1, take), share, "a repeat takes nothing");
         assert_eq!(fill(&mut shard, 2, take), share / 10);
     }
+}
+
+#[test]
+fn schedules_count_for_their_user_in_streams_without_owner_also_after_a_restart() {
+    let schedule: Take = |user, n| {
+        let message = NewMessage { body: vec![0; 15 << 10].into(), ..NewMessage::default() };
+        let op = ControlOp::SetSchedule(Schedule::every(Duration::from_secs(60), message).into());
+        let (stream, name) = (format!("0/{}", n % 10).into(), format!("{user}/{n}").into());
+        Op::Stream(StreamOp::Control { stream, name, op })
+    };
+    let mut shard = shard();
+    (0..10).for_each(|n| _ = shard.succeed(0, STREAM(0, n)));
+    let share = fill(&mut shard, 1, schedule);
+    shard.reopen();
+    assert_eq!(fill(&mut shard, 1, schedule), share);
+    assert_eq!(fill(&mut shard, 2, schedule), share / 10);
+    let saved = shard.state_machine.saved_controls(&"0/0".into());
+    assert_eq!(saved[0].record[0], 1, "a backup has the released record");
 }
 
 #[test]

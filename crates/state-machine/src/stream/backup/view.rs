@@ -19,6 +19,7 @@ use crate::state_machine::StateMachine;
 use crate::stream::UNACKNOWLEDGED_MAX;
 use crate::stream::consumers::backlog::Backlog;
 use crate::stream::consumers::delay::Now;
+use crate::stream::controls::for_backup;
 use crate::stream::jetstream::pull_read::pull_info;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::records::record::{self, Place};
@@ -203,7 +204,7 @@ impl StreamView {
             let (key, record) = pair?;
             match record::parse_key(&key) {
                 Some(Place::Control(of, kind, name)) if of == *stream => {
-                    all.push(SavedControl { kind, name, record });
+                    all.push(for_backup(SavedControl { kind, name, record }));
                 }
                 _ => break,
             }

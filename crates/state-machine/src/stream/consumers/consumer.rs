@@ -16,7 +16,9 @@ pub(in crate::stream) use self::deferral::order_key;
 use super::backlog::Backlog;
 use super::delay::{Delay, Now};
 use super::progress::{AtCrash, Progress};
+use super::usage::Usage;
 use crate::counters::FormatRules;
+use crate::shares::User;
 use crate::stream::jetstream::pull_state::PullState;
 
 /// The backoff after the first failure; doubles with each further one.
@@ -123,6 +125,10 @@ pub(crate) enum Failed {
 /// Made by [`Consumer::new`]; the default only supplies its empty fields.
 #[derive(Default, Debug)]
 pub(crate) struct Consumer {
+    /// Against whose share the consumer and its workers count.
+    pub(crate) owner: Option<User>,
+    /// What the shard's totals include for it.
+    pub(crate) counted: Usage,
     pub(crate) by_key: bool,
     /// Maximum tries per message; 0: unlimited.
     pub(crate) tries: u64,

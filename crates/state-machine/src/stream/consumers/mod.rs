@@ -5,4 +5,5 @@ pub(super) mod consumer;
 pub(super) mod dead_letters;
 pub(super) mod delay;
 pub(super) mod progress;
+pub(super) mod usage;
 pub(super) mod work;

@@ -16,6 +16,7 @@ use super::consumer::{Consumer, Failed, Given, State, Taken, order_key};
 use super::dead_letters::redriven_for;
 use super::delay::Delay;
 use super::progress::Progress;
+use super::usage::Usage;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -39,6 +40,7 @@ impl StreamTable {
             self.changed_controls.insert(ControlId::new(name, ControlKind::Consumer, consumer));
         }
         let Some(gone) = stream.consumers.remove(consumer) else { return };
+        self.usage.replace_part(gone.owner.as_ref(), gone.counted, Usage::default());
         if gone.backlog.count() > 0 {
             gone.backlog.mark_dropped(name, step);
             stream.has_dropped_backlogs = true;
@@ -110,7 +112,9 @@ impl StreamTable {
                 Retention::Limits => stream.next,
             };
             let cursor = from.unwrap_or(start).clamp(stream.first, stream.next);
-            stream.consumers.insert(consumer.clone(), Consumer::new(by_key, cursor));
+            let mut new = Consumer::new(by_key, cursor);
+            new.owner.clone_from(&step.creator);
+            stream.consumers.insert(consumer.clone(), new);
             self.removable.insert(name.clone());
         }
         let place = step.counters.next_serial();

@@ -158,6 +158,7 @@ impl StreamTable {
                 ..ScheduleState::new(schedule, version, now)
             },
         };
+        let state = ScheduleState { owner: step.creator.clone(), ..state };
         // Its record keeps nothing of the log entry in memory.
         let state = ScheduleState::decode(&state.encode());
         self.store_schedule(id, state.map_err(|e| step.scope.record("schedule", e))?, step)
@@ -179,7 +180,7 @@ impl StreamTable {
         schedule: &Schedule,
         step: &Step<'_, '_>,
     ) -> Result<(), Stop> {
-        let StreamState { controls, owner, .. } = self.live(&id.stream)?;
+        let controls = &self.live(&id.stream)?.controls;
         let before = controls.schedules.get(&id.name).map_or(0, |it| it.schedule.cost());
         let added = schedule.cost().saturating_sub(before);
         let schedules: usize = self.streams.values().map(|it| it.controls.schedules.len()).sum();
@@ -198,8 +199,9 @@ impl StreamTable {
                 )));
             }
         }
-        let Some(user) = owner else { return Ok(()) };
-        let of_user = self.owned_by(user).map(|it| it.controls.schedule_bytes()).sum();
+        let Some(user) = &step.creator else { return Ok(()) };
+        let all = self.streams.values().flat_map(|it| it.controls.schedules.values());
+        let of_user = all.filter(|it| it.owner == step.creator).map(|it| it.schedule.cost()).sum();
         let (what, limit) = ("bytes of schedules", SHARD_SCHEDULE_BYTES_MAX);
         Ok(Share { what, of_user, of_all: in_shard, limit }.check(added, user, step.scope.shard)?)
     }
@@ -269,7 +271,7 @@ impl StreamTable {
         }
         let mut state = ScheduleState::decode(&record).map_err(invalid)?;
         self.check_schedule(&id, &state.schedule)?;
-        state.version = step.counters.next_serial();
+        (state.version, state.owner) = (step.counters.next_serial(), None);
         self.store_schedule(id, state, step)
     }
 

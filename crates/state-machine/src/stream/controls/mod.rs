@@ -94,3 +94,13 @@ impl Controls {
         Ok(())
     }
 }
+
+/// Leaves out the owner of a schedule, so that a cluster with an earlier format can restore it.
+pub(super) fn for_backup(mut saved: SavedControl) -> SavedControl {
+    if saved.kind == ControlKind::Schedule
+        && let Ok(state) = ScheduleState::decode(&saved.record)
+    {
+        saved.record = ScheduleState { owner: None, ..state }.encode().into();
+    }
+    saved
+}

@@ -59,7 +59,9 @@ impl StateMachine {
     /// Returns the controls of a stream for a backup.
     #[must_use]
     pub fn saved_controls(&self, stream: &Bytes) -> Vec<SavedControl> {
-        self.streams.live(stream).map_or(Vec::new(), |it| it.controls.records().collect())
+        self.streams
+            .live(stream)
+            .map_or(Vec::new(), |it| it.controls.records().map(super::for_backup).collect())
     }
 
     /// When the leader must propose `Wake` for a consumer.

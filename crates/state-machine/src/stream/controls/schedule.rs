@@ -6,6 +6,8 @@ use atoll_api::unused_times::UnusedTimes;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
+use crate::shares::{User, read_head, write_head};
+
 const VERSION: u8 = 1;
 
 /// A schedule and what it has done.
@@ -13,6 +15,8 @@ const VERSION: u8 = 1;
 pub struct ScheduleState {
     /// What was set.
     pub schedule: Schedule,
+    /// The user who has changed it last, if that user has a share.
+    pub(crate) owner: Option<User>,
     /// A serial number of the shard, which changes with everything else.
     pub version: u64,
     /// The times for which it may still publish.
@@ -40,12 +44,21 @@ impl ScheduleState {
     #[must_use]
     pub fn new(schedule: Schedule, version: u64, now: u64) -> Self {
         let unused = UnusedTimes::new(now);
-        Self { schedule, version, unused, advanced_at: 0, last: None, published: 0, skipped: 0 }
+        Self {
+            schedule,
+            owner: None,
+            version,
+            unused,
+            advanced_at: 0,
+            last: None,
+            published: 0,
+            skipped: 0,
+        }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
-        self.schedule.encode(w.u8(VERSION));
+        self.schedule.encode(write_head(&mut w, VERSION, self.owner.as_ref()));
         self.unused.encode(w.varint(self.version));
         w.optional(self.last.as_ref(), |w, (last, offset)| last.encode(w).varint(*offset));
         w.varint(self.published).varint(self.skipped).varint(self.advanced_at);
@@ -55,9 +68,10 @@ impl ScheduleState {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         // Copy the bytes, or the message would keep a log entry or a block of the engine in memory.
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
-        r.version(VERSION, "version of a schedule's record")?;
+        let (_, owner) = read_head(&mut r, VERSION, "version of a schedule's record")?;
         let state = Self {
             schedule: Schedule::decode(&mut r)?,
+            owner,
             version: r.varint("version of a schedule")?,
             unused: UnusedTimes::decode(&mut r)?,
             last: r.optional("last", |r, _| Ok((Occurrence::decode(r)?, r.varint("offset")?)))?,

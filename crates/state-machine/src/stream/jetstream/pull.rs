@@ -247,7 +247,7 @@ impl StreamState {
         }
         let version = step.counters.next_serial();
         let mut found = Consumer::new(false, cursor);
-        found.tries = 0;
+        (found.tries, found.owner) = (0, step.creator.clone());
         found.pull =
             Some(Box::new(PullState { options, version, last_until, ..Default::default() }));
         self.consumers.insert(consumer.clone(), found);

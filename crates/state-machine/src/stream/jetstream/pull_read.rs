@@ -8,7 +8,7 @@ use atoll_api::pull_query::{
     Described, PullInfo, PullQuery, PullResponse, Scanned, Seen, Select, TARGETS_MAX, Target,
 };
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Feature};
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
@@ -24,6 +24,7 @@ use crate::state_machine::StateMachine;
 use crate::stream::consumers::consumer::Consumer;
 use crate::stream::consumers::dead_letters::redriven_for;
 use crate::stream::consumers::delay::Now;
+use crate::stream::consumers::usage::UsageTotals;
 use crate::stream::records::stored::{decode, decode_intact};
 use crate::stream::state::StreamState;
 
@@ -87,7 +88,13 @@ impl StateMachine {
             PullQuery::Last { subject } => stream.last(lookup, subject).map(PullResponse::Last),
             PullQuery::Subjects { filter, after } => stream.subject_page(lookup, filter, after),
             PullQuery::Scan { select, from, limit, .. } => stream
-                .scan(lookup, select, (*from, *limit), (now, self.counters.rules))
+                .scan(
+                    lookup,
+                    select,
+                    (*from, *limit),
+                    (now, self.counters.rules),
+                    &self.streams.usage,
+                )
                 .map(PullResponse::Scanned),
             PullQuery::NextReport { consumer } => stream.next_report((name, consumer), now),
         };
@@ -312,6 +319,7 @@ impl StreamState {
         select: &Select,
         (mut from, limit): (u64, u64),
         (now, rules): (Now, FormatRules),
+        usage: &UsageTotals,
     ) -> Result<Scanned, Stop> {
         let mut space = Space { messages: limit.min(TAKEN_MAX as u64) as usize, bytes: 0 };
         let (mut due, mut fresh) = (Vec::new(), Vec::new());
@@ -335,6 +343,9 @@ impl StreamState {
                     due.push(message(lookup, found)?);
                 }
                 space.messages = space.messages.min(self.room(found, pull, stamp, rules));
+                if rules.has(Feature::ResourceOwners) {
+                    space.messages = space.messages.min(usage.room(found, stamp));
+                }
                 from = from.max(found.cursor);
                 let (filters, last_until) = (&pull.options.filters, pull.last_until);
                 Selection { consumer: Some(consumer), filters, last_until }

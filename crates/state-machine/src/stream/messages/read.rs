@@ -1,6 +1,5 @@
 //! Read-only queries on streams.
 
-use atoll_api::pull_op::PullOptions;
 use atoll_api::{
     Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Token,
     Worker,
@@ -12,7 +11,6 @@ use bytes::Bytes;
 
 use crate::error::damaged;
 use crate::keys::{Scope, borrowed};
-use crate::limits::ITEM_BYTES;
 use crate::overlay::with_placeholders;
 use crate::state_machine::StateMachine;
 use crate::stream::jetstream::subjects::Lookup;
@@ -121,15 +119,8 @@ impl StateMachine {
 
     /// About the bytes of the shard's consumers, workers and controls, without open messages.
     pub(crate) fn consumer_bytes(&self) -> u64 {
-        let consumers = self.streams.streams.values().flat_map(|it| &it.consumers);
-        let bytes = consumers.map(|(name, consumer)| {
-            let options = consumer.pull.as_ref().map_or(0, |pull| {
-                let PullOptions { filters, target, metadata, .. } = &pull.options;
-                filters.iter().chain([target, metadata]).map(Bytes::len).sum()
-            });
-            (name.len() + options) as u64 + ITEM_BYTES * (1 + consumer.members().len() as u64)
-        });
-        bytes.chain(self.streams.streams.values().map(|it| it.controls.bytes())).sum()
+        let controls = self.streams.streams.values().map(|it| it.controls.bytes());
+        self.streams.usage.all.bytes + controls.sum::<u64>()
     }
 
     /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about

@@ -244,12 +244,13 @@ pub(crate) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
 pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
     let mut w = Writer::default();
     let is_after_jump = |pull: &PullState| pull.lag_ms < 0 || pull.earlier_ms > 0;
-    w.u8(match &consumer.pull {
+    let version = match &consumer.pull {
         Some(pull) if is_after_jump(pull) => VERSION_PULL_CONSUMER_AFTER_JUMP,
         Some(_) => VERSION_PULL_CONSUMER,
         None if consumer.backlog.count() > 0 => VERSION_CONSUMER_WITH_BACKLOG,
         None => VERSION,
-    });
+    };
+    write_head(&mut w, version, consumer.owner.as_ref());
     w.u8(u8::from(consumer.by_key)).varint(consumer.tries).varint(consumer.hold_ms);
     w.varint(consumer.cursor).varint(consumer.lost).varint(consumer.failures);
     if let Some(pull) = &consumer.pull {
@@ -266,14 +267,11 @@ pub(crate) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
 
 pub(crate) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
-    let version = r.u8("consumer version")?;
-    if !(VERSION..=VERSION_PULL_CONSUMER_AFTER_JUMP).contains(&version) {
-        return Err(unknown("consumer version", version));
-    }
+    let (version, owner) = read_head(&mut r, VERSION_PULL_CONSUMER_AFTER_JUMP, "consumer version")?;
     let by_key = r.bool("consumer flags")?;
     let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
     let mut consumer = Consumer::new(by_key, r.varint("cursor")?);
-    (consumer.tries, consumer.hold_ms) = (tries, hold_ms);
+    (consumer.owner, consumer.tries, consumer.hold_ms) = (owner, tries, hold_ms);
     (consumer.lost, consumer.failures) = (r.varint("lost")?, r.varint("failures")?);
     if version == VERSION_CONSUMER_WITH_BACKLOG {
         consumer.backlog = Backlog::decode(&mut r)?;

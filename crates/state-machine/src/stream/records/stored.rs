@@ -17,6 +17,7 @@ use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
 use crate::stream::consumers::backlog;
 use crate::stream::consumers::delay::Delay;
+use crate::stream::consumers::usage::{Usage, UsageTotals};
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::jetstream::{subjects, ttl};
 use crate::stream::messages::stored_ids;
@@ -74,6 +75,7 @@ impl StreamTable {
         let names: Vec<Bytes> = self.streams.keys().cloned().collect();
         for name in names {
             let Some(stream) = self.streams.get_mut(&name) else { continue };
+            stream.consumers.iter_mut().for_each(|(name, it)| self.usage.update(name, it));
             match stream.read_first_records(Lookup { scope, reads, name: &name }) {
                 Err(error) if error.is_table_damage() => stream.assume_cleanup_is_due(),
                 read => read?,
@@ -101,6 +103,7 @@ impl StreamTable {
             };
             overlay.put(Tree::Meta, scope.stream_key(&name), record::encode_stream(stream));
             for (consumer, found) in &mut stream.consumers {
+                self.usage.update(consumer, found);
                 if found.pull.as_mut().is_none_or(|pull| std::mem::take(&mut pull.is_changed)) {
                     let key = scope.consumer_key(&name, consumer);
                     overlay.put(Tree::Meta, key, record::encode_consumer(found));
@@ -125,7 +128,7 @@ impl StreamTable {
         scope: &Scope,
         rules: FormatRules,
     ) -> Result<BTreeMap<Bytes, Bytes>, String> {
-        let mut all = BTreeMap::new();
+        let (mut all, mut usage) = (BTreeMap::new(), UsageTotals::default());
         let mut put = |key: Vec<u8>, value: Vec<u8>| {
             all.insert(Bytes::from(key), Bytes::from(value));
         };
@@ -138,6 +141,11 @@ impl StreamTable {
                 put(scope.message_id_key(name, offset), record::encode_message_id(at, id));
             }
             for (consumer, found) in &stream.consumers {
+                usage.replace_part(
+                    found.owner.as_ref(),
+                    Usage::default(),
+                    Usage::of(consumer, found),
+                );
                 let mut valid = found.validate(stream.first, stream.next);
                 let continues =
                     rules.has(Feature::BoundedAssignment) && self.removable.contains(name);
@@ -160,6 +168,9 @@ impl StreamTable {
                     put(scope.worker_key(name, consumer, *place), record::encode_member(member));
                 }
             }
+        }
+        if usage != self.usage {
+            return Err(format!("the consumers have {usage:?}, but {:?} is counted", self.usage));
         }
         Ok(all)
     }

@@ -6,5 +6,6 @@ mod exhausted;
 mod format_4;
 mod golden;
 mod model;
+mod protection;
 mod shard;
 mod ttl;
