@@ -56,6 +56,7 @@ pub(crate) const CLIENTS: Step = ("applications of etcd and NATS", clients::test
 pub(crate) const SPARK: Step = ("Spark", python::test_spark);
 pub(crate) const DEFAULT_BUILD: Step = ("a node with default features", python::test_default_build);
 pub(crate) const EXEMPTIONS: Step = ("exemptions of the simulator", long_tests::reach_exemptions);
+pub(crate) const LIMITS: Step = ("limits that need much data", long_tests::reach_large_limits);
 pub(crate) const AGING: Step = ("an engine after 100,000 flushes", long_tests::age_engine);
 pub(crate) const BUILD_BENCHMARK: Step = ("build of the benchmark", long_tests::build_benchmark);
 pub(crate) const SIZE: Step = ("bulk work beside a light client", long_tests::bulk_work);

@@ -88,6 +88,11 @@ pub(crate) fn simulate_twice(_root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Runs a node into those limits of the manual that need much data.
+pub(crate) fn reach_large_limits(root: &Path) -> Result<()> {
+    require_in_memory(&mut cargo_test(root, "--test processes -- --ignored limits::"))
+}
+
 /// Runs seeds until the simulator has used each exemption of its checkers.
 pub(crate) fn reach_exemptions(root: &Path) -> Result<()> {
     require(&mut cargo_test(root, "--test sim -- --ignored each_exemption_is_needed"))

@@ -60,6 +60,7 @@ parts of `soak`:
   spark    the Python package's data source in a local Spark cluster; needs Java 17
   exemptions
            checks that the simulator still needs each exemption of its checkers
+  limits   runs a node into the limits of the manual that need much data
   aging    ages an engine by 100,000 flushes, and compares it with a young one
   size     runs `atoll-bench size` with a tenth of its data
   default-build
@@ -122,6 +123,7 @@ fn run(root: &Path, task: &str, arguments: &[String]) -> Result<()> {
         "spark" => &[BUILD_LONG_TESTS, BUILD_WHEEL, SPARK],
         "size" => &[BUILD_BENCHMARK, SIZE],
         "exemptions" => &[EXEMPTIONS],
+        "limits" => &[LIMITS],
         "aging" => &[BUILD_LONG_TESTS, AGING],
         "upgrade-older" => &[BUILD_OLDER_RELEASES, UPGRADE_OLDER],
         "help" | "--help" | "-h" => {

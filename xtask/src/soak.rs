@@ -29,6 +29,7 @@ const SUITES: &[(Step, &str)] = &[
     (gate::SPARK, "spark"),
     (gate::DEFAULT_BUILD, "default-build"),
     (gate::EXEMPTIONS, "exemptions"),
+    (gate::LIMITS, "limits"),
     (gate::AGING, "aging"),
     (gate::SIZE, "size"),
 ];

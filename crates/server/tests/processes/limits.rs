@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Action, AuthChange, Client, Code, Failure, KeyEnd, Keys, Keyspace, KeyspaceSpec, LeaseId,
-    NewMessage, NodeId, Options, Permission, Previous, Schedule, Secret, StreamOptions,
+    NewMessage, NodeId, Options, Permission, Previous, Schedule, Secret, Stream, StreamOptions,
 };
 use atoll_cluster::{MessagesQuery, ReadFrom, RequestBody, StreamQuery};
 use atoll_transport::status::from_status;
@@ -68,15 +68,22 @@ macro_rules! step {
     };
 }
 
+mod calls;
+mod sizes;
+
 const NOTHING: Step = step!(|_, _| Ok::<(), Failure>(()));
 const REMOVE_QUOTA: Step = step!(|team, _| team.set_quota((None, None)).await);
 const ADD_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).set_limit(1).await);
 const END_SEMAPHORE: Step = step!(|team, n| team.keys.semaphore(long_name(n)).set_limit(0).await);
 const PUT_BRIEFLY: Step = step!(|team, _| team.keys.clone().with_timeout(SHORT).put("k", "").await);
+const DELETE_STREAM: Step = step!(|team, n| match n % 100 {
+    0 => team.keys.stream((n / 100).to_string()).delete().await,
+    _ => Ok(()),
+});
 const FULL: &str = "is over its byte quota: it has";
 const OVER_RATE: &str = "is over its rate quota";
 
-const LIMITS: [Limit; 15] = [
+const LIMITS: [Limit; 16] = [
     Limit {
         name: "keys",
         quota: (Some(1 << 20), None),
@@ -160,7 +167,19 @@ const LIMITS: [Limit; 15] = [
         at_once: 32,
         told: "bytes of schedules in shard",
         second_user: SecondUser::ServedUntil("all streams in the shard"),
-        free: step!(|team, n| team.keys.stream((n / 100).to_string()).delete().await),
+        free: DELETE_STREAM,
+    },
+    Limit {
+        name: "bytes-of-consumers",
+        quota: (None, None),
+        take: step!(|team, n| {
+            let filters = vec!["x".repeat(1024).into(); 16];
+            team.stream_of_root(n).await?.pull_command(calls::put_consumer(n, filters)).await
+        }),
+        at_once: 50,
+        told: "bytes of consumers in shard",
+        second_user: SecondUser::ServedUntil("the consumers and workers of shard"),
+        free: DELETE_STREAM,
     },
     Limit {
         name: "watches",
@@ -235,7 +254,11 @@ struct Team<'a> {
     held: RefCell<Vec<Box<dyn Any>>>,
 }
 
-impl Team<'_> {
+impl<'a> Team<'a> {
+    fn new(nodes: &'a Nodes, root: &'a Client, user: &'static str, keys: Keyspace) -> Self {
+        Self { nodes, root, user, keys, held: RefCell::default() }
+    }
+
     fn hold(&self, item: impl Any) {
         self.held.borrow_mut().push(Box::new(item));
     }
@@ -260,9 +283,15 @@ impl Team<'_> {
         stream.publish(NewMessage { id: Some(id.into()), ..Default::default() }).await.map(drop)
     }
 
+    /// Returns the stream for item `n`. It has no owner, so the item must have its own.
+    async fn stream_of_root(&self, n: u64) -> Result<Stream, Failure> {
+        let name = (n / 100).to_string();
+        let stream = self.root.keyspace(self.keys.name()).stream(name.clone());
+        stream.create(StreamOptions::default()).await.map(|()| self.keys.stream(name))
+    }
+
     async fn add_schedule(&self, n: u64) -> Result<(), Failure> {
-        let stream = self.keys.stream((n / 100).to_string());
-        stream.create(StreamOptions::default()).await?;
+        let stream = self.stream_of_root(n).await?;
         let message = NewMessage { body: long_name(n).into(), ..Default::default() };
         stream.set_schedule(n.to_string(), Schedule::every(LONG * 60, message)).await.map(drop)
     }
@@ -344,16 +373,22 @@ async fn use_other_keyspace(nodes: &Nodes) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn prepare_teams(nodes: &Nodes, root: &Client) {
+/// Starts a node on which both users may use the keyspaces. Returns it with a client of `root`.
+async fn start_node(settings: &[&str], keyspaces: &[&str], for_nats: &str) -> (Nodes, Client) {
+    let mut nodes = Nodes::start_prepared(Cluster::prepare(1, settings)).await;
+    let memory = Rlimit { current: Some(1 << 30), maximum: None };
+    let process = Pid::from_raw(nodes.cluster.node(1).id() as i32);
+    prlimit(process, Resource::Data, memory).expect("a limit");
+    let root = enable(&nodes.cluster).await;
     std::fs::write(nodes.cluster.folder().join("pw"), PASSWORD).expect("a file");
     // Together, because each waits for an election.
     let create = async |name| root.create_keyspace(&KeyspaceSpec::new(name)).await.expect(name);
-    join_all(LIMITS.iter().map(|it| it.name).chain(["other"]).map(create)).await;
+    join_all(keyspaces.iter().copied().chain(["other"]).map(create)).await;
     root.change_auth(&AuthChange::AddRole { role: "guest".into() }).await.expect("a role");
-    for limit in &LIMITS {
+    for keyspace in keyspaces {
         for role in ["app", "guest"] {
             let permission = Permission {
-                keyspace: limit.name.into(),
+                keyspace: (*keyspace).into(),
                 start: "".into(),
                 end: KeyEnd::ToEnd,
                 action: Action::ReadWrite,
@@ -364,7 +399,9 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
     }
     for line in [
         "role grant app readwrite --subjects A.>",
-        "user jetstream app request-memory",
+        "role grant app readwrite --subjects app.>",
+        &format!("user jetstream app {for_nats}"),
+        "role grant guest readwrite --subjects guest.>",
         "role grant guest readwrite --all -k other",
         "role grant guest readwrite --subjects B.>",
         "user grant guest guest",
@@ -377,6 +414,7 @@ async fn prepare_teams(nodes: &Nodes, root: &Client) {
         let config = json!({ "max_msgs": 1, "duplicate_window": 3_600_000_000_000_u64 });
         Nats::connect(&nodes.addresses[0], user).await.add_stream(stream, config).await;
     }
+    (nodes, root)
 }
 
 /// Takes items from `first` on until the team is told of the limit. Returns the next number.
@@ -398,12 +436,8 @@ async fn reach(limit: &Limit, team: &Team<'_>, first: u64) -> u64 {
 
 /// Checks what becomes of `guest` in the keyspace in which `first` is at the limit.
 async fn check_second_user(limit: &Limit, first: &Team<'_>, guest: &Client) {
-    let beside = |user: &'static str, client: &Client| Team {
-        nodes: first.nodes,
-        root: first.root,
-        user,
-        keys: client.keyspace(limit.name),
-        held: RefCell::default(),
+    let beside = |user: &'static str, client: &Client| {
+        Team::new(first.nodes, first.root, user, client.keyspace(limit.name))
     };
     let second = beside("guest", guest);
     match limit.second_user {
@@ -425,17 +459,14 @@ async fn check_second_user(limit: &Limit, first: &Team<'_>, guest: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn team_at_a_limit_is_told_can_go_on_and_hurts_no_other_team() {
     let settings = ["--request-memory-bytes=4MiB", "--connections-max=24"];
-    let mut nodes = Nodes::start_prepared(Cluster::prepare(1, &settings)).await;
-    let memory = Rlimit { current: Some(1 << 30), maximum: None };
-    prlimit(Pid::from_raw(nodes.cluster.node(1).id() as i32), Resource::Data, memory).unwrap();
-    let root = enable(&nodes.cluster).await;
-    prepare_teams(&nodes, &root).await;
+    let keyspaces = LIMITS.map(|it| it.name);
+    let (mut nodes, root) = start_node(&settings, &keyspaces, "request-memory").await;
     let app = log_in(&nodes.cluster, "app", LONG).await.unwrap();
     let guest = log_in(&nodes.cluster, "guest", LONG).await.unwrap();
     for limit in &LIMITS {
         let (name, keys) = (limit.name, app.keyspace(limit.name));
         let began = std::time::Instant::now();
-        let team = Team { nodes: &nodes, root: &root, user: "app", keys, held: RefCell::default() };
+        let team = Team::new(&nodes, &root, "app", keys);
         team.set_quota(limit.quota).await.unwrap();
         let asked = reach(limit, &team, 0).await;
         check_second_user(limit, &team, &guest).await;
