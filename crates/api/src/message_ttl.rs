@@ -56,6 +56,15 @@ pub fn is_ttl_header((name, value): &Header) -> bool {
     name.eq_ignore_ascii_case(TTL_HEADER.as_bytes()) && !value.is_empty()
 }
 
+/// Raises a shorter time to live to so many seconds.
+pub fn raise_ttl(headers: &mut [Header], min: u64) {
+    if let Some((_, value)) = headers.iter_mut().find(|it| is_ttl_header(it))
+        && matches!(MessageTtl::parse(value), Some(MessageTtl::Seconds(seconds)) if seconds < min)
+    {
+        *value = min.to_string().into();
+    }
+}
+
 /// Writes whole seconds as Go does, for example `1m0s`.
 #[must_use]
 pub fn format_seconds(seconds: u64) -> String {

@@ -92,6 +92,14 @@ impl Extras {
         self.has_in_metadata(r#""deny_purge":true"#)
     }
 
+    /// The seconds to which a shorter time to live of a message is raised. Otherwise it could expire
+    /// before an older one of its subject, and leave no marker. `None` without `allow_msg_ttl`.
+    #[must_use]
+    pub fn ttl_seconds_min(&self) -> Option<u64> {
+        let is_allowed = self.allows_ttl || self.has_in_metadata(r#""allow_msg_ttl":true"#);
+        is_allowed.then_some(if self.per_subject_max == 1 { 0 } else { self.marker_ttl_seconds })
+    }
+
     /// Released builds store these options only in the JSON of the configuration, and could not
     /// read a new flag. A user's text can't look like such a field, since JSON escapes its quotes.
     fn has_in_metadata(&self, field: &str) -> bool {

@@ -304,7 +304,7 @@ features! {
         SessionArchive = "archived sessions",
         /// The shard decides whether a past revision is compacted for etcd's clients.
         EtcdCompactionChecks = "checks of etcd's compactions",
-        /// The shard keeps the rules of sealed streams, denied removals and work queues.
+        /// The shard keeps the rules of sealed streams, denied removals, TTLs and work queues.
         StreamProtection = "protection of messages",
         /// Streams, locks, transactions, fencing marks and sessions count against their user's share.
         ResourceOwners = "owners of streams and locks",

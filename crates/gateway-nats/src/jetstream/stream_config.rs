@@ -106,6 +106,10 @@ impl StreamConfig {
         config.max_bytes = signed(options.max_bytes);
         if millis(config.max_age) != age_ms {
             config.max_age = age_ms.saturating_mul(NANOS_PER_MS);
+            if (1..config.duplicate_window).contains(&config.max_age) {
+                // Otherwise an update that returns this configuration would be refused.
+                config.duplicate_window = config.max_age;
+            }
         }
         Ok(stored)
     }

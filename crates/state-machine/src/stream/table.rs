@@ -240,14 +240,7 @@ impl StreamTable {
     }
 
     fn update(&mut self, name: &Bytes, update: StreamUpdate) -> Result<(), Stop> {
-        let before = self.live(name)?.options;
-        let limit = |new: Option<u64>, old| new.map_or(old, |new| (new > 0).then_some(new));
-        let options = StreamOptions {
-            retention: before.retention,
-            max_age_ms: limit(update.max_age_ms, before.max_age_ms),
-            max_bytes: update.max_bytes.unwrap_or(before.max_bytes),
-            max_messages: limit(update.max_messages, before.max_messages),
-        };
+        let options = updated(self.live(name)?.options, update);
         check_options(options)?;
         if is_dead_letters(name) && options.max_messages.is_some() {
             let text = format!("{} holds dead letters: only its bytes have a limit", text(name));
@@ -311,6 +304,16 @@ impl StreamTable {
             self.removable.insert(name);
         }
         Ok(())
+    }
+}
+
+pub(super) fn updated(before: StreamOptions, update: StreamUpdate) -> StreamOptions {
+    let limit = |new: Option<u64>, old| new.map_or(old, |new| (new > 0).then_some(new));
+    StreamOptions {
+        retention: before.retention,
+        max_age_ms: limit(update.max_age_ms, before.max_age_ms),
+        max_bytes: update.max_bytes.unwrap_or(before.max_bytes),
+        max_messages: limit(update.max_messages, before.max_messages),
     }
 }
 

@@ -13,9 +13,7 @@ use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
 use super::consumers::consumer::State;
-use super::consumers::dead_letters::for_all_consumers;
 use super::messages::publish::Encoded;
-use super::state::StreamState;
 use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
@@ -81,10 +79,8 @@ impl ApplyBatch<'_> {
         for one in part.then {
             match one {
                 TxnStep::Stream(StreamStep::Publish { stream, message }) => {
-                    let stamp = streams.live(&stream).map_or(step.clock, |it| it.next_stamp(&step));
-                    let allows_ttl = streams.live(&stream).is_ok_and(StreamState::allows_ttl);
-                    let message = for_all_consumers(&message, &step);
-                    let stored = Encoded::new(&message, stamp, step.clock, allows_ttl);
+                    let state = streams.live(&stream).map_err(|e| late(step.scope, e.into()))?;
+                    let stored = Encoded::published(&message, state, &step);
                     streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
                     streams.deliver_all(&stream, &mut step)?;
                 }

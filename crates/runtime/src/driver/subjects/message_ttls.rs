@@ -2,10 +2,9 @@
 
 use atoll_base::Failure;
 use atoll_client::Stream;
-use atoll_client::pull::{Extras, PullOp};
+use atoll_client::pull::PullOp;
 use atoll_state_machine::Header;
-use atoll_state_machine::message_ttl::{MessageTtl, is_ttl_header};
-use serde_json::Value;
+use atoll_state_machine::message_ttl::{MessageTtl, is_ttl_header, raise_ttl};
 
 use crate::jetstream_code::JsCode;
 
@@ -17,37 +16,26 @@ pub(super) struct TtlPolicy {
 
 impl TtlPolicy {
     /// Reads a stream's policy. If its configuration allows times to live, makes sure that its
-    /// shard applies them.
+    /// shard applies them, which it does by itself only from format 6 on.
     pub(super) async fn prepare(stream: &Stream) -> Result<Self, Failure> {
-        let Some(extras) = stream.describe().await?.extras.filter(is_allowed) else {
-            return Ok(Self { seconds_min: None });
-        };
-        if !extras.allows_ttl {
+        let extras = stream.describe().await?.extras.unwrap_or_default();
+        let seconds_min = extras.ttl_seconds_min();
+        if seconds_min.is_some() && !extras.allows_ttl {
             stream.pull_command(PullOp::AllowTtl).await?;
         }
-        // Otherwise a message could expire before an older one of its subject, and leave no marker.
-        let seconds_min = if extras.per_subject_max == 1 { 0 } else { extras.marker_ttl_seconds };
-        Ok(Self { seconds_min: Some(seconds_min) })
+        Ok(Self { seconds_min })
     }
 
     /// Refuses a message's time to live with JetStream's error, or raises it to the minimum.
     pub(super) fn apply(&self, headers: &mut [Header]) -> Result<(), (JsCode, &'static str)> {
-        let Some((_, value)) = headers.iter_mut().find(|it| is_ttl_header(it)) else {
+        let Some((_, value)) = headers.iter().find(|it| is_ttl_header(it)) else {
             return Ok(());
         };
         match (self.seconds_min, MessageTtl::parse(value)) {
             (None, _) => return Err((JsCode::TtlDisabled, "per-message TTL is disabled")),
             (_, None) => return Err((JsCode::InvalidTtl, "invalid per-message TTL")),
-            (Some(min), Some(MessageTtl::Seconds(seconds))) if seconds < min => {
-                *value = min.to_string().into();
-            }
-            _ => {}
+            (Some(min), Some(_)) => raise_ttl(headers, min),
         }
         Ok(())
     }
-}
-
-fn is_allowed(extras: &Extras) -> bool {
-    let is_configured = |stored: Value| stored["config"]["allow_msg_ttl"] == true;
-    extras.allows_ttl || serde_json::from_slice(&extras.metadata).is_ok_and(is_configured)
 }

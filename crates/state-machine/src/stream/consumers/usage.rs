@@ -15,9 +15,11 @@ use crate::limits::ITEM_BYTES;
 use crate::shares::{Share, User};
 use crate::state_machine::StateMachine;
 
-/// The bytes of a shard's consumers and workers. A merge or a restore may leave it with more.
+/// The bytes of a shard's consumers and workers. Commands that are being logged, a merge or a
+/// restore may leave it with more.
 const BYTES_MAX: u64 = 64 << 20;
-/// The open messages of a shard's pull consumers.
+/// The open messages of a shard's pull consumers that have deliveries left. The others stay without
+/// a client's action, so counting them could slow a consumer for ever.
 const OPEN_MAX: u64 = 1_000_000;
 /// A pull consumer may always have so many unacknowledged messages, so that it never stops.
 const PENDING_MIN: usize = 16;
@@ -33,7 +35,7 @@ pub(crate) struct Usage {
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct UsageTotals {
     pub(crate) all: Usage,
-    by_user: BTreeMap<User, Usage>,
+    by_owner: BTreeMap<Option<User>, Usage>,
 }
 
 fn consumer_bytes(name: &Bytes, options: Option<&PullOptions>, workers: usize) -> u64 {
@@ -46,7 +48,7 @@ impl Usage {
         let options = consumer.pull.as_ref().map(|it| &it.options);
         Self {
             bytes: consumer_bytes(name, options, consumer.members().len()),
-            open: options.map_or(0, |_| consumer.open().len() as u64),
+            open: consumer.pull.as_ref().map_or(0, |it| it.waiting.len() as u64),
         }
     }
 
@@ -65,29 +67,30 @@ impl UsageTotals {
     }
 
     pub(crate) fn replace_part(&mut self, owner: Option<&User>, old: Usage, new: Usage) {
+        if old == new {
+            return;
+        }
         self.all.replace_part(old, new);
-        let Some(user) = owner.filter(|_| old != new) else { return };
-        let of_user = self.by_user.entry(user.clone()).or_default();
-        of_user.replace_part(old, new);
-        if *of_user == Usage::default() {
-            self.by_user.remove(user);
+        let of_owner = self.by_owner.entry(owner.cloned()).or_default();
+        of_owner.replace_part(old, new);
+        if *of_owner == Usage::default() {
+            self.by_owner.remove(&owner.cloned());
         }
     }
 
-    fn of_user(&self, user: &User) -> Usage {
-        self.by_user.get(user).copied().unwrap_or_default()
+    fn of_owner(&self, owner: Option<&User>) -> Usage {
+        self.by_owner.get(&owner.cloned()).copied().unwrap_or_default()
     }
 
     /// Returns how many new messages a scan may offer to a pull consumer.
     pub(crate) fn room(&self, consumer: &Consumer, now: Timestamp) -> usize {
         let pull = consumer.pull.as_ref().filter(|it| it.options.acks != Acks::None);
         let Some(pull) = pull else { return usize::MAX };
-        let (of_all, limit) = (self.all.open, OPEN_MAX);
-        let left = consumer.owner.as_ref().map_or(limit.saturating_sub(of_all), |user| {
-            let of_user = self.of_user(user).open;
-            let share = Share { what: "open messages", of_user, of_all, limit };
-            share.user_limit().saturating_sub(of_user)
-        });
+        // The consumers without an owner have one share together, since any user may pull from them.
+        let of_user = self.of_owner(consumer.owner.as_ref()).open;
+        let share =
+            Share { what: "open messages", of_user, of_all: self.all.open, limit: OPEN_MAX };
+        let left = share.user_limit().saturating_sub(of_user);
         PENDING_MIN.saturating_sub(pull.pending(now)).max(left as usize)
     }
 }
@@ -114,7 +117,7 @@ impl StateMachine {
         let added = consumer_bytes(name, options, workers).saturating_sub(before);
         let (shard, of_all) = (self.shard(), self.streams.usage.all.bytes);
         if let Some(user) = found.map_or(user, |it| it.owner.as_ref()) {
-            let of_user = self.streams.usage.of_user(user).bytes;
+            let of_user = self.streams.usage.of_owner(Some(user)).bytes;
             let share = Share { what: "bytes of consumers", of_user, of_all, limit: BYTES_MAX };
             return share.check(added, user, shard);
         }
@@ -142,7 +145,7 @@ mod tests {
         };
         let (mut totals, share) = (UsageTotals::default(), Usage { bytes: 1, open: 900_000 });
         totals.replace_part(Some(&"a".into()), Usage::default(), share);
-        assert_eq!([Some("a"), Some("b"), None].map(|it| room(&totals, it)), [16, 90_000, 100_000]);
+        assert_eq!([Some("a"), Some("b"), None].map(|it| room(&totals, it)), [16, 90_000, 90_000]);
         totals.replace_part(Some(&"a".into()), share, Usage::default());
         assert_eq!(totals, UsageTotals::default());
     }

@@ -1,15 +1,15 @@
 //! The rules that protect the messages of a stream, whichever API a command comes from. Since
 //! format 6. The gateway of NATS checks them first, to refuse a call in JetStream's own words.
 
-use atoll_api::StreamOp;
 use atoll_api::pull_op::{Extras, Keep, PullOp, filters_overlap};
+use atoll_api::{StreamOp, StreamOptions};
 use atoll_base::Code;
 use bytes::Bytes;
 
 use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
 use crate::stream::state::StreamState;
-use crate::stream::table::text;
+use crate::stream::table::{text, updated};
 
 /// The bytes of all pairs of filters that are compared for a new consumer of a work queue.
 const COMPARED_BYTES_MAX: u64 = 32 << 20;
@@ -20,7 +20,9 @@ impl StreamState {
     pub(crate) fn check_protection(&self, op: &StreamOp, step: &Step<'_, '_>) -> Result<(), Stop> {
         let Some(extras) = self.extras() else { return Ok(()) };
         let reason = match op {
-            StreamOp::Update { .. } if extras.is_sealed => Some("is sealed"),
+            StreamOp::Update { update, .. } if extras.is_sealed => {
+                has_lower_limit(updated(self.options, *update), self.options).then_some("is sealed")
+            }
             StreamOp::Pull { op, .. } => self.reason_against(op, extras, step)?,
             _ => None,
         };
@@ -46,14 +48,16 @@ impl StreamState {
                 (denies_all || !is_allowed).then_some("denies the removal of messages")
             }
             PullOp::Configure { options, extras: new, creates: false } => {
-                let changes_limits =
-                    (*options, new.per_subject_max) != (self.options, extras.per_subject_max);
+                let changes_limits = has_lower_limit(*options, self.options)
+                    || new.per_subject_max != extras.per_subject_max;
                 let cancels = |denies: fn(&Extras) -> bool| denies(extras) && !denies(new);
                 if extras.is_sealed && changes_limits {
                     Some("is sealed")
                 } else {
-                    (cancels(Extras::denies_delete) || cancels(Extras::denies_purge))
-                        .then_some("denies the removal of messages, which can't be changed")
+                    (cancels(Extras::denies_delete)
+                        || cancels(Extras::denies_purge)
+                        || new.allows_rollup && new.denies_purge())
+                    .then_some("denies the removal of messages, which can't be changed")
                 }
             }
             PullOp::PutConsumer { name, options, replaces: None, .. }
@@ -82,4 +86,12 @@ impl StreamState {
         Ok(others.any(|it| it.is_empty() || own.is_empty())
             || pairs.into_iter().any(|(a, b)| filters_overlap(a, b)))
     }
+}
+
+fn has_lower_limit(new: StreamOptions, old: StreamOptions) -> bool {
+    let is_lower =
+        |new: Option<u64>, old: Option<u64>| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
+    new.max_bytes < old.max_bytes
+        || is_lower(new.max_messages, old.max_messages)
+        || is_lower(new.max_age_ms, old.max_age_ms)
 }

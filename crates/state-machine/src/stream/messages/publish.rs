@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::message_ttl::{MessageTtl, raise_ttl};
+use atoll_api::pull_op::Extras;
 use atoll_api::stream_op::DELAY_MS_MAX;
 use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
 use atoll_base::{Code, Feature, Timestamp};
@@ -21,6 +23,8 @@ pub(crate) struct Encoded {
     id: Option<Bytes>,
     stamp: Timestamp,
     delay_ms: u64,
+    /// Its time to live makes the stream apply those from now on.
+    starts_ttls: bool,
     pub(crate) bytes: Bytes,
 }
 
@@ -33,7 +37,31 @@ impl Encoded {
         allows_ttl: bool,
     ) -> Self {
         let bytes = record::encode_message(message, stamp, sent, allows_ttl).into();
-        Self { id: message.id.clone(), stamp, delay_ms: message.delay_ms, bytes }
+        Self {
+            id: message.id.clone(),
+            stamp,
+            delay_ms: message.delay_ms,
+            starts_ttls: false,
+            bytes,
+        }
+    }
+
+    /// Encodes a message that is published in this entry.
+    pub(crate) fn published(
+        message: &NewMessage,
+        stream: &StreamState,
+        step: &Step<'_, '_>,
+    ) -> Self {
+        let (mut message, stamp) = (for_all_consumers(message, step), stream.next_stamp(step));
+        if step.counters.rules.has(Feature::StreamProtection)
+            && MessageTtl::of(&message.headers).is_some()
+            && let Some(min) = stream.extras().and_then(Extras::ttl_seconds_min)
+        {
+            raise_ttl(&mut message.to_mut().headers, min);
+            let starts_ttls = !stream.allows_ttl();
+            return Self { starts_ttls, ..Self::new(&message, stamp, step.clock, true) };
+        }
+        Self::new(&message, stamp, step.clock, stream.allows_ttl())
     }
 }
 
@@ -66,7 +94,7 @@ impl StreamTable {
         }
         check_messages(messages.iter())?;
         let stream = self.live(name)?;
-        let (mut next, stamp, clock) = (stream.next, stream.next_stamp(step), step.clock);
+        let mut next = stream.next;
         let mut fresh: BTreeMap<&Bytes, u64> = BTreeMap::new();
         let (mut appended, mut records) = (Vec::with_capacity(messages.len()), Vec::new());
         for message in messages {
@@ -86,8 +114,7 @@ impl StreamTable {
                 fresh.insert(id, next);
             }
             appended.push(Appended { offset: next, duplicate: false });
-            let message = for_all_consumers(message, step);
-            records.push(Encoded::new(&message, stamp, clock, stream.allows_ttl()));
+            records.push(Encoded::published(message, stream, step));
             next += 1;
         }
         let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();
@@ -106,8 +133,11 @@ impl StreamTable {
         message: Encoded,
         step: &mut Step<'_, '_>,
     ) -> Result<u64, Stop> {
-        let Encoded { id, stamp, delay_ms, bytes: record } = message;
+        let Encoded { id, stamp, delay_ms, starts_ttls, bytes: record } = message;
         let clock = step.clock;
+        if starts_ttls {
+            self.allow_ttl(name)?;
+        }
         let stream = self.live_mut(name)?;
         let offset = stream.next;
         stream.next += 1;

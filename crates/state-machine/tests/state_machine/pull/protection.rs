@@ -70,3 +70,18 @@ fn work_queue_has_one_consumer_for_each_subject() {
         assert_eq!(put("second", second), REFUSED.filter(|_| overlap), "{first} and {second}");
     }
 }
+
+#[test]
+fn ttl_of_a_message_holds_in_a_publish_of_atolls_own_api() {
+    let allowed = Extras { metadata: r#"{"allow_msg_ttl":true}"#.into(), ..Extras::default() };
+    let with_markers = Extras { allows_ttl: true, marker_ttl_seconds: 5, ..Extras::default() };
+    for (extras, kept) in [(Extras::default(), [6, 6]), (allowed, [5, 5]), (with_markers, [6, 5])] {
+        let (mut shard, mut new) = (shard(&extras), message("a").message);
+        new.headers.push(("Nats-TTL".into(), "1".into()));
+        shard.run(Op::Stream(StreamOp::Publish { stream: STREAM, messages: vec![new] }));
+        for count in kept {
+            shard.advance(3000);
+            assert_eq!(shard.messages().len(), count, "{extras:?}");
+        }
+    }
+}
