@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::LeaseId;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
-use crate::command::Op;
+use crate::command::{Command, Op};
 use crate::control_op::ControlOp;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::lock_op::LockOp;
@@ -90,6 +90,16 @@ impl OwnedGrant {
             number @ (GRANT | GRANT_COPY) => Ok(Self { grant: LeaseOp::decode(number, r)?, owner }),
             other => Err(unknown("grant", other)),
         }
+    }
+}
+
+impl Command {
+    /// Names the user of a command that is sent to its leader. It then travels in the log's
+    /// encoding, which would hide an invalid id. So such a command gets no user, and is refused.
+    pub fn set_user(&mut self, user: Option<Arc<str>>) {
+        let is_valid =
+            self.id.is_none_or(|id| (1..=id.sequence.0).contains(&id.first_unacknowledged.0));
+        self.op.replace_user(user.filter(|_| is_valid));
     }
 }
 

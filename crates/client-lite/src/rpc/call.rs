@@ -243,7 +243,7 @@ impl Inner {
             && route.shard != ShardId::SYSTEM
             && map.catalog.format().has(Feature::ResourceOwners)
         {
-            command.op.replace_user(Some(user));
+            command.set_user(Some(user));
         }
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);

@@ -22,6 +22,8 @@ use super::login::CallerRights;
 const READS_MAX: usize = 256;
 /// Bounds the work for a request with very many leases.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the renewal of an empty copy waits for the other copies of its lease.
+const OTHER_COPIES_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Login {
     /// Checks a keepalive for all copies of leases in the shard of `key`. Returns those to renew.
@@ -161,7 +163,10 @@ impl Search {
         // Any user can add a copy to a lease, so its copies may differ in their owners.
         let owners = Mutex::new(BTreeSet::new());
         let decide = |copy: &LeaseStatus, owner: Option<&str>| {
-            lock(&owners).extend(owner.map(str::to_owned));
+            // Whoever may write what a copy holds may renew it.
+            if self.usage != LeaseUse::RenewCopy || copy.attached == 0 {
+                lock(&owners).extend(owner.map(str::to_owned));
+            }
             self.holds_foreign_name(copy)
         };
         let ranges = self.rights.ranges(self.usage.action(), self.keyspace.name());
@@ -228,7 +233,12 @@ impl Search {
                     return Ok(false);
                 }
                 let first_name = |copy: &LeaseStatus, _: Option<&str>| copy.keys.first().cloned();
-                Ok(self.keyspace.search_lease(lease.clone(), &[], first_name).await?.is_none())
+                let search = self.keyspace.search_lease(lease.clone(), &[], first_name);
+                if self.usage != LeaseUse::RenewCopy {
+                    return Ok(search.await?.is_none());
+                }
+                // Another shard that is down must not end the leases of this keepalive.
+                Ok(matches!(tokio::time::timeout(OTHER_COPIES_TIMEOUT, search).await, Ok(Ok(None))))
             }
             LeaseUse::Show => Ok(false),
         }

@@ -133,7 +133,7 @@ impl SessionAccess {
             command.op.replace_owner(|| self.login.owner_of(caller));
             // The command may be forwarded to an older build.
             let is_known = || self.login.access().ctx.format().has(Feature::ResourceOwners);
-            command.op.replace_user(caller.requester.limited_user().filter(|_| is_known()));
+            command.set_user(caller.requester.limited_user().filter(|_| is_known()));
         }
     }
 
@@ -237,11 +237,11 @@ fn name_of(body: &RequestBody) -> String {
     }
     let mut name = Variants(String::new());
     let _ = match body {
-        RequestBody::Command(Command { op: Op::Txn(txn), .. }) => {
+        RequestBody::Command(command) if let Op::Txn(txn) = command.op.without_user() => {
             let key = txn.first_key().map_or(&[][..], |key| &key[..key.len().min(KEY_BYTES_SHOWN)]);
             return format!("Txn on {}", key.escape_ascii());
         }
-        RequestBody::Command(command) => write!(name, "{:?}", command.op),
+        RequestBody::Command(command) => write!(name, "{:?}", command.op.without_user()),
         other => write!(name, "{other:?}"),
     };
     name.0.trim_end_matches('.').to_owned()

@@ -7,7 +7,7 @@ use atoll_base::{ClientId, Timestamp};
 use bytes::Bytes;
 
 use super::replies::{Session, UserHash};
-use crate::shares::{Share, excess};
+use crate::shares::{Share, excess, share_of};
 
 const VERSION: u8 = 1;
 /// The sessions of two records in a row. Those that a split has given to both shards are there twice.
@@ -18,7 +18,7 @@ const SMALL_BUCKET_BYTES: usize = 512;
 /// The number of buckets of a shard.
 pub(super) const BUCKETS: u64 = 1 << 14;
 /// Above this size, the oldest sessions of one owner lose their replies. If there are several owners,
-/// each gets half of what the others leave of twice this size.
+/// each gets half of what the others leave of twice this size, and at least an equal part of this size.
 const BYTES_MAX: usize = 4 << 10;
 /// The bytes of replies that one session may bring along.
 pub(super) const SESSION_BYTES_MAX: u64 = 2 << 10;
@@ -44,7 +44,13 @@ impl Bucket {
             *counts.entry(user).or_default() += 1;
         }
         let of_user = owner.and_then(|it| counts.get(&it).copied()).unwrap_or(0);
-        let of_all = self.0.len() as u64 - excess(counts.into_values(), limit);
+        let largest = counts.values().max().map_or(0, |it| share_of(limit).min(*it));
+        let mut of_all = self.0.len() as u64 - excess(counts.into_values(), limit);
+        if of_user < largest {
+            // Sessions come from memory without a check, so a user may have more than its share.
+            let others = of_all - largest;
+            of_all = others + largest.min(share_of(limit.saturating_sub(others)));
+        }
         Share { what: "recent client ids of one hash bucket", of_user, of_all, limit }
     }
 
@@ -90,8 +96,9 @@ impl Bucket {
             *sizes.entry(UserHash::in_record(record)).or_default() += ENTRY_BYTES + record.len();
         }
         let own = sizes.remove(&owner).unwrap_or(0);
+        let equal_part = BYTES_MAX / (sizes.len() + 1);
         let others: usize = sizes.into_values().map(|it| it.min(BYTES_MAX)).sum();
-        (own, BYTES_MAX.saturating_sub(others / 2))
+        (own, BYTES_MAX.saturating_sub(others / 2).max(equal_part))
     }
 
     /// Combines the records of two shards. It decodes no large one: a merge has millions of sessions.

@@ -231,7 +231,7 @@ fn clients_of_one_user_cost_another_neither_its_room_nor_its_replies() {
     left.merge(NOW + 400, right, Epoch(3));
     let mut shard = left.installed();
     assert_eq!(code(&shard.run(NOW + 500, put_of("first", 500, "a"))), Some(Code::Overloaded));
-    for number in 2..20 {
+    for number in 2..40 {
         assert_eq!(code(&shard.run(NOW + 500, put_of("second", number, "a"))), None);
     }
     assert_eq!(shard.run(NOW + 500, put_of("second", 1, "a")), reply);
