@@ -69,6 +69,8 @@ pub(crate) struct TurnContext {
     pub(crate) bytes_read: u64,
     /// The same for the entries that it has applied.
     pub(crate) apply_cost: u64,
+    /// The engine's count of passed tombstones when this phase of the turn began.
+    tombstones_before: u64,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     pub(crate) health: Health,
@@ -101,12 +103,21 @@ const APPLY_COST_PER_TURN: u64 = 64 << 20;
 impl TurnContext {
     /// Whether the turn should apply the entries of no further shard.
     pub(crate) fn has_applied_enough(&self) -> bool {
-        self.apply_cost >= APPLY_COST_PER_TURN
+        self.apply_cost + self.tombstone_bytes() >= APPLY_COST_PER_TURN
     }
 
     /// Whether the turn should serve no more reads.
     pub(crate) fn has_read_enough(&self) -> bool {
-        self.bytes_read >= BYTES_READ_PER_TURN
+        self.bytes_read + self.tombstone_bytes() >= BYTES_READ_PER_TURN
+    }
+
+    /// Begins a phase of the turn. The tombstones that it passes count only against its own budget.
+    pub(crate) fn begin_phase(&mut self) {
+        self.tombstones_before = self.engine.passed_tombstones();
+    }
+
+    fn tombstone_bytes(&self) -> u64 {
+        ROW_BYTES * self.engine.passed_tombstones().saturating_sub(self.tombstones_before)
     }
 
     /// Counts a scan that does not report what it has visited, and whose limit is a few megabytes.
@@ -142,6 +153,7 @@ impl TurnContext {
             replicas: 0,
             bytes_read: 0,
             apply_cost: 0,
+            tombstones_before: 0,
             peers: BTreeMap::new(),
             health: Health::default(),
             catalog_voters: Vec::new(),

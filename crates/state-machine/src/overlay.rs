@@ -2,10 +2,9 @@
 
 use std::cell::Cell;
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 
 use atoll_base::{Failure, Feature, KeyspaceId};
-use atoll_storage::engine::{DamagedValue, KeyRange, Scan, is_empty_range, merge_scans};
+use atoll_storage::engine::{ChangeSet, DamagedValue, KeyRange, Scan};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
 
@@ -26,7 +25,7 @@ struct Changes {
     /// Whether the keys of `unread` do not ascend.
     is_unordered: bool,
     /// All writes, sorted by key on the first read.
-    sorted: OnceCell<BTreeMap<Bytes, Option<Bytes>>>,
+    sorted: OnceCell<ChangeSet>,
 }
 
 impl Changes {
@@ -47,27 +46,27 @@ impl Changes {
             && self.unread.last().is_none_or(|(last, _)| **last < *key)
     }
 
-    fn sorted(&self) -> &BTreeMap<Bytes, Option<Bytes>> {
+    fn sorted(&self) -> &ChangeSet {
         // The last change of a key wins.
         self.sorted.get_or_init(|| self.unread.iter().cloned().collect())
     }
 
     fn is_empty(&self) -> bool {
-        self.unread.is_empty() && self.sorted.get().is_none_or(BTreeMap::is_empty)
+        self.unread.is_empty() && self.sorted.get().is_none_or(|it| it.as_map().is_empty())
     }
 
     /// An upper bound on the number of changed keys.
     fn len(&self) -> usize {
-        self.sorted.get().map_or(self.unread.len(), BTreeMap::len)
+        self.sorted.get().map_or(self.unread.len(), |it| it.as_map().len())
     }
 
     /// Returns the changes; those of one key stay in write order.
     fn into_changes(self) -> impl Iterator<Item = Change> {
         let (sorted, unread) = match self.sorted.into_inner() {
             Some(sorted) => (sorted, Vec::new()),
-            None => (BTreeMap::new(), self.unread),
+            None => (ChangeSet::default(), self.unread),
         };
-        unread.into_iter().chain(sorted)
+        unread.into_iter().chain(sorted.into_map())
     }
 }
 
@@ -272,7 +271,8 @@ fn slot(tree: Tree) -> usize {
 impl Reads for Overlay<'_> {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let changes = &self.changes[slot(tree)];
-        let change = if changes.is_after_all(key) { None } else { changes.sorted().get(key) };
+        let change =
+            if changes.is_after_all(key) { None } else { changes.sorted().as_map().get(key) };
         match change {
             Some(value) => Ok(value.clone()),
             None if self.gives_up_damaged_values => {
@@ -284,15 +284,18 @@ impl Reads for Overlay<'_> {
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let view = self.view.get_or_init(|| self.engine.view());
-        let mut below = view.scan(tree, range, direction);
-        if self.gives_up_damaged_values {
-            below = Box::new(below.map(|pair| pair.or_else(|error| self.give_up(error))));
-        }
+        let below = move |range: KeyRange<'_>| -> Scan<'a> {
+            let pairs = view.scan(tree, range, direction);
+            match self.gives_up_damaged_values {
+                true => Box::new(pairs.map(|pair| pair.or_else(|error| self.give_up(error)))),
+                false => pairs,
+            }
+        };
         let changes = &self.changes[slot(tree)];
         if changes.is_empty() {
-            below
+            below(range)
         } else {
-            scan_over(changes.sorted(), below, range, direction)
+            changes.sorted().scan_over(below, range, direction)
         }
     }
 }
@@ -300,32 +303,22 @@ impl Reads for Overlay<'_> {
 /// Changes of one tree that will not be written, over a batch's writes. Reads that tree only.
 pub(crate) struct Scratch<'o, 'e> {
     pub(crate) below: &'o Overlay<'e>,
-    pub(crate) changes: BTreeMap<Bytes, Option<Bytes>>,
+    pub(crate) changes: ChangeSet,
 }
 
 impl Reads for Scratch<'_, '_> {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.changes.get(key).map_or_else(|| self.below.get(tree, key), |value| Ok(value.clone()))
+        self.changes
+            .as_map()
+            .get(key)
+            .map_or_else(|| self.below.get(tree, key), |value| Ok(value.clone()))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        scan_over(&self.changes, self.below.scan(tree, range, direction), range, direction)
-    }
-}
-
-/// Lays the `changes` within `range` over `below`.
-fn scan_over<'a>(
-    changes: &'a BTreeMap<Bytes, Option<Bytes>>,
-    below: Scan<'a>,
-    range: KeyRange<'_>,
-    direction: Direction,
-) -> Scan<'a> {
-    if is_empty_range(&range) {
-        return below;
-    }
-    let changes = changes.range::<[u8], _>(range).map(|(key, value)| (key.clone(), value.clone()));
-    match direction {
-        Direction::Forward => merge_scans(changes, below, direction),
-        Direction::Backward => merge_scans(changes.rev(), below, direction),
+        self.changes.scan_over(
+            move |range| self.below.scan(tree, range, direction),
+            range,
+            direction,
+        )
     }
 }

@@ -167,6 +167,7 @@ impl Lane {
         // It may go back: a clock that was ahead once must not stop until that time.
         self.turn.set_clock(wall.into());
         self.turn.bytes_read = 0;
+        self.turn.begin_phase();
         self.release_requests();
         for input in inputs.drain(..) {
             self.on_input(input, output);
@@ -194,6 +195,7 @@ impl Lane {
         let turning = std::mem::take(&mut self.turning);
         let mut postponed = Vec::new();
         self.turn.apply_cost = 0;
+        self.turn.begin_phase();
         for shard in &turning {
             if self.turn.has_applied_enough() && *shard != ShardId::SYSTEM {
                 postponed.push(*shard);
@@ -221,6 +223,7 @@ impl Lane {
     /// The last phase: serves reads and watches, runs maintenance and fills `output`.
     pub fn serve(&mut self, output: &mut Output) {
         let mut touched = std::mem::take(&mut self.turning);
+        self.turn.begin_phase();
         for shard in &touched {
             let served = self.guarded(*shard, |replica, turn| {
                 replica.sweep(turn);
@@ -235,6 +238,7 @@ impl Lane {
         }
         // Leaderless reads are refused instead of waiting, so they have a budget of their own.
         self.turn.bytes_read = 0;
+        self.turn.begin_phase();
         self.serve_leaderless();
         self.sweep_remnants();
         self.run_retirements();

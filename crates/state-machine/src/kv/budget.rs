@@ -9,14 +9,12 @@
 //! Both decide replies, so they apply only if the shard's rules have [`Feature::Budgets`]. A change
 //! of these numbers, or of what is counted, needs new rules. [`Feature::WorkBudgets`] counts more.
 
-use std::collections::BTreeMap;
-
 use atoll_api::access::accesses;
 use atoll_api::pull_op::PullOp;
 use atoll_api::{Compare, KeyEnd, KeyValue, Op, PutOp, StreamOp, TxnOp, TxnStep};
 use atoll_base::{Code, Feature};
 use atoll_storage::Direction;
-use bytes::Bytes;
+use atoll_storage::engine::ChangeSet;
 
 use super::read::{Found, read_range, scan_current};
 use super::txn::holds_for;
@@ -95,7 +93,7 @@ impl KvBatch<'_> {
     fn try_steps(&self, steps: &[&TxnStep], meter: &Meter) -> Result<(), Stop> {
         // Only ranges see earlier steps: no step writes a key that another one has put.
         let last_range = steps.iter().rposition(|step| matches!(step, TxnStep::Range(_)));
-        let mut scratch = Scratch { below: &self.overlay, changes: BTreeMap::new() };
+        let mut scratch = Scratch { below: &self.overlay, changes: ChangeSet::default() };
         let mut sizes = Sizes::default();
         for (place, step) in steps.iter().enumerate() {
             let changes = (Some(place) < last_range).then_some(&mut scratch.changes);
@@ -148,7 +146,7 @@ impl KvBatch<'_> {
         put: &PutOp,
         meter: &Meter,
         sizes: &mut Sizes,
-        changes: Option<&mut BTreeMap<Bytes, Option<Bytes>>>,
+        changes: Option<&mut ChangeSet>,
     ) -> Result<(), Stop> {
         let old = self.visit(&put.key, meter)?;
         old.iter().for_each(|old| sizes.replace(&put.key, old, put.prev_kv));

@@ -1,9 +1,8 @@
 //! The results of the steps of a prepared part, computed without writing anything.
 
-use std::collections::BTreeMap;
-
 use atoll_api::{KeyEnd, RangePage, RangeQuery, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Revision};
+use atoll_storage::engine::ChangeSet;
 
 use super::increment::Sum;
 use super::read::read_range;
@@ -14,7 +13,7 @@ use crate::overlay::Scratch;
 impl KvBatch<'_> {
     /// Each step sees those before it. Results of steps on streams are left for the caller to fill.
     pub(super) fn preview(&self, steps: &[TxnStep]) -> Result<Vec<TxnResult>, Stop> {
-        let mut scratch = Scratch { below: &self.overlay, changes: BTreeMap::new() };
+        let mut scratch = Scratch { below: &self.overlay, changes: ChangeSet::default() };
         let has_reads = steps.iter().any(|step| matches!(step, TxnStep::Range(_)));
         let mut results = Vec::with_capacity(steps.len());
         for step in steps {

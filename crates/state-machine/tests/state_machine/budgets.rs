@@ -269,3 +269,20 @@ fn messages_that_joins_read_count_against_the_budget_of_an_entry() {
     };
     check_entry(&preparation, (0..20).map(join).collect(), 16);
 }
+
+/// The work that a command counts.
+fn work_of(replica: &mut Replica, op: Op) -> u64 {
+    let before = atoll_base::work::total();
+    assert_eq!(code(&replica.run(1, Command::anonymous(op))), None);
+    atoll_base::work::total() - before
+}
+
+#[test]
+fn steps_jump_over_the_keys_that_their_transaction_has_deleted() {
+    let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
+    let puts = (0..1000).map(|n| TxnStep::put(format!("k{n}"), ""));
+    work_of(&mut replica, Op::Txn(write_and(puts.collect())));
+    let steps = [vec![TxnStep::delete("k", KeyEnd::of_prefix(b"k"))], vec![read_all(); 100]];
+    let work = work_of(&mut replica, Op::Txn(write_and(steps.concat())));
+    assert!((1000..20_000).contains(&work), "{work} units");
+}

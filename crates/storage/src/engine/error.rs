@@ -9,6 +9,10 @@ use super::tree::{KEY_BYTES_MAX, Pair};
 /// An iterator over pairs that ends after an error, except for [`EngineError::DamagedValue`].
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a>;
 
+/// As [`Scan`], but it may also have tombstones, which are keys without a value.
+pub(super) type Entries<'a> =
+    Box<dyn Iterator<Item = Result<(bytes::Bytes, Option<bytes::Bytes>), EngineError>> + 'a>;
+
 /// An error of the engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {

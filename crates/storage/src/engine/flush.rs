@@ -26,7 +26,8 @@ use super::WriteBatch;
 use super::backlog::{self, Backlog};
 use super::compaction::Compactor;
 use super::error::EngineError;
-use super::memtable::{BatchNumber, Memtable, NEWEST};
+use super::lsm_view::{LsmView, MemtableView};
+use super::memtable::{Memtable, NEWEST};
 use super::tables::Tables;
 use super::tables_view::TablesView;
 use super::tree::Tree;
@@ -127,20 +128,6 @@ pub(super) struct LsmStore {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// A memtable as a view sees it.
-pub(super) struct MemtableView {
-    pub(super) memtable: Arc<Memtable>,
-    pub(super) number: BatchNumber,
-}
-
-impl Drop for MemtableView {
-    fn drop(&mut self) {
-        if self.number != NEWEST {
-            self.memtable.release(self.number);
-        }
-    }
-}
-
 impl LsmStore {
     pub(super) fn start(
         tables: Tables,
@@ -215,13 +202,7 @@ impl LsmStore {
 
     /// The memtables, newest first, and the tables, at one moment.
     pub(super) fn view(&self) -> (Vec<MemtableView>, TablesView) {
-        let stamp = self.shared.tables.view_stamp();
-        let memtables = self.shared.memtables();
-        let active = Arc::clone(&memtables.active);
-        let mut held = vec![MemtableView { number: active.hold(), memtable: active }];
-        let closed = memtables.closed().rev().cloned();
-        held.extend(closed.map(|memtable| MemtableView { memtable, number: NEWEST }));
-        (held, self.shared.tables.view(stamp, memtables.closed()))
+        self.shared.view()
     }
 
     /// Returns when every earlier write survives a power loss.
@@ -311,6 +292,16 @@ impl Shared {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn view(&self) -> (Vec<MemtableView>, TablesView) {
+        let stamp = self.tables.view_stamp();
+        let memtables = self.memtables();
+        let active = Arc::clone(&memtables.active);
+        let mut held = vec![MemtableView { number: active.hold(), memtable: active }];
+        let closed = memtables.closed().rev().cloned();
+        held.extend(closed.map(|memtable| MemtableView { memtable, number: NEWEST }));
+        (held, self.tables.view(stamp, memtables.closed()))
+    }
+
     /// Waits until the active memtable has space.
     fn wait_for_space(&self) -> Result<(), EngineError> {
         let mut progress = self.progress();
@@ -339,7 +330,8 @@ impl Shared {
     fn seal(&self, progress: &mut Progress) {
         let mut memtables = self.memtables.write().unwrap_or_else(PoisonError::into_inner);
         if memtables.sealed.is_none() && memtables.active.bytes() > 0 {
-            memtables.sealed = Some(std::mem::take(&mut memtables.active));
+            let next = Arc::new(memtables.active.successor());
+            memtables.sealed = Some(std::mem::replace(&mut memtables.active, next));
             progress.sealed += 1;
             self.changed.notify_all();
         }
@@ -424,6 +416,11 @@ impl Shared {
 
     /// Returns the changes that are postponed afterwards. The caller holds `flushing`.
     fn flush(&self, memtable: &Memtable, is_whole: bool) -> Result<Option<Memtable>, EngineError> {
+        // A table that can't be read is no reason to fail the flush.
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            let (memtables, tables) = self.view();
+            LsmView { memtables, tables }.find_deleted_ranges(memtable);
+        }));
         let postponed = self.memtables().postponed.clone();
         let bytes_max = if is_whole { 0 } else { self.tables.postponed_bytes_max };
         let flush = || self.tables.flush(postponed.as_deref(), memtable, bytes_max);

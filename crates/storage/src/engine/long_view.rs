@@ -13,9 +13,9 @@ use lsm_tree::{AbstractTree as _, SeqNo};
 
 use super::ReadView;
 use super::error::{EngineError, Scan};
-use super::flush::MemtableView;
+use super::lsm_view::MemtableView;
 use super::memtable::NEWEST;
-use super::merged::merge_scans;
+use super::merged::{merge_scans, pairs_of};
 use super::tables_view::{TablesView, until_error};
 use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
 use super::tree_list::StoredTree;
@@ -76,11 +76,11 @@ impl PinnedTables {
         let scan: ScanVersion = Box::new(move |(from, to), direction| {
             let range = (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec));
             let found = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
-            let found = found.map(|item| item.map(|it| (it.key.user_key, it.value)));
-            match direction {
+            let found = found.map(|item| item.map(|it| (it.key.user_key, Some(it.value))));
+            pairs_of(match direction {
                 Direction::Forward => until_error(found, Some(values.clone())),
                 Direction::Backward => until_error(found.rev(), Some(values.clone())),
-            }
+            })
         });
         Self { scan, bytes: tree.disk_bytes(), _tree: Arc::clone(tree) }
     }

@@ -17,14 +17,14 @@ use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
 use super::damage::{DamagedValue, is_placeholder};
-use super::error::{EngineError, Scan};
-use super::flush::{LsmStore, MemtableView};
+use super::deleted_ranges;
+use super::error::EngineError;
+use super::flush::LsmStore;
 use super::gaps::Gaps;
-use super::head::{Head, HeadScan};
 use super::holes;
 use super::long_view::LongView;
 use super::lsm_errors::error;
-use super::merged::merge_scans;
+use super::lsm_view::LsmView;
 use super::options::LsmOptions;
 use super::reference::Reference;
 use super::rescue_view::RescueView;
@@ -151,11 +151,14 @@ impl LsmEngine {
     /// # Errors
     /// [`EngineError::Damaged`] at the first bytes that fail their checks.
     pub fn check_tables(&self) -> Result<(), EngineError> {
-        let (view, everything) = (self.view(), (Bound::Unbounded, Bound::Unbounded));
-        let trees = self.store.tables().trees();
-        let mut heads =
-            trees.keys().flat_map(|it| view.scan_heads(*it, everything, Direction::Forward));
-        heads.try_for_each(|head| head.map(drop))
+        let (_, view) = self.store.view();
+        let everything = (Bound::Unbounded, Bound::Unbounded);
+        // A view's own scans would jump over the blocks of deleted keys.
+        let scans = view
+            .trees
+            .keys()
+            .filter_map(|it| view.stored_entries(*it, everything, Direction::Forward));
+        scans.flatten().try_for_each(|entry| Reference::of(&entry?.1.unwrap_or_default()).map(drop))
     }
 
     /// Whether the newest entry of the key is still this reference, or else a placeholder.
@@ -181,6 +184,11 @@ impl LsmEngine {
     #[cfg(test)]
     pub(super) fn range_cache_bytes(&self) -> u64 {
         self.store.tables().range_cache_bytes()
+    }
+
+    #[cfg(test)]
+    pub(super) fn stop_compactions(&self) {
+        self.store.tables().compactions.stop();
     }
 
     /// Expands range deletes into deletes of existing keys, including those that the batch puts.
@@ -280,6 +288,10 @@ impl Engine for LsmEngine {
         self.store.memtable_bytes()
     }
 
+    fn passed_tombstones(&self) -> u64 {
+        deleted_ranges::passed_tombstones()
+    }
+
     fn backlog(&self) -> Backlog {
         self.store.backlog()
     }
@@ -333,61 +345,4 @@ impl Engine for LsmEngine {
 fn written_placeholder(op: &EngineOp) -> Option<(Tree, Bytes, Bytes)> {
     let EngineOp::Put { tree, key, value } = op else { return None };
     is_placeholder(value).then(|| (*tree, key.clone(), value.clone()))
-}
-
-/// A consistent view of the memtables and the tables.
-struct LsmView {
-    /// Newest first.
-    memtables: Vec<MemtableView>,
-    tables: TablesView,
-}
-
-impl LsmView {
-    fn under_memtables<'a>(
-        &'a self,
-        tables: Option<Scan<'a>>,
-        tree: Tree,
-        range: KeyRange<'_>,
-        direction: Direction,
-    ) -> Scan<'a> {
-        let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
-        // The newest memtable goes on top.
-        self.memtables.iter().rev().fold(tables, |below, held| {
-            merge_scans(held.memtable.scan(tree, range, direction, held.number), below, direction)
-        })
-    }
-}
-
-impl ReadView for LsmView {
-    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let above =
-            self.memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
-        match above {
-            Some(value) => Ok(value),
-            None if can_exist(key) => self.tables.get(tree, key),
-            None => Ok(None),
-        }
-    }
-
-    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        let tables = self.tables.scan(tree, range, direction);
-        self.under_memtables(tables, tree, range, direction)
-    }
-
-    fn scan_heads<'a>(
-        &'a self,
-        tree: Tree,
-        range: KeyRange<'_>,
-        direction: Direction,
-    ) -> HeadScan<'a> {
-        let stored: Option<Scan<'a>> = self.tables.scan_stored(tree, range, direction);
-        let tables = stored.or_else(|| self.tables.scan(tree, range, direction));
-        Box::new(self.under_memtables(tables, tree, range, direction).map(|pair| {
-            let (key, mut head) = Head::of_pair(pair)?;
-            if let Some(reference) = Reference::of(&head.bytes)? {
-                head = Head { bytes: reference.head, value_len: reference.len as usize };
-            }
-            Ok((key, head))
-        }))
-    }
 }

@@ -11,6 +11,7 @@
 //! version that moves to history within the same memtable is not copied again.
 
 use std::collections::BTreeMap;
+use std::ops::{Bound, Range, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -21,6 +22,7 @@ pub(super) use super::sorted::BatchNumber;
 
 use super::arena::Arena;
 use super::chunked::scan_in_chunks;
+use super::deleted_ranges::DeletedRanges;
 use super::sorted::{KEY_OVERHEAD_BYTES, Sorted, Versions};
 use super::tree::{KeyRange, Tree, is_empty_range};
 use super::{EngineOp, WriteBatch};
@@ -31,6 +33,11 @@ pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;
 /// Changes of a scan's first chunk, and of its largest.
 const CHUNK_MIN: usize = 32;
 const CHUNK_MAX: usize = 256;
+
+/// The memory for the deleted ranges of all trees. Beyond it, the tree with the most loses them.
+const DELETED_RANGES_BYTES_MAX: usize = 2 << 20;
+/// So many tombstones in a row are a long deletion.
+const LONG_DELETION_MIN: usize = 256;
 
 /// A key with its value, or `None` for a tombstone.
 pub(super) type Change = (Bytes, Option<Bytes>);
@@ -99,6 +106,10 @@ struct State {
     trees: BTreeMap<Tree, Changes>,
     /// The changes of dropped trees, for scans of views below the number of the drop.
     dropped: BTreeMap<Tree, (BatchNumber, Changes)>,
+    /// Ranges in which this memtable and all below it have no live key.
+    deleted: BTreeMap<Tree, DeletedRanges>,
+    /// The memory of these ranges.
+    deleted_bytes: usize,
     newest: BatchNumber,
     arena: Arena,
 }
@@ -135,6 +146,9 @@ impl Memtable {
         for op in batch.into_ops() {
             match op {
                 EngineOp::Put { tree, key, value } => {
+                    if state.deleted.contains_key(&tree) {
+                        state.change_deleted(tree, |ranges| ranges.split(&key));
+                    }
                     added += state.set(tree, key, Some(value), &views);
                 }
                 EngineOp::Delete { tree, key } => added += state.set(tree, key, None, &views),
@@ -217,6 +231,59 @@ impl Memtable {
         }
     }
 
+    /// An empty memtable that takes the writes after this one.
+    pub(super) fn successor(&self) -> Self {
+        let state = self.read_state();
+        let deleted = state.deleted.iter().map(|(tree, it)| (*tree, it.inherited())).collect();
+        let next = State { deleted, deleted_bytes: state.deleted_bytes, ..State::default() };
+        Self { state: RwLock::new(next), ..Self::default() }
+    }
+
+    /// A range around `key` that is empty for a view at `number` whose newest memtable is this one.
+    pub(super) fn deleted_range(
+        &self,
+        tree: Tree,
+        key: &[u8],
+        number: BatchNumber,
+    ) -> Option<Range<Bytes>> {
+        self.read_state().deleted.get(&tree)?.find(key, number)
+    }
+
+    /// Notes a range that such a view has found empty, apart from the keys that were put since.
+    pub(super) fn note_deleted(&self, tree: Tree, range: Range<Bytes>) {
+        let mut state = self.write_state();
+        let grown = state.sort_in(tree, &self.views());
+        self.bytes.fetch_add(grown, Ordering::Relaxed);
+        let bounds = (Bound::Included(&range.start[..]), Bound::Excluded(&range.end[..]));
+        let mut since = 0;
+        let mut live = Vec::new();
+        for (key, versions) in state.trees.get(&tree).iter().flat_map(|it| it.sorted.range(bounds))
+        {
+            since = since.max(versions.number);
+            live.extend(versions.value.is_some().then(|| key.clone()));
+        }
+        state.change_deleted(tree, |ranges| {
+            ranges.add(range, since);
+            live.iter().for_each(|key| ranges.split(key));
+        });
+    }
+
+    /// The long runs of tombstones among current versions, with their lengths.
+    pub(super) fn long_deletions(&self) -> Vec<(Tree, RangeInclusive<Bytes>, usize)> {
+        let state = self.read_state();
+        let mut found = Vec::new();
+        for (tree, changes) in state.trees.iter().filter(|it| matches!(it.0, Tree::Current(_))) {
+            let mut rest = changes.sorted.iter();
+            while let Some((first, _)) = rest.find(|(_, it)| it.value.is_none()) {
+                let run = rest.by_ref().take_while(|(_, it)| it.value.is_none());
+                if let Some(((last, _), count @ LONG_DELETION_MIN..)) = run.zip(2..).last() {
+                    found.push((*tree, first.clone()..=last.clone(), count));
+                }
+            }
+        }
+        found
+    }
+
     /// The newest changes of every tree that has any.
     pub(super) fn runs(&self) -> Vec<(Tree, Run)> {
         let trees: Vec<Tree> = self.read_state().trees.keys().copied().collect();
@@ -243,6 +310,7 @@ impl Memtable {
     pub(super) fn forget(&self, tree: Tree) {
         let mut state = self.write_state();
         let views = self.views();
+        state.forget_deleted(tree);
         if !views.is_empty() {
             state.sort_in(tree, &views);
         }
@@ -324,6 +392,22 @@ fn sort(run: &mut Run) {
 }
 
 impl State {
+    fn change_deleted(&mut self, tree: Tree, change: impl FnOnce(&mut DeletedRanges)) {
+        let ranges = self.deleted.entry(tree).or_default();
+        self.deleted_bytes -= ranges.bytes();
+        change(ranges);
+        self.deleted_bytes += ranges.bytes();
+        while self.deleted_bytes > DELETED_RANGES_BYTES_MAX
+            && let Some((&largest, _)) = self.deleted.iter().max_by_key(|(_, it)| it.bytes())
+        {
+            self.forget_deleted(largest);
+        }
+    }
+
+    fn forget_deleted(&mut self, tree: Tree) {
+        self.deleted_bytes -= self.deleted.remove(&tree).map_or(0, |it| it.bytes());
+    }
+
     /// Returns by how many bytes the memtable grew.
     fn set(&mut self, tree: Tree, key: Bytes, value: Option<Bytes>, views: &Views) -> u64 {
         let Self { trees, newest: number, arena, .. } = self;

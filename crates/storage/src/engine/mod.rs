@@ -23,11 +23,13 @@ mod backlog;
 pub mod batch;
 #[cfg(test)]
 mod block_tests;
+mod change_set;
 mod chunked;
 mod compaction;
 mod damage;
 #[cfg(test)]
 mod damage_tests;
+mod deleted_ranges;
 mod digest;
 mod error;
 mod estimates;
@@ -39,6 +41,7 @@ mod holes;
 mod long_view;
 pub mod lsm;
 mod lsm_errors;
+mod lsm_view;
 pub mod mem;
 mod memtable;
 mod merged;
@@ -62,6 +65,8 @@ mod tables;
 mod tables_view;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tombstone_tests;
 mod tree;
 mod tree_list;
 mod value_collector;
@@ -77,6 +82,7 @@ use bytes::Bytes;
 pub use atoll_base::Direction;
 pub use backlog::Backlog;
 pub use batch::{EngineOp, WriteBatch};
+pub use change_set::ChangeSet;
 pub use damage::{DAMAGED_VALUES_MAX, DamagedValue, is_placeholder, known_part};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
@@ -208,6 +214,12 @@ pub trait Engine: Send + Sync {
 
     /// Bytes that were written and have yet to reach the disk.
     fn unflushed_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The deleted keys that the scans of this thread have passed so far. The number differs between
+    /// replicas, so it may postpone work but must not decide the result of a command.
+    fn passed_tombstones(&self) -> u64 {
         0
     }
 

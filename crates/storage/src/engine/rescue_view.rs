@@ -13,9 +13,9 @@ use lsm_tree::{AbstractTree as _, Table, UserKey};
 
 use super::ReadView;
 use super::error::{EngineError, Scan};
-use super::flush::MemtableView;
 use super::gaps::{Gap, Gaps};
 use super::lsm_errors::error;
+use super::lsm_view::MemtableView;
 use super::tree::{KeyRange, Tree, borrowed, is_empty_range, with_short_bounds};
 use super::tree_list::Trees;
 

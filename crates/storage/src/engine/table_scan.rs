@@ -6,7 +6,8 @@ use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
-use super::error::{EngineError, Scan};
+use super::error::{EngineError, Entries};
+use super::memtable::Change;
 use super::range_cache::{CachedRange, FlushStamp, Next, RangeCache};
 use super::tree::{KeyRange, Pair};
 
@@ -29,7 +30,7 @@ enum State<'a> {
     Copied(Box<dyn Iterator<Item = Pair> + 'a>),
     /// Reading the tables up to `until`; `found` collects the rows since `at`.
     Read {
-        rows: Scan<'a>,
+        rows: Entries<'a>,
         until: Option<Bytes>,
         found: Option<CachedRange>,
     },
@@ -52,7 +53,7 @@ pub(super) struct TableScan<'a, B> {
     state: State<'a>,
 }
 
-impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> TableScan<'a, B> {
+impl<'a, B: Fn(KeyRange<'_>) -> Entries<'a>> TableScan<'a, B> {
     pub(super) fn new(
         below: B,
         (range_cache, stamp): (&'a RangeCache, &'a FlushStamp),
@@ -111,7 +112,7 @@ impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> TableScan<'a, B> {
     }
 
     /// Collects a row from the tables, and caches the range once it is large enough.
-    fn find(&mut self, (key, value): &Pair) {
+    fn find(&mut self, key: &[u8], value: &[u8]) {
         let State::Read { found, .. } = &mut self.state else { return };
         let Some(cached_range) = found else { return };
         // The rows that are copied from a range share their memory (ENGINE-6).
@@ -149,8 +150,8 @@ impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> TableScan<'a, B> {
     }
 }
 
-impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> Iterator for TableScan<'a, B> {
-    type Item = Result<Pair, EngineError>;
+impl<'a, B: Fn(KeyRange<'_>) -> Entries<'a>> Iterator for TableScan<'a, B> {
+    type Item = Result<Change, EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -158,13 +159,15 @@ impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> Iterator for TableScan<'a, B> {
                 State::Ended => return None,
                 State::Between => self.state = self.look(),
                 State::Copied(rows) => match rows.next() {
-                    Some(pair) => return Some(Ok(pair)),
+                    Some((key, value)) => return Some(Ok((key, Some(value)))),
                     None => self.state = State::Between,
                 },
                 State::Read { rows, found, .. } => match rows.next() {
-                    Some(Ok(pair)) => {
-                        self.find(&pair);
-                        return Some(Ok(pair));
+                    Some(Ok((key, value))) => {
+                        if let Some(value) = &value {
+                            self.find(&key, value);
+                        }
+                        return Some(Ok((key, value)));
                     }
                     Some(Err(error @ EngineError::DamagedValue(_))) => {
                         // A cached range would lack this key.
@@ -214,12 +217,12 @@ mod tests {
     }
 
     impl Rows {
-        fn scan(&self, range: KeyRange<'_>) -> Scan<'_> {
+        fn scan(&self, range: KeyRange<'_>) -> Entries<'_> {
             self.scans.set(self.scans.get() + 1);
             let rows = self.rows.range::<[u8], _>(range);
             Box::new(rows.map(|(key, value)| {
                 self.given.set(self.given.get() + 1);
-                Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+                Ok((Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value))))
             }))
         }
     }
@@ -246,6 +249,7 @@ mod tests {
         span: &(Bytes, Option<Bytes>),
     ) -> impl Iterator<Item = Result<Pair, EngineError>> + use<'a> {
         TableScan::new(|range: KeyRange<'_>| rows.scan(range), kept, KEYSPACE, span.clone())
+            .map(|entry| entry.map(|(key, value)| (key, value.unwrap())))
     }
 
     /// What `rows` have in `span`.
@@ -298,8 +302,8 @@ mod tests {
         let limit = (KEPT_MAX * (RANGE_BYTES + 4_096)) as u64;
         assert!((limit / 2..limit).contains(&kept), "{kept} bytes are kept");
 
-        let broken = |_: KeyRange<'_>| -> Scan<'_> {
-            let pair = Ok((Bytes::from_static(b"a"), Bytes::new()));
+        let broken = |_: KeyRange<'_>| -> Entries<'_> {
+            let pair = Ok((Bytes::from_static(b"a"), Some(Bytes::new())));
             let error = EngineError::Damaged { during: "scan", reason: "a bit".into() };
             Box::new([pair, Err(error)].into_iter())
         };

@@ -396,6 +396,7 @@ impl Tables {
     pub(super) fn delete_unused_files(&self, handle: &StoredTree) -> lsm_tree::Result<()> {
         handle.publish();
         let oldest = self.oldest_in_use();
+        handle.release_previous(oldest);
         handle.values.delete_unused(oldest);
         handle.get_version_history_lock().maintenance(handle.path(), oldest)
     }

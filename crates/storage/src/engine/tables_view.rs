@@ -6,10 +6,11 @@ use std::sync::Arc;
 use atoll_base::Direction;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
-use lsm_tree::{KvPair, SeqNo};
+use lsm_tree::{SeqNo, UserKey, UserValue};
 
-use super::error::{EngineError, Scan};
+use super::error::{EngineError, Entries, Scan};
 use super::lsm_errors::error;
+use super::merged::pairs_of;
 use super::range_cache::{self, RangeCache};
 use super::table_scan::TableScan;
 use super::tree::{KeyRange, Tree, is_empty_range, with_short_bounds};
@@ -47,12 +48,12 @@ impl TablesView {
         tree: Tree,
         range: KeyRange<'_>,
         direction: Direction,
-    ) -> Option<Scan<'a>> {
+    ) -> Option<Entries<'a>> {
         let handle = self.trees.get(&tree)?;
         if is_empty_range(&range) {
             return None;
         }
-        let below = move |range: KeyRange<'_>| -> Scan<'a> {
+        let below = move |range: KeyRange<'_>| -> Entries<'a> {
             self.read(handle, Some(handle.values.files()), range, direction)
         };
         let (Tree::Current(keyspace), Direction::Forward) = (tree, direction) else {
@@ -85,8 +86,23 @@ impl TablesView {
         range: KeyRange<'_>,
         direction: Direction,
     ) -> Option<Scan<'static>> {
-        let handle = self.trees.get(&tree).filter(|it| !it.values.files().is_empty())?;
-        Some(self.read(handle, None, range, direction))
+        self.has_value_files(tree)
+            .then(|| self.stored_entries(tree, range, direction))?
+            .map(pairs_of)
+    }
+
+    pub(super) fn has_value_files(&self, tree: Tree) -> bool {
+        self.trees.get(&tree).is_some_and(|it| !it.values.files().is_empty())
+    }
+
+    /// As [`Self::scan`], without value files and the range cache.
+    pub(super) fn stored_entries(
+        &self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> Option<Entries<'static>> {
+        Some(self.read(self.trees.get(&tree)?, None, range, direction))
     }
 
     /// Reads every pair of every tree from the files themselves.
@@ -104,7 +120,7 @@ impl TablesView {
         values: Option<Arc<FileSet>>,
         range: KeyRange<'_>,
         direction: Direction,
-    ) -> Scan<'static> {
+    ) -> Entries<'static> {
         let range = with_short_bounds(range);
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
@@ -117,20 +133,21 @@ impl TablesView {
     }
 }
 
-/// The pairs of `found`, ending as a [`Scan`] does. With `values`, references are resolved.
+/// The entries of `found`, ending as a [`Scan`] does. With `values`, references are resolved.
 pub(super) fn until_error<'a>(
-    found: impl Iterator<Item = lsm_tree::Result<KvPair>> + 'a,
+    found: impl Iterator<Item = lsm_tree::Result<(UserKey, Option<UserValue>)>> + 'a,
     values: Option<Arc<FileSet>>,
-) -> Scan<'a> {
+) -> Entries<'a> {
     let mut rest = Some(found);
     Box::new(std::iter::from_fn(move || {
         let pair = rest.as_mut()?.next().map(|pair| {
             let (key, stored) = pair.map_err(|e| error("scan", e))?;
+            let Some(stored) = stored else { return Ok((key.into(), None)) };
             let value = match &values {
                 Some(values) => values.resolve(&key, unshared(stored))?,
                 None => unshared(stored),
             };
-            Ok((Bytes::copy_from_slice(&key), value))
+            Ok((Bytes::copy_from_slice(&key), Some(value)))
         });
         if !matches!(pair, Some(Ok(_) | Err(EngineError::DamagedValue(_)))) {
             rest = None;
@@ -141,6 +158,6 @@ pub(super) fn until_error<'a>(
 
 /// A value that keeps little else in memory (ENGINE-6). A small one may share its block with a large
 /// one, but a large one is most of its block.
-fn unshared(value: lsm_tree::UserValue) -> Bytes {
+fn unshared(value: UserValue) -> Bytes {
     if value.len() < BLOCK_BYTES { Bytes::copy_from_slice(&value) } else { value.into() }
 }

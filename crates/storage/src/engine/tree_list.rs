@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use atoll_base::KeyspaceId;
 use lsm_tree::{
@@ -24,7 +24,7 @@ use super::error::EngineError;
 use super::lsm_errors::error;
 use super::memtable::Run;
 use super::reference::Reference;
-use super::table_set::{Pairs, TableSet};
+use super::table_set::{StoredEntries, TableSet};
 use super::tree::{KeyRange, Tree};
 use super::value_files::{ValueFiles, ValueStore};
 use crate::disk::own_entries;
@@ -74,6 +74,8 @@ pub(super) struct StoredTree {
     tree: AnyTree,
     /// What readers use. It has every flush that has ended, but may lack the last compaction.
     published: RwLock<Arc<TableSet>>,
+    /// The set before it, while a view may be older than `published`.
+    previous: Mutex<Option<Arc<TableSet>>>,
     /// Is held while the next set is made, so that an older one can't replace it.
     publishing: Mutex<()>,
     visible_seqno: SequenceNumberCounter,
@@ -117,9 +119,22 @@ impl StoredTree {
         let newest = Arc::new(TableSet::newest(&self.tree, &self.visible_seqno));
         let mut published = self.published.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *published, newest);
+        let before = self.previous().replace(before);
         // Dropping a set may delete files, for which readers must not wait.
         drop(published);
         drop(before);
+    }
+
+    /// Drops the previous set if views from `oldest` on don't need it.
+    pub(super) fn release_previous(&self, oldest: SeqNo) {
+        if oldest >= self.published().first_seqno {
+            let previous = self.previous().take();
+            drop(previous);
+        }
+    }
+
+    fn previous(&self) -> MutexGuard<'_, Option<Arc<TableSet>>> {
+        self.previous.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn published(&self) -> Arc<TableSet> {
@@ -133,13 +148,19 @@ impl StoredTree {
         if seqno >= tables.first_seqno { tables.get(key, seqno) } else { self.get(key, seqno) }
     }
 
-    /// The same for the pairs of a range.
-    pub(super) fn range_at(&self, range: KeyRange<'_>, seqno: SeqNo) -> Pairs {
+    /// The same for the entries of a range. A view that is older than the last two changes gets no
+    /// tombstones.
+    pub(super) fn range_at(&self, range: KeyRange<'_>, seqno: SeqNo) -> StoredEntries {
         let tables = self.published();
         if seqno >= tables.first_seqno {
             return tables.range(range, seqno);
         }
-        Box::new(self.range::<&[u8], _>(range, seqno, None).map(Guard::into_inner))
+        let previous = self.previous().clone();
+        if let Some(tables) = previous.filter(|it| seqno >= it.first_seqno) {
+            return tables.range(range, seqno);
+        }
+        let pairs = self.range::<&[u8], _>(range, seqno, None).map(Guard::into_inner);
+        Box::new(pairs.map(|pair| pair.map(|(key, value)| (key, Some(value)))))
     }
 
     /// The reference that is the newest entry of `key`, if it is one.
@@ -319,6 +340,7 @@ impl TreeList {
         let folder = TreeFolder { path, is_dropped: false.into() };
         Ok(StoredTree {
             published: RwLock::new(Arc::new(TableSet::newest(&tree, &self.visible_seqno))),
+            previous: Mutex::default(),
             publishing: Mutex::default(),
             visible_seqno: self.visible_seqno.clone(),
             tree,

@@ -284,6 +284,10 @@ impl Engine for GuardedEngine {
         self.inner.disk_bytes()
     }
 
+    fn passed_tombstones(&self) -> u64 {
+        self.inner.passed_tombstones()
+    }
+
     fn unflushed_bytes(&self) -> u64 {
         self.inner.unflushed_bytes()
     }

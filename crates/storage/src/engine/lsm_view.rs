@@ -1,0 +1,115 @@
+//! Reads of the memtables over the tables at one moment.
+
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use atoll_base::Direction;
+use bytes::Bytes;
+
+use super::ReadView;
+use super::deleted_ranges::{self, Source};
+use super::error::{EngineError, Entries, Scan};
+use super::head::{Head, HeadScan};
+use super::memtable::{BatchNumber, Memtable, NEWEST};
+use super::merged::merge_entries;
+use super::reference::Reference;
+use super::tables_view::TablesView;
+use super::tree::{KeyRange, Tree, can_exist};
+
+/// A memtable as a view sees it.
+pub(super) struct MemtableView {
+    pub(super) memtable: Arc<Memtable>,
+    pub(super) number: BatchNumber,
+}
+
+impl Drop for MemtableView {
+    fn drop(&mut self) {
+        if self.number != NEWEST {
+            self.memtable.release(self.number);
+        }
+    }
+}
+
+/// A consistent view of the memtables and the tables.
+pub(super) struct LsmView {
+    /// Newest first.
+    pub(super) memtables: Vec<MemtableView>,
+    pub(super) tables: TablesView,
+}
+
+/// One tree of a view.
+struct TreeSource<'a> {
+    view: &'a LsmView,
+    tree: Tree,
+    /// Whether scans use value files and the range cache.
+    reads_values: bool,
+}
+
+impl LsmView {
+    /// Passes the long runs of keys that a memtable has deleted, so that lanes can jump over them.
+    pub(super) fn find_deleted_ranges(&self, sealed: &Memtable) {
+        for (tree, keys, count) in sealed.long_deletions() {
+            let source = TreeSource { view: self, tree, reads_values: false };
+            let range = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
+            // The tables may have any number of live keys in between.
+            deleted_ranges::scan(source, range, Direction::Forward).take(count).for_each(drop);
+        }
+    }
+}
+
+impl<'a> Source<'a> for TreeSource<'a> {
+    fn entries(&self, range: KeyRange<'_>, direction: Direction) -> Entries<'a> {
+        let Self { view, tree, reads_values } = *self;
+        let tables: Option<Entries<'a>> = match reads_values {
+            true => view.tables.scan(tree, range, direction),
+            false => view.tables.stored_entries(tree, range, direction),
+        };
+        let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
+        // The newest memtable goes on top.
+        view.memtables.iter().rev().fold(tables, |below, held| {
+            merge_entries(held.memtable.scan(tree, range, direction, held.number), below, direction)
+        })
+    }
+
+    fn deleted_range(&self, key: &[u8]) -> Option<Range<Bytes>> {
+        let newest = &self.view.memtables[0];
+        newest.memtable.deleted_range(self.tree, key, newest.number)
+    }
+
+    fn note_deleted(&self, range: Range<Bytes>) {
+        self.view.memtables[0].memtable.note_deleted(self.tree, range);
+    }
+}
+
+impl ReadView for LsmView {
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let above =
+            self.memtables.iter().find_map(|held| held.memtable.get(tree, key, held.number));
+        match above {
+            Some(value) => Ok(value),
+            None if can_exist(key) => self.tables.get(tree, key),
+            None => Ok(None),
+        }
+    }
+
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        deleted_ranges::scan(TreeSource { view: self, tree, reads_values: true }, range, direction)
+    }
+
+    fn scan_heads<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+    ) -> HeadScan<'a> {
+        let reads_values = !self.tables.has_value_files(tree);
+        let source = TreeSource { view: self, tree, reads_values };
+        Box::new(deleted_ranges::scan(source, range, direction).map(|pair| {
+            let (key, mut head) = Head::of_pair(pair)?;
+            if let Some(reference) = Reference::of(&head.bytes)? {
+                head = Head { bytes: reference.head, value_len: reference.len as usize };
+            }
+            Ok((key, head))
+        }))
+    }
+}
