@@ -211,8 +211,6 @@ impl Lane {
             // They come first in the next turn, so that busy shards can't starve them.
             self.work_left = true;
             postponed.append(&mut self.touched);
-            let mut seen = BTreeSet::new();
-            postponed.retain(|shard| seen.insert(*shard));
             self.touched = postponed;
         }
         self.turning = turning;
@@ -246,8 +244,11 @@ impl Lane {
         self.count_sizes();
         self.serve_scrubs();
         self.turn.stream_views.expire(self.turn.now);
+        // A shard that is listed twice would get two budgets in the next turn.
+        let mut busy = BTreeSet::new();
+        self.touched.retain(|shard| busy.insert(*shard));
         for shard in touched.drain(..) {
-            self.settle(shard);
+            self.settle(shard, &busy);
         }
         self.turning = touched;
         self.finish(output);
@@ -542,10 +543,9 @@ impl Lane {
     }
 
     /// Reschedules the replica's timer and reports changes of its leader and partners.
-    fn settle(&mut self, shard: ShardId) {
+    fn settle(&mut self, shard: ShardId, busy: &BTreeSet<ShardId>) {
         let Some(replica) = self.replicas.get_mut(&shard) else { return };
-        let stays = self.touched.contains(&shard);
-        replica.touched = stays;
+        replica.touched = busy.contains(&shard);
         let wanted = replica.next_deadline();
         if wanted != replica.timer {
             if let Some(old) = std::mem::replace(&mut replica.timer, wanted) {

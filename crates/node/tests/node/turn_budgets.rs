@@ -4,11 +4,11 @@
 use atoll_base::{NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
-use atoll_node::Maintenance;
+use atoll_node::{Limits, Maintenance};
 use atoll_state_machine::pull_op::{Extras, PullOp};
 use atoll_state_machine::pull_query::PullQuery;
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, KeyEnd, NewMessage, Op, Relation, Reply, StreamOp,
+    Command, Compare, CompareTarget, KeyEnd, NewMessage, Op, PutOp, Relation, Reply, StreamOp,
     StreamOptions,
 };
 use bytes::Bytes;
@@ -96,4 +96,24 @@ fn shards_of_a_lane_share_one_budget_for_their_entries() {
     }
     let most = most_responses_per_turn(&mut cluster, requests);
     assert!(most <= 80, "{most} purges in one turn");
+}
+
+#[test]
+fn shard_with_entries_and_reads_left_gets_one_budget_per_turn() {
+    let limits = Limits { apply_bytes_per_turn: 1, entry_bytes_max: 1, ..Limits::default() };
+    let mut cluster = Cluster::with_limits(1, Maintenance::default(), limits);
+    cluster.put(DATA, "z", "v");
+    let (target, relation) = (CompareTarget::Count(0), Relation::Equal);
+    let compare = Compare { key: "a".into(), end: KeyEnd::Single, target, relation };
+    // Each check counts a quarter of a turn, and the puts take several entries.
+    let check = RequestBody::Check { compares: vec![compare; 8192] };
+    let put = PutOp { key: "k".into(), ..PutOp::default() };
+    let requests = [vec![(DATA, check); 24], vec![(DATA, command(Op::Put(put))); 5]];
+    let most = most_responses_per_turn(&mut cluster, requests.concat());
+    // A second batch in one turn would not see the writes of the first.
+    let target = CompareTarget::Version(5);
+    let compares = vec![Compare { key: "k".into(), end: KeyEnd::Single, target, relation }];
+    let has_all_puts = cluster.ask_leader(DATA, &RequestBody::Check { compares });
+    assert!(matches!(has_all_puts, Ok(ResponseBody::Checked(true))), "{has_all_puts:?}");
+    assert_eq!(most, 4 + 1);
 }
