@@ -1,5 +1,6 @@
 //! The in-memory state of a stream.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use atoll_api::pull_op::{Extras, Keep, SUBJECT_BYTES_MAX};
@@ -9,6 +10,7 @@ use bytes::Bytes;
 
 use super::consumers::consumer::Consumer;
 use super::controls::Controls;
+use super::jetstream::filter_index::FilterIndex;
 use super::messages::ids::MessageIds;
 use crate::lock::Step;
 use crate::shares::User;
@@ -31,6 +33,8 @@ pub(crate) struct StreamState {
     /// The stream is being deleted incrementally and accepts no commands.
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
+    /// Built when it is needed. It must be reset when a consumer comes, goes or gets other filters.
+    pub(super) filters: OnceCell<FilterIndex>,
     pub(super) controls: Controls,
     /// Whether deleted consumers have left deferred messages in the engine.
     pub(super) has_dropped_backlogs: bool,

@@ -224,21 +224,51 @@ fn check_entry(preparation: &[Op], costly: Vec<Op>, admitted: usize) {
     assert_eq!(running.hash(), restarted.hash());
 }
 
-#[test]
-fn filters_of_consumers_count_against_the_budget_of_an_entry() {
-    let pull = |op| Op::Stream(StreamOp::Pull { stream: STREAM, op });
+fn pull(op: PullOp) -> Op {
+    Op::Stream(StreamOp::Pull { stream: STREAM, op })
+}
+
+/// Creates a stream that keeps wanted messages, and consumers with 16 filters each.
+fn stream_with_consumers(count: usize, filter: impl Fn(usize) -> String) -> Vec<Op> {
     let extras = Extras { keep: Keep::WhileWanted, ..Extras::default() };
     let options = StreamOptions::default();
     let mut preparation = vec![pull(PullOp::Configure { options, extras, creates: true })];
-    for n in 0..200 {
-        let filters = (0..16).map(|filter| Bytes::from(format!("x{filter}"))).collect();
+    for n in 0..count {
+        let filters = (0..16).map(|at| Bytes::from(filter(16 * n + at))).collect();
         let options = PullOptions { filters, wait_ms: vec![1000], ..PullOptions::default() };
         let (name, start) = (Bytes::from(format!("c{n}")), Start::New);
         preparation.push(pull(PullOp::PutConsumer { name, options, start, replaces: None }));
     }
-    // Each message passes 3,200 filters and is removed from 200 consumers, for 54,912 bytes.
-    let unwanted = NewMessage { subject: "y".into(), ..NewMessage::default() };
-    check_entry(&preparation, vec![publish(vec![unwanted; 100]); 14], 13);
+    preparation
+}
+
+fn publish_to(subject: &'static str, count: usize) -> Op {
+    publish(vec![NewMessage { subject: subject.into(), ..NewMessage::default() }; count])
+}
+
+#[test]
+fn filters_of_consumers_count_against_the_budget_of_an_entry() {
+    // Only the last token tells that none of these filters matches.
+    let filter = |n: usize| (0..8).map(|bit| ["a.", "*."][n >> bit & 1]).chain(["x"]).collect();
+    // Each message takes 511 steps and is removed from 16 consumers, for 66,176 bytes.
+    check_entry(
+        &stream_with_consumers(16, filter),
+        vec![publish_to("a.a.a.a.a.a.a.a.y", 100); 12],
+        11,
+    );
+}
+
+#[test]
+fn publish_does_not_try_each_filter() {
+    let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
+    for op in stream_with_consumers(1000, |n| format!("*.x{n}.>")) {
+        work_of(&mut replica, op);
+    }
+    let work = work_of(&mut replica, publish_to("a.x15999.b", 1000));
+    assert!(work <= 16_000 + 4 * 1000, "{work} units");
+    // A message that nobody wants also advances each consumer.
+    let work = work_of(&mut replica, publish_to("a.y", 100));
+    assert!(work <= 100 * 1002, "{work} units");
 }
 
 #[test]

@@ -41,6 +41,7 @@ impl StreamTable {
         }
         let Some(gone) = stream.consumers.remove(consumer) else { return };
         self.usage.replace_part(gone.owner.as_ref(), gone.counted, Usage::default());
+        stream.filters.take();
         if gone.backlog.count() > 0 {
             gone.backlog.mark_dropped(name, step);
             stream.has_dropped_backlogs = true;
@@ -115,6 +116,7 @@ impl StreamTable {
             let mut new = Consumer::new(by_key, cursor);
             new.owner.clone_from(&step.creator);
             stream.consumers.insert(consumer.clone(), new);
+            stream.filters.take();
             self.removable.insert(name.clone());
         }
         let place = step.counters.next_serial();

@@ -3,6 +3,7 @@
 pub(super) mod conditional;
 pub(super) mod configure;
 pub(super) mod expire;
+pub(super) mod filter_index;
 mod protection;
 pub(super) mod pull;
 pub(super) mod pull_read;

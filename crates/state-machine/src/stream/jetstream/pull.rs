@@ -251,6 +251,7 @@ impl StreamState {
         found.pull =
             Some(Box::new(PullState { options, version, last_until, ..Default::default() }));
         self.consumers.insert(consumer.clone(), found);
+        self.filters.take();
         if self.keep() == Keep::WhileWanted {
             // After a restore, it would want messages that were removed before it existed.
             self.count_edit();
@@ -277,6 +278,7 @@ impl StreamState {
         }
         let pull = self.pull_mut(names)?;
         (pull.options, pull.version) = (options, step.counters.next_serial());
+        self.filters.take();
         let found = self.consumer_mut(names)?;
         step.charge(INDEX_STEP_BYTES * found.open().len() as u64);
         found.index_sent();

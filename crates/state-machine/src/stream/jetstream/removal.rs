@@ -7,6 +7,7 @@ use atoll_api::pull_op::{Keep, PullReply};
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
+use super::filter_index::FilterIndex;
 use super::pull_state::is_selected;
 use super::search::{Effort, check_filters};
 use super::subjects::{self, Found, Lookup};
@@ -15,7 +16,7 @@ use crate::error::MachineError;
 use crate::kv::Stop;
 use crate::lock::Step;
 use crate::metered::PAIR_BYTES;
-use crate::overlay::STEP_BYTES;
+use crate::overlay::{INDEX_STEP_BYTES, STEP_BYTES};
 use crate::stream::records::record;
 use crate::stream::records::stored::next_message;
 use crate::stream::state::{Restore, StreamState};
@@ -130,12 +131,13 @@ impl StreamState {
 
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
     fn is_unwanted(&self, message: &Found, step: &Step<'_, '_>) -> bool {
-        let matching = self.consumers.values().filter(|consumer| {
-            let filters = consumer.pull.as_ref().map_or(&[][..], |pull| &pull.options.filters);
-            step.charge(STEP_BYTES * filters.len().max(1) as u64);
-            is_selected(filters, &message.subject)
-        });
-        let mut settled = matching.map(|consumer| consumer.has_settled(message.offset));
+        let count_step = || {
+            atoll_base::work::add(1);
+            step.charge(INDEX_STEP_BYTES);
+        };
+        let filters = self.filters.get_or_init(|| FilterIndex::of(&self.consumers));
+        let matching = filters.matching(&message.subject, count_step).inspect(|_| count_step());
+        let mut settled = matching.map(|name| self.consumers[name].has_settled(message.offset));
         match self.keep() {
             Keep::Limits => false,
             Keep::UntilAcked => settled.any(|is_settled| is_settled),

@@ -18,6 +18,7 @@ use crate::overlay::{Overlay, Reads};
 use crate::stream::consumers::backlog;
 use crate::stream::consumers::delay::Delay;
 use crate::stream::consumers::usage::{Usage, UsageTotals};
+use crate::stream::jetstream::filter_index::FilterIndex;
 use crate::stream::jetstream::subjects::Lookup;
 use crate::stream::jetstream::{subjects, ttl};
 use crate::stream::messages::stored_ids;
@@ -134,6 +135,9 @@ impl StreamTable {
         };
         for (name, stream) in &self.streams {
             put(scope.stream_key(name), record::encode_stream(stream));
+            if stream.filters.get().is_some_and(|it| *it != FilterIndex::of(&stream.consumers)) {
+                return Err(format!("{} has an outdated index of filters", text(name)));
+            }
             for control in stream.controls.records() {
                 put(scope.control_key(name, control.kind, &control.name), control.record.into());
             }
