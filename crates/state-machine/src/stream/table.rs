@@ -290,11 +290,10 @@ impl StreamTable {
         }
         self.live(name)?;
         for name in [name.clone(), dead_letters_of(name)] {
-            let Ok(stream) = self.live(&name) else { continue };
-            let consumers: Vec<Bytes> = stream.consumers.keys().cloned().collect();
-            for consumer in &consumers {
-                self.delete_consumer(&name, consumer, step);
+            if self.live(&name).is_err() {
+                continue;
             }
+            self.delete_consumers(&name, step);
             self.delete_controls(&name, step);
             if let Ok(stream) = self.live_mut(&name) {
                 stream.is_deleted = true;

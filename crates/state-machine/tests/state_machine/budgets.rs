@@ -316,3 +316,30 @@ fn steps_jump_over_the_keys_that_their_transaction_has_deleted() {
     let work = work_of(&mut replica, Op::Txn(write_and(steps.concat())));
     assert!((1000..20_000).contains(&work), "{work} units");
 }
+
+#[test]
+fn delete_of_a_stream_drops_many_open_messages_in_several_entries_from_format_6_on() {
+    for (rules, dropped) in
+        [(HistoryOp::UseFormat5Rules, 35_000), (HistoryOp::UseFormat6Rules, 20_000)]
+    {
+        let mut replica = empty_replica(rules);
+        for op in stream_with_consumers(35, |n| format!("s{}", n % 16)) {
+            work_of(&mut replica, op);
+        }
+        work_of(&mut replica, publish_to("s0", 1000));
+        for n in 0..35 {
+            // The stream has taken the first serial number.
+            let (consumer, version) = (format!("c{n}").into(), n + 2);
+            let offsets = (1..=1000).collect();
+            work_of(&mut replica, pull(PullOp::Take { consumer, version, offsets, cursor: 1001 }));
+        }
+        assert_eq!(work_of(&mut replica, Op::Stream(StreamOp::Delete { stream: STREAM })), dropped);
+        replica.check();
+        replica.reopen();
+        while replica.state_machine.next_stream_cleaning().is_some() {
+            replica.apply(&[replica.entry(1, &[])]);
+        }
+        replica.check();
+        assert_eq!(replica.state_machine.memory_bytes(), 0);
+    }
+}

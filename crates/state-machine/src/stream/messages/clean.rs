@@ -13,6 +13,7 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::lock::Step;
+use crate::metered::PAIR_BYTES;
 use crate::overlay::Reads;
 use crate::stream::consumers::backlog::delete_dropped;
 use crate::stream::consumers::consumer::{Consumer, State};
@@ -32,6 +33,9 @@ const TAKING_COST: u64 = 32;
 const DEFERRED_PER_ENTRY: u64 = 512;
 /// The part of that budget that one consumer may use.
 const DEFERRED_PER_CONSUMER: u64 = 64;
+/// Once the deleted consumers of a stream have had this many open messages, its other pull consumers
+/// are left to the next cleanup.
+const DROPPED_OPEN_MAX: usize = 10_000;
 
 /// The messages that a stream has left: the first offset, their number and their bytes.
 #[derive(Clone, Copy)]
@@ -160,6 +164,23 @@ impl StreamTable {
         Ok(())
     }
 
+    /// Deletes consumers of a stream that is deleted. Those with workers always go at once.
+    pub(crate) fn delete_consumers(&mut self, name: &Bytes, step: &mut Step<'_, '_>) {
+        let Some(stream) = self.streams.get(name) else { return };
+        let has_budget = step.counters.rules.has(Feature::WorkBudgets);
+        let mut open = 0;
+        let mut deleted = Vec::new();
+        for (consumer, found) in &stream.consumers {
+            if !has_budget || found.pull.is_none() || open < DROPPED_OPEN_MAX {
+                open += found.open().len();
+                deleted.push(consumer.clone());
+            }
+        }
+        atoll_base::work::add(open);
+        step.charge(PAIR_BYTES * (open + deleted.len()) as u64);
+        deleted.iter().for_each(|consumer| self.delete_consumer(name, consumer, step));
+    }
+
     /// Returns whether nothing is left to remove.
     fn clean_stream(
         &mut self,
@@ -168,6 +189,11 @@ impl StreamTable {
         deferred_budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
+        if self.streams.get(name).is_some_and(|it| it.is_deleted && !it.consumers.is_empty()) {
+            self.delete_consumers(name, step);
+            *budget = 0;
+            return Ok(false);
+        }
         self.expire_consumers(name, budget, step);
         self.expire_messages(name, budget, step)?;
         let has_advanced_all = self.advance_consumers(name, budget, deferred_budget, step)?;
