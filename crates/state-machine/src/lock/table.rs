@@ -22,6 +22,7 @@ use crate::kv::at_limit;
 use crate::kv::check_size;
 use crate::lease::LeaseTable;
 use crate::limits::{ITEM_BYTES, MachineLimits};
+use crate::metered::PAIR_BYTES;
 use crate::overlay::{Overlay, STEP_BYTES};
 use crate::shares::User;
 use usage::{Added, Usage, claim_cost};
@@ -465,6 +466,7 @@ impl LockTable {
     ) {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let Some(entry) = lock.remove(place) else { return };
+        step.charge(PAIR_BYTES);
         self.claims -= 1;
         self.usage.remove(entry.owner.as_ref(), claim_cost(name, &entry.value));
         self.bytes -= claim_bytes(name, &entry);
@@ -492,6 +494,7 @@ impl LockTable {
     /// Grants requests from the head of the queue while possible (LOCK-3); drops an idle lock.
     fn settle(&mut self, name: &Bytes, step: &mut Step<'_, '_>) {
         while let Some(place) = self.locks.get(name).and_then(Lock::ready) {
+            step.charge(PAIR_BYTES);
             let token = self.grant(name, place, step);
             if let Some(entry) = self.locks.get(name).and_then(|lock| lock.entry(place)) {
                 let claim = entry.claim(name);
@@ -514,7 +517,7 @@ impl LockTable {
         delay_ms: u64,
         step: &mut Step<'_, '_>,
     ) {
-        let names = self.by_session.get(&session).cloned().unwrap_or_default();
+        let names = self.by_session.remove(&session).unwrap_or_default();
         for name in &names {
             let Some(lock) = self.locks.get(name) else { continue };
             let places = lock.places_of(session);

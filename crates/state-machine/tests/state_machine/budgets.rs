@@ -3,9 +3,10 @@
 use atoll_base::{ClientId, Code, Epoch, KeyspaceId, LeaseId, Sequence};
 use atoll_state_machine::pull_op::{Extras, Keep, PullOp, PullOptions, Start};
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryOp, IntentOp,
-    JoinOp, KeyEnd, LeaseOp, MachineLimits, NewMessage, Op, PartKey, PutOp, RangeQuery, Relation,
-    Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Worker,
+    AcquireOp, Command, Compare, CompareTarget, Decision, DeleteOp, Guard, GuardedOp, HistoryOp,
+    IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, LockRequestId, MachineLimits, Mode, NewMessage, Op,
+    PartKey, PutOp, RangeQuery, Relation, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp,
+    TxnStep, Wait, Worker,
 };
 use bytes::Bytes;
 
@@ -342,4 +343,25 @@ fn delete_of_a_stream_drops_many_open_messages_in_several_entries_from_format_6_
         replica.check();
         assert_eq!(replica.state_machine.memory_bytes(), 0);
     }
+}
+
+#[test]
+fn end_of_a_lease_is_charged_for_its_claims_and_writes_two_rows_for_each() {
+    let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
+    let session = LeaseId(1);
+    work_of(
+        &mut replica,
+        Op::Lease(LeaseOp::Grant { id: Some(session), ttl_ms: 9000, lock_delay_ms: 0 }),
+    );
+    for request in 0..1000 {
+        let claim = LockRequestId { lock: format!("l{request}").into(), session, request };
+        let acquire =
+            AcquireOp { claim, mode: Mode::Exclusive, wait: Wait::No, value: Bytes::new() };
+        work_of(&mut replica, Op::Lock(LockOp::Acquire(acquire)));
+    }
+    let entry = replica.entry(1, &[Command::anonymous(Op::Lease(LeaseOp::Revoke { id: session }))]);
+    let mut batch = replica.state_machine.begin(&replica.engine);
+    batch.apply(&entry, &mut Vec::new()).unwrap();
+    assert_eq!(batch.cost(), 512 * 1000);
+    assert!(batch.finish().unwrap().writes.len() < 2 * 1000 + 10);
 }
