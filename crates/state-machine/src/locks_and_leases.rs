@@ -17,7 +17,7 @@ use crate::keys::{borrowed, parse_attached_key};
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::limits::ITEM_BYTES;
-use crate::lock::{LockTable, Step, Touched};
+use crate::lock::{LockTable, MarkScans, Step, Touched};
 use crate::metered::{Meter, VISITED_BYTES_MAX};
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
@@ -163,11 +163,19 @@ impl<'a> ApplyBatch<'a> {
             return Ok(Some(Failure::new(Code::TooLarge, text)));
         }
         let has_budget = self.kv.counters.rules.has(Feature::WorkBudgets);
-        let meter = Meter::new(if has_budget { VISITED_BYTES_MAX } else { u64::MAX });
+        // One range has no more marks than the shard may have.
+        let deletes = touched.iter().filter(|it| matches!(it, Touched::Delete(..))).count();
+        let meter =
+            Meter::new(if has_budget && deletes > 1 { VISITED_BYTES_MAX } else { u64::MAX });
+        let mut scans = MarkScans { guards, meter, largest: Default::default() };
         for guard in guards {
+            if !has_budget {
+                // Earlier rules charge the entry for a scan of each guard.
+                scans.largest.clear();
+            }
             let refusal = match self.is_home(guard) {
                 true => self.refusal_at_home(guard),
-                false => self.kv.marks().refusal(guard, touched, &meter)?,
+                false => self.kv.marks().refusal(guard, touched, &mut scans)?,
             };
             if let Some(failure) = refusal
                 && !injected_bug!(FencingIgnored)

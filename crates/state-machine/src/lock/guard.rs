@@ -43,6 +43,19 @@ pub(crate) enum Touched<'t> {
     Delete(&'t Bytes, &'t KeyEnd),
 }
 
+/// What the guards of one command have found in the ranges that it deletes.
+pub(crate) struct MarkScans<'g> {
+    pub(crate) guards: &'g [Guard],
+    pub(crate) meter: Meter,
+    /// By the place of a range among the touched keys: the largest token for each guard.
+    pub(crate) largest: BTreeMap<usize, Vec<Option<Token>>>,
+}
+
+/// The place of the first guard with this keyspace and lock.
+fn place_of(guards: &[Guard], lock: (u32, &[u8])) -> Option<usize> {
+    guards.iter().position(|it| (it.keyspace.0, &it.lock[..]) == lock)
+}
+
 /// The fencing tokens that a shard has seen for locks in other shards.
 pub(crate) struct SeenTokens<'m, 'e> {
     pub(crate) scope: &'m Scope,
@@ -69,7 +82,7 @@ impl SeenTokens<'_, '_> {
         &self,
         guard: &Guard,
         touched: &[Touched<'_>],
-        meter: &Meter,
+        scans: &mut MarkScans<'_>,
     ) -> Result<Option<Failure>, MachineError> {
         if let Some(failure) = self.refusal_at_limit(touched.len() as u64)? {
             return Ok(Some(failure));
@@ -91,15 +104,26 @@ impl SeenTokens<'_, '_> {
             return Ok(Some(lock_lost(guard, &format!("tokens below {minimum} were released"))));
         }
         let floor = self.token(&self.scope.floor_key(guard))?;
-        for one in touched {
+        for (place, one) in touched.iter().enumerate() {
             let seen = match one {
                 Touched::Put(key) => match self.token(&self.scope.mark_key(key, guard))? {
                     Some(mark) => Some(mark),
                     None => floor,
                 },
-                Touched::Delete(start, end) => floor.max(self.largest(guard, start, end, meter)?),
+                Touched::Delete(start, end) => {
+                    let largest = match scans.largest.entry(place) {
+                        Entry::Occupied(found) => found.into_mut(),
+                        Entry::Vacant(it) => {
+                            it.insert(self.largest(scans.guards, start, end, &scans.meter)?)
+                        }
+                    };
+                    floor.max(
+                        place_of(scans.guards, (guard.keyspace.0, &guard.lock))
+                            .and_then(|at| largest[at]),
+                    )
+                }
             };
-            if let Err(failure) = meter.check() {
+            if let Err(failure) = scans.meter.check() {
                 return Ok(Some(failure));
             }
             if let Some(seen) = seen.filter(|seen| *seen > guard.token) {
@@ -130,16 +154,16 @@ impl SeenTokens<'_, '_> {
         Ok(Share { what: "fencing marks", of_user, of_all, limit }.check(added, user, shard).err())
     }
 
-    /// Returns the largest token seen for the guard's lock in a range. Stops early if the `meter` is
+    /// Returns the largest token seen for each guard's lock in a range. Stops early if the `meter` is
     /// exceeded.
     fn largest(
         &self,
-        guard: &Guard,
+        guards: &[Guard],
         start: &Bytes,
         end: &KeyEnd,
         meter: &Meter,
-    ) -> Result<Option<Token>, MachineError> {
-        let mut largest = None;
+    ) -> Result<Vec<Option<Token>>, MachineError> {
+        let mut largest = vec![None; guards.len()];
         if self.counters.marks == 0 {
             return Ok(largest);
         }
@@ -151,9 +175,9 @@ impl SeenTokens<'_, '_> {
             if meter.check().is_err() {
                 break;
             }
-            if self.parse(&key)? == (guard.keyspace.0, &guard.lock[..]) {
+            if let Some(at) = place_of(guards, self.parse(&key)?) {
                 let token = Mark::read(self.scope, value)?.token;
-                largest = largest.max(Some(token));
+                largest[at] = largest[at].max(Some(token));
             }
         }
         Ok(largest)

@@ -42,7 +42,7 @@ mod minimums;
 mod queue;
 mod table;
 
-pub(crate) use guard::{SeenTokens, Touched};
+pub(crate) use guard::{MarkScans, SeenTokens, Touched};
 pub(crate) use mark::MarkCounts;
 pub(crate) use minimums::TokenMinimums;
 pub(crate) use table::{LockTable, Step};

@@ -365,3 +365,27 @@ fn end_of_a_lease_is_charged_for_its_claims_and_writes_two_rows_for_each() {
     assert_eq!(batch.cost(), 512 * 1000);
     assert!(batch.finish().unwrap().writes.len() < 2 * 1000 + 10);
 }
+
+#[test]
+fn guards_of_a_delete_share_one_scan_of_its_marks_from_format_6_on() {
+    let guarded = |then, last_token| {
+        let guard = |n| Guard { keyspace: KeyspaceId(9), lock: vec![n].into(), token: Token(5) };
+        let mut guards: Vec<_> = (1..=16).map(guard).collect();
+        guards[15].token = Token(last_token);
+        Command::anonymous(Op::Guarded(GuardedOp {
+            guards,
+            op: Box::new(Op::Txn(TxnOp { then, ..TxnOp::default() })),
+        }))
+    };
+    for (rules, scans) in [(HistoryOp::UseFormat5Rules, 16), (HistoryOp::UseFormat6Rules, 1)] {
+        let mut replica = empty_replica(rules);
+        replica.run(1, guarded((0..10).map(|n| TxnStep::put(format!("k{n}"), "")).collect(), 5));
+        let stale = guarded(vec![TxnStep::delete("k", KeyEnd::of_prefix(b"k"))], 4);
+        let entry = replica.entry(1, &[stale]);
+        let mut replies = Vec::new();
+        let mut batch = replica.state_machine.begin(&replica.engine);
+        batch.apply(&entry, &mut replies).unwrap();
+        assert_eq!(code(&replies[0]), Some(Code::PreconditionFailed));
+        assert_eq!(batch.cost(), scans * 160 * 512);
+    }
+}
