@@ -5,7 +5,7 @@
 //!            └─ read ──> Confirming ─> rows are read ─> Read ── on a majority ──> response
 //! ```
 //!
-//! A delete of a large range returns from `appended` through `Deleting` to `queued`, until its whole
+//! A delete of many counters returns from `appended` through `Deleting` to `queued`, until its whole
 //! range is deleted. Once the deletes of a turn have visited enough, further ones are `Deferred`.
 //!
 //! * **LEADERLESS-9** Sessions are monotonic: a request waits until the replica has every update
@@ -393,6 +393,10 @@ impl Running {
         op: &LeaderlessOp,
         turn: &mut TurnContext,
     ) -> Result<LeaderlessResponse, Failure> {
+        if self.is_within_update() {
+            let text = format!("read refused for now: shard {} applies a large delete", self.shard);
+            return Err(Failure::new(Code::Overloaded, text));
+        }
         if turn.has_read_enough() {
             let text = "read refused: the lane is busy with large reads";
             return Err(Failure::new(Code::Overloaded, text));

@@ -6,7 +6,7 @@ use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Time, VersionVector};
 use atoll_cluster::Descriptor;
 use atoll_replica::leaderless::{LeaderlessGroup, LeaderlessStart, Update, UpdateLog};
 use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
-use atoll_state_machine::versions::{Lifecycle, VersionState};
+use atoll_state_machine::versions::{DeleteSteps, Lifecycle, VersionState};
 use atoll_state_machine::{MachineError, OnDamage, UpdatePlace, VersionStore};
 
 use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
@@ -33,6 +33,9 @@ pub(crate) struct Running {
     pub(super) pinned: Option<(Time, LogIndex)>,
     /// When updates are applied again after a failed read.
     read_retry_at: Time,
+    delete_steps: DeleteSteps,
+    /// It has updates to replay and has not tried any yet. A crash may have interrupted the first one.
+    awaits_replay: bool,
     /// Until when it takes no writes, because it is about to be rebuilt.
     pub(super) redirects_until: Time,
 }
@@ -56,6 +59,8 @@ impl Running {
         let snapshots = Snapshots::resume(&store, &mut group);
         Self {
             shard,
+            delete_steps: DeleteSteps::default(),
+            awaits_replay: !group.log.is_replayed(),
             group,
             store,
             requests: Requests::default(),
@@ -91,6 +96,7 @@ impl Running {
 
     /// Applies what is durable, within the turn's budget.
     pub(super) fn apply(&mut self, turn: &mut TurnContext) -> Result<(), String> {
+        self.awaits_replay = false;
         self.advance_snapshot(turn)?;
         let budget = turn.config.limits.apply_bytes_per_turn;
         let mut entries = self.group.log.to_apply(budget).map_err(|error| error.to_string())?;
@@ -102,12 +108,14 @@ impl Running {
         let mut batch = self.store.begin(turn.engine.as_ref());
         batch.on_damage = on_damage;
         let mut applied = 0;
+        let had_steps = self.delete_steps.have_begun();
         for entry in &entries {
             let update = Update::decode(entry.payload.clone()).map_err(|e| e.to_string())?;
             let Update { origin, number, before, body } = update;
             let place = UpdatePlace { index: entry.index, origin, number, before: &before };
-            match batch.apply(place, body) {
-                Ok(replaced) if origin == self.group.id() => {
+            match batch.apply_in_steps(place, body, &mut self.delete_steps) {
+                Ok(None) => break,
+                Ok(Some(replaced)) if origin == self.group.id() => {
                     own.push((number, replaced, entry.payload.len()));
                 }
                 Ok(_) => {}
@@ -118,7 +126,7 @@ impl Running {
                 }
             }
             applied += 1;
-            if batch.has_visited_enough() {
+            if had_steps || batch.has_visited_enough() {
                 break;
             }
         }
@@ -136,6 +144,11 @@ impl Running {
         turn.applied.append(writes);
         self.group.applied(turn.now, entries, &mut turn.sink);
         Ok(())
+    }
+
+    /// Whether the rows may show a part of a long delete, so that they must not be read.
+    pub(super) fn is_within_update(&self) -> bool {
+        self.awaits_replay || self.delete_steps.have_begun()
     }
 
     /// Its rows must stay equal to those of other voters.

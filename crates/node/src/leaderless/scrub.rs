@@ -34,7 +34,7 @@ impl LeaderlessReplicas {
     }
 
     pub(crate) fn begin_hash(&self, shard: ShardId, turn: &TurnContext) -> Option<ReplicaHash> {
-        let state = self.readable(shard)?.store.state().clone();
+        let state = self.readable(shard).filter(|it| !it.is_within_update())?.store.state().clone();
         let descriptor = &self.replicas[&shard].descriptor;
         let at = ScrubPosition { updates: state.has.clone(), ..ScrubPosition::default() };
         let spans = vec![shard_span(Tree::Current(descriptor.keyspace), shard)];

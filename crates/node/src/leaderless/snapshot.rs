@@ -45,7 +45,7 @@ impl Running {
         let outgoing = match known {
             Some(outgoing) => Outgoing { expires, ..outgoing },
             // The rows match no vector at the moment.
-            None if self.group.is_paused() => return Ok(()),
+            None if self.group.is_paused() || self.is_within_update() => return Ok(()),
             None => {
                 let VersionState { has: vector, stamp, applied, .. } = self.store.state().clone();
                 let (view, window) = (turn.engine.view(), SendWindow::new(after.clone(), now));

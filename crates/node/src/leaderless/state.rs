@@ -59,7 +59,7 @@ pub(crate) struct Caller {
     pub(crate) progress: WriteProgress,
 }
 
-/// The progress of a write. Only a delete of a large range takes more than one update.
+/// The progress of a write. Only a delete of many counters or sets takes more than one update.
 #[derive(Default)]
 pub(crate) struct WriteProgress {
     /// The keys that its applied updates have replaced.

@@ -1,6 +1,8 @@
 //! Reads, limits and status of leaderless shards.
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+use std::ops::Bound::Unbounded;
+
 use atoll_base::{Code, ShardId, VersionVector};
 use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
@@ -10,6 +12,7 @@ use atoll_cluster::{
 use atoll_node::health::{Health, TimeTrust};
 use atoll_node::{Input, Limits, Maintenance};
 use atoll_state_machine::{Expiry, KeyEnd, MachineLimits, Replaces, Write};
+use atoll_storage::{Engine, Tree};
 
 use crate::lanes::{Cluster, SECOND};
 
@@ -118,7 +121,7 @@ fn replica_that_waits_for_a_snapshot_says_so() {
 }
 
 #[test]
-fn delete_of_many_values_takes_several_updates() {
+fn delete_of_many_values_is_one_update_in_several_turns() {
     let state_machine = MachineLimits { scan_keys_max: 100, ..MachineLimits::default() };
     let limits = Limits { state_machine, ..Limits::default() };
     let mut cluster = start_with_limits(1, Maintenance::default(), limits);
@@ -130,7 +133,15 @@ fn delete_of_many_values_takes_several_updates() {
     assert_eq!(write_at_once(&mut cluster, &with_another_write, 1), [Err(Code::TooLarge)]);
     let (alone, before) = ([delete], cluster.status(node, SHARD).last_index);
     assert_eq!(write_at_once(&mut cluster, &alone, 1), [Ok(350)]);
-    assert_eq!(cluster.status(node, SHARD).last_index, before.plus(4));
+    assert_eq!(cluster.status(node, SHARD).last_index, before.plus(1));
+
+    // A key counts once, even if it also has a counter or a set.
+    let collections = [
+        Write::Add { key: "k007".into(), amount: 1 },
+        Write::Insert { key: "k008".into(), element: "e".into() },
+    ];
+    assert_eq!(write_at_once(&mut cluster, &[&puts[..], &collections].concat(), 1), [Ok(0)]);
+    assert_eq!(write_at_once(&mut cluster, &alone, 1), [Ok(350)]);
 
     // These visit more than one turn may, so some of them wait.
     assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
@@ -150,4 +161,36 @@ fn puts_that_are_not_applied_yet_count_against_the_limit_of_versions() {
         assert_eq!(count_versions(&mut cluster, "k"), Ok(100));
         assert_eq!(write_at_once(&mut cluster, &[Write::delete("k")], 1), [Ok(1)]);
     }
+}
+
+#[test]
+fn no_read_sees_a_part_of_a_long_delete_even_after_a_crash() {
+    let state_machine = MachineLimits { scan_keys_max: 100, ..MachineLimits::default() };
+    let limits = Limits { state_machine, ..Limits::default() };
+    let mut cluster = start_with_limits(1, Maintenance::default(), limits);
+    let node = cluster.descriptor(SHARD).members[0].node;
+    let engine = cluster.nodes[&node].engine.clone();
+    let tree = Tree::Current(cluster.descriptor(SHARD).keyspace);
+    let rows = || engine.view().scan_lengths(tree, (Unbounded, Unbounded)).count();
+    let puts: Vec<_> = (0..1000).map(|n| Write::put(format!("k{n:03}"), "v")).collect();
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
+    let call = |cluster: &mut Cluster, op| {
+        let request = LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY };
+        cluster.call(node, SHARD, RequestBody::Leaderless(request))
+    };
+    let delete = Write::Delete { key: "k".into(), end: KeyEnd::ToEnd, replaces: Replaces::All };
+    call(&mut cluster, LeaderlessOp::Write(vec![delete]));
+    while rows() == 1000 {
+        assert!(cluster.round());
+    }
+    assert_eq!(rows(), 900);
+    let read = call(&mut cluster, LeaderlessOp::Versions { key: "k999".into() });
+    cluster.round();
+    assert_eq!(cluster.answer(read).unwrap_err().code, Code::Overloaded);
+    assert_eq!(rows(), 800);
+    engine.persist().unwrap();
+    cluster.crash(node);
+    cluster.start(node);
+    assert_eq!(count_versions(&mut cluster, "k999"), Ok(0));
+    assert_eq!(rows(), 0);
 }

@@ -1,5 +1,7 @@
 //! Applies updates to rows.
 
+mod long_delete;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,6 +12,8 @@ use atoll_base::{LogIndex, ReplicaId, VersionVector};
 use atoll_storage::engine::is_placeholder;
 use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
+
+pub use long_delete::DeleteSteps;
 
 use super::row::Row;
 use super::visits::Visits;
@@ -75,12 +79,29 @@ impl VersionBatch<'_> {
     /// After a failed read, [abort](Self::abort) the batch. Any other error means that the replica
     /// can't continue: drop the batch and the store.
     pub fn apply(&mut self, at: UpdatePlace<'_>, body: Bytes) -> Result<Vec<u64>, MachineError> {
+        let (stamp, writes) = self.decode(at, body)?;
+        self.apply_writes(at, stamp, writes)
+    }
+
+    /// The stamp and the writes of the next update.
+    fn decode(
+        &self,
+        at: UpdatePlace<'_>,
+        body: Bytes,
+    ) -> Result<(u64, Vec<LoggedWrite>), MachineError> {
         let (shard, index, applied) = (self.store.shard, at.index, self.store.state.applied);
         if index != applied.next() {
             return Err(MachineError::OutOfOrder { shard, applied, index });
         }
-        let (stamp, writes) =
-            read_writes(body).map_err(|source| MachineError::Entry { shard, index, source })?;
+        read_writes(body).map_err(|source| MachineError::Entry { shard, index, source })
+    }
+
+    fn apply_writes(
+        &mut self,
+        at: UpdatePlace<'_>,
+        stamp: u64,
+        writes: Vec<LoggedWrite>,
+    ) -> Result<Vec<u64>, MachineError> {
         let mut changed = Vec::with_capacity(writes.len());
         for (part, mut write) in (0..).zip(writes) {
             // A context may be long, and each version of each row is looked up in it.
@@ -94,7 +115,7 @@ impl VersionBatch<'_> {
             changed.push(self.write(write, version, at.before)?);
         }
         let state = &mut self.store.state;
-        state.applied = index;
+        state.applied = at.index;
         state.has.advance(at.origin, at.number);
         state.stamp = state.stamp.max(stamp);
         Ok(changed)

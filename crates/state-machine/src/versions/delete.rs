@@ -1,7 +1,7 @@
 //! Prepares a delete at its origin: finds the counters and sets in its range.
 //!
 //! The update of a delete lists its counters, and one turn applies it. So a range with many
-//! counters, elements or values is deleted in several updates, in key order.
+//! counters or elements is deleted in several updates, in key order.
 
 use std::collections::BTreeMap;
 
@@ -50,16 +50,17 @@ impl VersionStore {
         let mut end = whole_end.clone();
         // Collections take far more updates, each of which would otherwise count the same values.
         let mut of_collections = Visits::default();
-        let mut collections = match replaces {
+        let collections = match replaces {
             Replaces::All => {
                 self.find_collections(view, &key, &mut end, earlier, &mut of_collections)?
             }
             Replaces::These(_) => None,
         };
         if end != KeyEnd::Single && format.has(Feature::WorkBudgets) {
-            self.count_values(view, &key, &mut end, visits)?;
-            if let Some(collections) = &mut collections {
-                collections.counters.retain(|(counter, _)| end.contains(&key, counter));
+            let next = self.count_values(view, &key, &end, visits)?;
+            // Other deletes stay whole, and each replica applies them in steps.
+            if let (Some(next), Replaces::These(_)) = (next, &replaces) {
+                end = KeyEnd::Until(next);
             }
         }
         visits.add(of_collections);
@@ -75,25 +76,24 @@ impl VersionStore {
         Ok(PreparedWrite { first: LoggedWrite { collections, ..write.into() }, rest })
     }
 
-    /// Moves `end` down if the range has too many values, but never to `start`.
-    fn count_values(
+    /// If the range has too many values, returns the first key beyond them, which is never `start`.
+    pub(super) fn count_values(
         &self,
         view: &dyn ReadView,
         start: &Bytes,
-        end: &mut KeyEnd,
+        end: &KeyEnd,
         visits: &mut Visits,
-    ) -> Result<(), MachineError> {
+    ) -> Result<Option<Bytes>, MachineError> {
         let (from, to) = self.span(Kind::Value, start, end);
         for found in view.scan_lengths(self.tree(), bounds(&from, &to)) {
             let (name, row_bytes) = found.map_err(|e| self.engine(e))?;
             let key = &name[SHARD_BYTES + 1..];
             visits.add_row(key.len() + row_bytes);
             if visits.exceed(&self.limits) && key != &start[..] {
-                *end = KeyEnd::Until(Bytes::copy_from_slice(key));
-                break;
+                return Ok(Some(Bytes::copy_from_slice(key)));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// What the update needs to delete the counters and sets of the range, if that has any.

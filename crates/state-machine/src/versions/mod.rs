@@ -37,7 +37,7 @@ use bytes::Bytes;
 
 pub use atoll_api::write::{DeletedCollections, LoggedWrite, read_writes};
 pub use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write, WritesWriter};
-pub use batch::{UpdatePlace, VersionBatch};
+pub use batch::{DeleteSteps, UpdatePlace, VersionBatch};
 pub use delete::PreparedWrite;
 pub use row::Row;
 pub use snapshot::{Area, RowChunk};
