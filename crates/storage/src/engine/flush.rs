@@ -416,11 +416,14 @@ impl Shared {
 
     /// Returns the changes that are postponed afterwards. The caller holds `flushing`.
     fn flush(&self, memtable: &Memtable, is_whole: bool) -> Result<Option<Memtable>, EngineError> {
-        // A table that can't be read is no reason to fail the flush.
-        let _ = catch_unwind(AssertUnwindSafe(|| {
-            let (memtables, tables) = self.view();
-            LsmView { memtables, tables }.find_deleted_ranges(memtable);
-        }));
+        // A flush that has lacked space has searched already.
+        if !self.lacks_space.load(Ordering::Relaxed) {
+            // A table that can't be read is no reason to fail the flush.
+            let _ = catch_unwind(AssertUnwindSafe(|| {
+                let (memtables, tables) = self.view();
+                LsmView { memtables, tables }.find_deleted_ranges(memtable);
+            }));
+        }
         let postponed = self.memtables().postponed.clone();
         let bytes_max = if is_whole { 0 } else { self.tables.postponed_bytes_max };
         let flush = || self.tables.flush(postponed.as_deref(), memtable, bytes_max);

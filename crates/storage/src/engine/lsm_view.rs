@@ -1,5 +1,6 @@
 //! Reads of the memtables over the tables at one moment.
 
+use std::cell::Cell;
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
@@ -15,6 +16,9 @@ use super::merged::merge_entries;
 use super::reference::Reference;
 use super::tables_view::TablesView;
 use super::tree::{KeyRange, Tree, can_exist};
+
+/// The entries that the search for deleted ranges may pass before one flush.
+const SEARCHED_ENTRIES_MAX: usize = 500_000;
 
 /// A memtable as a view sees it.
 pub(super) struct MemtableView {
@@ -43,13 +47,20 @@ struct TreeSource<'a> {
     tree: Tree,
     /// Whether scans use value files and the range cache.
     reads_values: bool,
+    /// The number of entries after which scans end early.
+    budget: Option<&'a Cell<usize>>,
 }
 
 impl LsmView {
     /// Passes the long runs of keys that a memtable has deleted, so that lanes can jump over them.
     pub(super) fn find_deleted_ranges(&self, sealed: &Memtable) {
+        let budget = Cell::new(SEARCHED_ENTRIES_MAX);
         for (tree, keys, count) in sealed.long_deletions() {
-            let source = TreeSource { view: self, tree, reads_values: false };
+            if budget.get() == 0 {
+                break;
+            }
+            let source =
+                TreeSource { view: self, tree, reads_values: false, budget: Some(&budget) };
             let range = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
             // The tables may have any number of live keys in between.
             deleted_ranges::scan(source, range, Direction::Forward).take(count).for_each(drop);
@@ -59,16 +70,22 @@ impl LsmView {
 
 impl<'a> Source<'a> for TreeSource<'a> {
     fn entries(&self, range: KeyRange<'_>, direction: Direction) -> Entries<'a> {
-        let Self { view, tree, reads_values } = *self;
+        let Self { view, tree, reads_values, budget } = *self;
         let tables: Option<Entries<'a>> = match reads_values {
             true => view.tables.scan(tree, range, direction),
             false => view.tables.stored_entries(tree, range, direction),
         };
         let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
         // The newest memtable goes on top.
-        view.memtables.iter().rev().fold(tables, |below, held| {
+        let entries = view.memtables.iter().rev().fold(tables, |below, held| {
             merge_entries(held.memtable.scan(tree, range, direction, held.number), below, direction)
-        })
+        });
+        let Some(budget) = budget else { return entries };
+        Box::new(
+            entries
+                .take_while(move |_| budget.get() > 0)
+                .inspect(move |_| budget.set(budget.get() - 1)),
+        )
     }
 
     fn deleted_range(&self, key: &[u8]) -> Option<Range<Bytes>> {
@@ -93,7 +110,11 @@ impl ReadView for LsmView {
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        deleted_ranges::scan(TreeSource { view: self, tree, reads_values: true }, range, direction)
+        deleted_ranges::scan(
+            TreeSource { view: self, tree, reads_values: true, budget: None },
+            range,
+            direction,
+        )
     }
 
     fn scan_heads<'a>(
@@ -103,7 +124,7 @@ impl ReadView for LsmView {
         direction: Direction,
     ) -> HeadScan<'a> {
         let reads_values = !self.tables.has_value_files(tree);
-        let source = TreeSource { view: self, tree, reads_values };
+        let source = TreeSource { view: self, tree, reads_values, budget: None };
         Box::new(deleted_ranges::scan(source, range, direction).map(|pair| {
             let (key, mut head) = Head::of_pair(pair)?;
             if let Some(reference) = Reference::of(&head.bytes)? {
