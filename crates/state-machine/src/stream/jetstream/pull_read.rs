@@ -167,7 +167,7 @@ impl StateMachine {
         }
         let subjects: BTreeSet<&Bytes> = subjects.iter().filter(|it| !it.is_empty()).collect();
         let mut all = Vec::new();
-        for (stream, found) in &self.streams.streams {
+        for (stream, found) in self.streams.streams.iter().filter(|(_, it)| !it.is_deleted) {
             for (consumer, found) in &found.consumers {
                 if let Some(subject) = found.pull.as_ref().map(|pull| &pull.options.target)
                     && subjects.contains(subject)
