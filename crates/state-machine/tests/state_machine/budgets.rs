@@ -260,6 +260,23 @@ fn filters_of_consumers_count_against_the_budget_of_an_entry() {
 }
 
 #[test]
+fn delete_of_a_consumer_is_charged_for_the_index_of_filters_from_format_6_on() {
+    for (rules, cost) in
+        [(HistoryOp::UseFormat5Rules, 0), (HistoryOp::UseFormat6Rules, 128 * 17 * 9)]
+    {
+        let mut replica = empty_replica(rules);
+        for op in stream_with_consumers(10, |n| format!("x{n}")) {
+            work_of(&mut replica, op);
+        }
+        let delete = StreamOp::DeleteConsumer { stream: STREAM, consumer: "c0".into() };
+        let entry = replica.entry(1, &[Command::anonymous(Op::Stream(delete))]);
+        let mut batch = replica.state_machine.begin(&replica.engine);
+        batch.apply(&entry, &mut Vec::new()).unwrap();
+        assert_eq!(batch.cost(), cost);
+    }
+}
+
+#[test]
 fn publish_does_not_try_each_filter() {
     let mut replica = empty_replica(HistoryOp::UseFormat6Rules);
     for op in stream_with_consumers(1000, |n| format!("*.x{n}.>")) {

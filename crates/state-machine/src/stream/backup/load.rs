@@ -170,7 +170,7 @@ impl StreamTable {
         consumers.iter().for_each(|(replaced, _)| self.delete_consumer(name, replaced, step));
         let stream = self.live_mut(name)?;
         stream.consumers.extend(consumers);
-        stream.filters.take();
+        stream.reset_filter_index(step);
         stream.skip_offsets(next);
         stream.added.sweep_from = Some(1);
         if stream.may_have_gaps(step) {

@@ -41,7 +41,7 @@ impl StreamTable {
         }
         let Some(gone) = stream.consumers.remove(consumer) else { return };
         self.usage.replace_part(gone.owner.as_ref(), gone.counted, Usage::default());
-        stream.filters.take();
+        stream.reset_filter_index(step);
         if gone.backlog.count() > 0 {
             gone.backlog.mark_dropped(name, step);
             stream.has_dropped_backlogs = true;
@@ -116,7 +116,7 @@ impl StreamTable {
             let mut new = Consumer::new(by_key, cursor);
             new.owner.clone_from(&step.creator);
             stream.consumers.insert(consumer.clone(), new);
-            stream.filters.take();
+            stream.reset_filter_index(step);
             self.removable.insert(name.clone());
         }
         let place = step.counters.next_serial();

@@ -251,7 +251,7 @@ impl StreamState {
         found.pull =
             Some(Box::new(PullState { options, version, last_until, ..Default::default() }));
         self.consumers.insert(consumer.clone(), found);
-        self.filters.take();
+        self.reset_filter_index(step);
         if self.keep() == Keep::WhileWanted {
             // After a restore, it would want messages that were removed before it existed.
             self.count_edit();
@@ -278,7 +278,7 @@ impl StreamState {
         }
         let pull = self.pull_mut(names)?;
         (pull.options, pull.version) = (options, step.counters.next_serial());
-        self.filters.take();
+        self.reset_filter_index(step);
         let found = self.consumer_mut(names)?;
         step.charge(INDEX_STEP_BYTES * found.open().len() as u64);
         found.index_sent();

@@ -129,6 +129,17 @@ impl StreamState {
         Ok(())
     }
 
+    /// Drops the index of filters and charges for building it again. The build itself can't be
+    /// charged, because a replica that has restarted builds it when the others don't.
+    pub(crate) fn reset_filter_index(&mut self, step: &Step<'_, '_>) {
+        self.filters.take();
+        if self.extended.is_some() {
+            let pulls = self.consumers.values().filter_map(|it| it.pull.as_ref());
+            let filters: usize = pulls.map(|pull| pull.options.filters.len()).sum();
+            step.charge(INDEX_STEP_BYTES * (self.consumers.len() + filters) as u64);
+        }
+    }
+
     /// Whether the consumers are done with a message, by the stream's [`Keep`] (STREAM-12).
     fn is_unwanted(&self, message: &Found, step: &Step<'_, '_>) -> bool {
         let count_step = || {
