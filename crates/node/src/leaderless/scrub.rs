@@ -10,6 +10,7 @@ use atoll_base::{ShardId, VersionVector};
 use atoll_cluster::scrub::{ScrubPosition, ScrubResponse};
 use atoll_replica::leaderless::Update;
 use atoll_state_machine::UpdatePlace;
+use atoll_state_machine::versions::DeleteSteps;
 use atoll_storage::Tree;
 use atoll_storage::engine::EngineOp;
 
@@ -44,7 +45,8 @@ impl LeaderlessReplicas {
     }
 
     /// Once the replica has the updates of `target`, applies those that the view lacks to the hash.
-    /// The rows depend only on the set of updates (LEADERLESS-5). `None` if they have left the log.
+    /// The rows depend only on the set of updates (LEADERLESS-5). `None` if they have left the log,
+    /// or if one deletes too much for a turn.
     pub(crate) fn advance_hash(
         &self,
         shard: ShardId,
@@ -64,9 +66,8 @@ impl LeaderlessReplicas {
                 read.advance(origin, number);
                 if target.has(origin, number) && has.covers(&before) {
                     index = index.next();
-                    batch
-                        .apply(UpdatePlace { index, origin, number, before: &before }, body)
-                        .ok()?;
+                    let place = UpdatePlace { index, origin, number, before: &before };
+                    batch.apply_in_steps(place, body, &mut DeleteSteps::default()).ok()??;
                     has.advance(origin, number);
                 }
             }

@@ -14,6 +14,7 @@ use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
 pub use long_delete::DeleteSteps;
+use long_delete::Progress;
 
 use super::row::Row;
 use super::visits::Visits;
@@ -80,7 +81,7 @@ impl VersionBatch<'_> {
     /// can't continue: drop the batch and the store.
     pub fn apply(&mut self, at: UpdatePlace<'_>, body: Bytes) -> Result<Vec<u64>, MachineError> {
         let (stamp, writes) = self.decode(at, body)?;
-        self.apply_writes(at, stamp, writes)
+        self.apply_writes(at, stamp, writes, &DeleteSteps::default())
     }
 
     /// The stamp and the writes of the next update.
@@ -101,6 +102,7 @@ impl VersionBatch<'_> {
         at: UpdatePlace<'_>,
         stamp: u64,
         writes: Vec<LoggedWrite>,
+        steps: &DeleteSteps,
     ) -> Result<Vec<u64>, MachineError> {
         let mut changed = Vec::with_capacity(writes.len());
         for (part, mut write) in (0..).zip(writes) {
@@ -112,7 +114,8 @@ impl VersionBatch<'_> {
             }
             let id = VersionId { origin: at.origin, number: at.number, part };
             let version = Version { id, stamp, value: Bytes::new() };
-            changed.push(self.write(write, version, at.before)?);
+            let progress = steps.0.get(&changed.len());
+            changed.push(self.write(write, version, at.before, progress)?);
         }
         let state = &mut self.store.state;
         state.applied = at.index;
@@ -156,6 +159,7 @@ impl VersionBatch<'_> {
         LoggedWrite { write, expires_at, collections, keeps_zero }: LoggedWrite,
         version: Version,
         before: &VersionVector,
+        progress: Option<&Progress>,
     ) -> Result<u64, MachineError> {
         let origin = version.id.origin;
         // A concurrent version stays even if a context names it: on another replica it may arrive
@@ -192,7 +196,13 @@ impl VersionBatch<'_> {
                     self.reset_counters(collections, &version, &mut deleted)?;
                 }
                 let may_skip = replaces != Replaces::All && self.on_damage == OnDamage::Skip;
-                for key in self.keys(Kind::Value, &key, &end)? {
+                let mut keys =
+                    self.keys(Kind::Value, progress.map_or(&key, |it| &it.next), &end)?;
+                if let Some(progress) = progress {
+                    keys.extend(progress.skipped.iter().cloned());
+                    count += progress.deleted;
+                }
+                for key in keys {
                     let matches = |old: &VersionId| is_replaced(old, &replaces);
                     let is_lost = self.is_lost(&key)?;
                     let removed = if is_lost && replaces_row(self.store, &replaces) {

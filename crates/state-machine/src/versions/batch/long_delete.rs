@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::write::LoggedWrite;
+use atoll_api::write::{LoggedWrite, read_writes};
 use atoll_api::{KeyEnd, Replaces, Write};
 use bytes::Bytes;
 
@@ -15,12 +15,29 @@ use crate::error::MachineError;
 use crate::versions::visits::Visits;
 use crate::versions::{Kind, SHARD_BYTES, bounds, split_element};
 
-/// The steps that were taken for the next update. For each of its long deletes, by its place in the
-/// update, it has the key at which the next step begins and the number of deleted keys.
+/// The steps that were taken for the next update, by the place of each long delete in the update.
 #[derive(Default, Debug)]
-pub struct DeleteSteps(BTreeMap<usize, (Bytes, u64)>);
+pub struct DeleteSteps(pub(super) BTreeMap<usize, Progress>);
+
+/// What the steps of one delete have done.
+#[derive(Default, Debug)]
+pub(super) struct Progress {
+    /// The key at which the next step or the update continues.
+    pub(super) next: Bytes,
+    /// The number of deleted keys.
+    pub(super) deleted: u64,
+    /// The engine keys before `next` that are left to the update.
+    pub(super) skipped: Vec<Vec<u8>>,
+}
 
 impl DeleteSteps {
+    /// Whether the update with this body has a delete that could take steps.
+    #[must_use]
+    pub fn are_possible(body: Bytes) -> bool {
+        read_writes(body)
+            .is_ok_and(|(_, writes)| writes.iter().any(|it| deleted_range(it).is_some()))
+    }
+
     /// Whether the rows show a part of an update, so that they must not be read.
     #[must_use]
     pub fn have_begun(&self) -> bool {
@@ -42,13 +59,8 @@ impl VersionBatch<'_> {
     ) -> Result<Option<Vec<u64>>, MachineError> {
         let (stamp, writes) = self.decode(at, body)?;
         for (part, logged) in writes.iter().enumerate() {
-            let Write::Delete { key, end, replaces: Replaces::All } = &logged.write else {
-                continue;
-            };
-            if *end == KeyEnd::Single {
-                continue;
-            }
-            let (start, count) = steps.0.get(&part).cloned().unwrap_or((key.clone(), 0));
+            let Some((key, end)) = deleted_range(logged) else { continue };
+            let start = steps.0.get(&part).map_or(key, |it| &it.next).clone();
             let Some(next) =
                 self.store.count_values(&*self.view, &start, end, &mut Visits::default())?
             else {
@@ -57,14 +69,16 @@ impl VersionBatch<'_> {
             let end = KeyEnd::Until(next.clone());
             let mut kept = self.collection_keys(logged, &start, &end)?;
             kept.extend(writes.iter().map(|it| it.write.key().clone()));
-            let deleted = self.delete_values(at, &start, &end, &kept)?;
-            steps.0.insert(part, (next, count + deleted));
+            kept.retain(|key| end.contains(&start, key));
+            let (deleted, skipped) = self.delete_values(at, &start, &end, &kept)?;
+            let progress = steps.0.entry(part).or_default();
+            progress.next = next;
+            progress.deleted += deleted;
+            progress.skipped.extend(skipped);
             return Ok(None);
         }
-        let mut changed = self.apply_writes(at, stamp, writes)?;
-        for (part, (_, count)) in std::mem::take(&mut steps.0) {
-            changed[part] += count;
-        }
+        let changed = self.apply_writes(at, stamp, writes, steps)?;
+        steps.0.clear();
         Ok(Some(changed))
     }
 
@@ -88,23 +102,36 @@ impl VersionBatch<'_> {
         Ok(keys)
     }
 
-    /// Returns the number of deleted keys. Damaged rows are left to the update itself, and so are the
-    /// `kept` keys, which it would otherwise count again.
+    /// Returns the number of deleted keys, and the rows that are left to the update itself: damaged
+    /// rows, and those of the `kept` keys, which it would otherwise count again.
     fn delete_values(
         &mut self,
         at: UpdatePlace<'_>,
         start: &Bytes,
         end: &KeyEnd,
         kept: &BTreeSet<Bytes>,
-    ) -> Result<u64, MachineError> {
+    ) -> Result<(u64, Vec<Vec<u8>>), MachineError> {
         let mut count = 0;
+        let mut skipped: Vec<_> =
+            kept.iter().map(|key| self.store.row_key(Kind::Value, key)).collect();
         for row_key in self.keys(Kind::Value, start, end)? {
-            if !kept.contains(&row_key[SHARD_BYTES + 1..]) && !self.is_lost(&row_key)? {
+            if kept.contains(&row_key[SHARD_BYTES + 1..]) {
+                continue;
+            }
+            if self.is_lost(&row_key)? {
+                skipped.push(row_key);
+            } else {
                 count += self.remove_values(&row_key, |old| {
                     old.origin == at.origin || old.is_in(at.before)
                 })?;
             }
         }
-        Ok(count)
+        Ok((count, skipped))
     }
+}
+
+/// The range of a write, if it deletes a range without a context.
+fn deleted_range(logged: &LoggedWrite) -> Option<(&Bytes, &KeyEnd)> {
+    let Write::Delete { key, end, replaces: Replaces::All } = &logged.write else { return None };
+    (*end != KeyEnd::Single).then_some((key, end))
 }
