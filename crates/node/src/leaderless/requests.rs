@@ -394,6 +394,9 @@ impl Running {
         turn: &mut TurnContext,
     ) -> Result<LeaderlessResponse, Failure> {
         if self.is_within_update() {
+            if let Some(error) = &self.read_error {
+                return Err(damaged(error));
+            }
             let text = format!("read refused for now: shard {} applies a large delete", self.shard);
             return Err(Failure::new(Code::Overloaded, text));
         }

@@ -34,8 +34,10 @@ pub(crate) struct Running {
     /// When updates are applied again after a failed read.
     read_retry_at: Time,
     delete_steps: DeleteSteps,
-    /// It has updates to replay and has not tried any yet. A crash may have interrupted the first one.
+    /// The first update to replay is not applied yet, and may be a delete that a crash interrupted.
     awaits_replay: bool,
+    /// The failed read that has aborted the last batch.
+    pub(super) read_error: Option<MachineError>,
     /// Until when it takes no writes, because it is about to be rebuilt.
     pub(super) redirects_until: Time,
 }
@@ -61,6 +63,7 @@ impl Running {
             shard,
             delete_steps: DeleteSteps::default(),
             awaits_replay: !group.log.is_replayed(),
+            read_error: None,
             group,
             store,
             requests: Requests::default(),
@@ -96,7 +99,6 @@ impl Running {
 
     /// Applies what is durable, within the turn's budget.
     pub(super) fn apply(&mut self, turn: &mut TurnContext) -> Result<(), String> {
-        self.awaits_replay = false;
         self.advance_snapshot(turn)?;
         let budget = turn.config.limits.apply_bytes_per_turn;
         let mut entries = self.group.log.to_apply(budget).map_err(|error| error.to_string())?;
@@ -113,6 +115,9 @@ impl Running {
             let update = Update::decode(entry.payload.clone()).map_err(|e| e.to_string())?;
             let Update { origin, number, before, body } = update;
             let place = UpdatePlace { index: entry.index, origin, number, before: &before };
+            if self.awaits_replay && applied == 0 {
+                self.awaits_replay = DeleteSteps::are_possible(body.clone());
+            }
             match batch.apply_in_steps(place, body, &mut self.delete_steps) {
                 Ok(None) => break,
                 Ok(Some(replaced)) if origin == self.group.id() => {
@@ -122,6 +127,7 @@ impl Running {
                 Err(error) => {
                     batch.abort();
                     self.read_retry_at = retry_time(&error, turn)?;
+                    self.read_error = Some(error);
                     return Ok(());
                 }
             }
@@ -130,6 +136,8 @@ impl Running {
                 break;
             }
         }
+        self.awaits_replay = false;
+        self.read_error = None;
         entries.truncate(applied);
         for (number, replaced, bytes) in own {
             self.meter.writes += replaced.len() as u64;

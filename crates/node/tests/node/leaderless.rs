@@ -11,8 +11,9 @@ use atoll_cluster::{
 };
 use atoll_node::health::{Health, TimeTrust};
 use atoll_node::{Input, Limits, Maintenance};
+use atoll_replica::PeerBody;
 use atoll_state_machine::{Expiry, KeyEnd, MachineLimits, Replaces, Write};
-use atoll_storage::{Engine, Tree};
+use atoll_storage::{Direction, Engine, Tree};
 
 use crate::lanes::{Cluster, SECOND};
 
@@ -193,4 +194,48 @@ fn no_read_sees_a_part_of_a_long_delete_even_after_a_crash() {
     cluster.start(node);
     assert_eq!(count_versions(&mut cluster, "k999"), Ok(0));
     assert_eq!(rows(), 0);
+}
+
+#[test]
+fn long_delete_reports_a_damaged_row_until_it_is_repaired() {
+    let state_machine = MachineLimits { scan_keys_max: 100, ..MachineLimits::default() };
+    let limits = Limits { state_machine, ..Limits::default() };
+    let mut cluster = start_with_limits(2, Maintenance::default(), limits);
+    let [node, peer] = [0, 1].map(|at| cluster.descriptor(SHARD).members[at].node);
+    let puts: Vec<_> = (0..150).map(|n| Write::put(format!("k{n:03}"), vec![7; 2000])).collect();
+    assert_eq!(write_at_once(&mut cluster, &puts, 1), [Ok(0)]);
+    cluster.run(SECOND);
+
+    // The delete is concurrent with this put, so it must read the damaged row.
+    cluster.cut.insert(node);
+    assert_eq!(write_at_once(&mut cluster, &puts[..1], 1), [Ok(1)]);
+    let engine = cluster.nodes[&node].engine.clone();
+    let tree = Tree::Current(cluster.descriptor(SHARD).keyspace);
+    let (key, _) =
+        engine.view().scan_lengths(tree, (Unbounded, Unbounded)).next().unwrap().unwrap();
+    engine.damage_value(tree, &key);
+    let delete = Write::Delete { key: "k".into(), end: KeyEnd::ToEnd, replaces: Replaces::All };
+    let op = LeaderlessOp::Write(vec![delete]);
+    let request = LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY };
+    cluster.ask(peer, SHARD, RequestBody::Leaderless(request)).unwrap();
+    cluster.loses = Box::new(|_, _, message| matches!(message.body, PeerBody::ValueReply(_)));
+    cluster.cut.clear();
+    cluster.run(10 * SECOND);
+    assert_eq!(count_versions(&mut cluster, "k149"), Err(Code::Damaged));
+    assert!(cluster.nodes[&node].rebuild_at.is_some());
+
+    engine.persist().unwrap();
+    cluster.crash(node);
+    cluster.start(node);
+    cluster.run(2 * SECOND);
+    assert!(count_versions(&mut cluster, "k149").is_err());
+
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.run(5 * SECOND);
+    assert_eq!(["k000", "k149"].map(|key| count_versions(&mut cluster, key)), [Ok(1), Ok(0)]);
+    let rows = |node| -> Vec<_> {
+        let view = cluster.nodes[&node].engine.view();
+        view.scan(tree, (Unbounded, Unbounded), Direction::Forward).map(Result::unwrap).collect()
+    };
+    assert_eq!(rows(node), rows(peer));
 }
